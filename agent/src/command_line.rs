@@ -9,15 +9,15 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
 
-use crate::command::api::{Listing, OfNode};
-use crate::command::exit::{self, Ended};
+use crate::adapter::{cloud, http, tls};
+use crate::command::api::{Listing, NodeArgs};
+use crate::command::exit::{self, ExitError};
 use crate::command::{
-    agent, apply, availability, balancer, camera, check_config, close, control, decisions, doorman, drain, forget,
-    init, local_cloud, man, relay, reload, render, settings, simulate, status, streams, undrain, user, workers,
+    agent, apply, auth_fallback, availability, balancer, camera, check_config, close, control, decisions, drain,
+    forget, init, local_cloud, man, relay, reload, render, settings, simulate, status, streams, undrain, user, workers,
 };
 use crate::config::ConfigErrors;
-use crate::edge::{cloud, http, tls};
-use crate::terminal::output::{say, say_json};
+use crate::terminal::output::{print_json, print_text};
 
 /// Take MediaMTX servers out of service without losing a video frame.
 #[derive(Debug, Parser)]
@@ -32,7 +32,7 @@ pub(crate) enum Command {
     /// Move a node's cameras and readers to other nodes and take it out of service.
     Drain(drain::Drain),
     /// Cancel a drain, or return a drained node to service.
-    Undrain(OfNode),
+    Undrain(NodeArgs),
     /// Apply pending MediaMTX settings by draining and undraining one node at a time.
     Apply(apply::Apply),
     /// Show the health of the fleet and its nodes.
@@ -44,15 +44,15 @@ pub(crate) enum Command {
     /// Show recent autoscaling decisions and their reasons.
     Decisions(decisions::Decisions),
     /// Pause autoscaling for a role. Decisions are still recorded but not carried out.
-    Pause(control::OfRole),
+    Pause(control::RoleArgs),
     /// Resume autoscaling for a role.
-    Resume(control::OfRole),
+    Resume(control::RoleArgs),
     /// Drain and replace cloud instances one at a time, for example to roll out a new image.
     Renew(control::Renew),
     /// Prevent autoscaling from draining a node.
-    Protect(OfNode),
+    Protect(NodeArgs),
     /// Allow autoscaling to drain a protected node again.
-    Unprotect(OfNode),
+    Unprotect(NodeArgs),
     /// Show the uptime of clusters, nodes and streams over the last day, week and month.
     Availability(Listing),
     /// Stop reporting a decommissioned camera or load balancer as missing.
@@ -102,7 +102,7 @@ pub(crate) enum Command {
     /// Require authentication for all new connections.
     Close(close::Close),
     /// Reload an agent's configuration.
-    Reload(OfNode),
+    Reload(NodeArgs),
     /// Print a shell completion script.
     Completions { shell: clap_complete::Shell },
     /// Generate manual pages for all commands.
@@ -113,13 +113,13 @@ pub(crate) enum Command {
     /// Hash a camera's or viewer's password for use in agent.toml.
     HashPassword,
     /// Run the authentication fallback, which authenticates clients for MediaMTX while the agent is down.
-    Doorman(doorman::Doorman),
+    Doorman(auth_fallback::AuthFallback),
 }
 
 /// Runs the command on a single-threaded runtime, which is enough for an agent and keeps its footprint small.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> ExitCode {
-    ExitCode::from(ended(run(Command::parse()).await))
+    ExitCode::from(exit_code(run(Command::parse()).await))
 }
 
 async fn run(command: Command) -> anyhow::Result<()> {
@@ -150,9 +150,9 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::LocalCloud(cloud) => cloud.run().await,
         Command::UserData => {
             let none = "this instance has no user data; add it to the launch template";
-            say(cloud::user_data().await?.context(none)?)
+            print_text(cloud::user_data().await?.context(none)?)
         }
-        Command::Secret { id } => say(cloud::secret(&id).await?),
+        Command::Secret { id } => print_text(cloud::secret(&id).await?),
         Command::SendLogs { group, cursor } => cloud::send_logs(&group, cursor.as_deref()).await,
         Command::CheckConfig(check) => check.run(),
         Command::Settings(settings) => settings.run().await,
@@ -163,25 +163,25 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Command::command(), "mtxfleet", &mut script);
-            say(String::from_utf8(script)?)
+            print_text(String::from_utf8(script)?)
         }
         Command::Man(man) => man.run(Command::command()),
-        Command::OpenApi => say_json(&http::document()),
+        Command::OpenApi => print_json(&http::document()),
         Command::HashPassword => user::hash_password(),
         Command::Doorman(doorman) => doorman.run().await,
     }
 }
 
 /// Prints the error, if there is one, and returns the exit code.
-fn ended(done: anyhow::Result<()>) -> u8 {
+fn exit_code(done: anyhow::Result<()>) -> u8 {
     let Err(error) = done else { return 0 };
-    eprint!("{}", complaint(&error));
+    eprint!("{}", format_error(&error));
     exit::of(&error).map_or(1, |exit| exit as u8)
 }
 
 /// Formats an error for standard error.
-fn complaint(error: &anyhow::Error) -> String {
-    if error.downcast_ref::<Ended>().is_some_and(|ended| ended.text.is_empty()) {
+fn format_error(error: &anyhow::Error) -> String {
+    if error.downcast_ref::<ExitError>().is_some_and(|ended| ended.text.is_empty()) {
         return String::new();
     }
     let Some(errors) = error.downcast_ref::<ConfigErrors>() else { return format!("mtxfleet: {error:#}\n") };

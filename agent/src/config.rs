@@ -20,10 +20,10 @@ use mtxfleet_leader::{distribution_orchestrator, ingestion_orchestrator};
 use mtxfleet_mediamtx::settings::{self as mediamtx, MediaMtxSection};
 use mtxfleet_registry::settings::{self as registry, RegistrySection};
 use mtxfleet_resolver::settings::{self as resolver, Distribution, ResolverSection};
-use mtxfleet_wire::{Role, text_of};
+use mtxfleet_wire::{Role, decode_text};
 
-use crate::edge::settings::{closed, disk};
-use crate::edge::webhook::{self, WebhookSettings};
+use crate::adapter::settings::{closed, disk};
+use crate::adapter::webhook::{self, WebhookSettings};
 
 mod cameras;
 mod cluster;
@@ -42,9 +42,9 @@ pub use cluster::{Cluster, ClusterTls, NodeSection};
 pub use log::{Log, LogFormat};
 pub use mtxfleet_auth::password;
 pub use mtxfleet_config_reader::{ClusterKey, ConfigErrors, Secret, Values, units};
-pub use mtxfleet_node::inventory::{CameraFields, Inventory, LONGEST_INVENTORY};
+pub use mtxfleet_node::inventory::{CameraFields, Inventory, MAX_INVENTORY_BYTES};
 pub use orchestrator::{OrchestratorSection, Policies};
-pub use overlay::{FLEETS, Own};
+pub use overlay::{FLEET_KEYS, LocalOverrides};
 
 /// The complete, validated configuration of an agent.
 #[derive(Debug, Clone)]
@@ -76,7 +76,7 @@ pub struct Config {
     pub webhooks: Vec<WebhookSettings>,
     pub log: Log,
     /// The fleet-wide keys that the node's own file overrides.
-    pub own: Own,
+    pub own: LocalOverrides,
     /// The raw value of every key, which a reload compares to find changes.
     pub values: Values,
 }
@@ -101,18 +101,19 @@ impl Config {
             "mediamtx.hls and mediamtx.webrtc have no effect on an ingestion node. Set them in the \
              agent.toml of distribution nodes.",
         );
-        let fixed = [instance, worker_token, players, self.open_to_all()].into_iter().flatten().map(str::to_owned);
+        let fixed =
+            [instance, worker_token, players, self.open_access_warning()].into_iter().flatten().map(str::to_owned);
         fixed.chain(self.mixed_families(None))
     }
 
     /// Returns a warning if clients can publish without authentication.
-    pub fn open_to_all(&self) -> Option<&'static str> {
+    pub fn open_access_warning(&self) -> Option<&'static str> {
         match &self.access {
             None => Some(
                 "authentication is off: anyone who can reach MediaMTX's ports can watch, publish or \
                  impersonate a camera. Add users to [access].",
             ),
-            Some(access) if access.lets_anybody(Action::Publish) => Some(
+            Some(access) if access.allows_anonymous(Action::Publish) => Some(
                 "anyone who can reach MediaMTX's ports can publish or impersonate a camera, because an \
                  [[access.user]] with publish permission has neither a name nor networks. Set one of them.",
             ),
@@ -123,7 +124,7 @@ impl Config {
     /// # Errors
     /// Fails if the file cannot be read, or with every error that it contains.
     pub fn load(path: &Path) -> Result<Self, ConfigErrors> {
-        Self::load_on(path, None)
+        Self::load_with_machine(path, None)
     }
 
     /// Like [`Config::load`], but takes defaults from the instance metadata in `machine`. If the newest saved fleet
@@ -131,14 +132,14 @@ impl Config {
     ///
     /// # Errors
     /// Fails in the same cases as [`Config::load`].
-    pub fn load_on(path: &Path, machine: Option<Machine>) -> Result<Self, ConfigErrors> {
+    pub fn load_with_machine(path: &Path, machine: Option<Machine>) -> Result<Self, ConfigErrors> {
         let file = path.display().to_string();
         let text = read_file(path)?;
-        let fleets = fleets_on_disk(&text, path);
-        let Some((newest, older)) = fleets.split_first() else {
-            return read(&text, &file, machine, Fleets::unknown(&text, path));
+        let fleet_settings = saved_fleet_settings(&text, path);
+        let Some((newest, older)) = fleet_settings.split_first() else {
+            return read(&text, &file, machine, SavedSettings::unknown(&text, path));
         };
-        read(&text, &file, machine.clone(), Fleets::Known(newest)).or_else(|errors| {
+        read(&text, &file, machine.clone(), SavedSettings::Known(newest)).or_else(|errors| {
             // An older version must not bring back removed users, or open a fleet that has been closed since.
             let with_newest_users = older.iter().filter_map(|older| closed::with_access_of(newest, older));
             let as_they_were =
@@ -147,7 +148,9 @@ impl Config {
                     false => Some(older.clone()),
                 });
             let mut candidates = with_newest_users.chain(as_they_were);
-            candidates.find_map(|older| read(&text, &file, machine.clone(), Fleets::Known(&older)).ok()).ok_or(errors)
+            candidates
+                .find_map(|older| read(&text, &file, machine.clone(), SavedSettings::Known(&older)).ok())
+                .ok_or(errors)
         })
     }
 
@@ -155,13 +158,17 @@ impl Config {
     ///
     /// # Errors
     /// Fails like [`Config::load`], and also on errors in `fleet_settings`.
-    pub fn load_over(path: &Path, machine: Option<Machine>, fleets: Option<&str>) -> Result<Self, ConfigErrors> {
+    pub fn load_with_settings(
+        path: &Path,
+        machine: Option<Machine>,
+        fleet_settings: Option<&str>,
+    ) -> Result<Self, ConfigErrors> {
         let text = read_file(path)?;
         read(
             &text,
             &path.display().to_string(),
             machine,
-            fleets.map_or_else(|| Fleets::unknown(&text, path), Fleets::Known),
+            fleet_settings.map_or_else(|| SavedSettings::unknown(&text, path), SavedSettings::Known),
         )
     }
 
@@ -176,28 +183,27 @@ impl Config {
     /// # Errors
     /// Fails with every error in the text.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, ConfigErrors> {
-        read(text, file_name, None, Fleets::Unknown)
+        read(text, file_name, None, SavedSettings::Unknown)
     }
 
     /// Like [`Config::parse`], but on top of the given fleet settings.
     ///
     /// # Errors
     /// Fails with every error in either text.
-    pub fn parse_over(text: &str, file_name: &str, fleets: &str) -> Result<Self, ConfigErrors> {
-        read(text, file_name, None, Fleets::Known(fleets))
+    pub fn parse_with_settings(text: &str, file_name: &str, fleet_settings: &str) -> Result<Self, ConfigErrors> {
+        read(text, file_name, None, SavedSettings::Known(fleet_settings))
     }
 }
-
 /// What a node knows of the fleet settings.
 #[derive(Clone, Copy)]
-enum Fleets<'a> {
+enum SavedSettings<'a> {
     Known(&'a str),
     Unknown,
     /// The node had settings that may have closed the fleet, but cannot read them.
     Lost,
 }
 
-impl Fleets<'_> {
+impl SavedSettings<'_> {
     /// For a node without usable settings. `text` is the content of its configuration file at `path`.
     fn unknown(text: &str, path: &Path) -> Self {
         let is_lost = with_state_dir(text, path, |state_dir, folder, _| disk::may_have_been_closed(state_dir, folder));
@@ -207,54 +213,58 @@ impl Fleets<'_> {
 
 fn read_file(path: &Path) -> Result<String, ConfigErrors> {
     let unreadable = |error| ConfigErrors::one(&path.display().to_string(), format!("cannot be read: {error}"));
-    std::fs::read(path).and_then(text_of).map_err(unreadable)
+    std::fs::read(path).and_then(decode_text).map_err(unreadable)
 }
 
 /// Returns the versions of the fleet settings that this file's agent has saved, newest first.
-fn fleets_on_disk(text: &str, path: &Path) -> Vec<String> {
+fn saved_fleet_settings(text: &str, path: &Path) -> Vec<String> {
     with_state_dir(text, path, disk::texts)
 }
-
 /// Calls `inspect` with the state directory, the directory of the file and the cluster, if the file names them correctly.
 fn with_state_dir<T: Default>(text: &str, path: &Path, inspect: impl FnOnce(&Path, &Path, &Cluster) -> T) -> T {
     let (document, _) = toml::de::DeTable::parse_recoverable(text);
-    let folder = path.parent().unwrap_or(Path::new(""));
-    let reader = Reader::new(text, folder.to_owned());
+    let dir = path.parent().unwrap_or(Path::new(""));
+    let reader = Reader::new(text, dir.to_owned());
     let root = reader.root(document.get_ref());
     let node = root.table("node");
     let state_dir = cluster::state_dir(&node);
-    let cluster = cluster::cluster(&root.table("cluster")).filter(|_| node.is_good());
-    cluster.map(|cluster| inspect(&state_dir, folder, &cluster)).unwrap_or_default()
+    let cluster = cluster::cluster(&root.table("cluster")).filter(|_| node.is_valid());
+    cluster.map(|cluster| inspect(&state_dir, dir, &cluster)).unwrap_or_default()
 }
 
 /// Reads only `[http]`, from a file that may have errors elsewhere. Returns `None` if that section is invalid too.
-pub(crate) fn http_of(path: &Path) -> Option<HttpSection> {
-    let text = std::fs::read(path).and_then(text_of).ok()?;
-    let behind = overlay::behind(&text, fleets_on_disk(&text, path).first().map_or("", String::as_str));
+pub(crate) fn load_http_section(path: &Path) -> Option<HttpSection> {
+    let text = std::fs::read(path).and_then(decode_text).ok()?;
+    let padded = overlay::pad_after(&text, saved_fleet_settings(&text, path).first().map_or("", String::as_str));
     let (mut document, _) = toml::de::DeTable::parse_recoverable(&text);
-    let (fleets, _) = toml::de::DeTable::parse_recoverable(&behind);
-    let reader = Reader::new(&text, path.parent()?.to_owned()).over(&behind);
-    overlay::lay(document.get_mut(), fleets.into_inner(), &reader);
+    let (fleet_settings, _) = toml::de::DeTable::parse_recoverable(&padded);
+    let reader = Reader::new(&text, path.parent()?.to_owned()).with_fleet_settings(&padded);
+    overlay::merge(document.get_mut(), fleet_settings.into_inner(), &reader);
     let root = reader.root(document.get_ref());
     http::http(&root.table("http"), None)
 }
 
-fn read(text: &str, file_name: &str, machine: Option<Machine>, fleets: Fleets<'_>) -> Result<Config, ConfigErrors> {
-    let folder = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
-    let behind = overlay::behind(text, if let Fleets::Known(fleets) = fleets { fleets } else { "" });
+fn read(
+    text: &str,
+    file_name: &str,
+    machine: Option<Machine>,
+    fleet_settings: SavedSettings<'_>,
+) -> Result<Config, ConfigErrors> {
+    let dir = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
+    let padded = overlay::pad_after(text, if let SavedSettings::Known(known) = fleet_settings { known } else { "" });
     let (mut document, syntax) = toml::de::DeTable::parse_recoverable(text);
-    let (theirs, wrong) = toml::de::DeTable::parse_recoverable(&behind);
-    let reader = Reader::new(text, folder).over(&behind);
-    for error in syntax.iter().chain(&wrong) {
+    let (fleet_document, fleet_syntax) = toml::de::DeTable::parse_recoverable(&padded);
+    let reader = Reader::new(text, dir).with_fleet_settings(&padded);
+    for error in syntax.iter().chain(&fleet_syntax) {
         reader.syntax(error);
     }
-    let cameras = theirs.get_ref().get("camera").map(|cameras| section::plain(cameras.get_ref()));
-    let own = overlay::lay(document.get_mut(), theirs.into_inner(), &reader);
-    let machine = cloud::is_aws(document.get_ref()).then(|| machine.unwrap_or_else(Machine::not_asked));
-    let config = sections(&reader.root(document.get_ref()), machine.as_ref(), fleets, cameras.as_deref());
+    let cameras = fleet_document.get_ref().get("camera").map(|cameras| section::plain(cameras.get_ref()));
+    let own = overlay::merge(document.get_mut(), fleet_document.into_inner(), &reader);
+    let machine = cloud::is_aws(document.get_ref()).then(|| machine.unwrap_or_else(Machine::placeholder));
+    let config = sections(&reader.root(document.get_ref()), machine.as_ref(), fleet_settings, cameras.as_deref());
     let config = config.map(|config| Config { values: reader.values(), own, ..config });
     let mut errors = reader.finish();
-    if !syntax.is_empty() || !wrong.is_empty() {
+    if !syntax.is_empty() || !fleet_syntax.is_empty() {
         // A key that seems to be missing may be on a line with a syntax error.
         errors.retain(|error| !error.missing);
     }
@@ -267,10 +277,10 @@ fn read(text: &str, file_name: &str, machine: Option<Machine>, fleets: Fleets<'_
 fn sections(
     root: &Section<'_>,
     machine: Option<&Machine>,
-    fleets: Fleets<'_>,
-    fleets_cameras: Option<&str>,
+    fleet_settings: SavedSettings<'_>,
+    fleet_cameras: Option<&str>,
 ) -> Option<Config> {
-    root.note("camera", fleets_cameras.unwrap_or_default());
+    root.note("camera", fleet_cameras.unwrap_or_default());
     let node = cluster::node(&root.table("node"), machine);
     let mut cluster = cluster::cluster(&root.table("cluster"));
     let access = access::access(&root.table("access"), cluster.as_ref().is_some_and(|cluster| cluster.strict));
@@ -296,33 +306,34 @@ fn sections(
     }
     let has_registry = registry_table.has("url");
     let orchestrator = orchestrator::orchestrator(&root.table("orchestrator"), cloud.is_some(), has_registry);
-    let least = |role| cluster.as_ref().map(|cluster| cluster.minimum(role));
-    let policy = |section: &Section<'_>, role, defaults| crate::policy::policy(section, role, defaults, least(role));
+    let minimum = |role| cluster.as_ref().map(|cluster| cluster.minimum(role));
+    let policy = |section: &Section<'_>, role, defaults| crate::policy::policy(section, role, defaults, minimum(role));
     let ingestion = policy(&root.table("ingestion"), Role::Ingestion, ingestion_orchestrator::policy());
     let distribution_table = root.table("distribution");
     let source = resolver::distribution(&distribution_table);
     let distribution = policy(&distribution_table, Role::Distribution, distribution_orchestrator::policy());
-    let cameras = cameras::cameras(&root.table("cameras"), role, has_registry, fleets_cameras.is_some());
+    let cameras = cameras::cameras(&root.table("cameras"), role, has_registry, fleet_cameras.is_some());
     let webhooks = root.tables("webhook").iter().filter_map(webhook::webhook).collect();
     let log = log::log(&root.table("log"));
 
-    if let (Some(cluster), None, Fleets::Lost) = (&mut cluster, &access, fleets) {
+    if let (Some(cluster), None, SavedSettings::Lost) = (&mut cluster, &access, fleet_settings) {
         cluster.starts_closed = true;
     }
-    let knows_fleets = matches!(fleets, Fleets::Known(_));
-    let is_closed = access.is_none() && !knows_fleets && cluster.as_ref().is_some_and(|cluster| cluster.starts_closed);
-    if is_closed {
+    let has_fleet_settings = matches!(fleet_settings, SavedSettings::Known(_));
+    let denies_all =
+        access.is_none() && !has_fleet_settings && cluster.as_ref().is_some_and(|cluster| cluster.starts_closed);
+    if denies_all {
         // Record a pseudo-value. If the fleet turns out to have no `[access]`, no real key changes, but the reload must
         // still open access.
         root.note("access", "closed");
     }
-    let let_go_after = cameras.as_ref().map_or(drain.settings.let_go_after, |cameras| cameras.settings.let_go_after);
+    let release_after = cameras.as_ref().map_or(drain.settings.release_after, |cameras| cameras.settings.release_after);
     let mut policies = Policies { ingestion, distribution };
     policies.set_dry_run(orchestrator.dry_run);
     Some(Config {
         node: node?,
         cluster: cluster?,
-        access: access.or_else(|| is_closed.then(Access::of_nobody)),
+        access: access.or_else(|| denies_all.then(Access::deny_all)),
         mediamtx,
         gossip,
         registry,
@@ -332,7 +343,7 @@ fn sections(
         drain: mtxfleet_drain::DrainSettings {
             expected_pollers: balancer.expected_pollers.clone(),
             quiet: balancer.quiet,
-            let_go_after,
+            release_after,
             ..drain.settings
         },
         exit_when_drained: drain.exit_when_drained,
@@ -344,7 +355,7 @@ fn sections(
         cameras,
         webhooks,
         log,
-        own: Own::default(),
+        own: LocalOverrides::default(),
         values: Values::default(),
     })
 }
@@ -352,7 +363,7 @@ fn sections(
 /// Returns the description of every key in `agent.toml`.
 #[cfg(test)]
 pub(crate) fn reference() -> mtxfleet_config_reader::reference::Reference {
-    section::reference(|root| _ = sections(root, None, Fleets::Unknown, None))
+    section::reference(|root| _ = sections(root, None, SavedSettings::Unknown, None))
 }
 
 #[cfg(test)]

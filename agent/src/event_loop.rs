@@ -3,8 +3,8 @@
 //!
 //! Slow work, such as calls to MediaMTX, Redis or webhooks, runs in the adapter's own task and returns as an event.
 
-pub(crate) mod edges;
-mod lines;
+pub(crate) mod adapters;
+mod log_lines;
 mod perform;
 
 use std::collections::{HashMap, VecDeque};
@@ -13,46 +13,46 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use mtxfleet_leader::election::LeaseAnswer;
+use mtxfleet_leader::election::LeaseResponse;
 use mtxfleet_wire::{DrainRefusal, DrainView, Forgotten};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::edge::clock::Clock;
-use crate::edge::http::{HttpRequest, Snapshot};
-use crate::edge::registry::RegistryEvent;
+use crate::adapter::clock::Clock;
+use crate::adapter::http::{HttpRequest, Snapshot};
+use crate::adapter::registry::RegistryEvent;
 use crate::node::drain::Saved;
 use crate::node::effect::{Effect, Pace};
 use crate::node::event::{Event, Ticket, Via};
 use crate::node::{Node, Now};
-use edges::Edges;
+use adapters::Adapters;
 
 /// The tick interval during a drain.
-const BRISK: Duration = Duration::from_millis(100);
+const FAST_TICK: Duration = Duration::from_millis(100);
 /// How often the machine's metrics are sampled.
-const MACHINE_EVERY: Duration = Duration::from_secs(1);
+const MACHINE_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for each flush during shutdown.
-const STOP_WITHIN: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a drain, a stopping agent serves the drain record for this long, so that `mtxfleet drain --wait` sees it. That
 /// command polls every 250 ms.
-const LAST_LOOK: Duration = Duration::from_secs(1);
+const EXIT_LINGER: Duration = Duration::from_secs(1);
 
 pub(crate) struct EventLoop {
     clock: Clock,
     cluster: String,
     node: Node,
-    edges: Edges,
+    adapters: Adapters,
     pace: watch::Sender<Pace>,
     answers: HashMap<Ticket, oneshot::Sender<Result<DrainView, DrainRefusal>>>,
     tickets: u64,
     /// Events that effects produced, which the node receives next.
-    happened: VecDeque<Event>,
+    follow_up_events: VecDeque<Event>,
     /// Drain state that has not been written to disk yet.
     unsaved: Option<Option<Saved>>,
     /// Responses to send once the node has handled the current request.
-    controls: Vec<Waiting>,
+    pending_replies: Vec<PendingReply>,
     machine_read: Option<Instant>,
-    shown: Option<Instant>,
+    last_snapshot: Option<Instant>,
     /// Whether this node was the orchestrator of its role after the last event.
     acted: bool,
     /// True if this node has released its lease and has not gossiped that yet.
@@ -69,23 +69,23 @@ pub(crate) struct EventLoop {
 pub struct GossipEnded;
 
 /// Sends the response to a request that the node cannot refuse.
-type Waiting = Box<dyn FnOnce(&Node)>;
+type PendingReply = Box<dyn FnOnce(&Node)>;
 
 impl EventLoop {
-    pub fn new(clock: Clock, cluster: String, node: Node, edges: Edges, pace: watch::Sender<Pace>) -> Self {
+    pub fn new(clock: Clock, cluster: String, node: Node, adapters: Adapters, pace: watch::Sender<Pace>) -> Self {
         Self {
             clock,
             cluster,
             node,
-            edges,
+            adapters,
             pace,
             answers: HashMap::new(),
             tickets: 0,
-            happened: VecDeque::new(),
+            follow_up_events: VecDeque::new(),
             unsaved: None,
-            controls: Vec::new(),
+            pending_replies: Vec::new(),
             machine_read: None,
-            shown: None,
+            last_snapshot: None,
             acted: false,
             is_lease_free: false,
             exit: false,
@@ -103,11 +103,11 @@ impl EventLoop {
         let mut next_tick = Instant::now();
         while !self.exit {
             let wake = self.wake();
-            let Edges { fleet, api, events, .. } = &mut self.edges;
+            let Adapters { fleet, api, events, .. } = &mut self.adapters;
             let event = tokio::select! {
                 () = &mut stop => break,
                 () = tokio::time::sleep_until(next_tick) => {
-                    next_tick = Instant::now() + self.tick_every();
+                    next_tick = Instant::now() + self.tick_interval();
                     self.save().await;
                     self.read_machine().await;
                     Event::Tick
@@ -121,15 +121,15 @@ impl EventLoop {
                         break;
                     }
                 },
-                Some(event) = from_some(&mut fleet.registry_events) => match self.of_registry(event) {
+                Some(event) = recv_optional(&mut fleet.registry_events) => match self.on_registry_event(event) {
                     Some(event) => event,
                     None => continue,
                 },
                 Some(poll) = fleet.polls.recv() => {
-                    self.edges.fleet.names.asked_from(poll.from);
-                    Event::BalancerPolled { who: poll.who, word: poll.said }
+                    self.adapters.fleet.names.record_poll(poll.from);
+                    Event::BalancerPolled { poller: poll.poller, state: poll.state }
                 }
-                Some(request) = api.requests.recv() => self.of_http(request),
+                Some(request) = api.requests.recv() => self.on_http_request(request),
             };
             self.turn(event).await;
         }
@@ -139,43 +139,45 @@ impl EventLoop {
 
     async fn turn(&mut self, event: Event) {
         let effects = self.node.apply(self.now(), event);
-        let somebody_waits = !self.controls.is_empty()
+        let has_waiting_client = !self.pending_replies.is_empty()
             || effects.iter().any(|effect| matches!(effect, Effect::Announce(_) | Effect::Answer { .. }));
-        if somebody_waits || self.shown.is_none_or(|shown| shown.elapsed() >= self.tick_every() / 2) {
-            self.show();
+        if has_waiting_client
+            || self.last_snapshot.is_none_or(|last_snapshot| last_snapshot.elapsed() >= self.tick_interval() / 2)
+        {
+            self.publish_snapshot();
         }
         self.perform(effects).await;
-        while let Some(event) = self.happened.pop_front() {
+        while let Some(event) = self.follow_up_events.pop_front() {
             let effects = self.node.apply(self.now(), event);
             self.perform(effects).await;
         }
         // Gossip immediately, so that another candidate takes the lease without waiting for its next attempt.
         if std::mem::take(&mut self.is_lease_free) {
-            self.edges.fleet.gossip.tell().await;
+            self.adapters.fleet.gossip.push().await;
         }
         // Log changes of leadership, which operators search for when an orchestrator is missing.
-        let acts = self.node.acts(self.clock.mono());
+        let acts = self.node.is_orchestrator(self.clock.mono());
         if std::mem::replace(&mut self.acted, acts) != acts {
             let what = if acts { "this node is" } else { "this node is no longer" };
             tracing::info!("{what} the orchestrator of its role");
-            self.edges.fleet.cloud.as_ref().inspect(|cloud| cloud.set_acts(acts));
-            self.show();
+            self.adapters.fleet.cloud.as_ref().inspect(|cloud| cloud.set_orchestrator(acts));
+            self.publish_snapshot();
         }
-        self.controls.drain(..).for_each(|answer| answer(&self.node));
+        self.pending_replies.drain(..).for_each(|answer| answer(&self.node));
     }
 
     /// Publishes a snapshot of the node for the HTTP API. This does not happen on every event, because API requests are
     /// usually seconds apart and in a large fleet the copy costs more than the event.
-    fn show(&mut self) {
+    fn publish_snapshot(&mut self) {
         let now = self.now();
-        self.shown = Some(Instant::now());
-        if let Some(cloud) = &self.edges.fleet.cloud {
+        self.last_snapshot = Some(Instant::now());
+        if let Some(cloud) = &self.adapters.fleet.cloud {
             cloud.stats().launched(&self.node.take_launched());
-            cloud.set_heard(&self.node.live_instances(), &self.node.replaced_instances());
+            cloud.set_known_instances(&self.node.live_instances(), &self.node.replaced_instances());
         }
-        let is_needed = self.node.is_needed_though_ill();
-        self.edges.fleet.balancers.iter().for_each(|balancer| balancer.set_needed(is_needed));
-        self.edges.snapshot.send_replace(Arc::new(Snapshot {
+        let is_needed = self.node.is_needed_though_unhealthy();
+        self.adapters.fleet.balancers.iter().for_each(|balancer| balancer.set_needed(is_needed));
+        self.adapters.snapshot.send_replace(Arc::new(Snapshot {
             node: self.node.member_view(),
             fleet: self.node.fleet_view(now, &self.cluster),
             health: self.node.health_view(now, &self.cluster),
@@ -190,25 +192,28 @@ impl EventLoop {
         }));
     }
 
-    fn of_registry(&mut self, event: RegistryEvent) -> Option<Event> {
+    fn on_registry_event(&mut self, event: RegistryEvent) -> Option<Event> {
         match event {
             RegistryEvent::Reachable(reachable) => Some(Event::Registry { reachable }),
             RegistryEvent::Admission { drain, answer } => Some(Event::Admission { drain, answer }),
             RegistryEvent::Lease { role, number, answer } => {
-                self.is_lease_free = answer == LeaseAnswer::Released;
+                self.is_lease_free = answer == LeaseResponse::Released;
                 Some(Event::LeaseAnswered { role, number, answer })
             }
             RegistryEvent::Fenced { number, answer } => Some(Event::FencedWritten { number, answer }),
             RegistryEvent::WorkerReport(report) => Some(Event::WorkerReport { report, via: Via::Registry }),
-            RegistryEvent::Cameras(fields) => self.edges.server.inventory.take(Ok(fields)).map(Event::Inventory),
+            RegistryEvent::Cameras(fields) => self.adapters.server.inventory.process(Ok(fields)).map(Event::Inventory),
             RegistryEvent::Seeds(seeds) => {
-                self.edges.fleet.gossip.add_seeds(seeds.iter().filter_map(|seed| seed.gossip.parse().ok()).collect());
+                self.adapters
+                    .fleet
+                    .gossip
+                    .add_seeds(seeds.iter().filter_map(|seed| seed.gossip.parse().ok()).collect());
                 Some(Event::Registered(seeds.into_iter().map(|seed| seed.node).collect()))
             }
         }
     }
 
-    fn of_http(&mut self, request: HttpRequest) -> Event {
+    fn on_http_request(&mut self, request: HttpRequest) -> Event {
         let mut ticket = |answer| {
             self.tickets += 1;
             self.answers.retain(|_, waiting| !waiting.is_closed());
@@ -216,24 +221,24 @@ impl EventLoop {
             Ticket(self.tickets)
         };
         match request {
-            HttpRequest::Drain { order, answer } => Event::DrainOrdered { ticket: ticket(answer), order },
-            HttpRequest::Undrain { answer } => Event::UndrainOrdered { ticket: ticket(answer) },
+            HttpRequest::Drain { order, answer } => Event::DrainRequested { ticket: ticket(answer), order },
+            HttpRequest::Undrain { answer } => Event::UndrainRequested { ticket: ticket(answer) },
             HttpRequest::Control { order, paused, answer } => {
-                self.then_answer(answer, move |node| node.control(order.role).cloned());
-                Event::ControlOrdered { order, paused }
+                self.reply_later(answer, move |node| node.control(order.role).cloned());
+                Event::ControlRequested { order, paused }
             }
             HttpRequest::Renew { order, answer } => {
-                self.then_answer(answer, move |node| node.control(order.role).cloned());
-                Event::RenewalOrdered { order }
+                self.reply_later(answer, move |node| node.control(order.role).cloned());
+                Event::RenewalRequested { order }
             }
             HttpRequest::Protect { protected, answer } => {
-                self.then_answer(answer, |node| Some(node.member_view()));
-                Event::ProtectOrdered { protected }
+                self.reply_later(answer, |node| Some(node.member_view()));
+                Event::ProtectRequested { protected }
             }
             HttpRequest::Forget { stream, answer } => {
                 let was_known = self.node.remembers(self.clock.mono(), &stream);
-                self.then_answer(answer, move |node| Some(Forgotten { node: node.id().clone(), was_known }));
-                Event::ForgetOrdered { stream }
+                self.reply_later(answer, move |node| Some(Forgotten { node: node.id().clone(), was_known }));
+                Event::ForgetRequested { stream }
             }
             HttpRequest::WorkerReport(report) => Event::WorkerReport { report, via: Via::Http },
         }
@@ -241,22 +246,22 @@ impl EventLoop {
 
     /// Queues a response that is computed after the node has handled the request. The client may have disconnected by
     /// then.
-    fn then_answer<T: 'static>(&mut self, to: oneshot::Sender<T>, says: impl FnOnce(&Node) -> Option<T> + 'static) {
-        self.controls.push(Box::new(|node| {
-            if let Some(answer) = says(node) {
+    fn reply_later<T: 'static>(&mut self, to: oneshot::Sender<T>, response: impl FnOnce(&Node) -> Option<T> + 'static) {
+        self.pending_replies.push(Box::new(|node| {
+            if let Some(answer) = response(node) {
                 _ = to.send(answer);
             }
         }));
     }
 
     async fn read_machine(&mut self) {
-        if self.machine_read.is_none_or(|read| read.elapsed() >= MACHINE_EVERY) {
+        if self.machine_read.is_none_or(|read| read.elapsed() >= MACHINE_SAMPLE_INTERVAL) {
             self.machine_read = Some(Instant::now());
-            let sample = self.edges.server.machine.sample();
-            let fetched = self.edges.api.recordings_fetched.load(Ordering::Relaxed);
-            let sent = self.edges.fleet.resolver.as_ref().is_some_and(|resolver| resolver.has_sent());
-            let diagnostics = Event::Diagnostics(self.edges.diagnostics.look());
-            let names = self.edges.fleet.names.news().map(Event::Names);
+            let sample = self.adapters.server.machine.sample();
+            let fetched = self.adapters.api.recordings_fetched.load(Ordering::Relaxed);
+            let sent = self.adapters.fleet.resolver.as_ref().is_some_and(|resolver| resolver.has_sent());
+            let diagnostics = Event::Diagnostics(self.adapters.diagnostics.problems());
+            let names = self.adapters.fleet.names.take_update().map(Event::Names);
             let seen = [Event::Machine(sample), Event::RecordingsFetched(fetched), diagnostics];
             for event in seen.into_iter().chain(sent.then_some(Event::SentToOwner)).chain(names) {
                 let effects = self.node.apply(self.now(), event);
@@ -265,17 +270,17 @@ impl EventLoop {
         }
     }
 
-    fn tick_every(&self) -> Duration {
+    fn tick_interval(&self) -> Duration {
         match *self.pace.borrow() {
-            Pace::Calm => Duration::from_secs(1),
-            Pace::Brisk => BRISK,
+            Pace::Normal => Duration::from_secs(1),
+            Pace::Fast => FAST_TICK,
         }
     }
 
     /// Returns the node's next deadline, which may fall between two ticks.
     fn wake(&self) -> Instant {
         let now = self.clock.mono();
-        let wait = self.node.wake().map_or(Duration::from_secs(1), |wake| wake.since(now));
+        let wait = self.node.next_wake().map_or(Duration::from_secs(1), |wake| wake.since(now));
         Instant::now() + wait
     }
 
@@ -287,31 +292,31 @@ impl EventLoop {
     /// they received.
     async fn stop(mut self) {
         let effects = self.node.stop(self.now());
-        let is_release = |effect: &Effect| matches!(effect, Effect::Lease(order) if order.ask.is_release());
-        let gives_up = effects.iter().any(is_release);
+        let is_release = |effect: &Effect| matches!(effect, Effect::Lease(order) if order.operation.is_release());
+        let releases_lease = effects.iter().any(is_release);
         self.perform(effects).await;
         self.save().await;
-        self.edges.files.availability.flush(self.node.availability_record(), STOP_WITHIN).await;
-        if let Some(registry) = &self.edges.fleet.registry {
-            registry.flush(STOP_WITHIN).await;
+        self.adapters.files.availability.flush(self.node.availability_record(), FLUSH_TIMEOUT).await;
+        if let Some(registry) = &self.adapters.fleet.registry {
+            registry.flush(FLUSH_TIMEOUT).await;
         }
-        if gives_up {
-            self.edges.fleet.gossip.be_heard().await;
+        if releases_lease {
+            self.adapters.fleet.gossip.flush().await;
         }
-        self.edges.api.webhooks.flush(STOP_WITHIN).await;
+        self.adapters.api.webhooks.flush(FLUSH_TIMEOUT).await;
         if self.exit || self.node.is_offline() {
-            tokio::time::sleep(LAST_LOOK).await;
+            tokio::time::sleep(EXIT_LINGER).await;
         }
         // A drained node leaves permanently, unless the drain kept its machine. Any other node may return soon.
-        if self.node.leaves_for_good() {
-            self.edges.fleet.gossip.leave().await;
+        if self.node.is_leaving_permanently() {
+            self.adapters.fleet.gossip.leave().await;
         } else {
-            self.edges.fleet.gossip.stop().await;
+            self.adapters.fleet.gossip.stop().await;
         }
     }
 }
 
-async fn from_some<T>(events: &mut Option<mpsc::Receiver<T>>) -> Option<T> {
+async fn recv_optional<T>(events: &mut Option<mpsc::Receiver<T>>) -> Option<T> {
     match events {
         Some(events) => events.recv().await,
         None => std::future::pending().await,

@@ -59,7 +59,7 @@ pub fn registry(bytes: &[u8]) {
 /// Parses one camera of a Redis inventory. The password directory does not exist, so no file is read.
 pub fn inventory(bytes: &[u8]) {
     let fields = [("camera".to_owned(), String::from_utf8_lossy(bytes).into_owned())].into();
-    let _ = Inventory::of_fields(&fields, Path::new("/nowhere"), &ClusterKey::new([1; 32]));
+    let _ = Inventory::from_fields(&fields, Path::new("/nowhere"), &ClusterKey::new([1; 32]));
 }
 
 /// Parses an operator's additional MediaMTX settings.
@@ -81,7 +81,7 @@ mod tests {
     ];
 
     /// Valid inputs for the parsers, which the test corrupts.
-    const GOOD: [&[u8]; 13] = [
+    const VALID_INPUTS: [&[u8]; 13] = [
         b"DESCRIBE rtsp://127.0.0.1:8700/site/cam1 RTSP/1.0\r\nCSeq: 3\r\nContent-Length: 4\r\n\r\nbody$\x00\x00\x02ab",
         b"\x00\x00\x00\x10ftypiso6\x00\x00\x00\x00\x00\x00\x00\x10moov\x00\x00\x00\x08mvhd\x00\x00\x00\x08moof",
         br#"{"worker":"w","stream":"cam1","node":"d1","leg":"l1","owner":"i1","url":"rtsp://h/s","updated":1}"#,
@@ -104,8 +104,8 @@ mod tests {
         }
 
         #[test]
-        fn corrupted_input_does_not_make_a_parser_panic(good in 0..GOOD.len(), at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>()) {
-            let mut bytes = GOOD[good].to_vec();
+        fn corrupted_input_does_not_make_a_parser_panic(good in 0..VALID_INPUTS.len(), at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>()) {
+            let mut bytes = VALID_INPUTS[good].to_vec();
             let at = at.index(bytes.len());
             bytes[at] = byte;
             if cut {

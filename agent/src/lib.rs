@@ -4,10 +4,10 @@
 //! [`node`] makes every decision and performs no I/O. `adapter` contains the I/O code, and `event_loop` passes events
 //! and effects between the two.
 
+mod adapter;
 mod command;
 pub mod command_line;
 mod config;
-mod edge;
 mod event_loop;
 #[doc(hidden)]
 pub mod fuzzing;

@@ -13,27 +13,29 @@ use mtxfleet_wire::Role;
 
 /// Reads the policy in `[ingestion]` or `[distribution]`, with `policy` supplying the defaults. `cluster_min` is the
 /// value of `cluster.min_ROLE`, or `None` if it is unknown.
-pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, least: Option<u32>) -> Policy {
+pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, cluster_min: Option<u32>) -> Policy {
     section.about("The [scaling policy](simulate.md#the-rule) of this role.");
-    let least_key = format!("cluster.min_{role}");
-    policy.min = least.unwrap_or(policy.min).max(1);
-    let has_good_keys = keys::read(section, &mut policy, &format!("`{least_key}`"));
+    let cluster_min_key = format!("cluster.min_{role}");
+    policy.min = cluster_min.unwrap_or(policy.min).max(1);
+    let has_good_keys = keys::read(section, &mut policy, &format!("`{cluster_min_key}`"));
     let tables = section.tables("schedule");
     policy.schedules = tables.iter().filter_map(|table| schedule(table, 1..=1000, 0.0..=1000.0)).collect();
-    if !has_good_keys || !tables.iter().all(Section::is_good) {
+    if !has_good_keys || !tables.iter().all(Section::is_valid) {
         return policy;
     }
-    let under = |min: u32| least.filter(|least| min < *least);
-    if let Some(least) = under(policy.min) {
+    let under = |min: u32| cluster_min.filter(|cluster_min| min < *cluster_min);
+    if let Some(cluster_min) = under(policy.min) {
         let problem =
-            format!("{} is below {least_key} ({least}), which no drain may go under; raise it", policy.min);
+            format!("{} is below {cluster_min_key} ({cluster_min}), which no drain may go under; raise it", policy.min);
         section.refuse("min", problem);
         return policy;
     }
     for schedule in &policy.schedules {
-        if let Some(least) = schedule.min.and_then(under) {
-            let problem =
-                format!("{:?}: its min is below {least_key} ({least}), which no drain may go under; raise it", schedule.name);
+        if let Some(cluster_min) = schedule.min.and_then(under) {
+            let problem = format!(
+                "{:?}: its min is below {cluster_min_key} ({cluster_min}), which no drain may go under; raise it",
+                schedule.name
+            );
             section.refuse("schedule", problem);
             return policy;
         }
@@ -61,16 +63,21 @@ fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclu
     let time_zone = section
         .key("time_zone", "Time zone of `cron`, such as `Europe/Berlin`. Daylight saving time is taken into account.")
         .text("UTC", text);
-    let lasts =
-        section.key("lasts", "How long the schedule stays active after each start, from 1m to 31d.").required("6h", units::duration);
+    let lasts = section
+        .key("lasts", "How long the schedule stays active after each start, from 1m to 31d.")
+        .required("6h", units::duration);
     // Unset keys keep the policy's values.
     let min = section
-        .key("min", "Replaces the policy's `min` while the schedule is active. If schedules overlap, the highest value \
-         applies.")
+        .key(
+            "min",
+            "Replaces the policy's `min` while the schedule is active. If schedules overlap, the highest value \
+         applies.",
+        )
         .optional_integer(nodes.clone());
     let max = section.key("max", "Replaces the policy's `max` while the schedule is active. If schedules overlap, the highest value applies.").optional_integer(nodes);
     let spare = section.key("spare", "Replaces the policy's `spare` while the schedule is active. If schedules overlap, the highest value applies.").optional_number(spare);
-    let inhibit_scale_down = section.key("inhibit_scale_down", "Do not remove nodes while the schedule is active.").flag(false);
+    let inhibit_scale_down =
+        section.key("inhibit_scale_down", "Do not remove nodes while the schedule is active.").flag(false);
     let (min, max) = (min.map(|nodes| nodes as u32), max.map(|nodes| nodes as u32));
     Some(Schedule { name: name?, cron: cron?, time_zone, lasts: lasts?, min, max, spare, inhibit_scale_down })
 }
@@ -88,15 +95,15 @@ fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> Resul
             Role::Distribution => "min_distribution",
         };
         // Without a `[cluster]` section the minimum is unknown. With one, the key's default applies.
-        let least = cluster.is_there().then(|| cluster.key(min, "").integer(defaults.min.into(), 0..=1000));
-        let least = least.filter(|_| cluster.is_good());
+        let cluster_min = cluster.is_present().then(|| cluster.key(min, "").integer(defaults.min.into(), 0..=1000));
+        let cluster_min = cluster_min.filter(|_| cluster.is_valid());
         let section = root.table(role.as_str());
         cluster.ignore();
         root.ignore();
         if role == Role::Distribution {
-            section.leave(&["source", "relay_max_streams"]);
+            section.allow_keys(&["source", "relay_max_streams"]);
         }
-        policy(&section, role, defaults, least.map(|nodes| nodes as u32))
+        policy(&section, role, defaults, cluster_min.map(|nodes| nodes as u32))
     })
 }
 

@@ -12,14 +12,14 @@ mod members;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::figure::{Figure, cpu_seconds, resident_kib};
+use crate::measurement::{Measurement, cpu_seconds, resident_kib};
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::node::Node;
-use mtxfleet_tests::lab::process::{Process, Recipe};
-use mtxfleet_tests::lab::wait::wait_for;
-use mtxfleet_tests::lab::{Lab, leadership, programs};
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::node::Node;
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
+use mtxfleet_tests::cluster::wait::wait_for;
+use mtxfleet_tests::cluster::{TestCluster, leadership, programs};
 use mtxfleet_wire::Role;
 
 const PATHS: &str = "200,1000";
@@ -27,10 +27,10 @@ const MEMBERS: usize = 30;
 const MEASURE_FOR: u64 = 60;
 /// The benchmark fails if the agent uses more than this multiple of the baseline's CPU. The goal is parity, but both
 /// vary by a tenth between runs.
-const OF_THE_PEER: f64 = 1.2;
+const MAX_CPU_RATIO: f64 = 1.2;
 /// The time allowed for the agent to sample hundreds of new paths and gossip them.
-const SETTLES_WITHIN: Duration = Duration::from_secs(10);
-const FLOWING_WITHIN: Duration = Duration::from_secs(180);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
@@ -41,7 +41,7 @@ pub async fn run() -> Result<()> {
     let measure_for = Duration::from_secs(number("MTXFLEET_BENCH_SECONDS", MEASURE_FOR)?);
 
     // The balancer sends the camera to one ingestion node, and the other ingestion node pulls it many times.
-    let builder = Lab::builder().ingestion(2).distribution(2).cameras([CameraKind::H264]);
+    let builder = TestCluster::builder().ingestion(2).distribution(2).cameras([CameraKind::H264]);
     let lab = builder.settings(leadership::settings()).start().await?;
     let on = lab.server.kind.to_string();
     let mut owner = None;
@@ -53,11 +53,11 @@ pub async fn run() -> Result<()> {
     let owner = owner.context("no node has the camera")?;
     let node = lab.of_role(Role::Ingestion).find(|node| node.id != owner.id).context("there are two")?;
 
-    let config = std::fs::read_to_string(lab.folder().join(node.id.as_str()).join("mtxfleet.toml"))?;
+    let config = std::fs::read_to_string(lab.directory().join(node.id.as_str()).join("mtxfleet.toml"))?;
     let seed = members::value(&config, "[gossip]", "listen")?.parse()?;
     let fleet = members::Fleet::of(&config, seed, owner.server.at.rtsp)?;
     let _gossiping = members::start(&fleet, members.saturating_sub(lab.nodes.len())).await?;
-    wait_for(format!("{members} members"), FLOWING_WITHIN, async || -> Result<()> {
+    wait_for(format!("{members} members"), STARTUP_TIMEOUT, async || -> Result<()> {
         let seen = node.agent.fleet().await?.members.len();
         ensure!(seen >= members, "{seen} of {members}");
         Ok(())
@@ -66,38 +66,40 @@ pub async fn run() -> Result<()> {
 
     let client = reqwest::Client::builder().timeout(Duration::from_secs(10)).build()?;
     let peer_at = Loopback::next().port()?;
-    let exporter = Recipe::new("node-exporter", programs::find("prometheus-node-exporter")?)
+    let exporter = ProcessSpec::new("node-exporter", programs::find("prometheus-node-exporter")?)
         .args([format!("--web.listen-address={peer_at}")])
         .start(&lab.logs())?;
     let pages = [format!("http://{}/metrics", node.agent.http), format!("http://{peer_at}/metrics")];
     wait_for("node-exporter to answer", Duration::from_secs(10), async || client.get(&pages[1]).send().await.map(drop))
         .await?;
 
-    let settings = lab.folder().join(node.id.as_str()).join("mediamtx.yml");
+    let settings = lab.directory().join(node.id.as_str()).join("mediamtx.yml");
     let mut missed = Vec::new();
     for paths in paths {
         pull(&settings, owner, paths)?;
         let flowing = format!("{paths} paths to flow");
-        wait_for(flowing, FLOWING_WITHIN, async || -> Result<()> {
+        wait_for(flowing, STARTUP_TIMEOUT, async || -> Result<()> {
             let streams = node.agent.streams().await?;
             let flowing = streams.iter().filter(|s| s.node == node.id && s.stream.flowing).count();
             ensure!(flowing >= paths, "{flowing} of {paths} at {}", node.id);
             Ok(())
         })
         .await?;
-        tokio::time::sleep(SETTLES_WITHIN).await;
+        tokio::time::sleep(SETTLE_TIME).await;
         eprintln!("{paths} paths: measuring for {} s ...", measure_for.as_secs());
         let (cpu, memory) = measure(&client, &pages, [&node.agent.process, &exporter], measure_for).await?;
         let of = format!("beside {on} with {paths} live paths, {members} members");
         let peer = "prometheus-node-exporter, scraped once a second, same run";
         let [own, peers] = cpu;
         let goal = "at most the peer's";
-        Figure::new(format!("CPU of the agent {of}"), own, "% of a core", goal).beside(peer, peers).print();
-        if own > peers * OF_THE_PEER {
+        Measurement::new(format!("CPU of the agent {of}"), own, "% of a core", goal).with_baseline(peer, peers).print();
+        if own > peers * MAX_CPU_RATIO {
             missed.push(format!("CPU {of}: {own:.2} % of a core, the peer {peers:.2}"));
         }
         let [own, peers] = memory;
-        Figure::new(format!("memory (RSS) of the agent {of}"), own, "MiB", "stated").beside(peer, peers).print();
+        Measurement::new(format!("memory (RSS) of the agent {of}"), own, "MiB", "stated")
+            .with_baseline(peer, peers)
+            .print();
     }
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     Ok(())
@@ -118,9 +120,9 @@ fn pull(settings: &Path, owner: &Node, paths: usize) -> Result<()> {
     let before = std::fs::read_to_string(settings)?;
     let (head, all_others) = before.split_once("\npaths:\n").context("no paths")?;
     let all_others = all_others.lines().filter(|line| !line.starts_with("  copy")).collect::<Vec<_>>().join("\n");
-    let beside = settings.with_extension("new");
-    std::fs::write(&beside, format!("{head}\npaths:\n{copies}{all_others}\n"))?;
-    Ok(std::fs::rename(beside, settings)?)
+    let temp_path = settings.with_extension("new");
+    std::fs::write(&temp_path, format!("{head}\npaths:\n{copies}{all_others}\n"))?;
+    Ok(std::fs::rename(temp_path, settings)?)
 }
 
 /// Returns the CPU use (percent of a core) and the peak memory (MiB) of both processes.

@@ -10,15 +10,15 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, ensure};
 use mediamtx_config::{Frontend, Server};
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::balancer::{Balancer, Web};
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::balancer::{Balancer, Web};
 use mtxfleet_wire::fnv1a;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 const FLEETS: usize = 20;
 const NODES: usize = 8;
@@ -47,44 +47,44 @@ pub async fn run() -> Result<()> {
     open_many_files()?;
     let (mut by_stream, mut by_load, mut mixed) = (Vec::new(), Vec::new(), Vec::new());
     for fleet in 0..FLEETS {
-        let [hashed, spread, beside] = measure(fleet).await?;
+        let [hashed, spread, with_hls] = measure(fleet).await?;
         eprintln!(
             "fleet {fleet}: {:.3}, {:.3} by leastconn, {:.3} with HLS",
-            hashed.amplification, spread.amplification, beside.amplification
+            hashed.amplification, spread.amplification, with_hls.amplification
         );
         by_stream.push(hashed);
         by_load.push(spread);
-        mixed.push(beside);
+        mixed.push(with_hls);
     }
     let (hashed, least) = (sorted(&by_stream, |one| one.amplification), sorted(&by_load, |one| one.amplification));
     let (busiest, even) = (sorted(&by_stream, |one| one.busiest), sorted(&by_load, |one| one.busiest));
     let what = format!("{READERS} readers of {CAMERAS} cameras at {NODES} nodes, {FLEETS} fleets");
     let (median, worst, busiest) = (hashed[FLEETS / 2], hashed[FLEETS - 1], busiest[FLEETS - 1]);
-    Figure::new(format!("streams pulled over the fewest possible, median: {what}"), median, "times", "1.25")
-        .beside("balance leastconn", least[FLEETS / 2])
+    Measurement::new(format!("streams pulled over the fewest possible, median: {what}"), median, "times", "1.25")
+        .with_baseline("balance leastconn", least[FLEETS / 2])
         .print();
-    Figure::new(format!("the same, worst: {what}"), worst, "times", "1.5")
-        .beside("balance leastconn", least[FLEETS - 1])
+    Measurement::new(format!("the same, worst: {what}"), worst, "times", "1.5")
+        .with_baseline("balance leastconn", least[FLEETS - 1])
         .print();
-    Figure::new(format!("readers of the busiest node over the mean, worst: {what}"), busiest, "times", "1.5")
-        .beside("balance leastconn", even[FLEETS - 1])
+    Measurement::new(format!("readers of the busiest node over the mean, worst: {what}"), busiest, "times", "1.5")
+        .with_baseline("balance leastconn", even[FLEETS - 1])
         .print();
     let (pulled, here) = (sorted(&mixed, |one| one.amplification), sorted(&mixed, |one| one.busiest));
-    Figure::new(
+    Measurement::new(
         format!("streams pulled, one reader of {BY_HLS} by HLS, median: {what}"),
         pulled[FLEETS / 2],
         "times",
         "1.25",
     )
-    .beside("all by RTSP", median)
+    .with_baseline("all by RTSP", median)
     .print();
-    Figure::new(
+    Measurement::new(
         format!("readers of the busiest node, one of {BY_HLS} by HLS, worst: {what}"),
         here[FLEETS - 1],
         "times",
         "1.5",
     )
-    .beside("all by RTSP", busiest)
+    .with_baseline("all by RTSP", busiest)
     .print();
     ensure!(median <= 1.25 && worst <= 1.5, "streams are pulled {median:.2} times, {worst:.2} at worst");
     ensure!(busiest <= 1.5, "one node has {busiest:.3} times the readers of the mean");
@@ -96,10 +96,10 @@ pub(crate) fn open_many_files() -> Result<()> {
     Ok(setrlimit(Resource::Nofile, Rlimit { current: limit.maximum.or(Some(FILES)), ..limit })?)
 }
 
-fn sorted(spreads: &[Spread], figure: fn(&Spread) -> f64) -> Vec<f64> {
-    let mut figures: Vec<f64> = spreads.iter().map(figure).collect();
-    figures.sort_by(f64::total_cmp);
-    figures
+fn sorted(spreads: &[Spread], metric: fn(&Spread) -> f64) -> Vec<f64> {
+    let mut values: Vec<f64> = spreads.iter().map(metric).collect();
+    values.sort_by(f64::total_cmp);
+    values
 }
 
 /// Measures three configurations: hashing by stream, `leastconn` (which the balancer uses for cameras), and hashing by
@@ -118,7 +118,7 @@ async fn measure(fleet: usize) -> Result<[Spread; 3]> {
         nodes.push(Arc::clone(&asked));
         tasks.spawn(serve(rtsp, Arc::clone(&asked), "RTSP/1.0 200 OK\r\nCSeq: 1\r\n\r\n"));
         tasks.spawn(serve(hls, asked, PLAYLIST));
-        tasks.spawn(say_ready(agent));
+        tasks.spawn(serve_agent_check(agent));
     }
     let mut loopback = Loopback::next();
     let frontend = |bind| Frontend { bind, servers: players.clone() };
@@ -205,7 +205,7 @@ pub(crate) async fn serve(listener: TcpListener, asked: Asked, answer: &'static 
     }
 }
 
-async fn say_ready(listener: TcpListener) {
+async fn serve_agent_check(listener: TcpListener) {
     while let Ok((mut stream, _)) = listener.accept().await {
         _ = stream.read(&mut [0; 256]).await;
         _ = stream.write_all(b"ready up 100%\n").await;

@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_ai_client::StreamConfig;
+use mtxfleet_tests::cluster::TestCluster;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::worker::Worker;
 use mtxfleet_tests::compare::Arrival;
-use mtxfleet_tests::lab::Lab;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::worker::Worker;
-use mtxfleet_tests::odd_camera::{Habit, OddCamera};
+use mtxfleet_tests::quirky_camera::{Quirk, QuirkyCamera};
 use mtxfleet_tests::server_binary;
 use mtxfleet_wire::{NodeId, Role};
 
-use crate::figure::number;
-use crate::ingestion::{Bare, FRAMES, KEYFRAMES, MARGIN, again, judge};
+use crate::ingestion::{Bare, FRAMES, KEYFRAMES, MARGIN, judge, recovery_time};
+use crate::measurement::number;
 
 /// The allowed recovery time in seconds, in addition to the wait for a keyframe.
 const RESTARTED_WITHIN: f64 = 1.0;
@@ -37,18 +37,18 @@ pub async fn run() -> Result<()> {
     let bare = Bare::start(&server)?;
     let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"".to_owned();
     let settings = Settings { relaying: vec!["dist-2"], cameras, ..Settings::default() };
-    let lab = Lab::builder().distribution(2).settings(settings).server(server).start().await?;
+    let lab = TestCluster::builder().distribution(2).settings(settings).server(server).start().await?;
     let owner = lab.of_role(Role::Ingestion).next().context("there is one")?;
-    let ours = OddCamera::start(owner.server.at.rtsp, "cam", Habit::None).await?;
-    let of_bare = wait_for("the servers without a fleet", PATIENCE, async || {
-        OddCamera::start(bare.ingestion, "cam", Habit::None).await
+    let ours = QuirkyCamera::start(owner.server.at.rtsp, "cam", Quirk::None).await?;
+    let of_bare = wait_for("the servers without a fleet", TIMEOUT, async || {
+        QuirkyCamera::start(bare.ingestion, "cam", Quirk::None).await
     })
     .await?;
-    lab.wait_owned("cam", &owner.id, PATIENCE).await?;
+    lab.wait_owned("cam", &owner.id, TIMEOUT).await?;
     // The baseline server also acts as a pulled camera, which disconnects when its own camera does.
     let entry = format!("[[camera]]\nname = \"pulled\"\nurl = \"rtsp://{}/cam\"\n", bare.ingestion);
-    std::fs::write(lab.folder().join("cameras.toml"), entry)?;
-    lab.wait_owned("pulled", &owner.id, PATIENCE).await?;
+    std::fs::write(lab.directory().join("cameras.toml"), entry)?;
+    lab.wait_owned("pulled", &owner.id, TIMEOUT).await?;
     let plain = |at: SocketAddr, stream: &str| -> SoFar {
         let reader = ReconnectingReader::start(&format!("rtsp://{at}/{stream}"));
         Box::new(move || reader.so_far())
@@ -75,13 +75,13 @@ pub async fn run() -> Result<()> {
             of_bare.restart();
         }
         let mut took = vec![None; readers.len()];
-        wait_for("all readers to have frames again", PATIENCE, async || -> Result<()> {
+        wait_for("all readers to have frames again", TIMEOUT, async || -> Result<()> {
             for (took, (_, so_far, camera, _)) in took.iter_mut().zip(&readers) {
-                let (sent, got) = (camera.sent.pictures(), so_far());
+                let (sent, got) = (camera.sent.frames(), so_far());
                 let last = sent.iter().filter(|frame| frame.at > restarted + MARGIN).map(|frame| frame.hash);
                 let new: HashSet<u64> = last.collect();
                 if took.is_none() && got.iter().rev().take(FRAMES).any(|frame| new.contains(&frame.hash)) {
-                    *took = Some(again(&sent, &got, restarted));
+                    *took = Some(recovery_time(&sent, &got, restarted));
                 }
             }
             ensure!(took.iter().all(Option::is_some), "{took:?}");
@@ -96,8 +96,8 @@ pub async fn run() -> Result<()> {
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
-    let missed = longest.iter().zip(&readers).skip(1).map(|(seconds, (who, .., within))| {
-        let what = format!("longest without frames, {count} restarts of a camera in 0.2 s: {who}");
+    let missed = longest.iter().zip(&readers).skip(1).map(|(seconds, (reader_label, .., within))| {
+        let what = format!("longest without frames, {count} restarts of a camera in 0.2 s: {reader_label}");
         let peer = ("plain readers of MediaMTX that pulls from MediaMTX, without a fleet", longest[0]);
         judge(what, *seconds, within + KEYFRAMES, peer)
     });

@@ -7,16 +7,16 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use crate::figure::{Figure, number};
+use crate::measurement::{Measurement, number};
 use anyhow::{Context as _, Result, ensure};
+use mtxfleet_tests::cluster::TestCluster;
+use mtxfleet_tests::cluster::audience::{Audience, PerCamera, ReaderResult};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::worker_process::WorkerProcess;
 use mtxfleet_tests::compare::{self, Arrival, Comparison};
-use mtxfleet_tests::lab::Lab;
-use mtxfleet_tests::lab::audience::{Audience, PerCamera, ReaderResult};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::worker_process::WorkerProcess;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::{NodeId, Role};
 
@@ -47,32 +47,32 @@ pub async fn run() -> Result<()> {
 }
 
 /// Kills a node's server and agent, awaits `after`, and then restarts both.
-pub async fn crash(lab: &mut Lab, node: &NodeId, after: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
+pub async fn crash(lab: &mut TestCluster, node: &NodeId, after: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
     kill(lab, node)?;
     after().await?;
     bring_back(lab, node).await
 }
 
 /// Kills a node's server and agent.
-pub fn kill(lab: &mut Lab, node: &NodeId) -> Result<()> {
+pub fn kill(lab: &mut TestCluster, node: &NodeId) -> Result<()> {
     let there = lab.node_mut(node)?;
     there.server.process.kill();
     there.agent.process.kill();
     Ok(())
 }
 
-pub async fn bring_back(lab: &mut Lab, node: &NodeId) -> Result<()> {
+pub async fn bring_back(lab: &mut TestCluster, node: &NodeId) -> Result<()> {
     let there = lab.node_mut(node)?;
     there.server.process.restart()?;
     there.server.wait_ready().await?;
     there.restart_agent().await?;
-    lab.wait_in_service(node, PATIENCE).await
+    lab.wait_in_service(node, TIMEOUT).await
 }
 
 async fn one_leg(server: ServerBinary, count: usize) -> Result<Vec<String>> {
-    let builder = Lab::builder().cameras(CameraKind::DEMO).settings(Settings::demo()).server(server);
+    let builder = TestCluster::builder().cameras(CameraKind::DEMO).settings(Settings::demo()).server(server);
     let mut lab = builder.start().await?;
-    let audience = Audience::gather(&lab, PerCamera { workers: 1, controls: 1, viewers: 0 }).await?;
+    let audience = Audience::start(&lab, PerCamera { workers: 1, controls: 1, viewers: 0 }).await?;
     audience.wait_for_more(AT_REST, WITHIN).await?;
     let mut met = 0;
     for number in 1..=count {
@@ -89,12 +89,12 @@ async fn one_leg(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     let most = |rows: &[ReaderResult], of: fn(&Comparison) -> u64| {
         rows.iter().map(|r| of(&r.frames)).max().unwrap_or_default() as f64
     };
-    Figure::new(format!("legs killed, {crashes}"), met as f64, "legs", "none").print();
-    Figure::new(format!("frames lost by workers, {crashes}"), sum(&results.workers, |f| f.lost), "frames", "0")
-        .beside(peer, sum(&results.control, |f| f.lost))
+    Measurement::new(format!("legs killed, {crashes}"), met as f64, "legs", "none").print();
+    Measurement::new(format!("frames lost by workers, {crashes}"), sum(&results.workers, |f| f.lost), "frames", "0")
+        .with_baseline(peer, sum(&results.control, |f| f.lost))
         .print();
     let wrong = |f: &Comparison| f.duplicated + f.out_of_order + f.foreign;
-    Figure::new(
+    Measurement::new(
         format!("frames twice, out of order or damaged, {crashes}"),
         sum(&results.workers, wrong),
         "frames",
@@ -103,14 +103,14 @@ async fn one_leg(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     .print();
     let pause = most(&results.workers, |f| f.longest_delay_ms);
     let what = format!("longest extra pause of a worker, {crashes}");
-    Figure::new(&what, pause, "ms", format!("at most {ONE_LEG_PAUSE_MS}")).print();
-    Figure::new(
+    Measurement::new(&what, pause, "ms", format!("at most {ONE_LEG_PAUSE_MS}")).print();
+    Measurement::new(
         format!("longest time between two frames at a worker, {crashes}"),
         most(&results.workers, |f| f.longest_pause_ms),
         "ms",
         format!("none; the cameras' own longest was {} ms", most(&results.workers, |f| f.camera_pause_ms)),
     )
-    .beside(peer, most(&results.control, |f| f.longest_pause_ms))
+    .with_baseline(peer, most(&results.control, |f| f.longest_pause_ms))
     .print();
     let mut missed: Vec<String> =
         results.imperfect().map(|row| format!("{}: {:?} {:?}", row.worker, row.frames, row.discontinuities)).collect();
@@ -124,7 +124,7 @@ async fn one_leg(server: ServerBinary, count: usize) -> Result<Vec<String>> {
 }
 
 async fn two_legs(server: ServerBinary, count: usize) -> Result<Vec<String>> {
-    let mut lab = Lab::builder().cameras([CameraKind::H264]).server(server).start().await?;
+    let mut lab = TestCluster::builder().cameras([CameraKind::H264]).server(server).start().await?;
     let truth = lab.record_camera("cam1").await?;
     wait_for("the camera's frames", WITHIN, async || if truth.receives() { Ok(()) } else { Err("none") }).await?;
     let worker = lab.redundant_worker("anpr-1", "cam1").await?;
@@ -166,14 +166,14 @@ async fn two_legs(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     let found = compare::compare(&truth.arrivals, &recording.arrivals, recording.ended)?;
     let (machine, own) = lateness(&by_content(&truth.arrivals), &seen, &recording.arrivals, &killed);
     let crashes = format!("{count} SIGKILLs of a distribution node, two legs");
-    Figure::new(format!("frames lost by a worker, {crashes}"), found.lost as f64, "frames", "0").print();
+    Measurement::new(format!("frames lost by a worker, {crashes}"), found.lost as f64, "frames", "0").print();
     let allowed = 2 * found.frame_interval_ms + 50;
     let goal = format!("at most {allowed} ms");
     let name = format!("longest extra pause of a worker, {crashes}");
-    Figure::new(name, found.longest_delay_ms as f64, "ms", &goal)
-        .beside("plain reader at the node that went on, same frames", machine)
+    Measurement::new(name, found.longest_delay_ms as f64, "ms", &goal)
+        .with_baseline("plain reader at the node that went on, same frames", machine)
         .print();
-    Figure::new(format!("the same, beyond that plain reader, {crashes}"), own, "ms", "none").print();
+    Measurement::new(format!("the same, beyond that plain reader, {crashes}"), own, "ms", "none").print();
     let mut missed = Vec::new();
     if !found.is_perfect() {
         missed.push(format!("two legs: {found:?} {:?}", recording.discontinuities));
@@ -215,7 +215,7 @@ fn lateness(
 }
 
 async fn workers(server: ServerBinary, count: usize) -> Result<Vec<String>> {
-    let lab = Lab::builder().cameras([CameraKind::H264WithBFrames]).server(server).start().await?;
+    let lab = TestCluster::builder().cameras([CameraKind::H264WithBFrames]).server(server).start().await?;
     let truth = lab.record_camera("cam1").await?;
     wait_for("the camera's frames", WITHIN, async || if truth.receives() { Ok(()) } else { Err("none") }).await?;
     let mut worker = WorkerProcess::start(&lab, "anpr-1", "cam1", None, true)?;
@@ -239,21 +239,21 @@ async fn workers(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     }
     more(&worker, AT_REST).await?;
     worker.process.kill();
-    let (lives, ended) = (worker.lives()?, Instant::now());
+    let (lives, ended) = (worker.runs()?, Instant::now());
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let truth: Vec<Arrival> = truth.stop().await.arrivals;
     let found = compare::compare(&truth, &lives.frames, ended)?;
     let kills = format!("a worker with checkpoints killed {count} times at random and started again");
-    Figure::new(format!("frames lost, {kills}"), found.lost as f64, "frames", "0").print();
-    Figure::new(format!("frames twice without a mark, {kills}"), found.duplicated as f64, "frames", "0").print();
-    Figure::new(
+    Measurement::new(format!("frames lost, {kills}"), found.lost as f64, "frames", "0").print();
+    Measurement::new(format!("frames twice without a mark, {kills}"), found.duplicated as f64, "frames", "0").print();
+    Measurement::new(
         format!("frames again after the last checkpoint, marked, {kills}"),
         lives.repeated as f64,
         "frames",
         "none",
     )
     .print();
-    Figure::new(format!("frames from recordings, {kills}"), lives.recorded as f64, "frames", "none").print();
+    Measurement::new(format!("frames from recordings, {kills}"), lives.recorded as f64, "frames", "none").print();
     let perfect = found.is_perfect() && lives.gaps.is_empty() && lives.errors.is_empty();
     Ok(if perfect { Vec::new() } else { vec![format!("{found:?} {:?} {:?}", lives.gaps, lives.errors)] })
 }

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::Lab;
-use mtxfleet_tests::lab::audience::{Audience, PerCamera};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::{agent, cycles};
-use mtxfleet_wire::{AvailabilityView, Subject};
+use mtxfleet_tests::cluster::TestCluster;
+use mtxfleet_tests::cluster::audience::{Audience, PerCamera};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::{agent, cycles};
+use mtxfleet_wire::{AvailabilitySubject, AvailabilityView};
 
 const CYCLES: usize = 10;
 const EACH: PerCamera = PerCamera { workers: 2, controls: 1, viewers: 0 };
@@ -26,9 +26,9 @@ pub async fn run() -> Result<()> {
     };
     ensure!(count > 0, "MTXFLEET_BENCH_CYCLES is 0: nothing to measure");
     let cameras = [CameraKind::H264, CameraKind::H264WithBFrames, CameraKind::H264WithAudio];
-    let builder = Lab::builder().cameras(cameras).settings(cycles::settings()).cloud(cycles::cloud(STEADY));
+    let builder = TestCluster::builder().cameras(cameras).settings(cycles::settings()).cloud(cycles::cloud(STEADY));
     let lab = builder.start().await?;
-    let audience = Audience::gather(&lab, EACH).await?;
+    let audience = Audience::start(&lab, EACH).await?;
     let mut met = 0;
     for number in 1..=count {
         let cycle = cycles::run(&lab, &audience).await.with_context(|| format!("cycle {number}"))?;
@@ -42,19 +42,19 @@ pub async fn run() -> Result<()> {
     };
     let handovers: u64 = results.workers.iter().filter_map(|row| row.counters).map(|counters| counters.handovers).sum();
     let of = format!("in {count} cycles of 2, 3 and 2 nodes, on {}", lab.server.kind);
-    Figure::new(
+    Measurement::new(
         format!("frames lost by {} workers {of} ({handovers} handovers)", results.workers.len()),
         sum(|frames| frames.lost),
         "frames",
         "0",
     )
-    .beside("plain readers that reconnect at once", results.lost_by_control() as f64)
+    .with_baseline("plain readers that reconnect at once", results.lost_by_control() as f64)
     .print();
-    Figure::new(format!("frames that came twice {of}"), sum(|frames| frames.duplicated), "frames", "0").print();
-    Figure::new(format!("frames sent to workers {of}"), sum(|frames| frames.sent), "frames", "").print();
+    Measurement::new(format!("frames that came twice {of}"), sum(|frames| frames.duplicated), "frames", "0").print();
+    Measurement::new(format!("frames sent to workers {of}"), sum(|frames| frames.sent), "frames", "").print();
     if let Some(lowest) = ended.iter().map(|(_, ratio)| *ratio).reduce(f64::min) {
         let figure = format!("lowest availability of {} nodes that the fleet launched and ended itself", ended.len());
-        Figure::new(figure, lowest * 100.0, "%", "100").print();
+        Measurement::new(figure, lowest * 100.0, "%", "100").print();
         ensure!(lowest > 0.999, "terminated nodes count as down: {ended:?}");
     }
     let imperfect: Vec<_> = results.imperfect().collect();
@@ -66,13 +66,15 @@ pub async fn run() -> Result<()> {
 
 /// Returns the terminated cloud nodes with their availability according to the ingestion node's agent, which updates it
 /// every minute.
-async fn ended_nodes(lab: &Lab) -> Result<Vec<(String, f64)>> {
+async fn ended_nodes(lab: &TestCluster) -> Result<Vec<(String, f64)>> {
     tokio::time::sleep(Duration::from_secs(61)).await;
     let url = lab.nodes[0].agent.url() + "/v1/availability";
     let view: AvailabilityView = agent::client().get(url).send().await?.error_for_status()?.json().await?;
     let there: Vec<String> = lab.cloud_nodes().await?.iter().map(|node| node.id.to_string()).collect();
     let node = |line: mtxfleet_wire::AvailabilityLine| match line.of {
-        Subject::Node(name) if name.starts_with("dist-") && !there.contains(&name) => Some((name, line.day.ratio()?)),
+        AvailabilitySubject::Node(name) if name.starts_with("dist-") && !there.contains(&name) => {
+            Some((name, line.day.ratio()?))
+        }
         _ => None,
     };
     Ok(view.lines.into_iter().filter_map(node).collect())

@@ -14,7 +14,7 @@ pub mod swarm;
 
 use std::time::{Duration, Instant};
 
-use crate::figure::{Figure, number};
+use crate::measurement::{Measurement, number};
 use anyhow::{Result, bail, ensure};
 use swarm::{Crash, Kind, Swarm};
 
@@ -128,7 +128,7 @@ impl<'a> Run<'a> {
         }
         let dead = self.swarm.wrong().dead - before.dead;
         let figure = format!("deaths seen in {count} stalls of 1 s, {}", self.condition);
-        Figure::new(figure, dead as f64, "count", "0").print();
+        Measurement::new(figure, dead as f64, "count", "0").print();
         Ok(())
     }
 
@@ -138,7 +138,7 @@ impl<'a> Run<'a> {
         let suspected = self.swarm.wrong().suspected - before.suspected;
         let node_seconds = time.as_secs() * self.nodes as u64;
         let figure = format!("suspicions in {node_seconds} node-seconds at rest, {}", self.condition);
-        Figure::new(figure, suspected as f64, "count", "counted").print();
+        Measurement::new(figure, suspected as f64, "count", "counted").print();
     }
 
     /// Prints the false positives of the whole run, including the crash and stall phases.
@@ -146,8 +146,8 @@ impl<'a> Run<'a> {
         let wrong = self.swarm.wrong();
         let node_seconds = self.began.elapsed().as_secs() * self.nodes as u64;
         let of = format!("in {node_seconds} node-seconds, {}", self.condition);
-        Figure::new(format!("suspicions of live nodes {of}"), wrong.suspected as f64, "count", "counted").print();
-        Figure::new(format!("wrong deaths {of}"), wrong.dead as f64, "count", "0").print();
+        Measurement::new(format!("suspicions of live nodes {of}"), wrong.suspected as f64, "count", "counted").print();
+        Measurement::new(format!("wrong deaths {of}"), wrong.dead as f64, "count", "0").print();
         if wrong.dead > 0 {
             self.missed.push(format!("{} wrong deaths {of}", wrong.dead));
         }
@@ -162,7 +162,7 @@ fn memberlist(program: &std::path::Path, nodes: usize, crashes: usize) -> Result
     let mut last = Vec::new();
     for number in 1..=crashes {
         let seen = swarm.crash(Crash::Kill, "dead", Duration::from_secs(60))?;
-        last.extend(seen.verdicts("dead").last().copied());
+        last.extend(seen.times("dead").last().copied());
         eprintln!(
             "memberlist {number}/{crashes}: dead for the last after {:.2} s",
             last.last().copied().unwrap_or_default()
@@ -181,8 +181,8 @@ struct Seen {
 
 impl Seen {
     fn add(&mut self, seen: &swarm::Outcome) {
-        for (word, into) in [("silent", &mut self.suspected), ("dead", &mut self.dead)] {
-            let times = seen.verdicts(word);
+        for (state, into) in [("silent", &mut self.suspected), ("dead", &mut self.dead)] {
+            let times = seen.times(state);
             let of = |at: usize| times.get(at.min(times.len().saturating_sub(1))).copied().unwrap_or(f64::INFINITY);
             for (which, at) in [0, times.len() / 2, usize::MAX].into_iter().enumerate() {
                 into[which].push(of(at));
@@ -190,23 +190,27 @@ impl Seen {
         }
     }
 
-    fn newest(&self, word: &str) -> f64 {
-        let of = if word == "dead" { &self.dead } else { &self.suspected };
+    fn newest(&self, state: &str) -> f64 {
+        let of = if state == "dead" { &self.dead } else { &self.suspected };
         of[2].last().copied().unwrap_or(f64::INFINITY)
     }
 
     fn print(mut self, how: &str, peer: Option<&(f64, f64)>, is_goal: bool, missed: &mut Vec<String>) {
         for (what, times, goal) in [("suspected", &mut self.suspected, 1.5), ("dead", &mut self.dead, 6.0)] {
-            for (who, times) in ["first", "median", "last"].into_iter().zip(times.iter_mut()) {
+            for (rank, times) in ["first", "median", "last"].into_iter().zip(times.iter_mut()) {
                 times.sort_by(f64::total_cmp);
                 for (name, share) in [("p50", 0.5), ("p99", 0.99), ("max", 1.0)] {
                     let value = quantile(times, share);
-                    let is_the_goal = is_goal && who == "last" && name == "p99";
+                    let is_the_goal = is_goal && rank == "last" && name == "p99";
                     let goal_text = if is_the_goal { format!("at most {goal} s") } else { "counted".to_owned() };
-                    let mut figure =
-                        Figure::new(format!("{what} by the {who} agent after {how}, {name}"), value, "s", goal_text);
-                    if let (Some((median, worst)), "dead", "last") = (peer, what, who) {
-                        figure = figure.beside(
+                    let mut figure = Measurement::new(
+                        format!("{what} by the {rank} agent after {how}, {name}"),
+                        value,
+                        "s",
+                        goal_text,
+                    );
+                    if let (Some((median, worst)), "dead", "last") = (peer, what, rank) {
+                        figure = figure.with_baseline(
                             "memberlist, LAN defaults, dead for the last",
                             if name == "p50" { *median } else { *worst },
                         );

@@ -16,23 +16,23 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, Server};
 use mtxfleet_ai_client::{Tls, Trust};
-use mtxfleet_tests::lab::Lab;
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::agent::client;
-use mtxfleet_tests::lab::media_server::{Web, rendered};
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::process::{Process, Recipe, cpu_seconds};
-use mtxfleet_tests::lab::programs;
-use mtxfleet_tests::lab::wait::wait_for;
-use mtxfleet_tests::lab::web_viewer::HlsViewer;
+use mtxfleet_tests::cluster::TestCluster;
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::agent::client;
+use mtxfleet_tests::cluster::media_server::{Web, rendered};
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec, cpu_seconds};
+use mtxfleet_tests::cluster::programs;
+use mtxfleet_tests::cluster::wait::wait_for;
+use mtxfleet_tests::cluster::web_viewer::HlsViewer;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::NodeId;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use crate::relay::cameras::{self, read_message};
-use crate::relay::readers::{Door, Watching};
+use crate::relay::readers::{Access, Watching};
 
 /// The number of readers per access method, on the node and on the baseline.
 const READERS: usize = 40;
@@ -42,7 +42,7 @@ const AT_REST: Duration = Duration::from_secs(2);
 
 const WAIT: Duration = Duration::from_secs(60);
 
-const LOGIN: (&str, &str) = ("anna", "the-viewers-s3cret");
+const CREDENTIALS: (&str, &str) = ("anna", "the-viewers-s3cret");
 
 /// The initial access settings of every node, which some nodes replace later.
 const OPEN: &str = "[access]\nbalancers = []\n[[access.user]]\nnetworks = [\"127.0.0.0/8\"]\nwatch = [\"*\"]\n";
@@ -64,19 +64,19 @@ pub async fn run() -> Result<()> {
         }
     };
     let mut stage = Stage::start(server).await?;
-    for door in stage.doors().await? {
-        let [ours, alone] = stage.measure(&door, Duration::from_secs(seconds)).await?;
-        let name = door.name;
+    for access in stage.access_methods().await? {
+        let [ours, alone] = stage.measure(&access, Duration::from_secs(seconds)).await?;
+        let name = access.name;
         let peer = "MediaMTX alone with the same file, same run";
         let cost = format!("CPU that a reader takes who comes by {name} and watches 2 Mbit/s for {seconds} s");
-        Figure::new(cost, ours.cpu_ms, "ms", "known").beside(peer, alone.cpu_ms).print();
-        Figure::new(
+        Measurement::new(cost, ours.cpu_ms, "ms", "known").with_baseline(peer, alone.cpu_ms).print();
+        Measurement::new(
             format!("until a reader by {name} gets something, median of {READERS}"),
             ours.first_ms,
             "ms",
             "known",
         )
-        .beside(peer, alone.first_ms)
+        .with_baseline(peer, alone.first_ms)
         .print();
     }
     Ok(())
@@ -84,7 +84,7 @@ pub async fn run() -> Result<()> {
 
 /// The test setup. `dist-1` is open and has TLS, `dist-2` has users, and `dist-3` uses an authentication server.
 struct Stage {
-    lab: Lab,
+    lab: TestCluster,
     folder: tempfile::TempDir,
     loopback: Loopback,
     /// The standalone baseline server for each node.
@@ -94,14 +94,14 @@ struct Stage {
 }
 
 /// One access method, with its endpoints at the node and at the baseline server.
-struct WayIn {
+struct AccessMethod {
     name: &'static str,
     node: usize,
-    at: [Reached; 2],
+    at: [Endpoint; 2],
 }
 
-enum Reached {
-    Rtsp(SocketAddr, Door),
+enum Endpoint {
+    Rtsp(SocketAddr, Access),
     /// The URL of a stream's playlist.
     Hls(String),
 }
@@ -120,7 +120,8 @@ enum Viewer {
 impl Stage {
     async fn start(server: ServerBinary) -> Result<Self> {
         let settings = Settings { mediamtx: MORE.to_owned(), more: OPEN.to_owned(), ..Settings::default() };
-        let builder = Lab::builder().ingestion(1).distribution(3).redis(None).settings(settings).server(server).web();
+        let builder =
+            TestCluster::builder().ingestion(1).distribution(3).redis(None).settings(settings).server(server).web();
         let lab = builder.start().await?;
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let camera = listener.local_addr()?;
@@ -142,46 +143,49 @@ impl Stage {
         Ok(Self { lab, folder, loopback, alone, haproxy: None, fingerprint })
     }
 
-    async fn doors(&mut self) -> Result<[WayIn; 5]> {
+    async fn access_methods(&mut self) -> Result<[AccessMethod; 5]> {
         let [certificate, key] = ["tls.crt", "tls.key"].map(|name| self.folder.path().join(name).display().to_string());
         let (node_tls, own_tls) = (self.loopback.port()?, self.loopback.port()?);
         let with_tls =
             format!("rtsps = \"{node_tls}\"\ncertificate = \"{certificate}\"\ncertificate_key = \"{key}\"\n");
         let https = format!("hlsEncryption: true\nhlsServerCert: {certificate}\nhlsServerKey: {key}\nhlsAddress:");
         let (tls_rtsp, tls_web) = self
-            .furnish(
+            .configure_node(
                 1,
                 |text| text.replace(MORE, &with_tls),
                 |file| file.replace(&node_tls.to_string(), &own_tls.to_string()).replace("hlsAddress:", &https),
             )
             .await?;
 
-        let user = format!("name = \"{}\"\npassword = \"{}\"", LOGIN.0, hashed(LOGIN.1)?);
+        let user = format!("name = \"{}\"\npassword = \"{}\"", CREDENTIALS.0, hashed(CREDENTIALS.1)?);
         let users = OPEN.replace("networks = [\"127.0.0.0/8\"]", &user);
-        let (users_rtsp, _) = self.furnish(2, |text| text.replace(OPEN, &users), |file| file).await?;
+        let (users_rtsp, _) = self.configure_node(2, |text| text.replace(OPEN, &users), |file| file).await?;
 
-        let (login_server, doorman) = (login_server().await?, self.loopback.port()?);
-        let asked = format!("[access]\nhttp = \"{login_server}\"\ndoorman = \"{doorman}\"\n");
+        let (auth_server, auth_fallback) = (auth_server().await?, self.loopback.port()?);
+        let asked = format!("[access]\nhttp = \"{auth_server}\"\ndoorman = \"{auth_fallback}\"\n");
         let (asked_rtsp, _) = self
-            .furnish(
+            .configure_node(
                 3,
                 |text| text.replace(OPEN, &asked),
-                |file| file.replace(&format!("http://{doorman}/"), &login_server),
+                |file| file.replace(&format!("http://{auth_fallback}/"), &auth_server),
             )
             .await?;
 
         let of = |node: usize| &self.lab.nodes[node].server.at;
-        let door = |tls: bool, login: bool| -> Result<Door> {
+        let access_for = |tls: bool, with_credentials: bool| -> Result<Access> {
             let trust = Trust::Certificate(self.fingerprint.clone());
             let tls = tls.then(|| Tls::new(&trust, "live.example")).transpose().map_err(anyhow::Error::msg)?;
-            Ok(Door { tls, login: login.then_some(LOGIN) })
+            Ok(Access { tls, credentials: with_credentials.then_some(CREDENTIALS) })
         };
-        let rtsp = |name, node, at: [SocketAddr; 2], tls, login| -> Result<WayIn> {
+        let rtsp = |name, node, at: [SocketAddr; 2], tls, with_credentials| -> Result<AccessMethod> {
             let [ours, alone] = at;
-            Ok(WayIn {
+            Ok(AccessMethod {
                 name,
                 node,
-                at: [Reached::Rtsp(ours, door(tls, login)?), Reached::Rtsp(alone, door(tls, login)?)],
+                at: [
+                    Endpoint::Rtsp(ours, access_for(tls, with_credentials)?),
+                    Endpoint::Rtsp(alone, access_for(tls, with_credentials)?),
+                ],
             })
         };
         let ways = [
@@ -190,22 +194,22 @@ impl Stage {
             rtsp("RTSP with a password", 2, [of(2).rtsp, users_rtsp], false, true)?,
             rtsp("RTSP with a login server", 3, [of(3).rtsp, asked_rtsp], false, true)?,
         ];
-        let before_it = self.before_hls().await?;
-        let playlist = |at: SocketAddr| Reached::Hls(format!("https://{at}/cam1/index.m3u8"));
-        let hls = WayIn { name: "HLS and HTTPS", node: 1, at: [playlist(before_it), playlist(tls_web.hls)] };
+        let before_it = self.start_hls_proxy().await?;
+        let playlist = |at: SocketAddr| Endpoint::Hls(format!("https://{at}/cam1/index.m3u8"));
+        let hls = AccessMethod { name: "HLS and HTTPS", node: 1, at: [playlist(before_it), playlist(tls_web.hls)] };
         let [plain, tls, users, asked] = ways;
         Ok([plain, tls, users, asked, hls])
     }
 
     /// Reconfigures a node and starts its baseline server. The baseline uses the node's MediaMTX configuration,
     /// modified by `other`, and reads directly from the ingestion node. Returns the baseline's addresses.
-    async fn furnish(
+    async fn configure_node(
         &mut self,
         node: usize,
         configuration: impl FnOnce(String) -> String,
         other: impl FnOnce(String) -> String,
     ) -> Result<(SocketAddr, Web)> {
-        let (folder, owner) = (self.lab.folder().to_owned(), self.lab.nodes[0].server.at.rtsp);
+        let (folder, owner) = (self.lab.directory().to_owned(), self.lab.nodes[0].server.at.rtsp);
         let node = &mut self.lab.nodes[node];
         node.reconfigure(&folder, configuration)?;
         let dir = folder.join(node.id.as_str());
@@ -234,13 +238,13 @@ impl Stage {
         let name = format!("beside-{}", node.id);
         let config = self.folder.path().join(format!("{name}.yml"));
         std::fs::write(&config, other(file))?;
-        let recipe = Recipe::new(name, &self.lab.server.path).args([config.display().to_string()]);
+        let recipe = ProcessSpec::new(name, &self.lab.server.path).args([config.display().to_string()]);
         self.alone.push(recipe.start(&self.lab.logs())?);
         Ok((rtsp, own))
     }
 
     /// Starts HAProxy in front of the node's HLS port, terminating TLS as the documentation describes.
-    async fn before_hls(&mut self) -> Result<SocketAddr> {
+    async fn start_hls_proxy(&mut self) -> Result<SocketAddr> {
         let node = &self.lab.nodes[1];
         let frontend = |bind, at| Frontend { bind, servers: vec![Server::new(node.id.as_str(), at, node.agent_check)] };
         let [rtsp, hls] = [self.loopback.port()?, self.loopback.port()?];
@@ -258,17 +262,17 @@ impl Stage {
         };
         let file = self.folder.path().join("haproxy.cfg");
         std::fs::write(&file, settings.render()?)?;
-        let recipe = Recipe::new("haproxy-tls", programs::find("haproxy")?).args(["-db", "-f"]);
+        let recipe = ProcessSpec::new("haproxy-tls", programs::find("haproxy")?).args(["-db", "-f"]);
         self.haproxy = Some(recipe.args([file.display().to_string()]).start(&self.lab.logs())?);
         Ok(hls)
     }
 
     /// Measures one access method at the node and at its baseline server.
-    async fn measure(&self, way: &WayIn, watch_for: Duration) -> Result<[Cost; 2]> {
+    async fn measure(&self, way: &AccessMethod, watch_for: Duration) -> Result<[Cost; 2]> {
         eprintln!("{} ...", way.name);
         let node = &self.lab.nodes[way.node];
         let mut ours = vec![node.server.process.pid(), node.agent.process.pid()];
-        if matches!(way.at[0], Reached::Hls(_)) {
+        if matches!(way.at[0], Endpoint::Hls(_)) {
             ours.extend(self.haproxy.as_ref().map(Process::pid));
         }
         let processes = [ours, vec![self.alone[way.node - 1].pid()]];
@@ -330,11 +334,11 @@ impl Viewer {
 }
 
 /// Opens a reader and waits for its first packet or segment.
-async fn open(at: &Reached) -> Result<Viewer> {
+async fn open(at: &Endpoint) -> Result<Viewer> {
     let opening = async {
         match at {
-            Reached::Rtsp(server, door) => Ok(Viewer::Rtsp(Watching::start(*server, "cam1", door).await?)),
-            Reached::Hls(url) => {
+            Endpoint::Rtsp(server, access) => Ok(Viewer::Rtsp(Watching::start(*server, "cam1", access).await?)),
+            Endpoint::Hls(url) => {
                 // Use a separate connection, as a real player would.
                 let player = reqwest::Client::builder().tls_danger_accept_invalid_certs(true).build()?;
                 let mut viewer = HlsViewer::at(url.clone(), player);
@@ -346,7 +350,7 @@ async fn open(at: &Reached) -> Result<Viewer> {
     tokio::time::timeout(Duration::from_secs(15), opening).await.context("no answer")?
 }
 
-fn fleet_password(lab: &Lab) -> String {
+fn fleet_password(lab: &TestCluster) -> String {
     lab.derived("mtxfleet fleet password v1", 16)
 }
 
@@ -363,8 +367,8 @@ fn certificate(folder: &Path) -> Result<String> {
     )?;
     let read = |name: &str| -> Result<Vec<u8>> { Ok(std::fs::read(folder.join(name))?) };
     std::fs::write(folder.join("live.pem"), [read("tls.crt")?, read("tls.key")?].concat())?;
-    let said = openssl("x509 -in tls.crt -noout -fingerprint -sha256")?;
-    Ok(said.trim().split_once('=').context("no fingerprint")?.1.to_owned())
+    let printed = openssl("x509 -in tls.crt -noout -fingerprint -sha256")?;
+    Ok(printed.trim().split_once('=').context("no fingerprint")?.1.to_owned())
 }
 
 /// Hashes a password with `mtxfleet hash-password`, as an operator would.
@@ -379,19 +383,19 @@ fn hashed(password: &str) -> Result<String> {
 }
 
 /// Starts a minimal authentication server that accepts every request.
-async fn login_server() -> Result<String> {
+async fn auth_server() -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}/", listener.local_addr()?);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             // The task ends when the client disconnects.
-            tokio::spawn(async move { drop(let_in(stream).await) });
+            tokio::spawn(async move { drop(accept_all(stream).await) });
         }
     });
     Ok(url)
 }
 
-async fn let_in(mut stream: TcpStream) -> Result<()> {
+async fn accept_all(mut stream: TcpStream) -> Result<()> {
     let mut buffer = Vec::new();
     loop {
         let question = read_message(&mut stream, &mut buffer).await?.to_ascii_lowercase();

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::audience::{Audience, PerCamera, ReaderResult, Results};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::wait::PATIENCE;
-use mtxfleet_tests::lab::{Lab, drain};
+use mtxfleet_tests::cluster::audience::{Audience, PerCamera, ReaderResult, Results};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::wait::TIMEOUT;
+use mtxfleet_tests::cluster::{TestCluster, drain};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::{DrainOutcome, DrainRecord, LegEnd};
 
@@ -34,7 +34,7 @@ pub async fn run() -> Result<()> {
         Ok(real) => servers.push(real),
         Err(reasons) => eprintln!("NOT MEASURED with MediaMTX: {}", reasons.join("; ")),
     }
-    servers.push(server_binary::find_stand_in()?);
+    servers.push(server_binary::find_mock()?);
     let mut missed = Vec::new();
     for server in servers {
         let on = server.kind.to_string();
@@ -52,9 +52,9 @@ pub async fn run() -> Result<()> {
 /// Runs the drains, prints the results, and returns what each reader received.
 async fn bench(server: ServerBinary, count: usize) -> Result<Results> {
     let on = server.kind.to_string();
-    let builder = Lab::builder().cameras(CameraKind::DEMO).settings(Settings::demo()).server(server);
+    let builder = TestCluster::builder().cameras(CameraKind::DEMO).settings(Settings::demo()).server(server);
     let lab = builder.start().await?;
-    let audience = Audience::gather(&lab, EACH).await?;
+    let audience = Audience::start(&lab, EACH).await?;
     audience.wait_for_more(AT_REST, DRAIN_WITHIN).await?;
     let mut records: Vec<DrainRecord> = Vec::new();
     for number in 1..=count {
@@ -67,7 +67,7 @@ async fn bench(server: ServerBinary, count: usize) -> Result<Results> {
         records.push(record);
         audience.wait_for_more(AT_REST, DRAIN_WITHIN).await?;
         agent.undrain().await?.with_context(|| format!("{busiest} does not come back"))?;
-        lab.wait_in_service(&busiest, PATIENCE).await?;
+        lab.wait_in_service(&busiest, TIMEOUT).await?;
     }
     let results = audience.finish().await?;
     report(&on, &records, &results);
@@ -79,8 +79,8 @@ fn report(on: &str, records: &[DrainRecord], results: &Results) {
     let sum = |rows: &[ReaderResult], of: fn(&ReaderResult) -> u64| rows.iter().map(of).sum::<u64>() as f64;
     let peer = "plain reader that reconnects at once, same drains";
     let both = |what: &str, of: fn(&ReaderResult) -> u64| {
-        let figure = Figure::new(format!("{what}, {drains}"), sum(&results.workers, of), "frames", "0");
-        figure.beside(peer, sum(&results.control, of)).print();
+        let figure = Measurement::new(format!("{what}, {drains}"), sum(&results.workers, of), "frames", "0");
+        figure.with_baseline(peer, sum(&results.control, of)).print();
     };
     both("frames lost by workers", |row| row.frames.lost);
     both("frames a worker got twice", |row| row.frames.duplicated);
@@ -90,7 +90,7 @@ fn report(on: &str, records: &[DrainRecord], results: &Results) {
     let moved = |record: &DrainRecord| record.legs.iter().filter(|l| matches!(l.how, LegEnd::Moved(_))).count();
     let handovers = records.iter().map(moved).sum::<usize>() as f64;
     let legs = records.iter().map(|record| record.legs.len()).sum::<usize>();
-    Figure::new(format!("handovers, {drains}"), handovers, "handovers", format!("all of {legs}")).print();
+    Measurement::new(format!("handovers, {drains}"), handovers, "handovers", format!("all of {legs}")).print();
 
     let longest =
         |rows: &[ReaderResult], of: fn(&ReaderResult) -> u64| rows.iter().map(of).max().unwrap_or_default() as f64;
@@ -98,19 +98,24 @@ fn report(on: &str, records: &[DrainRecord], results: &Results) {
     // The delay is relative to the same frame at the ingestion node, which excludes the camera's own jitter.
     let goal = format!("at most the skew of the legs + {} ms", 2.0 * interval + 50.0);
     let delay = longest(&results.workers, |row| row.frames.longest_delay_ms);
-    Figure::new(format!("longest extra pause of a worker, {drains}"), delay, "ms", goal).print();
+    Measurement::new(format!("longest extra pause of a worker, {drains}"), delay, "ms", goal).print();
     // A plain reader loses frames instead of delaying them, so compare total pauses, including the camera's own.
     let pause = |rows: &[ReaderResult]| longest(rows, |row| row.frames.longest_pause_ms);
     let goal =
         format!("the cameras' own longest was {} ms", longest(&results.workers, |row| row.frames.camera_pause_ms));
-    Figure::new(format!("longest time between two frames at a worker, {drains}"), pause(&results.workers), "ms", goal)
-        .beside(peer, pause(&results.control))
-        .print();
+    Measurement::new(
+        format!("longest time between two frames at a worker, {drains}"),
+        pause(&results.workers),
+        "ms",
+        goal,
+    )
+    .with_baseline(peer, pause(&results.control))
+    .print();
 
     let mut seconds: Vec<f64> = records.iter().map(|r| r.ended.since(r.started).as_secs_f64()).collect();
     seconds.sort_by(f64::total_cmp);
-    Figure::new(format!("median time of a drain with readers, {drains}"), seconds[seconds.len() / 2], "s", "none")
+    Measurement::new(format!("median time of a drain with readers, {drains}"), seconds[seconds.len() / 2], "s", "none")
         .print();
     let out = records.iter().filter_map(|record| record.out_of_balancer_seconds).fold(0.0, f64::max);
-    Figure::new(format!("longest time until out of HAProxy, {drains}"), out, "s", "under 1.5").print();
+    Measurement::new(format!("longest time until out of HAProxy, {drains}"), out, "s", "under 1.5").print();
 }

@@ -5,12 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::Lab;
-use mtxfleet_tests::lab::leadership::{self, wait_leader};
-use mtxfleet_tests::lab::redis::Keeps;
-use mtxfleet_tests::lab::wait::PATIENCE;
+use mtxfleet_tests::cluster::TestCluster;
+use mtxfleet_tests::cluster::leadership::{self, wait_leader};
+use mtxfleet_tests::cluster::redis::Persistence;
+use mtxfleet_tests::cluster::wait::TIMEOUT;
 use mtxfleet_tests::server_binary;
 use mtxfleet_wire::Role;
 
@@ -24,8 +24,8 @@ pub async fn run() -> Result<()> {
         Err(_) => FAILOVERS,
     };
     ensure!(count > 0, "MTXFLEET_BENCH_FAILOVERS is 0: nothing to measure");
-    let builder = Lab::builder().server(server_binary::find_stand_in()?).settings(leadership::settings());
-    let mut lab = builder.redis(Some(Keeps::Everything)).start().await?;
+    let builder = TestCluster::builder().server(server_binary::find_mock()?).settings(leadership::settings());
+    let mut lab = builder.redis(Some(Persistence::Everything)).start().await?;
     let killed = fail_over(&mut lab, count, libc::SIGKILL).await?;
     let released = fail_over(&mut lab, count, libc::SIGTERM).await?;
     let kept = [
@@ -37,15 +37,15 @@ pub async fn run() -> Result<()> {
 }
 
 /// Signals the leader `count` times, and returns the sorted failover times in seconds.
-async fn fail_over(lab: &mut Lab, count: usize, signal: libc::c_int) -> Result<Vec<f64>> {
+async fn fail_over(lab: &mut TestCluster, count: usize, signal: libc::c_int) -> Result<Vec<f64>> {
     let mut seconds = Vec::new();
     for number in 1..=count {
-        let (leader, _) = wait_leader(lab, ROLE, None, PATIENCE).await?;
+        let (leader, _) = wait_leader(lab, ROLE, None, TIMEOUT).await?;
         // Vary the timing relative to lease renewals.
         tokio::time::sleep(Duration::from_millis(number as u64 * 370 % 1_500)).await;
         let began = Instant::now();
         lab.node_mut(&leader.node)?.agent.process.signal(signal);
-        wait_leader(lab, ROLE, Some(&leader), PATIENCE).await?;
+        wait_leader(lab, ROLE, Some(&leader), TIMEOUT).await?;
         seconds.push(began.elapsed().as_secs_f64());
         eprintln!("signal {signal}: {number} of {count}, {:.2} s", began.elapsed().as_secs_f64());
         let node = lab.node_mut(&leader.node)?;
@@ -59,12 +59,12 @@ async fn fail_over(lab: &mut Lab, count: usize, signal: libc::c_int) -> Result<V
 /// Prints the results and returns whether the longest failover met the goal.
 fn report(how: &str, seconds: &[f64], goal: f64, peer: bool) -> bool {
     let times = format!("until another orchestrator acts, {how}, {} times", seconds.len());
-    Figure::new(format!("median {times}"), seconds[seconds.len() / 2], "s", format!("at most {goal}")).print();
+    Measurement::new(format!("median {times}"), seconds[seconds.len() / 2], "s", format!("at most {goal}")).print();
     let longest = seconds.last().copied().unwrap_or_default();
-    let figure = Figure::new(format!("longest {times}"), longest, "s", format!("at most {goal}"));
+    let figure = Measurement::new(format!("longest {times}"), longest, "s", format!("at most {goal}"));
     match peer {
         // client-go documents a 15 s lease and a 2 s retry period in LeaderElectionConfig. This value is not measured.
-        true => figure.beside("client-go's defaults, by its documentation", 17.0).print(),
+        true => figure.with_baseline("client-go's defaults, by its documentation", 17.0).print(),
         false => figure.print(),
     }
     longest <= goal

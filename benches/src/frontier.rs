@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_leader::distribution_orchestrator;
 use mtxfleet_leader::engine::{Engine, Metric, Policy};
@@ -30,7 +30,7 @@ pub fn run() -> Result<()> {
         Err(_) => SEEDS,
     };
     ensure!(seeds > 0, "MTXFLEET_BENCH_SEEDS is 0: nothing to measure");
-    let mut dearer = 0;
+    let mut costlier = 0;
     for lead in [90, 20] {
         let each = (1..=seeds).map(|seed| -> Result<(Frontier, Frontier)> {
             let (own, hpa) = frontiers(&Trace::weeks(seed, 4..=6, PEAK), Duration::from_secs(lead))?;
@@ -45,16 +45,18 @@ pub fn run() -> Result<()> {
         let cost = |frontier: &Frontier| frontier.at(OVER).map(|point| point.cost);
         let (own_cost, hpa_cost) = cost(&own).zip(cost(&hpa)).context("the sweep is too short")?;
         let what = format!("node-hours at 0.01 % over capacity, nodes that take {lead} s");
-        Figure::new(what, own_cost, "times a clairvoyant's", "less than HPA's").beside("HPA", hpa_cost).print();
+        Measurement::new(what, own_cost, "times a clairvoyant's", "less than HPA's")
+            .with_baseline("HPA", hpa_cost)
+            .print();
 
         let compared = own.against(&hpa);
-        let dearest = compared.iter().max_by(|a, b| a.cost.total_cmp(&b.cost)).context("no point that both reach")?;
+        let costliest = compared.iter().max_by(|a, b| a.cost.total_cmp(&b.cost)).context("no point that both reach")?;
         let what = format!("the dearest of the frontier's {} points, nodes that take {lead} s", compared.len());
-        Figure::new(what, dearest.cost, "times HPA's", "below 1: left of it everywhere").print();
-        eprintln!("  it is at {:.5} % over capacity", dearest.over * 100.0);
-        dearer += compared.iter().filter(|point| point.cost >= 1.0).count();
+        Measurement::new(what, costliest.cost, "times HPA's", "below 1: left of it everywhere").print();
+        eprintln!("  it is at {:.5} % over capacity", costliest.over * 100.0);
+        costlier += compared.iter().filter(|point| point.cost >= 1.0).count();
     }
-    ensure!(dearer == 0, "HPA uses as few or fewer node-hours at {dearer} points");
+    ensure!(costlier == 0, "HPA uses as few or fewer node-hours at {costlier} points");
     Ok(())
 }
 

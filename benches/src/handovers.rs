@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_tests::handovers::{self, Outcome, Plan};
 use mtxfleet_tests::server_binary::{self, ServerBinary, ServerKind};
 use mtxfleet_tests::stamped::INTERVAL;
 
-const ON_STAND_IN: usize = 3_000;
+const ON_MOCK: usize = 3_000;
 const ON_REAL: usize = 100;
 const STREAMS: usize = 16;
 
@@ -20,14 +20,14 @@ const STREAMS: usize = 16;
 pub async fn run() -> Result<()> {
     let asked = std::env::var("MTXFLEET_BENCH_HANDOVERS").ok();
     let asked: Option<usize> = asked.map(|text| text.parse()).transpose().context("MTXFLEET_BENCH_HANDOVERS")?;
-    let mut servers = vec![server_binary::find_stand_in()?];
+    let mut servers = vec![server_binary::find_mock()?];
     match tokio::task::spawn_blocking(server_binary::find_real).await?? {
         Ok(real) => servers.push(real),
         Err(reasons) => eprintln!("NOT MEASURED with MediaMTX: {}", reasons.join("; ")),
     }
     let mut missed = Vec::new();
     for server in servers {
-        let wanted = asked.unwrap_or(if server.kind == ServerKind::StandIn { ON_STAND_IN } else { ON_REAL });
+        let wanted = asked.unwrap_or(if server.kind == ServerKind::Mock { ON_MOCK } else { ON_REAL });
         missed.extend(bench(&server, wanted).await?);
     }
     // Fail only at the end, so that all results are printed.
@@ -50,14 +50,15 @@ fn report(on: &str, outcome: &Outcome, wanted: usize) -> Vec<String> {
     let peer = format!("without the stitch, {reconnects} moves of plain readers that reconnect at once");
     let sum = |of: fn(&mtxfleet_tests::compare::Comparison) -> u64| control.iter().map(of).sum::<u64>();
     let both = |what: &str, ours: u64, theirs: u64| {
-        let figure = Figure::new(format!("{what}, {on}"), ours as f64, "frames", "0");
-        figure.beside(&peer, theirs as f64).print();
+        let figure = Measurement::new(format!("{what}, {on}"), ours as f64, "frames", "0");
+        figure.with_baseline(&peer, theirs as f64).print();
     };
     both("frames lost", tally.lost, sum(|found| found.lost));
     both("frames that came twice", tally.duplicated, sum(|found| found.duplicated));
     both("frames out of order", tally.out_of_order, sum(|found| found.out_of_order));
     both("damaged frames", tally.damaged, sum(|found| found.foreign));
-    Figure::new(format!("frames of all tracks that were checked, {on}"), tally.frames as f64, "frames", "none").print();
+    Measurement::new(format!("frames of all tracks that were checked, {on}"), tally.frames as f64, "frames", "none")
+        .print();
 
     let millis = |time: Duration| time.as_secs_f64() * 1000.0;
     let mut extra: Vec<f64> = moves.iter().map(|moved| millis(moved.pause.saturating_sub(moved.skew))).collect();
@@ -66,7 +67,7 @@ fn report(on: &str, outcome: &Outcome, wanted: usize) -> Vec<String> {
     let interval = millis(INTERVAL);
     let most = |what: &str, found: f64, allowed: f64| {
         let goal = format!("at most {allowed:.0}");
-        Figure::new(format!("{what} of the extra pause over the skew, {on}"), found, "ms", goal).print();
+        Measurement::new(format!("{what} of the extra pause over the skew, {on}"), found, "ms", goal).print();
         (found > allowed).then(|| format!("{what} of the extra pause over the skew: {found:.1} ms, {on}"))
     };
     let median = most("median", percentile(0.5), interval);

@@ -9,27 +9,27 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::worker::Worker;
+use mtxfleet_tests::cluster::{TestCluster, drain};
 use mtxfleet_tests::compare::Arrival;
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::process::{Process, Recipe};
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::worker::Worker;
-use mtxfleet_tests::lab::{Lab, drain};
-use mtxfleet_tests::odd_camera::{Habit, OddCamera};
+use mtxfleet_tests::quirky_camera::{Quirk, QuirkyCamera};
 use mtxfleet_tests::server_binary::{self, ServerBinary, ServerKind};
 use mtxfleet_wire::{DrainOutcome, NodeId};
 
 use crate::crashes::kill;
-use crate::figure::{Figure, number};
+use crate::measurement::{Measurement, number};
 
 const CAMERAS: usize = 100;
 const PARTS: &str = "publishing,pulled";
 
 /// The goal for the duration of a drain. This and the next three values are in seconds.
 const DRAINED_WITHIN: f64 = 15.0;
-const AWAY_AT_MOST: f64 = 0.44;
+const MAX_CAMERA_DOWNTIME: f64 = 0.44;
 /// The allowed recovery time for readers, in addition to the wait for a keyframe.
 const READ_AGAIN_WITHIN: f64 = 3.0;
 
@@ -66,7 +66,7 @@ pub async fn run() -> Result<()> {
 /// Prints a duration, and returns a message if it exceeds `most`.
 pub fn judge(what: String, seconds: f64, most: f64, peer: (&str, f64)) -> Option<String> {
     let missed = (seconds > most).then(|| format!("{what}: {seconds:.1} s"));
-    Figure::new(what, seconds, "s", format!("at most {most}")).beside(peer.0, peer.1).print();
+    Measurement::new(what, seconds, "s", format!("at most {most}")).with_baseline(peer.0, peer.1).print();
     missed
 }
 
@@ -82,7 +82,7 @@ fn judge_readers(crash: &str, (workers, plain): (f64, f64), most: f64) -> Vec<St
 
 /// Returns the seconds from `when` until the reader received a frame sent after `when`. If it received none, returns
 /// the time elapsed so far.
-pub fn again(sent: &[Arrival], got: &[Arrival], when: Instant) -> f64 {
+pub fn recovery_time(sent: &[Arrival], got: &[Arrival], when: Instant) -> f64 {
     let after: HashSet<u64> = sent.iter().filter(|frame| frame.at > when + MARGIN).map(|frame| frame.hash).collect();
     let first = got.iter().filter(|frame| after.contains(&frame.hash)).map(|frame| frame.at).min();
     first.unwrap_or_else(Instant::now).saturating_duration_since(when).as_secs_f64()
@@ -101,21 +101,21 @@ struct Readers {
 
 impl Readers {
     /// Starts one worker and one plain reader for each stream.
-    async fn start(lab: &Lab, streams: &[String]) -> Result<Self> {
+    async fn start(lab: &TestCluster, streams: &[String]) -> Result<Self> {
         let mut opening = tokio::task::JoinSet::new();
         for (place, stream) in streams.iter().enumerate() {
-            let open = Worker::open(lab.impatient_worker_config(&format!("w-{stream}"), stream));
+            let open = Worker::open(lab.default_timeout_worker_config(&format!("w-{stream}"), stream));
             opening.spawn(async move { (place, open.await) });
         }
         let mut workers = opening.join_all().await;
         workers.sort_by_key(|(place, _)| *place);
         let workers = workers.into_iter().map(|(_, worker)| worker).collect::<Result<_>>()?;
         let readers = Self { workers, plain: streams.iter().map(|stream| lab.plain_reader(stream)).collect() };
-        readers.go_on().await?;
+        readers.wait_for_frames().await?;
         Ok(readers)
     }
 
-    async fn go_on(&self) -> Result<()> {
+    async fn wait_for_frames(&self) -> Result<()> {
         let wanted: Vec<usize> = self.workers.iter().map(|worker| worker.frames() + FRAMES).collect();
         wait_for("frames at all readers", WITHIN, async || -> Result<()> {
             let lacks = self.workers.iter().zip(&wanted).filter(|(worker, wanted)| worker.frames() < **wanted).count();
@@ -128,18 +128,18 @@ impl Readers {
 
     /// Returns the longest recovery time after `when` among the workers and among the plain readers. `sent` holds each
     /// stream's frames.
-    async fn longest_again(self, sent: &[Vec<Arrival>], when: Instant) -> (f64, f64) {
+    async fn longest_recovery(self, sent: &[Vec<Arrival>], when: Instant) -> (f64, f64) {
         let (mut of_workers, mut of_plain) = (0.0_f64, 0.0_f64);
         for ((worker, reader), sent) in self.workers.into_iter().zip(self.plain).zip(sent) {
-            of_workers = of_workers.max(again(sent, &worker.stop().await.arrivals, when));
-            of_plain = of_plain.max(again(sent, &reader.stop().await.arrivals, when));
+            of_workers = of_workers.max(recovery_time(sent, &worker.stop().await.arrivals, when));
+            of_plain = of_plain.max(recovery_time(sent, &reader.stop().await.arrivals, when));
         }
         (of_workers, of_plain)
     }
 }
 
 /// Waits until `count` streams are flowing, and returns the owner of each.
-async fn flowing(lab: &Lab, count: usize) -> Result<HashMap<String, NodeId>> {
+async fn flowing(lab: &TestCluster, count: usize) -> Result<HashMap<String, NodeId>> {
     let agent = &lab.node(&NodeId::new("dist-1")?)?.agent;
     wait_for(format!("{count} streams"), WITHIN, async || -> Result<_> {
         let owned = agent.streams().await?.into_iter().filter(|view| view.stream.owned && view.stream.flowing);
@@ -151,27 +151,27 @@ async fn flowing(lab: &Lab, count: usize) -> Result<HashMap<String, NodeId>> {
 }
 
 /// Starts `count` publishing cameras and returns them by stream name.
-async fn begin(lab: &Lab, name: &str, count: usize, habit: Habit) -> Result<HashMap<String, OddCamera>> {
+async fn begin(lab: &TestCluster, name: &str, count: usize, habit: Quirk) -> Result<HashMap<String, QuirkyCamera>> {
     let mut cameras = HashMap::new();
     for stream in (1..=count).map(|number| format!("{name}{number}")) {
-        let camera = OddCamera::start(lab.balancer.ingest, &stream, habit).await?;
+        let camera = QuirkyCamera::start(lab.balancer.ingest, &stream, habit).await?;
         cameras.insert(stream, camera);
     }
     Ok(cameras)
 }
 
 async fn publishing(server: ServerBinary, count: usize) -> Result<Vec<String>> {
-    let builder = Lab::builder().ingestion(2).distribution(2).settings(Settings::demo()).server(server);
+    let builder = TestCluster::builder().ingestion(2).distribution(2).settings(Settings::demo()).server(server);
     let mut lab = builder.start().await?;
     let (first, second) = (NodeId::new("ingest-1")?, NodeId::new("ingest-2")?);
     // Drain the second node first, so that all cameras connect to the first.
     let other = &lab.node(&second)?.agent;
     drain::run(other, "bench", WITHIN, |_| {}).await?;
-    let drained = begin(&lab, "cam", count, Habit::None).await?;
+    let drained = begin(&lab, "cam", count, Quirk::None).await?;
     let owners = flowing(&lab, count).await?;
     ensure!(owners.values().all(|node| *node == first), "{owners:?}");
     other.undrain().await?.context("it does not come back")?;
-    lab.wait_in_service(&second, PATIENCE).await?;
+    lab.wait_in_service(&second, TIMEOUT).await?;
 
     let (agent, began) = (&lab.node(&first)?.agent, Instant::now());
     let record = drain::run(agent, "bench", WITHIN, |_| {}).await?;
@@ -179,30 +179,30 @@ async fn publishing(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     let came_back = record.cameras.iter().filter(|camera| camera.away_ms.is_some()).count();
     ensure!(came_back == count, "of {count} cameras {came_back} are known to have come back: {record:?}");
     record.phases.iter().for_each(|phase| eprintln!("{phase:?}"));
-    let away = drained.values().map(|camera| longest_pause(&camera.sent.pictures(), began)).fold(0.0, f64::max);
+    let away = drained.values().map(|camera| longest_pause(&camera.sent.frames(), began)).fold(0.0, f64::max);
     drop(drained);
 
-    let cameras = begin(&lab, "few", count, Habit::FewPictures).await?;
+    let cameras = begin(&lab, "few", count, Quirk::LowFrameRate).await?;
     let streams: Vec<String> = cameras.keys().cloned().collect();
     for stream in &streams {
-        lab.wait_owned(stream, &second, PATIENCE).await?;
+        lab.wait_owned(stream, &second, TIMEOUT).await?;
     }
     agent.undrain().await?.context("it does not come back")?;
-    lab.wait_in_service(&first, PATIENCE).await?;
+    lab.wait_in_service(&first, TIMEOUT).await?;
     let readers = Readers::start(&lab, &streams).await?;
     let crashed = Instant::now();
     kill(&mut lab, &second)?;
-    readers.go_on().await?;
-    let sent: Vec<Vec<Arrival>> = streams.iter().map(|stream| cameras[stream].sent.pictures()).collect();
-    let outage = |sent: &Vec<Arrival>| again(sent, sent, crashed);
+    readers.wait_for_frames().await?;
+    let sent: Vec<Vec<Arrival>> = streams.iter().map(|stream| cameras[stream].sent.frames()).collect();
+    let outage = |sent: &Vec<Arrival>| recovery_time(sent, sent, crashed);
     let camera_away = sent.iter().map(outage).fold(0.0, f64::max);
-    let took = readers.longest_again(&sent, crashed).await;
+    let took = readers.longest_recovery(&sent, crashed).await;
 
     let of = format!("an ingestion node with {count} publishing cameras");
     let peer = ("all cameras back after a crash", camera_away);
     let of_drain = [
         judge(format!("drain of {of}"), record.ended.since(record.started).as_secs_f64(), DRAINED_WITHIN, peer),
-        judge(format!("longest that a camera was away, drain of {of}"), away, AWAY_AT_MOST, peer),
+        judge(format!("longest that a camera was away, drain of {of}"), away, MAX_CAMERA_DOWNTIME, peer),
     ];
     let of_crash = judge_readers(&format!("crash of {of}"), took, READ_AGAIN_WITHIN + KEYFRAMES);
     Ok(of_drain.into_iter().flatten().chain(of_crash).collect())
@@ -212,25 +212,25 @@ async fn pulled(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
     // Adding paths through the file lets a node take over all cameras in one step. The mock server does not reload its
     // file.
-    let server_files = server.kind != ServerKind::StandIn;
+    let server_files = server.kind != ServerKind::Mock;
     let settings = Settings { cameras, server_files, ..Settings::demo() };
     let bare = Bare::start(&server)?;
-    let builder = Lab::builder().ingestion(2).distribution(2).settings(settings);
+    let builder = TestCluster::builder().ingestion(2).distribution(2).settings(settings);
     let mut lab = builder.server(server).start().await?;
-    let camera = OddCamera::start(bare.ingestion, "cam", Habit::FewPictures).await?;
+    let camera = QuirkyCamera::start(bare.ingestion, "cam", Quirk::LowFrameRate).await?;
     // Pull one camera under many names. Each node gets half of them.
     let url = format!("rtsp://{}/cam", bare.ingestion);
     let entry = |number: usize| format!("[[camera]]\nname = \"cam{number}\"\nurl = \"{url}\"\n");
-    std::fs::write(lab.folder().join("cameras.toml"), (1..=2 * count).map(entry).collect::<String>())?;
+    std::fs::write(lab.directory().join("cameras.toml"), (1..=2 * count).map(entry).collect::<String>())?;
     let placed = flowing(&lab, 2 * count).await?;
     let crashes = NodeId::new("ingest-1")?;
     let streams: Vec<String> = placed.into_iter().filter(|(_, node)| *node == crashes).map(|(name, _)| name).collect();
     let readers = Readers::start(&lab, &streams).await?;
     let crashed = Instant::now();
     kill(&mut lab, &crashes)?;
-    readers.go_on().await?;
-    let sent = vec![camera.sent.pictures(); streams.len()];
-    let took = readers.longest_again(&sent, crashed).await;
+    readers.wait_for_frames().await?;
+    let sent = vec![camera.sent.frames(); streams.len()];
+    let took = readers.longest_recovery(&sent, crashed).await;
     let crash = format!("crash of an ingestion node with {} pulled cameras", streams.len());
     Ok(judge_readers(&crash, took, READ_AGAIN_WITHIN + KEYFRAMES))
 }
@@ -255,7 +255,7 @@ impl Bare {
             );
             let file = folder.path().join(format!("{name}.yml"));
             std::fs::write(&file, text)?;
-            Recipe::new(name, &binary.path).args([file.display().to_string()]).start(folder.path())
+            ProcessSpec::new(name, &binary.path).args([file.display().to_string()]).start(folder.path())
         };
         let source = format!("cam:\n    source: rtsp://{ingestion}/cam\n    rtspTransport: tcp");
         let servers = [serve("ingestion", ingestion, "all_others:")?, serve("distribution", distribution, &source)?];

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use mtxfleet_leader::random::Random;
-use mtxfleet_tests::lab::last_hop::{Chain, Event, Fate, Stage};
+use mtxfleet_tests::cluster::last_hop::{Chain, ChainResult, Event, Scenario};
 use mtxfleet_tests::server_binary;
 use mtxfleet_wire::Role;
 
-use crate::figure::{Figure, number};
+use crate::measurement::{Measurement, number};
 
 const GOPS: [u64; 3] = [25, 100, 250];
 
@@ -22,9 +22,9 @@ pub async fn run() -> Result<()> {
     let count = number("MTXFLEET_BENCH_CRASHES", 50)?;
     let server = tokio::task::spawn_blocking(server_binary::find).await??;
     let of = format!("{count} drains and {count} crashes of nodes of each role, {}", server.kind);
-    let mut stage = Stage::start(server, &GOPS).await?;
-    let haproxy = [stage.lab.balancer.ingest, stage.lab.balancer.live];
-    let start = async |stream| Chain::start(&stage.lab, haproxy, stream, GOPS[0]).await;
+    let mut stage = Scenario::start(server, &GOPS).await?;
+    let haproxy = [stage.cluster.balancer.ingest, stage.cluster.balancer.live];
+    let start = async |stream| Chain::start(&stage.cluster, haproxy, stream, GOPS[0]).await;
     let controls = <[_; 2]>::from(tokio::try_join!(start("plain1"), start("plain2"))?);
     let mut random = Random::new(1);
     for round in 0..count {
@@ -34,27 +34,30 @@ pub async fn run() -> Result<()> {
             [Event::Drain, crash].into_iter().flat_map(|event| [(event, Role::Ingestion), (event, Role::Distribution)])
         {
             tokio::time::sleep(Duration::from_millis(random.next() % 1_000)).await;
-            let node = stage.happen(event, role, &stream).await?;
+            let node = stage.disrupt(event, role, &stream).await?;
             eprintln!("round {} of {count}: {event:?} of {node}, which had {stream}", round + 1);
         }
     }
     let held = stage.finish().await?;
     let controls = futures::future::try_join_all(controls.map(Chain::finish)).await?;
-    let both = |what: &str, unit, figure: fn(&Fate) -> u64| {
-        let sum = |fates: &[Fate]| fates.iter().map(figure).sum::<u64>() as f64;
-        Figure::new(format!("{what}, {of}"), sum(&held), unit, "0")
-            .beside("two cameras through HAProxy", sum(&controls))
+    let both = |what: &str, unit, metric: fn(&ChainResult) -> u64| {
+        let sum = |fates: &[ChainResult]| fates.iter().map(metric).sum::<u64>() as f64;
+        Measurement::new(format!("{what}, {of}"), sum(&held), unit, "0")
+            .with_baseline("two cameras through HAProxy", sum(&controls))
             .print();
     };
-    both("cameras cut off", "times", |fate| fate.camera_cut_off);
-    both("viewers cut off", "times", |fate| fate.viewer_cut_off);
+    both("cameras cut off", "times", |fate| fate.camera_disconnects);
+    both("viewers cut off", "times", |fate| fate.viewer_disconnects);
     both("frames that workers lack", "frames", |fate| fate.worker.lost);
     both("frames that viewers lack", "frames", |fate| fate.viewer.lost);
     let sent = held.iter().map(|fate| fate.viewer.sent).sum::<u64>() as f64;
-    Figure::new(format!("frames sent to viewers, {of}"), sent, "frames", "none").print();
+    Measurement::new(format!("frames sent to viewers, {of}"), sent, "frames", "none").print();
     let pause = held.iter().map(|fate| fate.viewer.longest_pause_ms).max().unwrap_or_default() as f64;
-    Figure::new(format!("longest pause of a viewer, {of}"), pause, "ms", "none").print();
-    ensure!(held.iter().all(Fate::noticed_nothing), "{held:#?}");
-    ensure!(!controls.iter().all(Fate::noticed_nothing), "the HAProxy baseline was not affected either, so this proves nothing");
+    Measurement::new(format!("longest pause of a viewer, {of}"), pause, "ms", "none").print();
+    ensure!(held.iter().all(ChainResult::noticed_nothing), "{held:#?}");
+    ensure!(
+        !controls.iter().all(ChainResult::noticed_nothing),
+        "the HAProxy baseline was not affected either, so this proves nothing"
+    );
     Ok(())
 }

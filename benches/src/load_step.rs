@@ -6,14 +6,14 @@
 
 use std::time::Duration;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::Lab;
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::cloud::CloudSettings;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{cycles, leadership};
+use mtxfleet_tests::cluster::TestCluster;
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::cloud::CloudSettings;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{cycles, leadership};
 use mtxfleet_wire::Role;
 use serde_json::json;
 
@@ -37,7 +37,7 @@ pub async fn run() -> Result<()> {
         ..CloudSettings::default()
     };
     let settings = Settings { plain_readers_are_viewers: true, ..Settings::default() };
-    let lab = Lab::builder().cameras([CameraKind::H264]).settings(settings).cloud(cloud).start().await?;
+    let lab = TestCluster::builder().cameras([CameraKind::H264]).settings(settings).cloud(cloud).start().await?;
     let cloud = lab.cloud()?;
     cloud.faults(&json!({ "launch_nothing": true })).await?;
     let readers = |count: u32| (0..count).map(|_| lab.plain_reader("cam1")).collect::<Vec<_>>();
@@ -46,10 +46,10 @@ pub async fn run() -> Result<()> {
         let mut crowd = readers(MIN * PER_NODE);
         for reader in &crowd {
             let receives = async || if reader.receives() { Ok(()) } else { Err("nothing") };
-            wait_for("frames at a reader", PATIENCE, receives).await?;
+            wait_for("frames at a reader", TIMEOUT, receives).await?;
         }
         // A new fleet has no orchestrator yet.
-        leadership::wait_reason(&lab, Role::Distribution, &format!("ask for {MIN} node(s)"), PATIENCE).await?;
+        leadership::wait_reason(&lab, Role::Distribution, &format!("ask for {MIN} node(s)"), TIMEOUT).await?;
         for size in MIN + 1..=MAX {
             // Vary the timing relative to polls, gossip rounds and decisions.
             tokio::time::sleep(Duration::from_millis(300 + late.len() as u64 * 137 % 1_000)).await;
@@ -70,7 +70,7 @@ pub async fn run() -> Result<()> {
         };
         tokio::time::sleep(2 * WINDOW).await;
         cloud.set_desired(MIN).await?;
-        wait_for("the desired size to be the minimum", PATIENCE, is_small).await?;
+        wait_for("the desired size to be the minimum", TIMEOUT, is_small).await?;
     }
     late.sort_by(f64::total_cmp);
     let at = |share: f64| late[((late.len() as f64 * share).ceil() as usize).clamp(1, late.len()) - 1];
@@ -80,9 +80,11 @@ pub async fn run() -> Result<()> {
         lab.server.kind
     );
     // By their documentation, KEDA polls every 30 s and HPA every 15 s. These values are not measured.
-    Figure::new(format!("p50 {what}"), at(0.50), "s", "1").beside("HPA's period, by its documentation", 15.0).print();
-    Figure::new(format!("p99 {what}"), at(0.99), "s", "1").print();
-    Figure::new(format!("longest {what}"), at(1.0), "s", "1").print();
+    Measurement::new(format!("p50 {what}"), at(0.50), "s", "1")
+        .with_baseline("HPA's period, by its documentation", 15.0)
+        .print();
+    Measurement::new(format!("p99 {what}"), at(0.99), "s", "1").print();
+    Measurement::new(format!("longest {what}"), at(1.0), "s", "1").print();
     eprintln!("{early} were asked for before the window had passed since the last reader's first frame");
     ensure!(at(0.99) <= 1.0, "the cloud was called {:.2} s after the window at p99, and 1 s is the goal", at(0.99));
     Ok(())

@@ -13,32 +13,32 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::worker::Worker;
+use mtxfleet_tests::cluster::worker_process::WorkerProcess;
+use mtxfleet_tests::cluster::{TestCluster, media_server};
 use mtxfleet_tests::compare::Arrival;
-use mtxfleet_tests::lab::camera::{Camera, CameraKind};
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::worker::Worker;
-use mtxfleet_tests::lab::worker_process::WorkerProcess;
-use mtxfleet_tests::lab::{Lab, media_server};
-use mtxfleet_tests::odd_camera::{Habit, OddCamera, encoded, numbered, recorded};
+use mtxfleet_tests::quirky_camera::{Quirk, QuirkyCamera, encoded, numbered, recorded};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_tests::zone;
 use mtxfleet_wire::{NodeId, Role};
 
 use crate::crashes::{bring_back, kill};
-use crate::figure::{Figure, number};
+use crate::measurement::{Measurement, number};
 
 const CRASHES: usize = 50;
 const WITHIN: Duration = Duration::from_secs(90);
 
-const HABITS: [(&str, Habit); 7] = [
-    ("a clock 16 % slow", Habit::Clock(3_024)),
-    ("a clock 25 % fast", Habit::Clock(4_500)),
-    ("bursts of 5 s", Habit::Bursts(Duration::from_secs(5))),
-    ("every 50th timestamp 3 h off", Habit::OddStamps),
-    ("a still scene", Habit::StillScene),
-    ("packets of 4 kB", Habit::LongPackets),
-    (DAMAGED, Habit::None),
+const QUIRKS: [(&str, Quirk); 7] = [
+    ("a clock 16 % slow", Quirk::Clock(3_024)),
+    ("a clock 25 % fast", Quirk::Clock(4_500)),
+    ("bursts of 5 s", Quirk::Bursts(Duration::from_secs(5))),
+    ("every 50th timestamp 3 h off", Quirk::TimestampJumps),
+    ("a still scene", Quirk::StillScene),
+    ("packets of 4 kB", Quirk::LongPackets),
+    (DAMAGED, Quirk::None),
 ];
 const DAMAGED: &str = "an empty and a cut-off recording before each crash";
 const B_FRAMES: &str = "B-frames";
@@ -113,7 +113,7 @@ struct Subject {
 }
 
 enum Truth {
-    Odd(OddCamera),
+    Odd(QuirkyCamera),
     /// A plain reader at the ingestion node.
     Read(ReconnectingReader),
 }
@@ -124,24 +124,24 @@ type Recorded = HashMap<String, HashSet<u64>>;
 struct Cameras(Vec<Subject>);
 
 impl Cameras {
-    async fn start(server: ServerBinary) -> Result<(Lab, Self)> {
-        let mut lab = Lab::builder().ingestion(2).distribution(2).server(server).start().await?;
+    async fn start(server: ServerBinary) -> Result<(TestCluster, Self)> {
+        let mut lab = TestCluster::builder().ingestion(2).distribution(2).server(server).start().await?;
         let nodes: Vec<_> = lab.of_role(Role::Ingestion).map(|node| (node.id.clone(), node.server.at.rtsp)).collect();
         let [(first, at), (of_damaged, at_damaged)] = &nodes[..] else { bail!("there are {} nodes", nodes.len()) };
         lab.cameras.push(Camera::start("cam1", CameraKind::H264WithBFrames, &at.to_string(), &lab.logs())?);
         lab.wait_cameras_flow().await?;
         let truth = Truth::Read(lab.record_camera("cam1").await?);
         let mut cameras = vec![(B_FRAMES, "cam1".to_owned(), first, truth)];
-        for (number, (what, habit)) in HABITS.into_iter().enumerate() {
+        for (number, (what, quirk)) in QUIRKS.into_iter().enumerate() {
             // This camera gets its own node, because its server is killed repeatedly.
             let (node, at) = if what == DAMAGED { (of_damaged, at_damaged) } else { (first, at) };
             let stream = format!("odd{number}");
-            let camera = OddCamera::start(*at, &stream, habit).await.context(what)?;
-            lab.wait_owned(&stream, node, PATIENCE).await.context(what)?;
+            let camera = QuirkyCamera::start(*at, &stream, quirk).await.context(what)?;
+            lab.wait_owned(&stream, node, TIMEOUT).await.context(what)?;
             cameras.push((what, stream, node, Truth::Odd(camera)));
         }
         let subject = |(what, stream, node, truth): (_, String, &NodeId, _)| {
-            let recordings = lab.folder().join(node.as_str()).join("recordings").join(&stream);
+            let recordings = lab.directory().join(node.as_str()).join("recordings").join(&stream);
             Subject { what, stream, node: node.clone(), recordings, truth }
         };
         let subjects = cameras.into_iter().map(subject).collect();
@@ -149,7 +149,7 @@ impl Cameras {
     }
 
     /// Simulates a power cut and a full disk by truncating one recording inside a fragment and creating an empty one.
-    async fn damage(&self, lab: &mut Lab) -> Result<()> {
+    async fn damage(&self, lab: &mut TestCluster) -> Result<()> {
         let subject = self.0.iter().find(|subject| subject.what == DAMAGED).context("it is there")?;
         let server = &mut lab.node_mut(&subject.node)?.server;
         server.process.kill();
@@ -161,14 +161,15 @@ impl Cameras {
             File::options().write(true).open(&newest)?.set_len(fragment as u64 + 8)?;
         }
         // Reuse the newest file's timestamp for the name, because MediaMTX deletes files that look old when it starts.
-        let (second, _) = newest.to_str().and_then(|name| name.rsplit_once('-')).context("not a MediaMTX recording name")?;
+        let (second, _) =
+            newest.to_str().and_then(|name| name.rsplit_once('-')).context("not a MediaMTX recording name")?;
         File::create(format!("{second}-999999.mp4"))?;
         server.process.restart()?;
         server.wait_ready().await
     }
 
     /// Adds the frames from recording files that have changed after `since`.
-    fn look(&self, found: &mut Recorded, since: SystemTime) -> Result<()> {
+    fn scan_recordings(&self, found: &mut Recorded, since: SystemTime) -> Result<()> {
         for subject in &self.0 {
             let read = if let Truth::Odd(_) = subject.truth { numbered } else { encoded };
             let found = found.entry(subject.stream.clone()).or_default();
@@ -288,11 +289,11 @@ fn late_for(sent: &[Arrival], got: &[Arrival], when: Instant, until: Instant) ->
     late
 }
 
-async fn crashes(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> Result<Vec<String>> {
+async fn crashes(mut lab: TestCluster, cameras: &Cameras, count: usize, zone: &str) -> Result<Vec<String>> {
     let mut workers: Vec<Worker> = Vec::new();
     let mut controls = Vec::new();
     for subject in &cameras.0 {
-        let config = lab.impatient_worker_config(&format!("w-{}", subject.stream), &subject.stream);
+        let config = lab.default_timeout_worker_config(&format!("w-{}", subject.stream), &subject.stream);
         workers.push(Worker::open(config).await.context(subject.what)?);
         controls.push(lab.plain_reader(&subject.stream));
     }
@@ -304,7 +305,7 @@ async fn crashes(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> R
         cameras.wait("all workers to be live, and to have frames", &mut failed, is_live).await;
     };
     at_rest().await;
-    let (mut recorded, mut looked, mut met) = (Recorded::new(), UNIX_EPOCH, Vec::new());
+    let (mut recorded, mut last_scan, mut met) = (Recorded::new(), UNIX_EPOCH, Vec::new());
     // The extra first crash moves all workers to one node.
     for number in 0..=count {
         let (busiest, legs): (NodeId, usize) = lab.legs().await?.swap_remove(0);
@@ -319,8 +320,8 @@ async fn crashes(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> R
         at_rest().await;
         bring_back(&mut lab, &busiest).await?;
         let now = SystemTime::now();
-        cameras.look(&mut recorded, looked)?;
-        looked = now - Duration::from_secs(5);
+        cameras.scan_recordings(&mut recorded, last_scan)?;
+        last_scan = now - Duration::from_secs(5);
     }
     let ended = Instant::now();
     let mut got = Vec::new();
@@ -332,7 +333,7 @@ async fn crashes(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> R
         plain.push(control.stop().await);
     }
     tokio::time::sleep(IN_FLIGHT).await;
-    cameras.look(&mut recorded, looked)?;
+    cameras.scan_recordings(&mut recorded, last_scan)?;
 
     let mut missed = Vec::new();
     for (((subject, got), plain), failed) in cameras.0.iter().zip(got).zip(plain).zip(failed) {
@@ -343,13 +344,13 @@ async fn crashes(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> R
             Found::by_content(&sent, recorded, &got.arrivals, got.marked, ended)
         };
         let what = format!("{}, {count} crashes of a distribution node, clock changes of {zone}", subject.what);
-        let mut lost = found.lost_figure(&what);
+        let mut lost = found.lost_measurement(&what);
         if !is_still {
             let peer = Found::by_content(&sent, recorded, &plain.arrivals, std::iter::repeat(false), ended);
-            lost = lost.beside("plain reader that reconnects at once, same crashes", peer.lost as f64);
+            lost = lost.with_baseline("plain reader that reconnects at once, same crashes", peer.lost as f64);
         }
         lost.print();
-        Figure::new(
+        Measurement::new(
             format!("frames twice without a mark, out of order or damaged: {what}"),
             found.wrong() as f64,
             "frames",
@@ -367,9 +368,10 @@ async fn crashes(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> R
     Ok(missed)
 }
 
-async fn restarts(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> Result<Vec<String>> {
-    let start =
-        |subject: &Subject| WorkerProcess::start_impatient(&lab, &format!("p-{}", subject.stream), &subject.stream);
+async fn restarts(mut lab: TestCluster, cameras: &Cameras, count: usize, zone: &str) -> Result<Vec<String>> {
+    let start = |subject: &Subject| {
+        WorkerProcess::start_with_default_timeout(&lab, &format!("p-{}", subject.stream), &subject.stream)
+    };
     let mut workers = cameras.0.iter().map(start).collect::<Result<Vec<_>>>()?;
     let mut failed = vec![false; workers.len()];
     let at_rest = async |workers: &[WorkerProcess], failed: &mut [bool]| {
@@ -378,7 +380,7 @@ async fn restarts(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> 
         cameras.wait("frames at all workers", failed, |place| frames(place) >= wanted[place]).await;
     };
     at_rest(&workers, &mut failed).await;
-    let (mut recorded, mut looked) = (Recorded::new(), UNIX_EPOCH);
+    let (mut recorded, mut last_scan) = (Recorded::new(), UNIX_EPOCH);
     let mut longest = vec![Duration::ZERO; workers.len()];
     for number in 1..=count {
         workers.iter_mut().for_each(|worker| worker.process.kill());
@@ -390,7 +392,7 @@ async fn restarts(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> 
         workers.iter_mut().try_for_each(|worker| worker.process.restart())?;
         let (mut began, mut live) = (vec![None::<Instant>; workers.len()], vec![None; workers.len()]);
         let is_live = |place: usize| {
-            let life = workers[place].life(number + 1).unwrap_or_default();
+            let life = workers[place].run(number + 1).unwrap_or_default();
             if began[place].is_none() && life.frames > 0 {
                 began[place] = Some(Instant::now());
             }
@@ -405,17 +407,17 @@ async fn restarts(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> 
         }
         at_rest(&workers, &mut failed).await;
         let now = SystemTime::now();
-        cameras.look(&mut recorded, looked)?;
-        looked = now - Duration::from_secs(5);
+        cameras.scan_recordings(&mut recorded, last_scan)?;
+        last_scan = now - Duration::from_secs(5);
     }
     workers.iter_mut().for_each(|worker| worker.process.kill());
     let ended = Instant::now();
     tokio::time::sleep(IN_FLIGHT).await;
-    cameras.look(&mut recorded, looked)?;
+    cameras.scan_recordings(&mut recorded, last_scan)?;
 
     let mut missed = Vec::new();
     for (((subject, worker), longest), failed) in cameras.0.iter().zip(&workers).zip(longest).zip(failed) {
-        let lives = worker.lives()?;
+        let lives = worker.runs()?;
         let found = if subject.is_still() {
             Found::by_time(worker.log()?.lines().filter_map(timed))
         } else {
@@ -424,32 +426,34 @@ async fn restarts(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> 
             Found::by_content(&subject.sent(), &recorded[&subject.stream], &lives.frames, unmarked, ended)
         };
         let what = format!("{}, {count} restarts of its worker, clock changes of {zone}", subject.what);
-        found.lost_figure(&what).print();
+        found.lost_measurement(&what).print();
         let name = format!("frames twice without a mark, out of order or damaged: {what}");
-        Figure::new(name, found.wrong() as f64, "frames", "0").print();
+        Measurement::new(name, found.wrong() as f64, "frames", "0").print();
         let is_late = subject.is_late(longest, failed, &what);
         if found.lost_though_recorded + found.wrong() > 0 || is_late || !lives.errors.is_empty() {
-            missed
-                .push(format!("{what}: {found:?}, live after {longest:?}; reported: {:?} {:?}", lives.gaps, lives.errors));
+            missed.push(format!(
+                "{what}: {found:?}, live after {longest:?}; reported: {:?} {:?}",
+                lives.gaps, lives.errors
+            ));
         }
     }
     Ok(missed)
 }
 
 impl Found {
-    fn lost_figure(&self, what: &str) -> Figure {
+    fn lost_measurement(&self, what: &str) -> Measurement {
         let name = format!(
             "frames lost that a recording has ({} that none has): {what}",
             self.lost - self.lost_though_recorded
         );
-        Figure::new(name, self.lost_though_recorded as f64, "frames", "0")
+        Measurement::new(name, self.lost_though_recorded as f64, "frames", "0")
     }
 }
 
 impl Subject {
     fn sent(&self) -> Vec<Arrival> {
         match &self.truth {
-            Truth::Odd(camera) => camera.sent.pictures(),
+            Truth::Odd(camera) => camera.sent.frames(),
             Truth::Read(reader) => reader.so_far(),
         }
     }
@@ -458,22 +462,27 @@ impl Subject {
     /// worker never became live.
     fn is_late(&self, took: Duration, failed: bool, what: &str) -> bool {
         let took = if failed { WITHIN } else { took };
-        let most = match self.habit() {
-            Some(Habit::Bursts(pause)) => LIVE_WITHIN + pause,
-            Some(Habit::OddStamps) => LIVE_WITHIN + RECORDER_PAUSES,
+        let most = match self.quirk() {
+            Some(Quirk::Bursts(pause)) => LIVE_WITHIN + pause,
+            Some(Quirk::TimestampJumps) => LIVE_WITHIN + RECORDER_PAUSES,
             _ => LIVE_WITHIN,
         };
         let goal = format!("at most {}", most.as_secs());
-        Figure::new(format!("longest from the first recorded frame until live: {what}"), took.as_secs_f64(), "s", goal)
-            .print();
+        Measurement::new(
+            format!("longest from the first recorded frame until live: {what}"),
+            took.as_secs_f64(),
+            "s",
+            goal,
+        )
+        .print();
         took > most
     }
 
     fn is_still(&self) -> bool {
-        self.habit() == Some(Habit::StillScene)
+        self.quirk() == Some(Quirk::StillScene)
     }
 
-    fn habit(&self) -> Option<Habit> {
-        HABITS.iter().find(|(what, _)| *what == self.what).map(|(_, habit)| *habit)
+    fn quirk(&self) -> Option<Quirk> {
+        QUIRKS.iter().find(|(what, _)| *what == self.what).map(|(_, quirk)| *quirk)
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use mtxfleet_leader::placement::{BALANCE, Placer, bound, moved, place};
 use mtxfleet_wire::{NodeId, StreamName, rendezvous_score};
 
@@ -17,14 +17,15 @@ const GONE: usize = 12;
 pub fn run() {
     for nodes in [2, 3, 5, 10, 20, 50] {
         for per_node in [5, 8, 20, 50, 200] {
-            figures(nodes, per_node);
+            measure(nodes, per_node);
         }
     }
     let (cameras, nodes) = fleet(0, 10, 1_000);
     let began = Instant::now();
     let placed = place(&cameras, &nodes);
     let took = began.elapsed().as_secs_f64() * 1e3;
-    Figure::new(format!("placing {} cameras on {} nodes", placed.len(), nodes.len()), took, "ms", "no goal").print();
+    Measurement::new(format!("placing {} cameras on {} nodes", placed.len(), nodes.len()), took, "ms", "no goal")
+        .print();
 }
 
 fn fleet(number: usize, nodes: usize, per_node: usize) -> (Vec<StreamName>, BTreeSet<NodeId>) {
@@ -33,7 +34,7 @@ fn fleet(number: usize, nodes: usize, per_node: usize) -> (Vec<StreamName>, BTre
     ((0..nodes * per_node).map(camera).collect(), (0..nodes).map(node).collect())
 }
 
-fn figures(nodes: usize, per_node: usize) {
+fn measure(nodes: usize, per_node: usize) {
     let (mut moves, mut moves_unbounded, mut most, mut most_unbounded) = (0, 0, 0, 0);
     let (mut had, mut had_unbounded, mut worst) = (0, 0, 0);
     for number in 0..FLEETS {
@@ -58,17 +59,17 @@ fn figures(nodes: usize, per_node: usize) {
     let mean = |most: usize| most as f64 / per_node as f64;
     let of = format!("{nodes} nodes of {per_node} cameras");
     let peer = "rendezvous hashing without a bound";
-    Figure::new(format!("cameras moved when one comes or goes, {of}"), share(moves, had), "times 1/N", "1.1")
-        .beside(peer, share(moves_unbounded, had_unbounded))
+    Measurement::new(format!("cameras moved when one comes or goes, {of}"), share(moves, had), "times 1/N", "1.1")
+        .with_baseline(peer, share(moves_unbounded, had_unbounded))
         .print();
     let worst = worst as f64 / per_node as f64;
     let what = format!("cameras moved, the worst of all those that came or went, {of}");
     let least = bound(nodes * per_node, nodes) as f64 / per_node as f64;
-    Figure::new(what, worst, "times 1/N", format!("none; what the fullest node may have: {least}")).print();
+    Measurement::new(what, worst, "times 1/N", format!("none; what the fullest node may have: {least}")).print();
     let goal =
         format!("{BALANCE}, rounded up to a camera: {}", bound(nodes * per_node, nodes) as f64 / per_node as f64);
-    Figure::new(format!("largest node, {of}"), mean(most), "times the mean", goal)
-        .beside(peer, mean(most_unbounded))
+    Measurement::new(format!("largest node, {of}"), mean(most), "times the mean", goal)
+        .with_baseline(peer, mean(most_unbounded))
         .print();
 }
 

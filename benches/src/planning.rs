@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::figure::{Figure, cpu_time};
+use crate::measurement::{Measurement, cpu_time};
 use mtxfleet_leader::engine::Policy;
 use mtxfleet_leader::placement::Placer;
 use mtxfleet_leader::random::Random;
 use mtxfleet_leader::{
-    Assessed, Manner, Member, Orchestrator, Peer, distribution_orchestrator, ingestion_orchestrator,
+    AssessedMember, Member, Orchestrator, Peer, PlanMode, distribution_orchestrator, ingestion_orchestrator,
 };
 use mtxfleet_wire::{LoadReport, Mono, NodeId, NodeState, Role, RunId, ServerHealth, StreamName, Token, UnixMillis};
 use serde_json::json;
@@ -23,7 +23,7 @@ use serde_json::json;
 const NODES: u32 = 200;
 const STREAMS: u32 = 10_000;
 const READERS: f64 = 16_000.0;
-const LOOKS: u32 = 5_000;
+const ROUNDS: u32 = 5_000;
 const GOAL: Duration = Duration::from_millis(5);
 
 pub fn run() -> Result<()> {
@@ -44,16 +44,16 @@ fn steering(role: Role) -> Duration {
     let mut random = Random::for_purpose(1, 1);
     let mut fleet: Vec<Member> = (0..NODES).map(|number| member(number, role)).collect();
     let (mut took, mut plans, mut scale) = (Vec::new(), 0, 1.0);
-    for look in 0..LOOKS {
+    for round in 0..ROUNDS {
         change(&mut fleet, &mut random, &mut scale);
-        let now = Mono(Duration::from_secs(1) * look);
+        let now = Mono(Duration::from_secs(1) * round);
         let before = cpu_time();
-        let nodes = orchestrator.nodes(fleet.iter().map(|member| Assessed::new(member, Mono::default())));
-        let steered = orchestrator.steer(now, UnixMillis(0), token, &nodes, None, Manner::Act);
+        let nodes = orchestrator.nodes(fleet.iter().map(|member| AssessedMember::new(member, Mono::default())));
+        let steered = orchestrator.evaluate(now, UnixMillis(0), token, &nodes, None, PlanMode::Act);
         took.push(cpu_time().saturating_sub(before));
         plans += u32::from(steered.plan.is_some());
     }
-    eprintln!("{role}: {plans} plans in {LOOKS} rounds");
+    eprintln!("{role}: {plans} plans in {ROUNDS} rounds");
     let what = format!("{role}: one look at {NODES} nodes with {STREAMS} streams, decided and planned");
     print(&what, "under 5", took)
 }
@@ -63,20 +63,20 @@ fn steering(role: Role) -> Duration {
 fn placing() -> Duration {
     let cameras: Vec<StreamName> =
         (0..STREAMS).map(|at| StreamName::new(format!("cam{at}")).expect("a good name")).collect();
-    let takers: BTreeSet<NodeId> =
+    let eligible: BTreeSet<NodeId> =
         (0..NODES).map(|at| NodeId::new(format!("node-{at:03}")).expect("a good name")).collect();
     let (mut first, mut goes, mut comes) = (Vec::new(), Vec::new(), Vec::new());
-    for away in takers.iter().take(20) {
+    for away in eligible.iter().take(20) {
         let mut placer = Placer::new(&cameras);
-        let mut timed = |takers: &BTreeSet<NodeId>, took: &mut Vec<Duration>| {
+        let mut timed = |eligible: &BTreeSet<NodeId>, took: &mut Vec<Duration>| {
             let before = cpu_time();
-            black_box(placer.place(takers));
+            black_box(placer.place(eligible));
             took.push(cpu_time().saturating_sub(before));
         };
-        let left = takers.iter().filter(|taker| *taker != away).cloned().collect();
-        timed(&takers, &mut first);
+        let left = eligible.iter().filter(|node| *node != away).cloned().collect();
+        timed(&eligible, &mut first);
         timed(&left, &mut goes);
-        timed(&takers, &mut comes);
+        timed(&eligible, &mut comes);
     }
     let what = format!("{STREAMS} cameras placed on {NODES} nodes");
     print(&format!("{what}, the first time"), "none", first);
@@ -92,7 +92,7 @@ fn print(what: &str, goal: &str, mut took: Vec<Duration>) -> Duration {
     let (median, longest) = (took[took.len() / 2], took[took.len() - 1]);
     eprintln!("{what}: median {median:?}, longest {longest:?}");
     for (which, value) in [("median", median), ("longest", longest)] {
-        Figure::new(format!("{what}, {which}, of a core's time"), value.as_secs_f64() * 1e3, "ms", goal).print();
+        Measurement::new(format!("{what}, {which}, of a core's time"), value.as_secs_f64() * 1e3, "ms", goal).print();
     }
     median
 }
@@ -112,7 +112,7 @@ fn member(number: u32, role: Role) -> Member {
     let node = NodeId::new(format!("node-{number:03}")).expect("a good name");
     let read = "a valid gossip report";
     let (facts, load) = (serde_json::from_value(facts).expect(read), serde_json::from_value(load).expect(read));
-    Member::heard(Peer { facts: Some(facts), load: Some(load), ..Peer::silent(node) }, Mono::default())
+    Member::alive(Peer { facts: Some(facts), load: Some(load), ..Peer::silent(node) }, Mono::default())
 }
 
 fn change(fleet: &mut [Member], random: &mut Random, scale: &mut f64) {
@@ -135,7 +135,7 @@ fn change(fleet: &mut [Member], random: &mut Random, scale: &mut f64) {
 fn sometimes(load: &mut LoadReport, random: &mut Random) {
     match random.unit() {
         chance if chance < 0.000_05 => load.state = NodeState::Draining,
-        chance if chance < 0.000_1 => load.server = ServerHealth::Away("connection refused".to_owned()),
+        chance if chance < 0.000_1 => load.server = ServerHealth::Unreachable("connection refused".to_owned()),
         chance if chance < 0.02 => (load.state, load.server) = (NodeState::Active, ServerHealth::Up),
         _ => {}
     }

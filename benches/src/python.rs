@@ -15,10 +15,10 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_ai_client::{Item, Stream, StreamConfig};
-use mtxfleet_tests::lab::python::{Python, WHEEL};
+use mtxfleet_tests::cluster::python::{Python, WHEEL};
 use serde::Deserialize;
 
 const PAYLOAD: usize = 1_200;
@@ -48,7 +48,7 @@ struct Watched {
 }
 
 /// The goal for the 99th percentile of the frame age, in milliseconds.
-const NEW: f64 = 100.0;
+const MAX_AGE_MS: f64 = 100.0;
 
 /// The time per frame that a reader measured, in microseconds.
 #[derive(Debug, Deserialize)]
@@ -76,7 +76,7 @@ pub async fn run(arguments: &[String]) -> Result<()> {
                 let (first, count, rate) = frames;
                 let url = format!("rtsp://{}", camera(rate)?);
                 let (first, count) = (first.to_string(), count.to_string());
-                let said = if reader == "Rust" {
+                let stdout = if reader == "Rust" {
                     let own = std::env::current_exe()?;
                     let output =
                         tokio::process::Command::new(own).args(["python", &url, &first, &count]).output().await?;
@@ -88,7 +88,7 @@ pub async fn run(arguments: &[String]) -> Result<()> {
                         .run("python", &[&script.display().to_string(), reader, &url, &first, &count], folder.path())
                         .await?
                 };
-                let measured: Spent = serde_json::from_str(&said)?;
+                let measured: Spent = serde_json::from_str(&stdout)?;
                 eprintln!("{kind}: {reader} {measured:.2?} a frame");
                 spent.push(if rate.is_some() { measured.cpu_us } else { measured.wall_us });
             }
@@ -100,8 +100,8 @@ pub async fn run(arguments: &[String]) -> Result<()> {
         });
         for (way, here) in [("for", sync), ("async for", asyncio)] {
             let of = format!("{what} of an encoded frame in Python's `{way}`, {kind}");
-            Figure::new(of, here, "us", format!("at most {GOAL} times the peer's"))
-                .beside("Rust, same run", rust)
+            Measurement::new(of, here, "us", format!("at most {GOAL} times the peer's"))
+                .with_baseline("Rust, same run", rust)
                 .print();
             if here > GOAL * rust {
                 missed.push(format!("`{way}`, {kind}: {here:.0} us, and {rust:.0} us in Rust"));
@@ -116,8 +116,8 @@ pub async fn run(arguments: &[String]) -> Result<()> {
 /// Runs `python/cameras.py`, prints the results, and returns the missed goals.
 async fn many_cameras(python: &Python, folder: &Path) -> Result<Vec<String>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/python/cameras.py");
-    let said = python.run("python", &[&script.display().to_string()], folder).await?;
-    let measured: Vec<Watched> = said.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
+    let stdout = python.run("python", &[&script.display().to_string()], folder).await?;
+    let measured: Vec<Watched> = stdout.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
     let mut missed = Vec::new();
     for ours in measured.iter().filter(|one| one.way == "mtxfleet") {
         eprintln!("{ours:?}");
@@ -127,14 +127,18 @@ async fn many_cameras(python: &Python, folder: &Path) -> Result<Vec<String>> {
         let age = format!("oldest of 100 pictures of {cameras} cameras when a Python program gets them");
         for other in measured.iter().filter(|one| one.way != "mtxfleet" && one.cameras == cameras) {
             eprintln!("{other:?}");
-            Figure::new(&opened, ours.opened_s, "s", "as for one").beside(&other.way, other.opened_s).print();
-            let cheaper = Figure::new(&spent, ours.cpu_percent, "% of a core", "less than OpenCV");
-            cheaper.beside(&other.way, other.cpu_percent).print();
-            Figure::new(format!("{age}, median"), ours.age_ms, "ms", "newer").beside(&other.way, other.age_ms).print();
-            Figure::new(&age, ours.oldest_ms, "ms", format!("at most {NEW}"))
-                .beside(&other.way, other.oldest_ms)
+            Measurement::new(&opened, ours.opened_s, "s", "as for one")
+                .with_baseline(&other.way, other.opened_s)
                 .print();
-            if other.way == "OpenCV" && ours.cpu_percent >= other.cpu_percent || ours.oldest_ms > NEW {
+            let cheaper = Measurement::new(&spent, ours.cpu_percent, "% of a core", "less than OpenCV");
+            cheaper.with_baseline(&other.way, other.cpu_percent).print();
+            Measurement::new(format!("{age}, median"), ours.age_ms, "ms", "newer")
+                .with_baseline(&other.way, other.age_ms)
+                .print();
+            Measurement::new(&age, ours.oldest_ms, "ms", format!("at most {MAX_AGE_MS}"))
+                .with_baseline(&other.way, other.oldest_ms)
+                .print();
+            if other.way == "OpenCV" && ours.cpu_percent >= other.cpu_percent || ours.oldest_ms > MAX_AGE_MS {
                 missed.push(format!("{ours:?} compared with {other:?}"));
             }
         }

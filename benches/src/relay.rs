@@ -13,16 +13,16 @@ pub mod readers;
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use crate::figure::{Figure, cpu_seconds, resident_kib};
+use crate::measurement::{Measurement, cpu_seconds, resident_kib};
 use anyhow::{Context as _, Result, ensure};
 use mediamtx_config::{Common, Credential, DistributionServer};
-use mtxfleet_tests::lab::Lab;
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::agent::client;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::process::{Process, Recipe};
-use mtxfleet_tests::lab::programs;
-use mtxfleet_tests::lab::wait::wait_for;
+use mtxfleet_tests::cluster::TestCluster;
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::agent::client;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
+use mtxfleet_tests::cluster::programs;
+use mtxfleet_tests::cluster::wait::wait_for;
 use mtxfleet_tests::scripted_agent::{Agent, TOKEN};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::NodeId;
@@ -33,7 +33,7 @@ const STREAMS: usize = 50;
 
 /// The memory limit for all streams. 2 MiB per stream is 8 s of video, which covers the frames since the last keyframe
 /// and those in transit.
-const MOST_MIB: f64 = 2.0 * STREAMS as f64;
+const MAX_MIB: f64 = 2.0 * STREAMS as f64;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
@@ -53,7 +53,7 @@ pub async fn run() -> Result<()> {
     let at = listener.local_addr()?;
     tokio::spawn(cameras::serve(listener));
     let mut missed = Vec::new();
-    missed.extend(beside_mediamtx(&server, at, measure_for).await?);
+    missed.extend(compare_with_mediamtx(&server, at, measure_for).await?);
     missed.extend(as_a_source(&server, at, measure_for).await?);
     // Fail only at the end, so that all results are printed.
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
@@ -63,7 +63,8 @@ pub async fn run() -> Result<()> {
 /// Compares `dist-1`, which redirects, with `dist-2`, which relays. Returns the missed goal, if any.
 async fn as_a_source(server: &ServerBinary, cameras: SocketAddr, measure_for: Duration) -> Result<Option<String>> {
     let settings = Settings { relaying: vec!["dist-2"], ..Settings::default() };
-    let builder = Lab::builder().ingestion(1).distribution(2).redis(None).settings(settings).server(server.clone());
+    let builder =
+        TestCluster::builder().ingestion(1).distribution(2).redis(None).settings(settings).server(server.clone());
     let lab = builder.start().await?;
     let owner = lab.node(&NodeId::new("ingest-1")?)?;
     for number in 1..=STREAMS {
@@ -91,28 +92,34 @@ async fn as_a_source(server: &ServerBinary, cameras: SocketAddr, measure_for: Du
     let [agent, server, relay, behind] = measure(of, &readers, measure_for).await?;
     let with = format!("a node with {STREAMS} streams of 2 Mbit/s, one reader each, that relays");
     let peer = "a node that redirects, same run";
-    Figure::new(format!("CPU of agent and MediaMTX of {with}"), relay.0 + behind.0, "% of a core", "known")
-        .beside(peer, agent.0 + server.0)
+    Measurement::new(format!("CPU of agent and MediaMTX of {with}"), relay.0 + behind.0, "% of a core", "known")
+        .with_baseline(peer, agent.0 + server.0)
         .print();
-    Figure::new(format!("of it, the agent of {with}"), relay.0, "% of a core", "known").beside(peer, agent.0).print();
+    Measurement::new(format!("of it, the agent of {with}"), relay.0, "% of a core", "known")
+        .with_baseline(peer, agent.0)
+        .print();
     Ok(memory(format!("memory (RSS) of the agent of {with}"), relay.1, peer, agent.1))
 }
 
 /// Prints a memory result, and returns a message if it exceeds the limit.
 fn memory(of: String, mib: f64, peer: &str, of_peer: f64) -> Option<String> {
-    let missed = (mib > MOST_MIB).then(|| format!("{of}: {mib:.0} MiB"));
-    Figure::new(of, mib, "MiB", format!("at most {MOST_MIB}")).beside(peer, of_peer).print();
+    let missed = (mib > MAX_MIB).then(|| format!("{of}: {mib:.0} MiB"));
+    Measurement::new(of, mib, "MiB", format!("at most {MAX_MIB}")).with_baseline(peer, of_peer).print();
     missed
 }
 
 /// Compares the standalone relay with MediaMTX, and returns the missed goals.
-async fn beside_mediamtx(server: &ServerBinary, cameras: SocketAddr, measure_for: Duration) -> Result<Vec<String>> {
+async fn compare_with_mediamtx(
+    server: &ServerBinary,
+    cameras: SocketAddr,
+    measure_for: Duration,
+) -> Result<Vec<String>> {
     let folder = tempfile::tempdir()?;
     let mut loopback = Loopback::next();
     let (relay_at, peer_at) = (loopback.port()?, loopback.port()?);
     let upstream = format!("rtsp://{cameras}");
     let agent = Agent::start(&mut loopback).await?;
-    let relay = Recipe::new("relay", programs::of_workspace("mtxfleet")?)
+    let relay = ProcessSpec::new("relay", programs::of_workspace("mtxfleet")?)
         .args(["relay", "--cluster", "lab", "--upstream", &upstream, "--listen", &relay_at.to_string()])
         .args(["--agents", &agent.url])
         .env("MTXFLEET_WORKER_TOKEN", TOKEN)
@@ -122,7 +129,7 @@ async fn beside_mediamtx(server: &ServerBinary, cameras: SocketAddr, measure_for
     let text = peer.render()?;
     let file = folder.path().join("mediamtx.yml");
     std::fs::write(&file, text)?;
-    let peer = Recipe::new("mediamtx", &server.path).args([file.display().to_string()]).start(folder.path())?;
+    let peer = ProcessSpec::new("mediamtx", &server.path).args([file.display().to_string()]).start(folder.path())?;
     listening(relay_at).await?;
     listening(peer_at).await?;
     let through = [Readers::start(relay_at, STREAMS).await?, Readers::start(peer_at, STREAMS).await?];
@@ -131,7 +138,9 @@ async fn beside_mediamtx(server: &ServerBinary, cameras: SocketAddr, measure_for
     let of = format!("{STREAMS} streams of 2 Mbit/s, one reader each");
     let peer_name = format!("{}, which pulls and serves the same, same run", server.kind);
     let goal = "at most the peer's";
-    Figure::new(format!("CPU of the relay, {of}"), cpu, "% of a core", goal).beside(&peer_name, peer_cpu).print();
+    Measurement::new(format!("CPU of the relay, {of}"), cpu, "% of a core", goal)
+        .with_baseline(&peer_name, peer_cpu)
+        .print();
     let missed = memory(format!("memory (RSS) of the relay, {of}"), mib, &peer_name, peer_mib);
     let slow = (cpu > peer_cpu).then(|| format!("the relay takes {cpu:.1} % of a core, MediaMTX {peer_cpu:.1} %"));
     Ok(slow.into_iter().chain(missed).collect())

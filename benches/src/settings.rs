@@ -6,12 +6,12 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::agent::client;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::{Lab, operator};
+use mtxfleet_tests::cluster::agent::client;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::{TestCluster, operator};
 use mtxfleet_tests::server_binary;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 const NODES: usize = 30;
 const CHANGES: usize = 10;
@@ -20,8 +20,8 @@ const AT_REST: Duration = Duration::from_secs(20);
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
     let settings = Settings { tls: Some("on"), ..Settings::default() };
-    let lab = Lab::builder().ingestion(0).distribution(NODES).redis(None).settings(settings);
-    let lab = lab.server(server_binary::find_stand_in()?).start().await?;
+    let lab = TestCluster::builder().ingestion(0).distribution(NODES).redis(None).settings(settings);
+    let lab = lab.server(server_binary::find_mock()?).start().await?;
     let without = sent_at_rest(&lab).await?;
     let mut text = "[access]\nopen = true\n".to_owned();
     for user in 0..200 {
@@ -34,36 +34,39 @@ pub async fn run() -> Result<()> {
             "[[camera]]\nname = \"site{camera}/gate\"\nurl = \"rtsp://127.0.0.1:1/{camera}\"\nuser = \"a\"\npassword = \"b\""
         )?;
     }
-    let file = lab.folder().join("settings.toml");
+    let file = lab.directory().join("settings.toml");
     let mut longest = Duration::ZERO;
     for (change, node) in lab.nodes.iter().take(CHANGES).enumerate() {
         std::fs::write(&file, format!("{text}# {change}\n").replacen("user0", &format!("new{change}"), 1))?;
         let (edit, began) =
             (["settings", "edit", "--from", &file.display().to_string(), "--agent", &node.agent.url], Instant::now());
-        let (_, said) = operator::mtxfleet(&lab.token, &edit).await?;
-        ensure!(said.contains(&format!("In force on {NODES} node(s)")), "{said}");
+        let (_, output) = operator::mtxfleet(&lab.token, &edit).await?;
+        ensure!(output.contains(&format!("In force on {NODES} node(s)")), "{output}");
         longest = longest.max(began.elapsed());
     }
     let what = format!(
         "a change of settings with 500 cameras and 200 users, until {NODES} nodes have it; longest of {CHANGES}"
     );
-    Figure::new(what, longest.as_secs_f64(), "s", "5").print();
+    Measurement::new(what, longest.as_secs_f64(), "s", "5").print();
     let with = sent_at_rest(&lab).await?;
-    Figure::new("gossip of a node at rest, with these", with, "kB/s", "as the peer")
-        .beside("without settings", without)
+    Measurement::new("gossip of a node at rest, with these", with, "kB/s", "as the peer")
+        .with_baseline("without settings", without)
         .print();
     Ok(())
 }
 
 /// Returns the mean idle gossip traffic per node, in kB/s.
-async fn sent_at_rest(lab: &Lab) -> Result<f64> {
+async fn sent_at_rest(lab: &TestCluster) -> Result<f64> {
     let sent = async || -> Result<f64> {
         let mut all = 0.0;
         for node in &lab.nodes {
             let page = client().get(node.agent.url() + "/metrics").send().await?.text().await?;
             let line =
                 page.lines().find(|line| line.starts_with("mtxfleet_gossip_bytes_total") && line.contains("\"out\""));
-            all += line.and_then(|line| line.rsplit(' ').next()).context("the gossip metric is missing")?.parse::<f64>()?;
+            all += line
+                .and_then(|line| line.rsplit(' ').next())
+                .context("the gossip metric is missing")?
+                .parse::<f64>()?;
         }
         Ok(all)
     };

@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 
 use crate::detection::swarm::Crash;
 use crate::detection::{AT_REST, NODES, Run};
-use crate::figure::number;
+use crate::measurement::number;
 
 const SUSPECTED_WITHIN: Duration = Duration::from_secs(60);
 

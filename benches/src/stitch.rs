@@ -11,25 +11,25 @@ use std::collections::VecDeque;
 use std::hint::black_box;
 use std::time::Duration;
 
-use crate::figure::{Figure, cpu_time};
+use crate::measurement::{Measurement, cpu_time};
 use anyhow::{Result, ensure};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfig, TrackId};
 
 const PAYLOAD: usize = 1_200;
-const PACKETS_PER_PICTURE: usize = 18;
-const PICTURES: usize = 2_000;
+const PACKETS_PER_FRAME: usize = 18;
+const FRAMES: usize = 2_000;
 /// The number of alternating runs of each side.
 const PAIRS: usize = 101;
 /// The minimum throughput relative to plain forwarding. The same code reaches 0.94 on one processor and 0.76 to 0.89 on
 /// a shared one, where hashing every frame would give 0.55.
-const AT_LEAST: f64 = 0.7;
+const MIN_RATIO: f64 = 0.7;
 
 pub fn run() -> Result<()> {
     let mut reached = true;
     let wire = camera();
-    let packets = (PACKETS_PER_PICTURE * PICTURES) as f64;
-    for (figure, outgoing) in [
+    let packets = (PACKETS_PER_FRAME * FRAMES) as f64;
+    for (label, outgoing) in [
         ("packets through the stitch, for each second of a core", true),
         ("packets through the stitch without writing them out, for each second of a core", false),
     ] {
@@ -49,17 +49,17 @@ pub fn run() -> Result<()> {
         }
         let (ours, theirs, ratio) = (median(&mut ours), median(&mut theirs), median(&mut ratios));
         eprintln!(
-            "{figure}: stitch {:.2} M/s ({:.0} ns a packet), plain forwarding {:.2} M/s ({:.0} ns); median ratio {ratio:.3}",
+            "{label}: stitch {:.2} M/s ({:.0} ns a packet), plain forwarding {:.2} M/s ({:.0} ns); median ratio {ratio:.3}",
             ours / 1e6,
             1e9 / ours,
             theirs / 1e6,
             1e9 / theirs,
         );
-        Figure::new(figure, ours.round(), "packets/s", format!("at least {AT_LEAST} of the peer's"))
-            .beside("plain forwarding, same run", theirs.round())
+        Measurement::new(label, ours.round(), "packets/s", format!("at least {MIN_RATIO} of the peer's"))
+            .with_baseline("plain forwarding, same run", theirs.round())
             .print();
-        if ratio < AT_LEAST {
-            eprintln!("FAILED: {ratio:.3} of plain forwarding, {figure}");
+        if ratio < MIN_RATIO {
+            eprintln!("FAILED: {ratio:.3} of plain forwarding, {label}");
             reached = false;
         }
     }
@@ -75,17 +75,17 @@ fn median(values: &mut [f64]) -> f64 {
 /// Generates the bytes of an RTSP connection, one buffer per frame.
 fn camera() -> Vec<Bytes> {
     let mut sequence = 65_000_u16;
-    (0..PICTURES)
-        .map(|picture| {
+    (0..FRAMES)
+        .map(|frame| {
             let mut wire = BytesMut::new();
-            let nal_type = if picture % 50 == 0 { 5 } else { 1 };
-            for packet in 0..PACKETS_PER_PICTURE {
-                let last = packet + 1 == PACKETS_PER_PICTURE;
+            let nal_type = if frame % 50 == 0 { 5 } else { 1 };
+            for packet in 0..PACKETS_PER_FRAME {
+                let last = packet + 1 == PACKETS_PER_FRAME;
                 wire.put_slice(&[b'$', 0]);
                 wire.put_u16((12 + PAYLOAD) as u16);
                 wire.put_slice(&[0x80, 96 | if last { 0x80 } else { 0 }]);
                 wire.put_u16(sequence);
-                wire.put_u32((picture as u32).wrapping_mul(3_600));
+                wire.put_u32((frame as u32).wrapping_mul(3_600));
                 wire.put_u32(0x1234_5678);
                 // FU-A: indicator, header, and the slice with first_mb_in_slice 0.
                 let flags = if packet == 0 { 0x80 } else { 0 } | if last { 0x40 } else { 0 };
@@ -150,16 +150,16 @@ impl Consumer {
 }
 
 /// Simulates a socket read by copying a frame into a new buffer.
-fn read(picture: &Bytes) -> Bytes {
-    Bytes::copy_from_slice(picture)
+fn read(frame: &Bytes) -> Bytes {
+    Bytes::copy_from_slice(frame)
 }
 
 fn forward(wire: &[Bytes], outgoing: bool) -> Duration {
     let mut consumer = Consumer::new(outgoing);
     let mut queue = VecDeque::new();
     let started = cpu_time();
-    for picture in wire {
-        let mut connection = read(picture);
+    for frame in wire {
+        let mut connection = read(frame);
         while let Some(packet) = next_packet(&mut connection) {
             queue.push_back(packet);
             while let Some(packet) = queue.pop_front() {
@@ -179,9 +179,9 @@ fn stitch(wire: &[Bytes], outgoing: bool) -> Duration {
     let leg = stitch.open_leg(Duration::ZERO);
     let mut units = 0;
     let started = cpu_time();
-    for (index, picture) in wire.iter().enumerate() {
+    for (index, frame) in wire.iter().enumerate() {
         let now = Duration::from_millis(40 * index as u64);
-        let mut connection = read(picture);
+        let mut connection = read(frame);
         while let Some(packet) = next_packet(&mut connection) {
             stitch.push(now, leg, TrackId(0), packet);
             while let Some(output) = stitch.poll() {

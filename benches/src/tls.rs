@@ -7,14 +7,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use mtxfleet_tests::lab::Lab;
-use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::odd_camera::Habit;
+use mtxfleet_tests::cluster::TestCluster;
+use mtxfleet_tests::cluster::fleet_balancer::FleetBalancer;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::quirky_camera::Quirk;
 use mtxfleet_tests::server_binary;
 use mtxfleet_wire::NodeId;
 
-use crate::figure::{Figure, cpu_seconds, number};
+use crate::measurement::{Measurement, cpu_seconds, number};
 use crate::relay::readers::Watching;
 use crate::viewers::{SETTLED, cameras, viewers};
 
@@ -31,10 +31,16 @@ pub async fn run() -> Result<()> {
     let (mut fleets, mut watching, mut pids) = (Vec::new(), Vec::new(), Vec::new());
     for tls in ["on", "off"] {
         let settings = Settings { tls: Some(tls), ..Settings::default() };
-        let lab = Lab::builder().distribution(1).redis(None).settings(settings).server(server.clone()).start().await?;
+        let lab = TestCluster::builder()
+            .distribution(1)
+            .redis(None)
+            .settings(settings)
+            .server(server.clone())
+            .start()
+            .await?;
         let nodes: Vec<NodeId> = lab.nodes.iter().map(|node| node.id.clone()).collect();
         let balancer = FleetBalancer::start("lb-1", &lab, &nodes).await?;
-        let cameras = cameras(balancer.ingest, "cam", CAMERAS, Habit::LargePictures).await?;
+        let cameras = cameras(balancer.ingest, "cam", CAMERAS, Quirk::LargeFrames).await?;
         watching.extend(viewers(balancer.live, "cam", CAMERAS, 1).await?);
         pids.extend(lab.nodes.iter().map(|node| node.server.process.pid()).chain([balancer.rtsp_pid()?]));
         fleets.push((cameras, balancer, lab));
@@ -50,8 +56,8 @@ pub async fn run() -> Result<()> {
     let percent = |at: usize| (after[at] - before[at]) / took * 100.0;
     for (at, part) in PARTS.into_iter().enumerate() {
         let what = format!("CPU of {part} with TLS between machines, {CAMERAS} cameras of 2 Mbit/s");
-        Figure::new(what, percent(at), "% of a core", "known")
-            .beside("without, same run", percent(at + PARTS.len()))
+        Measurement::new(what, percent(at), "% of a core", "known")
+            .with_baseline("without, same run", percent(at + PARTS.len()))
             .print();
     }
     Ok(())

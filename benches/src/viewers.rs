@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
-use mtxfleet_tests::lab::Lab;
-use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::odd_camera::{Habit, OddCamera};
+use mtxfleet_tests::cluster::TestCluster;
+use mtxfleet_tests::cluster::fleet_balancer::FleetBalancer;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_tests::plain_reader::PlainReader;
+use mtxfleet_tests::quirky_camera::{Quirk, QuirkyCamera};
 use mtxfleet_tests::server_binary;
 use mtxfleet_wire::NodeId;
 
-use crate::figure::{Figure, cpu_seconds, number, resident_kib};
-use crate::relay::readers::{Door, Watching};
+use crate::measurement::{Measurement, cpu_seconds, number, resident_kib};
+use crate::relay::readers::{Access, Watching};
 
 /// Pairs of viewers per camera and the CPU goal as a multiple of HAProxy's.
 const VIEWERS: [(usize, f64); 3] = [(1, 1.2), (10, 0.5), (30, 0.3)];
@@ -49,7 +49,7 @@ pub async fn run() -> Result<()> {
             return Ok(());
         }
     };
-    let lab = Lab::builder().ingestion(1).distribution(1).redis(None).server(server).start().await?;
+    let lab = TestCluster::builder().ingestion(1).distribution(1).redis(None).server(server).start().await?;
     let nodes: Vec<NodeId> = lab.nodes.iter().map(|node| node.id.clone()).collect();
     let own = FleetBalancer::start("lb-1", &lab, &nodes).await?;
     let haproxy = FleetBalancer::start_with("lb-2", &lab, &nodes, &["--rtsp-by-haproxy"]).await?;
@@ -57,23 +57,24 @@ pub async fn run() -> Result<()> {
         Pair { pids: [own.rtsp_pid()?, haproxy.haproxy_pid().await?], balancers: [own, haproxy], measure_for };
     let node = lab.nodes[0].server.at.rtsp;
     watched(&pair, node).await?;
-    first_pictures([pair.balancers[0].live, lab.nodes[1].server.at.rtsp], node).await?;
+    first_frames([pair.balancers[0].live, lab.nodes[1].server.at.rtsp], node).await?;
     published(&pair).await?;
     tenfold(&pair, node).await?;
     upgraded(&mut pair.balancers[0], &lab).await
 }
 
-pub async fn cameras(at: SocketAddr, prefix: &str, count: usize, habit: Habit) -> Result<Vec<OddCamera>> {
-    try_join_all((0..count).map(async |number| OddCamera::start(at, &format!("{prefix}{number}"), habit).await)).await
+pub async fn cameras(at: SocketAddr, prefix: &str, count: usize, habit: Quirk) -> Result<Vec<QuirkyCamera>> {
+    try_join_all((0..count).map(async |number| QuirkyCamera::start(at, &format!("{prefix}{number}"), habit).await))
+        .await
 }
 
 /// Starts `each` viewers for each of `cameras` cameras.
 pub async fn viewers(at: SocketAddr, prefix: &str, cameras: usize, each: usize) -> Result<Vec<Watching>> {
-    let (mut all, door) = (Vec::new(), Door::default());
+    let (mut all, access) = (Vec::new(), Access::default());
     for _ in 0..each {
         let watch = async |number| {
             let stream = format!("{prefix}{number}");
-            wait_for(&stream, PATIENCE, async || Watching::start(at, &stream, &door).await).await
+            wait_for(&stream, TIMEOUT, async || Watching::start(at, &stream, &access).await).await
         };
         all.extend(try_join_all((0..cameras).map(watch)).await?);
     }
@@ -102,15 +103,19 @@ impl Pair {
     async fn print(&self, viewers: &[Watching], of: &str, goal: f64) -> Result<f64> {
         let [[cpu, mib], [peers_cpu, peers_mib]] = self.cost(viewers).await?;
         let goal = format!("{goal} of the peer's");
-        Figure::new(format!("CPU of the balancer, {of}"), cpu, "% of a core", goal).beside(PEER, peers_cpu).print();
-        Figure::new(format!("memory (RSS) of the balancer, {of}"), mib, "MiB", "known").beside(PEER, peers_mib).print();
+        Measurement::new(format!("CPU of the balancer, {of}"), cpu, "% of a core", goal)
+            .with_baseline(PEER, peers_cpu)
+            .print();
+        Measurement::new(format!("memory (RSS) of the balancer, {of}"), mib, "MiB", "known")
+            .with_baseline(PEER, peers_mib)
+            .print();
         Ok(peers_cpu)
     }
 }
 
 async fn watched(pair: &Pair, node: SocketAddr) -> Result<()> {
     const CAMERAS: usize = 10;
-    let cameras = cameras(node, "large", CAMERAS, Habit::LargePictures).await?;
+    let cameras = cameras(node, "large", CAMERAS, Quirk::LargeFrames).await?;
     for (each, goal) in VIEWERS {
         let mut all = Vec::new();
         for balancer in &pair.balancers {
@@ -119,42 +124,47 @@ async fn watched(pair: &Pair, node: SocketAddr) -> Result<()> {
         let of = format!("{CAMERAS} cameras of 2 Mbit/s with {each} RTSP viewers each");
         let peers = pair.print(&all, &of, goal).await?;
         let least = bare::writes(CAMERAS * each, pair.measure_for / 2).await?;
-        Figure::new(format!("CPU of writing alone, {of}"), least, "% of a core", "none").beside(PEER, peers).print();
+        Measurement::new(format!("CPU of writing alone, {of}"), least, "% of a core", "none")
+            .with_baseline(PEER, peers)
+            .print();
     }
     let readers =
         pair.balancers.each_ref().map(|balancer| PlainReader::start(&format!("rtsp://{}/large0", balancer.live)));
     tokio::time::sleep(pair.measure_for).await;
-    let sent: HashMap<u64, Instant> = cameras[0].sent.pictures().iter().map(|sent| (sent.hash, sent.at)).collect();
+    let sent: HashMap<u64, Instant> = cameras[0].sent.frames().iter().map(|sent| (sent.hash, sent.at)).collect();
     let [own, peer] = readers.map(|reader| {
         let delay = |frame: &mtxfleet_tests::plain_reader::SeenFrame| Some(frame.at - *sent.get(&frame.hash)?);
         median(reader.frames().iter().filter_map(delay)) * 1e3
     });
-    Figure::new("a frame from camera to viewer, through two nodes, median", own, "ms", "5").beside(PEER, peer).print();
+    Measurement::new("a frame from camera to viewer, through two nodes, median", own, "ms", "5")
+        .with_baseline(PEER, peer)
+        .print();
     Ok(())
 }
 
 /// Measures the time to a viewer's first keyframe, through the balancer and directly at its node. Viewers arrive in
 /// pairs, spread over one keyframe interval.
-async fn first_pictures(at: [SocketAddr; 2], node: SocketAddr) -> Result<()> {
+async fn first_frames(at: [SocketAddr; 2], node: SocketAddr) -> Result<()> {
     const CAMERAS: usize = 10;
-    let _cameras = cameras(node, "new", 2 * CAMERAS, Habit::None).await?;
+    let _cameras = cameras(node, "new", 2 * CAMERAS, Quirk::None).await?;
     let mut stay = Vec::new();
-    for who in ["a stream's first viewer", "a later viewer"] {
+    for viewer_kind in ["a stream's first viewer", "a later viewer"] {
         tokio::time::sleep(SETTLED).await;
         let watch = async |number: usize| {
             tokio::time::sleep(Duration::from_millis(100) * (number / 2) as u32).await;
             let (began, reader) =
                 (Instant::now(), PlainReader::start(&format!("rtsp://{}/new{number}", at[number % 2])));
             let keyframe = async || reader.frames().into_iter().find(|frame| frame.keyframe).ok_or("none yet");
-            let waited = wait_for("a keyframe", PATIENCE, keyframe).await?.at - began;
+            let waited = wait_for("a keyframe", TIMEOUT, keyframe).await?.at - began;
             anyhow::Ok((waited, reader))
         };
         let (waited, readers): (Vec<_>, Vec<_>) = try_join_all((0..2 * CAMERAS).map(watch)).await?.into_iter().unzip();
         stay.extend(readers);
         let [own, peer] = [0, 1].map(|first| median(waited.iter().copied().skip(first).step_by(2)));
-        let figure = Figure::new(format!("until {who} has a keyframe, GOP 1 s, median"), own, "s", "the peer's");
-        figure.beside("at the node, same run", peer).print();
-        ensure!(own < peer + 0.25, "{who} waits longer than at a node");
+        let figure =
+            Measurement::new(format!("until {viewer_kind} has a keyframe, GOP 1 s, median"), own, "s", "the peer's");
+        figure.with_baseline("at the node, same run", peer).print();
+        ensure!(own < peer + 0.25, "{viewer_kind} waits longer than at a node");
     }
     Ok(())
 }
@@ -170,38 +180,38 @@ async fn published(pair: &Pair) -> Result<()> {
     const CAMERAS: usize = 20;
     // Wait until the streams of the previous tests have been closed.
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let own = cameras(pair.balancers[0].ingest, "held", CAMERAS, Habit::LargePictures).await?;
-    let peers = cameras(pair.balancers[1].ingest, "passed", CAMERAS, Habit::LargePictures).await?;
+    let own = cameras(pair.balancers[0].ingest, "held", CAMERAS, Quirk::LargeFrames).await?;
+    let peers = cameras(pair.balancers[1].ingest, "passed", CAMERAS, Quirk::LargeFrames).await?;
     pair.print(&[], &format!("{CAMERAS} cameras of 2 Mbit/s that publish"), 1.5).await?;
-    ensure!(own.iter().chain(&peers).all(|camera| camera.times_cut_off() == 0), "a camera was disconnected");
+    ensure!(own.iter().chain(&peers).all(|camera| camera.disconnects() == 0), "a camera was disconnected");
     Ok(())
 }
 
 async fn tenfold(pair: &Pair, node: SocketAddr) -> Result<()> {
-    let (_cameras, live) = (cameras(node, "small", 10, Habit::None).await?, pair.balancers[0].live);
+    let (_cameras, live) = (cameras(node, "small", 10, Quirk::None).await?, pair.balancers[0].live);
     let mut all = viewers(live, "small", 10, 20).await?;
     let [few, _] = pair.cost(&all).await?;
     all.extend(viewers(live, "small", 10, 180).await?);
     let [many, _] = pair.cost(&all).await?;
     for (at, (what, unit)) in [("CPU", "% of a core"), ("memory (RSS)", "MiB")].into_iter().enumerate() {
         let what = format!("{what} of the balancer, 2,000 viewers of 10 cameras of 400 kbit/s");
-        Figure::new(what, many[at], unit, "ten times the peer's").beside("200 viewers", few[at]).print();
+        Measurement::new(what, many[at], unit, "ten times the peer's").with_baseline("200 viewers", few[at]).print();
     }
     Ok(())
 }
 
-async fn upgraded(balancer: &mut FleetBalancer, lab: &Lab) -> Result<()> {
-    let cameras = cameras(balancer.ingest, "few", 100, Habit::FewPictures).await?;
+async fn upgraded(balancer: &mut FleetBalancer, lab: &TestCluster) -> Result<()> {
+    let cameras = cameras(balancer.ingest, "few", 100, Quirk::LowFrameRate).await?;
     let viewers = viewers(balancer.live, "few", 100, 5).await?;
     let began = Instant::now();
     balancer.upgrade(lab).await?;
     let (took, before) = (began.elapsed(), viewers.iter().map(Watching::bytes).collect::<Vec<_>>());
     tokio::time::sleep(SETTLED).await;
     let ended = viewers.iter().zip(before).filter(|(viewer, before)| viewer.bytes() == *before).count() as u64
-        + cameras.iter().map(OddCamera::times_cut_off).sum::<u64>();
+        + cameras.iter().map(QuirkyCamera::disconnects).sum::<u64>();
     let of = "an upgrade under 100 cameras and 500 viewers";
-    Figure::new(format!("connections that end in {of}"), ended as f64, "connections", "0").print();
-    Figure::new(format!("until the old process has ended, {of}"), took.as_secs_f64(), "s", "none").print();
+    Measurement::new(format!("connections that end in {of}"), ended as f64, "connections", "0").print();
+    Measurement::new(format!("until the old process has ended, {of}"), took.as_secs_f64(), "s", "none").print();
     ensure!(ended == 0, "{ended} connections ended");
     Ok(())
 }

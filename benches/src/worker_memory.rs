@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_ai_client::{Stream, StreamConfig};
-use mtxfleet_tests::lab::process::Recipe;
-use mtxfleet_tests::lab::redis::Redis;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{CLUSTER, Lab};
-use mtxfleet_tests::odd_camera::{Habit, OddCamera};
+use mtxfleet_tests::cluster::process::ProcessSpec;
+use mtxfleet_tests::cluster::redis::Redis;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{CLUSTER, TestCluster};
+use mtxfleet_tests::quirky_camera::{Quirk, QuirkyCamera};
 use mtxfleet_wire::Role;
 use tokio::task::JoinSet;
 
 use crate::crashes::crash;
-use crate::figure::{Figure, number, resident_kib};
+use crate::measurement::{Measurement, number, resident_kib};
 
 const STREAMS: usize = 50;
 const CRASHES: usize = 3;
@@ -45,16 +45,16 @@ pub async fn run(arguments: &[String]) -> Result<()> {
 
 /// Runs one measurement and returns the missed goal, if any.
 async fn measure(streams: usize, crashes: usize, work_ms: usize) -> Result<Option<String>> {
-    let mut lab = Lab::builder().distribution(2).start().await?;
+    let mut lab = TestCluster::builder().distribution(2).start().await?;
     let ingestion = lab.of_role(Role::Ingestion).next().context("there is one")?;
     let mut cameras = Vec::new();
     for number in 0..streams {
         let name = format!("cam{number}");
-        cameras.push(OddCamera::start(ingestion.server.at.rtsp, &name, Habit::LargePictures).await?);
+        cameras.push(QuirkyCamera::start(ingestion.server.at.rtsp, &name, Quirk::LargeFrames).await?);
     }
-    lab.wait_owned(&format!("cam{}", streams - 1), &ingestion.id, PATIENCE).await?;
+    lab.wait_owned(&format!("cam{}", streams - 1), &ingestion.id, TIMEOUT).await?;
     let redis = lab.redis.as_ref().map(Redis::url).context("there is a Redis")?;
-    let worker = Recipe::new("worker", std::env::current_exe()?)
+    let worker = ProcessSpec::new("worker", std::env::current_exe()?)
         .args(["worker_memory", &format!("rtsp://{}", lab.balancer.live), &lab.worker_token(), &redis])
         .args([streams.to_string(), work_ms.to_string()])
         .args(lab.nodes.iter().map(|node| node.agent.url()))
@@ -91,13 +91,15 @@ async fn measure(streams: usize, crashes: usize, work_ms: usize) -> Result<Optio
         "memory (RSS) of a worker with {streams} streams of 2 Mbit/s that takes {work_ms} ms for a frame, most in {crashes} \
          crashes of a distribution node"
     );
-    Figure::new(&what, in_crash, "MiB", "at most twice that at rest").beside("the same at rest", at_rest).print();
+    Measurement::new(&what, in_crash, "MiB", "at most twice that at rest")
+        .with_baseline("the same at rest", at_rest)
+        .print();
     let is_too_much = in_crash > 2.0 * at_rest;
     Ok(is_too_much.then(|| format!("{what}: {in_crash:.0} MiB, and {at_rest:.0} MiB at rest")))
 }
 
-async fn all_read(lab: &Lab, streams: usize) -> Result<()> {
-    wait_for(format!("{streams} legs"), PATIENCE, async || -> Result<()> {
+async fn all_read(lab: &TestCluster, streams: usize) -> Result<()> {
+    wait_for(format!("{streams} legs"), TIMEOUT, async || -> Result<()> {
         let legs: usize = lab.legs().await?.iter().map(|(_, legs)| legs).sum();
         ensure!(legs == streams, "{legs}");
         Ok(())
@@ -113,7 +115,7 @@ async fn work(url: &str, token: &str, redis: &str, count: usize, takes: Duration
             redis: Some(redis.to_owned()),
             agents: agents.to_vec(),
             worker_token: Some(token.to_owned()),
-            open_timeout: PATIENCE,
+            open_timeout: TIMEOUT,
             ..StreamConfig::new(format!("cam{number}"), format!("w{number}"), url, CLUSTER)
         };
         reading.spawn(async move {

@@ -12,9 +12,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, Server};
 use mtxfleet_agent_check::{AgentCheck, AgentCheckSettings, LoadBalancer as _};
-use mtxfleet_node::effect::BalancerWord;
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::balancer::Statistics;
+use mtxfleet_node::effect::BackendState;
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::balancer::Statistics;
 use mtxfleet_wire::fnv1a;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -23,16 +23,16 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::amplification::{Asked, open_many_files, serve, streams};
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 const ZONES: [&str; 3] = ["zone-a", "zone-b", "zone-c"];
 const NODES: usize = 12;
 const CAMERAS: usize = 500;
 const MBIT: f64 = 4.0;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The traffic between zones in Mbit/s: the actual amount and the minimum possible.
-struct Paid {
+struct CrossZoneTraffic {
     passes: f64,
     least: f64,
 }
@@ -43,11 +43,11 @@ pub async fn run() -> Result<()> {
     let (near, anywhere) = (measure(true).await?, measure(false).await?);
     let over = near.passes / near.least;
     let what = "500 cameras of 4 Mbit/s, 2,000 readers, 3 zones";
-    Figure::new(format!("between zones: {what}"), near.passes, "Mbit/s", "1.3 of the least")
-        .beside("the least possible", near.least)
+    Measurement::new(format!("between zones: {what}"), near.passes, "Mbit/s", "1.3 of the least")
+        .with_baseline("the least possible", near.least)
         .print();
-    Figure::new(format!("the same over the least possible: {what}"), over, "times", "1.3")
-        .beside("without zones", anywhere.passes / anywhere.least)
+    Measurement::new(format!("the same over the least possible: {what}"), over, "times", "1.3")
+        .with_baseline("without zones", anywhere.passes / anywhere.least)
         .print();
     ensure!(over <= 1.3, "cross-zone traffic is {over:.2} times the minimum");
     Ok(())
@@ -58,20 +58,20 @@ fn zone_of(what: &str, number: usize) -> usize {
     fnv1a(format!("{what}/{number}").as_bytes()) as usize % ZONES.len()
 }
 
-async fn measure(by_zone: bool) -> Result<Paid> {
+async fn measure(by_zone: bool) -> Result<CrossZoneTraffic> {
     let (folder, mut tasks) = (tempfile::tempdir()?, JoinSet::new());
     let (mut servers, mut nodes, mut checks) = (Vec::new(), Vec::new(), Vec::new());
     for node in 0..NODES {
         let rtsp = TcpListener::bind("127.0.0.1:0").await?;
         let (polls, mut polled) = mpsc::channel(64);
         tasks.spawn(async move { while polled.recv().await.is_some() {} });
-        let settings = AgentCheckSettings { listen: ([127, 0, 0, 1], 0).into(), ready_heard: BTreeSet::new() };
+        let settings = AgentCheckSettings { listen: ([127, 0, 0, 1], 0).into(), ready_reported: BTreeSet::new() };
         let check = AgentCheck::start(settings, polls).await?;
         if by_zone {
             let others = ZONES.iter().enumerate().filter(|(zone, _)| *zone != node % ZONES.len());
             check.set_served(others.map(|(_, zone)| (*zone).to_owned()).collect());
         }
-        check.set_word(BalancerWord::Up { weight: 100 });
+        check.set_state(BackendState::Up { weight: 100 });
         servers.push(Server::new(format!("dist-{node}"), rtsp.local_addr()?, check.local_addr()));
         let asked = Asked::default();
         nodes.push(Arc::clone(&asked));
@@ -93,12 +93,12 @@ async fn measure(by_zone: bool) -> Result<Paid> {
         balancers.push((bind, Statistics::of(socket), haproxy));
     }
     for (place, (_, statistics, _)) in balancers.iter().enumerate() {
-        let all_heard = async {
-            while !has_heard(statistics, place, by_zone).await {
+        let all_ready = async {
+            while !has_all_weights(statistics, place, by_zone).await {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, all_heard).await.context("HAProxy has not received the state of all nodes")?;
+        tokio::time::timeout(TIMEOUT, all_ready).await.context("HAProxy has not received the state of all nodes")?;
     }
 
     // Cameras connect directly to a node in their own zone or, without zone awareness, in any zone.
@@ -125,7 +125,7 @@ async fn measure(by_zone: bool) -> Result<Paid> {
         passes += pulled.iter().filter_map(from).filter(|camera| ingested[*camera] != node % ZONES.len()).count();
     }
     let least = read.iter().filter(|(stream, zone)| zone_of("camera", *stream) != *zone).count();
-    Ok(Paid { passes: passes as f64 * MBIT, least: least as f64 * MBIT })
+    Ok(CrossZoneTraffic { passes: passes as f64 * MBIT, least: least as f64 * MBIT })
 }
 
 fn count(asked: &Asked) -> usize {
@@ -133,7 +133,7 @@ fn count(asked: &Asked) -> usize {
 }
 
 /// Returns whether HAProxy shows every node as up, with the weight expected for a balancer in `zone`.
-async fn has_heard(statistics: &Statistics, zone: usize, by_zone: bool) -> bool {
+async fn has_all_weights(statistics: &Statistics, zone: usize, by_zone: bool) -> bool {
     let Ok(servers) = statistics.servers().await else { return false };
     (0..NODES).all(|node| {
         let weight = if by_zone && node % ZONES.len() != zone { 1 } else { 100 };

@@ -9,23 +9,23 @@ use std::time::Duration;
 
 use mtxfleet_wire::{Mono, Role};
 
-use crate::cloud::{CloudAsk, CloudCall};
+use crate::cloud::{CloudCall, CloudRequest};
 
 /// A call is abandoned if it shows no progress for this long. This is longer than the normal limit for one call,
 /// `CALL_TIMEOUT`.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The component that makes a cloud call. It determines how the call is authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Asker {
+pub enum Caller {
     /// An orchestrator lists or grows its group. Its lease must outlast the call, and the registry must have confirmed
     /// that its term is the latest. Without Redis, only the grow-only node may make this call.
-    Growing,
+    ScaleUp,
     /// An orchestrator terminates an instance in order to replace it. The rules of `ScaleUp` apply, but Redis is always
     /// required.
     Replacing,
     /// A drained node terminates its own instance. This needs neither a lease nor Redis.
-    OwnEnd,
+    SelfTermination,
     /// A node manages the instances of the other role, which has no nodes left. It must hold that role's lease with the
     /// latest term.
     OtherRole,
@@ -34,16 +34,16 @@ pub enum Asker {
 #[derive(Debug, Default)]
 pub struct Calls {
     numbers: u64,
-    under_way: Vec<Call>,
+    in_flight: Vec<Call>,
 }
 
 #[derive(Debug)]
 struct Call {
     number: u64,
-    by: Asker,
+    by: Caller,
     call: CloudCall,
     /// When the call was made or last reported progress.
-    alive: Mono,
+    last_progress: Mono,
 }
 
 impl Calls {
@@ -54,44 +54,44 @@ impl Calls {
     }
 
     /// Registers a new call. `until` is the expiry of the lease that authorizes it, or `None` if it needs no lease.
-    pub fn make(&mut self, now: Mono, by: Asker, role: Role, call: CloudCall, until: Option<Mono>) -> CloudAsk {
+    pub fn make(&mut self, now: Mono, by: Caller, role: Role, call: CloudCall, until: Option<Mono>) -> CloudRequest {
         let number = self.number();
-        self.under_way.push(Call { number, by, call: call.clone(), alive: now });
-        CloudAsk { number, role, call, not_after: until }
+        self.in_flight.push(Call { number, by, call: call.clone(), last_progress: now });
+        CloudRequest { number, role, call, not_after: until }
     }
 
     /// Whether this caller has a request to list the group in flight.
-    pub fn lists(&self, by: Asker) -> bool {
-        self.under_way.iter().any(|call| call.by == by && call.call == CloudCall::Describe)
+    pub fn is_listing(&self, by: Caller) -> bool {
+        self.in_flight.iter().any(|call| call.by == by && call.call == CloudCall::Describe)
     }
 
     /// Whether this caller has a request that changes the group in flight.
-    pub fn acts(&self, by: Asker) -> bool {
-        self.under_way.iter().any(|call| call.by == by && call.call != CloudCall::Describe)
+    pub fn is_modifying(&self, by: Caller) -> bool {
+        self.in_flight.iter().any(|call| call.by == by && call.call != CloudCall::Describe)
     }
 
     /// Restarts the timeout of a call that is still running. A cloud provider's command-line tools can be slow.
-    pub fn goes_on(&mut self, now: Mono, number: u64) {
-        let call = self.under_way.iter_mut().find(|call| call.number == number);
-        call.into_iter().for_each(|call| call.alive = now);
+    pub fn keep_alive(&mut self, now: Mono, number: u64) {
+        let call = self.in_flight.iter_mut().find(|call| call.number == number);
+        call.into_iter().for_each(|call| call.last_progress = now);
     }
 
     /// Completes a call and returns its caller, or `None` if the call has timed out or been forgotten.
-    pub fn answered(&mut self, number: u64) -> Option<(Asker, CloudCall)> {
-        let at = self.under_way.iter().position(|call| call.number == number)?;
-        let Call { by, call, .. } = self.under_way.remove(at);
+    pub fn answered(&mut self, number: u64) -> Option<(Caller, CloudCall)> {
+        let at = self.in_flight.iter().position(|call| call.number == number)?;
+        let Call { by, call, .. } = self.in_flight.remove(at);
         Some((by, call))
     }
 
     /// Removes and returns one call that has timed out. Call this repeatedly until it returns `None`.
-    pub fn overdue(&mut self, now: Mono) -> Option<(Asker, CloudCall)> {
-        let late = self.under_way.iter().find(|call| now.since(call.alive) > ANSWER_WITHIN)?.number;
+    pub fn overdue(&mut self, now: Mono) -> Option<(Caller, CloudCall)> {
+        let late = self.in_flight.iter().find(|call| now.since(call.last_progress) > RESPONSE_TIMEOUT)?.number;
         self.answered(late)
     }
 
     /// Drops all in-flight calls of a caller that has been reset.
-    pub fn forget(&mut self, by: Asker) {
-        self.under_way.retain(|call| call.by != by);
+    pub fn forget(&mut self, by: Caller) {
+        self.in_flight.retain(|call| call.by != by);
     }
 }
 
@@ -100,21 +100,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_is_answered_once_and_by_whom_it_was_asked() {
+    fn each_call_completes_once_for_its_caller() {
         let (mut calls, at) = (Calls::default(), |seconds| Mono(Duration::from_secs(seconds)));
         let mut list = |now, by| calls.make(now, by, Role::Distribution, CloudCall::Describe, None).number;
         let (first, second, third) =
-            (list(at(0), Asker::Growing), list(at(3), Asker::OtherRole), list(at(3), Asker::Growing));
-        assert!(calls.lists(Asker::Growing) && !calls.acts(Asker::Growing) && !calls.lists(Asker::OwnEnd));
+            (list(at(0), Caller::ScaleUp), list(at(3), Caller::OtherRole), list(at(3), Caller::ScaleUp));
+        assert!(
+            calls.is_listing(Caller::ScaleUp)
+                && !calls.is_modifying(Caller::ScaleUp)
+                && !calls.is_listing(Caller::SelfTermination)
+        );
         assert_eq!(calls.overdue(at(5)), None);
-        assert_eq!(calls.overdue(at(6)), Some((Asker::Growing, CloudCall::Describe)));
+        assert_eq!(calls.overdue(at(6)), Some((Caller::ScaleUp, CloudCall::Describe)));
         assert_eq!((calls.overdue(at(6)), calls.answered(first)), (None, None), "the call has already timed out");
-        assert_eq!(calls.answered(second), Some((Asker::OtherRole, CloudCall::Describe)));
+        assert_eq!(calls.answered(second), Some((Caller::OtherRole, CloudCall::Describe)));
         assert_eq!(calls.answered(second), None);
-        calls.forget(Asker::Growing);
+        calls.forget(Caller::ScaleUp);
         assert_eq!(calls.answered(third), None);
-        let slow = calls.make(at(10), Asker::OwnEnd, Role::Distribution, CloudCall::Describe, None).number;
-        calls.goes_on(at(14), slow);
+        let slow = calls.make(at(10), Caller::SelfTermination, Role::Distribution, CloudCall::Describe, None).number;
+        calls.keep_alive(at(14), slow);
         assert_eq!(calls.overdue(at(19)), None);
         assert!(calls.overdue(at(20)).is_some());
     }

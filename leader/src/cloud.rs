@@ -10,7 +10,7 @@ use mtxfleet_wire::{InstanceId, Mono, NodeId, Role};
 use serde::{Deserialize, Serialize};
 
 /// The time limit for one cloud call. Drivers do not retry, but the caller may.
-pub const CALL_WITHIN: Duration = Duration::from_secs(3);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -20,7 +20,8 @@ pub enum InstanceState {
     /// The cloud reports that the instance is running. The state of its node is known only from gossip.
     InService,
     /// The instance is terminating and no longer counts towards the group's size.
-    Ending,
+    #[serde(rename = "ending")]
+    Terminating,
 }
 
 /// One machine in a group.
@@ -45,7 +46,7 @@ pub struct Instance {
 impl Instance {
     /// Whether the instance counts towards the group's desired size.
     pub fn counts(&self) -> bool {
-        self.state != InstanceState::Ending
+        self.state != InstanceState::Terminating
     }
 }
 
@@ -60,7 +61,8 @@ pub struct Group {
     pub instances: Vec<Instance>,
     /// The reason why the group would currently refuse to terminate any instance, such as a suspended process.
     #[serde(default)]
-    pub keeps: Option<String>,
+    #[serde(rename = "keeps")]
+    pub termination_blocker: Option<String>,
 }
 
 impl Group {
@@ -89,7 +91,7 @@ pub enum CloudCall {
 
 /// A cloud call, with the number that matches it to its response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CloudAsk {
+pub struct CloudRequest {
     pub number: u64,
     pub role: Role,
     pub call: CloudCall,
@@ -99,7 +101,7 @@ pub struct CloudAsk {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CloudAnswer {
+pub enum CloudResponse {
     Group(Group),
     Done,
 }
@@ -120,7 +122,7 @@ pub enum CloudError {
     Incomplete(String),
     #[error("the cloud request failed: {0}")]
     Failed(String),
-    #[error("the cloud did not respond within {} s", CALL_WITHIN.as_secs())]
+    #[error("the cloud did not respond within {} s", CALL_TIMEOUT.as_secs())]
     TimedOut,
     /// The call was not started, because the lease could have expired before the call finished.
     #[error("the cloud request was skipped because the lease could have expired during it")]
@@ -149,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_is_read_as_other_programs_write_it_and_half_of_one_is_not() {
+    fn group_json_round_trips_and_invalid_json_is_rejected() {
         let text = r#"{"role": "distribution", "desired": 3, "min": 2, "max": 6, "note": 1, "instances": [
             {"id": "i-1", "state": "in_service", "age_seconds": 61.5, "zone": "a"},
             {"id": "i-2", "state": "ending"}]}"#;

@@ -21,21 +21,21 @@
 //!   expired.
 //! - Without Redis there is no leader. The cluster can still grow, as [`grow_only`] describes.
 
-mod asks;
 pub mod grow_only;
+mod requests;
 
 use std::time::Duration;
 
 use mtxfleet_wire::{LeaseHolder, Mono, NodeId, NodeState, Role, RunId, Terms, TermsReport, Token};
 
-pub use asks::{LeaseAnswer, LeaseAsk, LeaseOrder};
-use grow_only::{NotGrowing, Quorum};
+use grow_only::{GrowOnlyBlocker, Quorum};
+pub use requests::{LeaseOperation, LeaseRequest, LeaseResponse};
 
 /// A follower requests the lease this long after its expiry, so that it has also expired in Redis.
 const AFTER_EXPIRY: Duration = Duration::from_millis(20);
 
 /// After failing to save the terms to disk, the node waits this long before it retries or requests the lease.
-const DISK_AGAIN: Duration = Duration::from_secs(5);
+const DISK_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ElectionSettings {
@@ -53,24 +53,24 @@ impl ElectionSettings {
     }
 
     /// The interval between renewals. It is 1.5 s for a 6 s lease, so three consecutive renewals can fail.
-    fn renew_every(self) -> Duration {
+    fn renew_interval(self) -> Duration {
         self.ttl / 4
     }
 
     /// The interval at which a follower requests the lease. A follower also sends a request when the lease expires. A
     /// released lease is taken over within this interval plus the successor's disk and Redis latency, about one second
     /// in total.
-    fn ask_every(self) -> Duration {
+    fn poll_interval(self) -> Duration {
         self.ttl / 12
     }
 
     /// The delay between requests while Redis is not responding.
-    fn try_again(self) -> Duration {
+    fn retry_delay(self) -> Duration {
         self.ttl / 12
     }
 
     /// How long the node waits for a response from Redis.
-    fn answer_within(self) -> Duration {
+    fn response_timeout(self) -> Duration {
         self.ttl / 2
     }
 }
@@ -83,7 +83,7 @@ impl Default for ElectionSettings {
 
 /// A node's current status in the election for its role.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Duty {
+pub enum ElectionStatus {
     /// This node is the orchestrator, and its plans carry this token.
     Acting {
         token: Token,
@@ -111,10 +111,12 @@ pub enum IdleReason {
     NotInService(NodeState),
     #[error("this node holds the lease but has not saved its term to disk yet")]
     Saving,
-    #[error("this node holds the lease and is waiting {left:?} for an earlier lease, which Redis may have lost, to expire")]
+    #[error(
+        "this node holds the lease and is waiting {left:?} for an earlier lease, which Redis may have lost, to expire"
+    )]
     WaitingOut { left: Duration },
     #[error("Redis is unreachable, and this node may not add nodes: {0}")]
-    NoRedis(NotGrowing),
+    NoRedis(GrowOnlyBlocker),
 }
 
 /// The gossiped state of another node that is relevant to the election.
@@ -154,19 +156,19 @@ pub struct Election {
 
     /// The highest tokens seen. `saving` holds the tokens being written to disk, and `persisted` holds those already
     /// written.
-    heard: Terms,
+    observed: Terms,
     saving: Terms,
-    kept: Terms,
-    save_again: Mono,
+    persisted: Terms,
+    retry_save_at: Mono,
 
     holding: Option<Holding>,
     /// Another node's lease as Redis last reported it, and its expiry time.
     seen: Option<(LeaseHolder, Mono)>,
     /// Whether the holder in `seen` has confirmed through gossip that it holds the lease.
-    holder_said_so: bool,
-    asked: Option<LeaseOrder>,
-    asked_at: Mono,
-    next_ask: Mono,
+    holder_confirmed: bool,
+    pending: Option<LeaseRequest>,
+    requested_at: Mono,
+    next_request: Mono,
     /// The epochs of leases that must be released.
     releases: Vec<u64>,
     numbers: u64,
@@ -182,23 +184,23 @@ struct Holding {
 
 impl Election {
     /// Creates the election state. `persisted` holds the terms that were read from disk at startup.
-    pub fn new(role: Role, node: NodeId, run: RunId, settings: ElectionSettings, kept: Terms) -> Self {
+    pub fn new(role: Role, node: NodeId, run: RunId, settings: ElectionSettings, persisted: Terms) -> Self {
         Self {
             role,
             node,
             run,
             settings,
             state: NodeState::Active,
-            heard: kept,
-            saving: kept,
-            kept,
-            save_again: Mono::default(),
+            observed: persisted,
+            saving: persisted,
+            persisted,
+            retry_save_at: Mono::default(),
             holding: None,
             seen: None,
-            holder_said_so: false,
-            asked: None,
-            asked_at: Mono::default(),
-            next_ask: Mono::default(),
+            holder_confirmed: false,
+            pending: None,
+            requested_at: Mono::default(),
+            next_request: Mono::default(),
             releases: Vec::new(),
             numbers: 0,
             quorum: Quorum::default(),
@@ -206,41 +208,41 @@ impl Election {
     }
 
     /// Returns this node's current status in the election.
-    pub fn duty(&self, now: Mono) -> Duty {
+    pub fn status(&self, now: Mono) -> ElectionStatus {
         if !self.settings.candidate {
-            return Duty::Idle(IdleReason::NotACandidate);
+            return ElectionStatus::Idle(IdleReason::NotACandidate);
         }
         if self.state != NodeState::Active {
-            return Duty::Idle(IdleReason::NotInService(self.state));
+            return ElectionStatus::Idle(IdleReason::NotInService(self.state));
         }
         if let Some(holding) = self.holding.as_ref().filter(|holding| now < holding.valid_until) {
             let token = holding.token;
-            if !self.kept.accepts(self.role, token) {
-                return Duty::Idle(IdleReason::Saving);
+            if !self.persisted.accepts(self.role, token) {
+                return ElectionStatus::Idle(IdleReason::Saving);
             }
             if now < holding.acts_from {
-                return Duty::Idle(IdleReason::WaitingOut { left: holding.acts_from.since(now) });
+                return ElectionStatus::Idle(IdleReason::WaitingOut { left: holding.acts_from.since(now) });
             }
-            return Duty::Acting { token, valid_for: holding.valid_until.since(now) };
+            return ElectionStatus::Acting { token, valid_for: holding.valid_until.since(now) };
         }
         if self.quorum.redis_answers(now, self.settings.ttl) {
-            return Duty::Following { leader: self.leader(now).cloned() };
+            return ElectionStatus::Following { leader: self.leader(now).cloned() };
         }
         match self.quorum.may_grow(now, self.settings.ttl, self.leader(now).is_some()) {
-            Ok(()) => Duty::GrowOnly { token: self.kept.of(self.role) },
-            Err(not) => Duty::Idle(IdleReason::NoRedis(not)),
+            Ok(()) => ElectionStatus::GrowOnly { token: self.persisted.of(self.role) },
+            Err(not) => ElectionStatus::Idle(IdleReason::NoRedis(not)),
         }
     }
 
     /// Whether to execute a plan with this token. The token must have the highest known epoch, belong to the first run
     /// seen with that epoch, and be saved on disk.
     pub fn accepts(&self, role: Role, token: Token) -> bool {
-        self.heard.accepts(role, token) && self.kept.accepts(role, token)
+        self.observed.accepts(role, token) && self.persisted.accepts(role, token)
     }
 
     /// Returns the highest tokens seen.
     pub const fn terms(&self) -> Terms {
-        self.heard
+        self.observed
     }
 
     /// Returns the report that this node publishes through gossip.
@@ -249,43 +251,43 @@ impl Election {
         let own = held.map(|holding| LeaseHolder { node: self.node.clone(), token: holding.token });
         let cannot_grow = !self.settings.candidate || !self.quorum.knows_the_fleet();
         let lease = own.or_else(|| self.leader(now).cloned());
-        TermsReport { known: self.kept, lease, cannot_grow, candidate: self.settings.candidate }
+        TermsReport { known: self.persisted, lease, cannot_grow, candidate: self.settings.candidate }
     }
 
     /// Advances the time and updates the node's state. Returns the requests to send to Redis, in order. The caller must
     /// pass exactly one response for each request to [`Election::answered`].
     #[must_use]
-    pub fn tick(&mut self, now: Mono, state: NodeState) -> Vec<LeaseOrder> {
+    pub fn tick(&mut self, now: Mono, state: NodeState) -> Vec<LeaseRequest> {
         self.state = state;
         if self.holding.as_ref().is_some_and(|holding| now >= holding.valid_until) {
             self.holding = None;
         }
-        let fit = self.settings.candidate && state == NodeState::Active;
-        if !fit {
+        let eligible = self.settings.candidate && state == NodeState::Active;
+        if !eligible {
             self.step_down();
             self.quorum.not_asked();
         }
-        let mut orders: Vec<LeaseOrder> = Vec::new();
+        let mut requests: Vec<LeaseRequest> = Vec::new();
         for epoch in std::mem::take(&mut self.releases) {
-            orders.push(self.order(LeaseAsk::Release { epoch }));
+            requests.push(self.request(LeaseOperation::Release { epoch }));
         }
-        if self.asked.is_some() && now.since(self.asked_at) >= self.settings.answer_within() {
-            self.asked = None;
+        if self.pending.is_some() && now.since(self.requested_at) >= self.settings.response_timeout() {
+            self.pending = None;
             self.quorum.not_reached(now);
         }
-        if fit && self.asked.is_none() && now >= self.next_ask() {
-            let floor = self.heard.of(self.role).map_or(0, |token| token.epoch);
+        if eligible && self.pending.is_none() && now >= self.next_request() {
+            let floor = self.observed.of(self.role).map_or(0, |token| token.epoch);
             let ask = match &self.holding {
-                Some(holding) => LeaseAsk::Renew { epoch: holding.token.epoch },
-                None => LeaseAsk::Take { floor },
+                Some(holding) => LeaseOperation::Renew { epoch: holding.token.epoch },
+                None => LeaseOperation::Take { floor },
             };
-            let order = self.order(ask);
-            self.asked = Some(order.clone());
-            self.asked_at = now;
-            self.next_ask = now + self.settings.renew_every();
-            orders.push(order);
+            let request = self.request(ask);
+            self.pending = Some(request.clone());
+            self.requested_at = now;
+            self.next_request = now + self.settings.renew_interval();
+            requests.push(request);
         }
-        orders
+        requests
     }
 
     /// Returns the latest time at which [`Election::tick`] must be called again.
@@ -294,9 +296,9 @@ impl Election {
             return None;
         }
         let expiry = self.holding.as_ref().map(|holding| holding.valid_until);
-        let ask = match self.asked {
-            Some(_) => self.asked_at + self.settings.answer_within(),
-            None => self.next_ask(),
+        let ask = match self.pending {
+            Some(_) => self.requested_at + self.settings.response_timeout(),
+            None => self.next_request(),
         };
         Some(expiry.map_or(ask, |expiry| expiry.min(ask)))
     }
@@ -309,56 +311,56 @@ impl Election {
 
     /// Releases the lease because the node is about to stop. No further leases are requested.
     #[must_use]
-    pub fn stop(&mut self, now: Mono) -> Vec<LeaseOrder> {
+    pub fn stop(&mut self, now: Mono) -> Vec<LeaseRequest> {
         self.settings.candidate = false;
         self.tick(now, self.state)
     }
 
     /// Handles the response to request `number`, or the failure to reach Redis. A late response never grants
     /// leadership.
-    pub fn answered(&mut self, now: Mono, number: u64, answer: LeaseAnswer) {
+    pub fn answered(&mut self, now: Mono, number: u64, answer: LeaseResponse) {
         match answer {
-            LeaseAnswer::Unreachable(_) => self.quorum.not_reached(now),
+            LeaseResponse::Unreachable(_) => self.quorum.not_reached(now),
             _ => self.quorum.reached(now),
         }
-        let Some(order) = self.asked.take_if(|asked| asked.number == number) else {
+        let Some(request) = self.pending.take_if(|asked| asked.number == number) else {
             // The request has been abandoned. If it granted a term, release that term unused and record its epoch, so
             // that the next request gets a higher one.
-            if let LeaseAnswer::Granted { epoch, .. } = answer
+            if let LeaseResponse::Granted { epoch, .. } = answer
                 && self.holding.as_ref().is_none_or(|holding| holding.token.epoch != epoch)
             {
-                self.heard.hear(self.role, self.token(epoch));
+                self.observed.observe(self.role, self.token(epoch));
                 self.releases.push(epoch);
             }
             return;
         };
-        self.next_ask = now + self.settings.try_again();
-        match (order.ask, answer) {
-            (LeaseAsk::Take { .. }, LeaseAnswer::Granted { epoch, wait }) => self.took(now, epoch, wait),
-            (LeaseAsk::Renew { .. }, LeaseAnswer::Granted { .. }) => {
+        self.next_request = now + self.settings.retry_delay();
+        match (request.operation, answer) {
+            (LeaseOperation::Take { .. }, LeaseResponse::Granted { epoch, wait }) => self.on_granted(now, epoch, wait),
+            (LeaseOperation::Renew { .. }, LeaseResponse::Granted { .. }) => {
                 let valid_until = self.valid_until();
                 if let Some(holding) = &mut self.holding {
                     holding.valid_until = valid_until;
                 }
-                self.next_ask = self.asked_at + self.settings.renew_every();
+                self.next_request = self.requested_at + self.settings.renew_interval();
             }
-            (_, LeaseAnswer::Held { by, left }) => {
-                self.heard.hear(self.role, by.token);
+            (_, LeaseResponse::Held { by, left }) => {
+                self.observed.observe(self.role, by.token);
                 self.holding = None;
                 let ends = now + left;
                 if self.seen.as_ref().is_none_or(|(seen, _)| *seen != by) {
-                    self.holder_said_so = false;
+                    self.holder_confirmed = false;
                 }
                 self.seen = Some((by, ends));
-                self.next_ask = (now + self.settings.ask_every()).min(ends + AFTER_EXPIRY);
+                self.next_request = (now + self.settings.poll_interval()).min(ends + AFTER_EXPIRY);
             }
-            (_, LeaseAnswer::Lost) => {
+            (_, LeaseResponse::Lost) => {
                 self.holding = None;
-                self.next_ask = now;
+                self.next_request = now;
             }
             // Never reuse this epoch, because a delayed release could then end a later lease.
-            (LeaseAsk::Take { .. }, LeaseAnswer::NotReplicated { epoch }) => {
-                self.heard.hear(self.role, self.token(epoch));
+            (LeaseOperation::Take { .. }, LeaseResponse::NotReplicated { epoch }) => {
+                self.observed.observe(self.role, self.token(epoch));
                 self.releases.push(epoch);
             }
             _ => {}
@@ -366,16 +368,16 @@ impl Election {
     }
 
     /// Updates the election with the current gossiped state of all other nodes.
-    pub fn hear(&mut self, now: Mono, neighbours: &[Neighbour<'_>]) {
+    pub fn observe(&mut self, now: Mono, neighbours: &[Neighbour<'_>]) {
         for neighbour in neighbours {
             for role in [Role::Ingestion, Role::Distribution] {
                 if let Some(token) = neighbour.terms.and_then(|terms| terms.known.of(role)) {
-                    self.hear_token(role, token);
+                    self.observe_token(role, token);
                 }
             }
         }
-        self.hear_of_a_release(now, neighbours);
-        self.quorum.see(now, self.settings.ttl, self.role, &self.node, neighbours);
+        self.detect_release(now, neighbours);
+        self.quorum.observe(now, self.settings.ttl, self.role, &self.node, neighbours);
     }
 
     /// Records the members that the registry lists as in service.
@@ -384,12 +386,12 @@ impl Election {
     }
 
     /// Records a token seen in a plan or in gossip. The token is not accepted until it has been saved to disk.
-    pub fn hear_token(&mut self, role: Role, token: Token) {
-        self.heard.hear(role, token);
-        let speaks_over = |holding: &Holding| {
+    pub fn observe_token(&mut self, role: Role, token: Token) {
+        self.observed.observe(role, token);
+        let supersedes = |holding: &Holding| {
             token.epoch > holding.token.epoch || (token.epoch == holding.token.epoch && token.run != holding.token.run)
         };
-        if role == self.role && self.holding.as_ref().is_some_and(speaks_over) {
+        if role == self.role && self.holding.as_ref().is_some_and(supersedes) {
             self.step_down();
         }
     }
@@ -397,72 +399,72 @@ impl Election {
     /// Returns the terms that must be written to disk now, if any. Report the result with [`Election::saved`].
     #[must_use]
     pub fn to_save(&mut self, now: Mono) -> Option<Terms> {
-        if self.heard == self.saving || now < self.save_again {
+        if self.observed == self.saving || now < self.retry_save_at {
             return None;
         }
-        self.saving = self.heard;
+        self.saving = self.observed;
         Some(self.saving)
     }
 
     /// Handles the result of writing `terms` to disk. `done` is true if the write succeeded.
     pub fn saved(&mut self, now: Mono, terms: Terms, done: bool) {
         if done {
-            self.kept = terms;
+            self.persisted = terms;
             return;
         }
         // Do not act on a term that could not be saved. Leave the lease to a node whose disk works.
-        self.saving = self.kept;
-        self.save_again = now + DISK_AGAIN;
+        self.saving = self.persisted;
+        self.retry_save_at = now + DISK_RETRY_DELAY;
         if self.holding.is_some() {
             self.step_down();
-            self.next_ask = now + DISK_AGAIN;
+            self.next_request = now + DISK_RETRY_DELAY;
         }
     }
 
     /// Returns when to send the next lease request. An isolated node would mistake itself for the whole cluster and
     /// launch more nodes. If the registry lists other nodes and none of them is reachable, this node therefore waits
     /// and only takes a lease that no other node wants.
-    fn next_ask(&self) -> Mono {
+    fn next_request(&self) -> Mono {
         match &self.seen {
             Some((_, ends)) if self.holding.is_none() && self.quorum.is_alone() => {
-                self.next_ask.max(*ends + self.settings.ttl / 2)
+                self.next_request.max(*ends + self.settings.ttl / 2)
             }
-            _ => self.next_ask,
+            _ => self.next_request,
         }
     }
 
-    fn took(&mut self, now: Mono, epoch: u64, wait: Duration) {
+    fn on_granted(&mut self, now: Mono, epoch: u64, wait: Duration) {
         let token = self.token(epoch);
         let valid_until = self.valid_until();
         // A later term was seen while the request was in flight, or the response arrived after the lease had expired.
-        if !self.heard.hear(self.role, token) || now >= valid_until {
+        if !self.observed.observe(self.role, token) || now >= valid_until {
             self.releases.push(epoch);
             return;
         }
         self.holding = Some(Holding { token, valid_until, acts_from: now + wait });
         self.seen = None;
-        self.next_ask = self.asked_at + self.settings.renew_every();
+        self.next_request = self.requested_at + self.settings.renew_interval();
     }
 
     /// Releases the lease and abandons any pending request.
     fn step_down(&mut self) {
-        self.asked = None;
+        self.pending = None;
         if let Some(holding) = self.holding.take() {
             self.releases.push(holding.token.epoch);
-            self.next_ask = Mono::default();
+            self.next_request = Mono::default();
         }
     }
 
     /// Detects from gossip that the holder has released its lease, so that this node can request it immediately.
-    fn hear_of_a_release(&mut self, now: Mono, neighbours: &[Neighbour<'_>]) {
+    fn detect_release(&mut self, now: Mono, neighbours: &[Neighbour<'_>]) {
         let Some((holder, _)) = &self.seen else { return };
         let report = neighbours.iter().find(|neighbour| *neighbour.node == holder.node).and_then(|holder| holder.terms);
-        let says_so = report.and_then(|report| report.lease.as_ref()).is_some_and(|lease| lease == holder);
-        if self.holder_said_so && !says_so {
+        let confirms = report.and_then(|report| report.lease.as_ref()).is_some_and(|lease| lease == holder);
+        if self.holder_confirmed && !confirms {
             self.seen = None;
-            self.next_ask = now;
+            self.next_request = now;
         }
-        self.holder_said_so = says_so;
+        self.holder_confirmed = confirms;
     }
 
     fn leader(&self, now: Mono) -> Option<&LeaseHolder> {
@@ -470,17 +472,24 @@ impl Election {
     }
 
     fn valid_until(&self) -> Mono {
-        self.asked_at + (self.settings.ttl - self.settings.margin())
+        self.requested_at + (self.settings.ttl - self.settings.margin())
     }
 
     const fn token(&self, epoch: u64) -> Token {
         Token { epoch, run: self.run }
     }
 
-    fn order(&mut self, ask: LeaseAsk) -> LeaseOrder {
+    fn request(&mut self, ask: LeaseOperation) -> LeaseRequest {
         self.numbers += 1;
         let ttl = self.settings.ttl;
-        LeaseOrder { number: self.numbers, role: self.role, node: self.node.clone(), run: self.run, ttl, ask }
+        LeaseRequest {
+            number: self.numbers,
+            role: self.role,
+            node: self.node.clone(),
+            run: self.run,
+            ttl,
+            operation: ask,
+        }
     }
 }
 

@@ -27,19 +27,19 @@ pub use decision::{Decision, Reason, Rule};
 pub use mtxfleet_wire::OutcomeView as Outcome;
 pub use policy::{Lead, Metric, MetricRule, Policy, PolicyError};
 use schedule::Timetable;
-pub use schedule::{InForce, Schedule};
+pub use schedule::{EffectiveLimits, Schedule};
 pub use snapshot::{Condition, Load, NodeView, Snapshot};
 use trend::{Extremes, Trend};
 
 /// A longer gap between samples invalidates the windows. An orchestrator that was paused for this long restarts them.
-const LONGEST_SILENCE: Duration = Duration::from_secs(15);
+const MAX_SAMPLE_GAP: Duration = Duration::from_secs(15);
 
 /// The smoothing period for CPU usage, so that a dip of a few seconds does not remove a node.
-const BUSY_OVER: Duration = Duration::from_secs(60);
+const CPU_SMOOTHING: Duration = Duration::from_secs(60);
 
 /// The longest time for which a viewer that moves off a draining node is counted on both nodes. A web player keeps its
 /// old session until the new one shows a frame, which can take 30 s on a busy node.
-const MOVES_WITHIN: Duration = Duration::from_secs(60);
+const MAX_MOVE_OVERLAP: Duration = Duration::from_secs(60);
 
 /// Prevents floating-point error from rounding up to an unneeded node.
 const EPSILON: f64 = 1e-9;
@@ -49,7 +49,7 @@ const EPSILON: f64 = 1e-9;
 struct Need {
     nodes: f64,
     /// The requirement including uncertain load. The cluster must not shrink below this.
-    at_most: f64,
+    upper_bound: f64,
     reason: Option<Reason>,
 }
 
@@ -83,7 +83,7 @@ impl Engine {
         Ok(Self {
             timetable: Timetable::new(&policy)?,
             trends: policy.metrics.iter().map(|_| Trend::new(policy.lead.window)).collect(),
-            settled: vec![Extremes::new(MOVES_WITHIN); policy.metrics.len()],
+            settled: vec![Extremes::new(MAX_MOVE_OVERLAP); policy.metrics.len()],
             up: Extremes::new(policy.up_window),
             down: Extremes::new(policy.down_window),
             cpu_high: Extremes::new(policy.up_window),
@@ -100,25 +100,25 @@ impl Engine {
 
     /// Makes a decision from the current snapshot. Call this regularly, at most a few seconds apart.
     pub fn decide(&mut self, now: Mono, seen: &Snapshot) -> Decision {
-        if self.last.replace(now).is_some_and(|last| now.since(last) > LONGEST_SILENCE) {
-            self.forget();
+        if self.last.replace(now).is_some_and(|last| now.since(last) > MAX_SAMPLE_GAP) {
+            self.reset_windows();
         }
-        let in_force = self.in_force(seen.wall);
-        let (min, max, spare) = (in_force.min, in_force.max, in_force.spare);
+        let limits = self.effective_limits(seen.wall);
+        let (min, max, spare) = (limits.min, limits.max, limits.spare);
         let need = self.need(now, seen);
         let nodes = |share: f64| (share + spare - EPSILON).ceil().max(0.0) as u32;
         let band = 1.0 + self.policy.tolerance;
-        let (more, less) = (nodes(need.nodes / band), nodes(need.at_most * band));
+        let (more, less) = (nodes(need.nodes / band), nodes(need.upper_bound * band));
         let missing = self.missing(seen);
         self.up.push(now, more);
         self.missing_since = if missing.is_empty() { None } else { self.missing_since.or(Some(now)) };
         // A briefly missing metric prevents shrinking for that moment, but does not restart the window.
-        if self.missing_since.is_some_and(|since| now.since(since) > LONGEST_SILENCE) {
+        if self.missing_since.is_some_and(|since| now.since(since) > MAX_SAMPLE_GAP) {
             self.down.clear();
         } else {
             self.down.push(now, less);
         }
-        self.watch_processors(now, seen);
+        self.update_cpu_average(now, seen);
         let cpu = self.cpu(now, seen);
         let size = seen.size();
         let agreed = if self.up.remaining(now).is_zero() { self.up.smallest().unwrap_or(0) } else { 0 };
@@ -148,25 +148,25 @@ impl Engine {
         } else {
             let is_sure = missing.is_empty();
             reasons.extend(missing);
-            let decided = self.shrink(now, seen, less, is_sure, &in_force, &mut reasons);
+            let decided = self.shrink(now, seen, less, is_sure, &limits, &mut reasons);
             reasons.extend(need.reason);
             decided
         };
-        if !in_force.schedules.is_empty() {
-            reasons.push(Reason::Schedules { names: in_force.schedules, min, max, spare });
+        if !limits.schedules.is_empty() {
+            reasons.push(Reason::Schedules { names: limits.schedules, min, max, spare });
         } else if spare > 0.0 {
             reasons.push(Reason::Spare { nodes: spare });
         }
-        Decision { inputs: seen.clone(), wanted: more.clamp(min, max), rule, outcome, reasons, agrees_in }
+        Decision { inputs: seen.clone(), wanted: more.clamp(min, max), rule, outcome, reasons, grows_in: agrees_in }
     }
 
     /// Returns the size range and spare capacity that are in effect at `wall`.
-    pub fn in_force(&self, wall: UnixMillis) -> InForce {
-        self.timetable.in_force(&self.policy, wall)
+    pub fn effective_limits(&self, wall: UnixMillis) -> EffectiveLimits {
+        self.timetable.effective_limits(&self.policy, wall)
     }
 
     /// Restarts all windows after a gap in the samples.
-    fn forget(&mut self) {
+    fn reset_windows(&mut self) {
         self.trends.iter_mut().for_each(Trend::clear);
         self.settled.iter_mut().for_each(Extremes::clear);
         self.up.clear();
@@ -175,23 +175,23 @@ impl Engine {
         self.busy = None;
     }
 
-    fn watch_processors(&mut self, now: Mono, seen: &Snapshot) {
+    fn update_cpu_average(&mut self, now: Mono, seen: &Snapshot) {
         let Some(cpu) = seen.cpu else { return };
         let busy = cpu * f64::from(seen.serving);
         let (at, mean) = self.busy.unwrap_or((now, busy));
-        let share = (now.since(at).as_secs_f64() / BUSY_OVER.as_secs_f64()).min(1.0);
+        let share = (now.since(at).as_secs_f64() / CPU_SMOOTHING.as_secs_f64()).min(1.0);
         self.busy = Some((now, mean + (busy - mean) * share));
     }
 
     fn need(&mut self, now: Mono, seen: &Snapshot) -> Need {
         let lead = self.policy.lead;
         let ahead = (seen.lead.unwrap_or(lead.assumed) + lead.lag).as_secs_f64();
-        let mut most = Need { nodes: 0.0, at_most: 0.0, reason: None };
+        let mut most = Need { nodes: 0.0, upper_bound: 0.0, reason: None };
         let metrics = self.policy.metrics.iter().zip(&mut self.trends).zip(&mut self.settled);
         for ((rule, trend), settled) in metrics {
             let load = seen.loads.get(&rule.metric).copied().unwrap_or_default();
             let known = load.known - counted_twice(now, settled, load);
-            let sure = known - load.doubtful;
+            let sure = known - load.uncertain;
             // Skip the sample if a node did not report, because the lower sum would look like a change in load.
             let growth = if load.missing == 0 {
                 trend.push(now, sure, known);
@@ -202,13 +202,13 @@ impl Engine {
             let nodes_for =
                 |load: f64| (load * (1.0 + self.policy.headroom) + lead.gain * growth * ahead) / rule.per_node;
             let nodes = nodes_for(sure);
-            most.at_most = most.at_most.max(nodes_for(known));
+            most.upper_bound = most.upper_bound.max(nodes_for(known));
             if nodes >= most.nodes {
                 let rounded = (nodes - EPSILON).ceil().max(0.0) as u32;
                 let (metric, load) = (rule.metric, sure);
                 most = Need {
                     nodes,
-                    at_most: most.at_most,
+                    upper_bound: most.upper_bound,
                     reason: Some(Reason::LoadWants { metric, load, growth_per_s: growth, nodes: rounded }),
                 };
             }
@@ -275,14 +275,14 @@ impl Engine {
         seen: &Snapshot,
         less: u32,
         is_sure: bool,
-        in_force: &InForce,
+        limits: &EffectiveLimits,
         reasons: &mut Vec<Reason>,
     ) -> (Rule, Outcome) {
-        let (size, min) = (seen.size(), in_force.min);
+        let (size, min) = (seen.size(), limits.min);
         // The cluster exceeds a maximum that has been lowered. It must shrink regardless of the load.
-        let surplus = size.saturating_sub(in_force.max);
+        let surplus = size.saturating_sub(limits.max);
         if surplus > 0 {
-            reasons.insert(0, Reason::AtMax { max: in_force.max, wanted: less });
+            reasons.insert(0, Reason::AtMax { max: limits.max, wanted: less });
         }
         let mut nothing = |rule, reason: Reason| {
             reasons.insert(0, reason);
@@ -294,7 +294,7 @@ impl Engine {
         if less >= size && surplus == 0 {
             return nothing(Rule::Load, Reason::InBand { nodes: size });
         }
-        if let Some(schedule) = &in_force.inhibited_by {
+        if let Some(schedule) = &limits.inhibited_by {
             return nothing(Rule::Schedule, Reason::InhibitedBy { schedule: schedule.clone() });
         }
         let highest = self.down.largest().unwrap_or(size).max(min);
@@ -311,8 +311,8 @@ impl Engine {
         }
         // A recently unhealthy node will soon either recover or stop being counted. Shrinking now would drain a healthy
         // node instead, and could take the cluster below its minimum.
-        if seen.doubted > 0 {
-            return nothing(Rule::Underway, Reason::Doubted { nodes: seen.doubted });
+        if seen.recently_unhealthy > 0 {
+            return nothing(Rule::Underway, Reason::Doubted { nodes: seen.recently_unhealthy });
         }
         let free = self.policy.shrink_step.saturating_sub(seen.draining);
         if free == 0 {

@@ -86,10 +86,10 @@ pub struct Member {
     pub peer: Peer,
     pub liveness: Liveness,
     /// Whether this node has ever seen the member alive.
-    heard: bool,
+    ever_seen: bool,
     silent_since: Option<Mono>,
     /// Whether this node gossips that it suspects the member, so that other nodes can confirm the member's death.
-    is_told: bool,
+    report_as_suspect: bool,
     /// When this node last saw a new load sample from the member. It uses this node's clock, so that clocks are never
     /// compared.
     pub sampled_at: Mono,
@@ -97,8 +97,15 @@ pub struct Member {
 
 impl Member {
     /// Creates a live member whose metrics were sampled at `now`.
-    pub const fn heard(peer: Peer, now: Mono) -> Self {
-        Self { peer, liveness: Liveness::Alive, heard: true, silent_since: None, is_told: false, sampled_at: now }
+    pub const fn alive(peer: Peer, now: Mono) -> Self {
+        Self {
+            peer,
+            liveness: Liveness::Alive,
+            ever_seen: true,
+            silent_since: None,
+            report_as_suspect: false,
+            sampled_at: now,
+        }
     }
 
     /// Whether the member is neither suspected nor dead.
@@ -107,7 +114,7 @@ impl Member {
     }
 
     /// Whether the member has this role. Returns false if it has not published its role yet.
-    pub fn is_of(&self, role: Role) -> bool {
+    pub fn has_role(&self, role: Role) -> bool {
         self.peer.facts.as_ref().is_some_and(|facts| facts.role == role)
     }
 
@@ -144,8 +151,9 @@ impl Member {
 
     /// Whether the member is alive, has this role, and reports that it is active and healthy.
     pub fn serves(&self, role: Role) -> bool {
-        let in_service = self.peer.load.as_ref().is_some_and(|load| load.state == NodeState::Active && load.is_well());
-        self.is_alive() && self.is_of(role) && in_service
+        let in_service =
+            self.peer.load.as_ref().is_some_and(|load| load.state == NodeState::Active && load.is_healthy());
+        self.is_alive() && self.has_role(role) && in_service
     }
 
     /// Returns the member's unused outbound capacity, or `None` if it has not reported its outbound bitrate.
@@ -163,8 +171,8 @@ impl Member {
     /// stale. Gossip delay causes an error of a few hundred milliseconds.
     pub fn clock_ahead(&self, now: Mono, wall: UnixMillis) -> Option<i64> {
         let load = self.peer.load.as_ref().filter(|load| self.is_fresh(now) && load.sampled.0 > 0)?;
-        let heard = wall.0.saturating_sub(now.since(self.sampled_at).as_millis() as u64);
-        Some(load.sampled.0 as i64 - heard as i64)
+        let received_at = wall.0.saturating_sub(now.since(self.sampled_at).as_millis() as u64);
+        Some(load.sampled.0 as i64 - received_at as i64)
     }
 
     /// Returns the member's streams. A dead member has none, although its last report stays in gossip for 15 minutes.
@@ -201,18 +209,18 @@ pub enum Change {
 
 /// The minimum time before a node known only through other nodes is declared dead. Either that node or this one may
 /// still be starting.
-const UNHEARD_FOR: Duration = Duration::from_secs(30);
+const NEVER_SEEN_GRACE: Duration = Duration::from_secs(30);
 
 /// An older report cannot confirm a death, because its sender or this node may be partitioned and the sender's view may
 /// have changed. Agents report every second.
-const CONFIRMS_FOR: Duration = Duration::from_secs(3);
+const MAX_CONFIRMATION_AGE: Duration = Duration::from_secs(3);
 
 /// The fleet is updated at least once a second. A gap this long means that this process was stalled (stopped, starved
 /// or suspended) and cannot know which members were unresponsive in the meantime.
-const HELD_UP: Duration = Duration::from_secs(2);
+const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 /// After a stall, every member has this long to respond before it can be declared dead. This exceeds
 /// [`MAX_CONFIRMATION_AGE`], because old reports that were queued in the socket during the stall look new.
-const HEARD_AGAIN: Duration = Duration::from_millis(3_500);
+const STALL_GRACE: Duration = Duration::from_millis(3_500);
 
 /// The rank of an ownership claim, where greater is better. The fields are: the stream is flowing and the node is
 /// alive, either of those is true, the claim's generation, and the node ID.
@@ -232,7 +240,7 @@ pub struct Fleet {
 impl Fleet {
     /// Creates a fleet that contains only this node, `me`.
     pub fn new(me: NodeId, dead_after: Duration) -> Self {
-        let me = Member::heard(Peer { alive: true, ..Peer::silent(me) }, Mono::default());
+        let me = Member::alive(Peer { alive: true, ..Peer::silent(me) }, Mono::default());
         Self { others: BTreeMap::new(), me, dead_after, missed: None, passed: Mono::default(), version: 0 }
     }
 
@@ -243,26 +251,26 @@ impl Fleet {
 
     /// Sets the role whose nodes are all missing. The registry has granted this node that role's lease, which counts as
     /// a second confirmation that those nodes are dead.
-    pub const fn miss(&mut self, role: Option<Role>) {
+    pub const fn set_missing_role(&mut self, role: Option<Role>) {
         self.missed = role;
     }
 
     /// Replaces all peers with their current gossiped state. Peers that gossip has forgotten are removed.
     pub fn update(&mut self, now: Mono, peers: Vec<Peer>) -> Vec<Change> {
         self.version += 1;
-        self.forgive_what_was_missed(now);
+        self.compensate_for_stall(now);
         let mut before = std::mem::take(&mut self.others);
         let mut changes = Vec::new();
         for peer in peers {
             let old = before.remove(&peer.node);
             // Other nodes can report a peer before this node has contact with it. Such a peer starts as a suspect,
             // without a `Suspected` change.
-            let unheard = (Liveness::Suspect, Some(now));
-            let first = if peer.alive { (Liveness::Alive, None) } else { unheard };
+            let never_seen = (Liveness::Suspect, Some(now));
+            let first = if peer.alive { (Liveness::Alive, None) } else { never_seen };
             let sampled = |load: &Option<LoadReport>| load.as_ref().map(|load| load.sampled);
             let same_sample = old.as_ref().filter(|old| sampled(&old.peer.load) == sampled(&peer.load));
             let sampled_at = same_sample.map_or(now, |old| old.sampled_at);
-            let heard = peer.alive || old.as_ref().is_some_and(|old| old.heard);
+            let ever_seen = peer.alive || old.as_ref().is_some_and(|old| old.ever_seen);
             let (was, silent_since) = old.map_or(first, |m| (m.liveness, m.silent_since));
             let (liveness, silent_since) = match (peer.alive, was) {
                 (true, _) => (Liveness::Alive, None),
@@ -272,31 +280,34 @@ impl Fleet {
                 }
                 (false, was) => (was, silent_since),
             };
-            let is_told = liveness == Liveness::Dead || (heard && liveness == Liveness::Suspect);
-            self.others.insert(peer.node.clone(), Member { peer, liveness, heard, silent_since, is_told, sampled_at });
+            let report_as_suspect = liveness == Liveness::Dead || (ever_seen && liveness == Liveness::Suspect);
+            self.others.insert(
+                peer.node.clone(),
+                Member { peer, liveness, ever_seen, silent_since, report_as_suspect, sampled_at },
+            );
         }
-        changes.extend(self.pass_time(now));
+        changes.extend(self.tick(now));
         changes
     }
 
     /// Declares suspects dead once they have been unresponsive for long enough and another node confirms it.
-    pub fn pass_time(&mut self, now: Mono) -> Vec<Change> {
-        self.forgive_what_was_missed(now);
+    pub fn tick(&mut self, now: Mono) -> Vec<Change> {
+        self.compensate_for_stall(now);
         let nobody_to_ask = self.others.len() < 2;
         let suspected_by_others: BTreeSet<NodeId> = self
             .others_alive()
-            .filter(|member| now.since(member.sampled_at) < CONFIRMS_FOR)
+            .filter(|member| now.since(member.sampled_at) < MAX_CONFIRMATION_AGE)
             .filter_map(|member| member.peer.load.as_ref())
             .flat_map(|load| load.suspects.iter().cloned())
             .collect();
         let mut changes = Vec::new();
         for (node, member) in &mut self.others {
             let silent_for = member.silent_since.map(|since| now.since(since)).unwrap_or_default();
-            let patience = if member.heard { self.dead_after } else { self.dead_after.max(UNHEARD_FOR) };
-            member.is_told |= member.liveness == Liveness::Suspect && silent_for >= patience;
-            let is_missed = self.missed.is_some_and(|role| member.is_of(role));
+            let timeout = if member.ever_seen { self.dead_after } else { self.dead_after.max(NEVER_SEEN_GRACE) };
+            member.report_as_suspect |= member.liveness == Liveness::Suspect && silent_for >= timeout;
+            let is_missed = self.missed.is_some_and(|role| member.has_role(role));
             let is_confirmed = nobody_to_ask || is_missed || suspected_by_others.contains(node);
-            if member.liveness == Liveness::Suspect && silent_for >= patience && is_confirmed {
+            if member.liveness == Liveness::Suspect && silent_for >= timeout && is_confirmed {
                 member.liveness = Liveness::Dead;
                 changes.push(Change::Died(member.peer.node.clone()));
             }
@@ -308,20 +319,20 @@ impl Fleet {
     /// Returns the nodes that this node reports as suspected. A node that was never seen is left out at first, because
     /// it may still be starting. It must be reported eventually, or its death could never be confirmed after all nodes
     /// that had seen it restart.
-    pub fn silent(&self) -> impl Iterator<Item = &NodeId> {
-        self.others.values().filter(|member| member.is_told).map(|member| &member.peer.node)
+    pub fn suspects(&self) -> impl Iterator<Item = &NodeId> {
+        self.others.values().filter(|member| member.report_as_suspect).map(|member| &member.peer.node)
     }
 
     /// Excludes the time during which this process was stalled from each member's unresponsive time.
-    fn forgive_what_was_missed(&mut self, now: Mono) {
+    fn compensate_for_stall(&mut self, now: Mono) {
         let missed = now.since(self.passed);
         self.passed = self.passed.max(now);
-        if missed < HELD_UP {
+        if missed < STALL_THRESHOLD {
             return;
         }
-        let silent_for_at_most = self.dead_after.saturating_sub(HEARD_AGAIN);
+        let max_silence = self.dead_after.saturating_sub(STALL_GRACE);
         for since in self.others.values_mut().filter_map(|member| member.silent_since.as_mut()) {
-            *since = (*since + missed).max(Mono(now.0.saturating_sub(silent_for_at_most)));
+            *since = (*since + missed).max(Mono(now.0.saturating_sub(max_silence)));
         }
     }
 
@@ -355,10 +366,10 @@ impl Fleet {
 
     /// Returns all nodes with this role, including this node and nodes that are not alive.
     pub fn everyone_of(&self, role: Role) -> impl Iterator<Item = &Member> {
-        self.everyone().filter(move |member| member.is_of(role))
+        self.everyone().filter(move |member| member.has_role(role))
     }
 
-    pub fn hears_somebody(&self) -> bool {
+    pub fn has_live_peer(&self) -> bool {
         self.others_alive().next().is_some()
     }
 
@@ -377,7 +388,7 @@ impl Fleet {
     }
 
     /// Whether this node has the lowest ID among the live nodes. That node reports on behalf of dead nodes.
-    pub fn speaks_for_the_dead(&self) -> bool {
+    pub fn is_first_live_node(&self) -> bool {
         !self.others_alive().any(|m| m.peer.node < self.me.peer.node)
     }
 
@@ -399,7 +410,7 @@ impl Fleet {
 
     fn best_claims(&self, counts: impl Fn(&Member) -> bool) -> BTreeMap<&StreamName, &Member> {
         let mut best: BTreeMap<&StreamName, (Claim<'_>, &Member)> = BTreeMap::new();
-        let may_own = |member: &&Member| member.is_of(Role::Ingestion) && !member.is_in(NodeState::Offline);
+        let may_own = |member: &&Member| member.has_role(Role::Ingestion) && !member.is_in(NodeState::Offline);
         for member in self.others().filter(may_own).filter(|member| counts(member)) {
             for stream in member.peer.streams.iter().filter(|s| s.owned && s.ready) {
                 let (flows, lives) = (stream.flowing, member.is_alive());

@@ -14,6 +14,7 @@ pub mod election;
 pub mod distribution_orchestrator;
 pub mod ingestion_orchestrator;
 
+pub mod eligible_nodes;
 pub mod engine;
 mod node_view;
 mod orchestrator;
@@ -21,30 +22,29 @@ pub mod placement;
 pub mod plan;
 pub mod plan_checker;
 mod renewal;
-pub mod takers;
 
 pub mod calls;
 pub mod cloud;
-pub mod ending;
-pub mod growing;
 pub mod health;
 pub mod lifecycle;
 mod note;
 mod own_report;
+pub mod scaler;
 pub mod term_check;
+pub mod termination;
 
-pub mod memory;
 pub mod random;
 pub mod simulation;
+pub mod tracking;
 
 #[cfg(test)]
 #[path = "tests/fixtures.rs"]
 mod fixtures;
 
 pub use fleet_view::{Fleet, Member, Peer};
-pub use node_view::{Assessed, full_at};
+pub use node_view::{AssessedMember, node_capacity};
 pub use note::Note;
-pub use orchestrator::{Manner, Orchestrator, Steered};
+pub use orchestrator::{Evaluation, Orchestrator, PlanMode};
 pub use own_report::OwnReport;
 
 /// Returns a proptest configuration that runs `usual` cases, unless `PROPTEST_CASES` overrides the number.

@@ -13,17 +13,17 @@ use std::time::Duration;
 
 use mtxfleet_wire::{Mono, NodeState, UnixMillis};
 
-use crate::cloud::{CALL_WITHIN, CloudError};
-use crate::memory::back_off;
+use crate::cloud::{CALL_TIMEOUT, CloudError};
+use crate::tracking::back_off;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
     Launch,
-    End,
+    Terminate,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Word {
+pub enum HookAction {
     /// A heartbeat, which makes the group wait for another hook timeout.
     Wait,
     Continue,
@@ -32,15 +32,15 @@ pub enum Word {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HookAsk {
+pub struct HookRequest {
     /// Matches the response to this request.
     pub number: u64,
     pub hook: Hook,
-    pub word: Word,
+    pub action: HookAction,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HookAnswer {
+pub enum HookResponse {
     /// The hook is not open yet.
     NotYet,
     /// The group is waiting, and gives up if it receives no heartbeat within this time.
@@ -51,7 +51,7 @@ pub enum HookAnswer {
 
 /// Notice that the cloud will terminate this machine, regardless of the fleet's plans.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Farewell {
+pub struct TerminationNotice {
     pub why: String,
     /// The latest time at which the machine will be terminated, if known.
     pub by: Option<UnixMillis>,
@@ -61,7 +61,7 @@ pub struct Farewell {
 
 /// The node state that determines the response to a hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
+pub struct NodeReadiness {
     pub state: NodeState,
     /// Whether MediaMTX is serving and the node has contact with the fleet.
     pub is_ready: bool,
@@ -70,26 +70,26 @@ pub struct Standing {
 }
 
 /// The retry delay for a hook that is not open yet.
-const NOT_YET: Duration = Duration::from_secs(5);
+const NOT_OPEN_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The number of heartbeats per hook timeout. If one is lost, the next still arrives in time.
-const WORDS_PER_PATIENCE: u32 = 3;
+const HEARTBEATS_PER_TIMEOUT: u32 = 3;
 /// The maximum backoff after a failed or throttled call. It is short because a hook's timeout can be as low as 30 s.
-const LONGEST_PAUSE: Duration = Duration::from_secs(3);
+const MAX_BACKOFF: Duration = Duration::from_secs(3);
 /// If the machine is still running this long after the termination hook completed, the action is repeated.
-const STILL_HERE: Duration = Duration::from_secs(60);
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The state of this machine's lifecycle hooks. It sends nothing until [`Lifecycle::update`] is first called, which
 /// happens only on clouds that have hooks.
 #[derive(Debug, Default)]
 pub struct Lifecycle {
     started: Option<Mono>,
-    farewell: Option<Farewell>,
+    termination_notice: Option<TerminationNotice>,
     /// The deadline that was last passed to the current drain.
-    hurried: Option<UnixMillis>,
-    asked: u64,
-    under_way: Option<(HookAsk, Mono)>,
+    drain_deadline: Option<UnixMillis>,
+    request_count: u64,
+    in_flight: Option<(HookRequest, Mono)>,
     /// The last action sent to the group. It is not repeated before `next`.
-    said: Option<(Hook, Word)>,
+    last_sent: Option<(Hook, HookAction)>,
     next: Mono,
     failures: u32,
     launched: bool,
@@ -97,67 +97,67 @@ pub struct Lifecycle {
 
 impl Lifecycle {
     /// Updates the termination notice. Call this once at startup and whenever the notice changes.
-    pub fn see(&mut self, now: Mono, farewell: Option<Farewell>) {
+    pub fn update(&mut self, now: Mono, termination_notice: Option<TerminationNotice>) {
         self.started.get_or_insert(now);
-        self.farewell = farewell;
+        self.termination_notice = termination_notice;
     }
 
-    pub const fn farewell(&self) -> Option<&Farewell> {
-        self.farewell.as_ref()
+    pub const fn termination_notice(&self) -> Option<&TerminationNotice> {
+        self.termination_notice.as_ref()
     }
 
     /// Returns the reason and the time limit if a drain must start, or if the current drain's deadline has moved
     /// earlier. A time limit of `None` means that there is no deadline.
-    pub fn news_for_drain(&mut self, wall: UnixMillis, state: NodeState) -> Option<(String, Option<Duration>)> {
-        let farewell = self.farewell.as_ref()?;
-        let is_sooner = farewell.by.is_some_and(|by| self.hurried.is_none_or(|known| by < known));
-        let is_news = state == NodeState::Active || state == NodeState::Draining && is_sooner;
+    pub fn drain_update(&mut self, wall: UnixMillis, state: NodeState) -> Option<(String, Option<Duration>)> {
+        let termination_notice = self.termination_notice.as_ref()?;
+        let is_sooner = termination_notice.by.is_some_and(|by| self.drain_deadline.is_none_or(|known| by < known));
+        let changed = state == NodeState::Active || state == NodeState::Draining && is_sooner;
         // Remember the deadline only while draining. An active node may have to wait for its drain to start, and a
         // drained node may drain again.
-        self.hurried = farewell.by.filter(|_| state == NodeState::Draining);
-        is_news.then(|| (farewell.why.clone(), farewell.by.map(|by| by.since(wall))))
+        self.drain_deadline = termination_notice.by.filter(|_| state == NodeState::Draining);
+        changed.then(|| (termination_notice.why.clone(), termination_notice.by.map(|by| by.since(wall))))
     }
 
     /// Returns the hook action to send now, if any.
-    pub fn pass_time(&mut self, now: Mono, standing: Standing) -> Option<HookAsk> {
-        if self.under_way.as_ref().is_some_and(|(_, at)| now.since(*at) > CALL_WITHIN * 2) {
-            self.under_way = None;
+    pub fn tick(&mut self, now: Mono, readiness: NodeReadiness) -> Option<HookRequest> {
+        if self.in_flight.as_ref().is_some_and(|(_, at)| now.since(*at) > CALL_TIMEOUT * 2) {
+            self.in_flight = None;
         }
-        let (hook, word) = self.due(now, standing)?;
-        let is_news = self.said != Some((hook, word));
-        if self.under_way.is_some() || now < self.next && !is_news {
+        let (hook, action) = self.due(now, readiness)?;
+        let changed = self.last_sent != Some((hook, action));
+        if self.in_flight.is_some() || now < self.next && !changed {
             return None;
         }
-        self.asked += 1;
-        let ask = HookAsk { number: self.asked, hook, word };
-        (self.under_way, self.said) = (Some((ask.clone(), now)), Some((hook, word)));
-        Some(ask)
+        self.request_count += 1;
+        let request = HookRequest { number: self.request_count, hook, action };
+        (self.in_flight, self.last_sent) = (Some((request.clone(), now)), Some((hook, action)));
+        Some(request)
     }
 
-    fn due(&self, now: Mono, standing: Standing) -> Option<(Hook, Word)> {
+    fn due(&self, now: Mono, readiness: NodeReadiness) -> Option<(Hook, HookAction)> {
         let started = self.started?;
-        if self.farewell.as_ref().is_some_and(|farewell| farewell.by_group) {
-            let is_drained = standing.state == NodeState::Offline;
-            return Some((Hook::End, if is_drained { Word::Continue } else { Word::Wait }));
+        if self.termination_notice.as_ref().is_some_and(|termination_notice| termination_notice.by_group) {
+            let is_drained = readiness.state == NodeState::Offline;
+            return Some((Hook::Terminate, if is_drained { HookAction::Continue } else { HookAction::Wait }));
         }
-        let word = match standing.is_ready {
-            true => Word::Continue,
-            false if now.since(started) >= standing.boot_deadline => Word::Abandon,
-            false => Word::Wait,
+        let action = match readiness.is_ready {
+            true => HookAction::Continue,
+            false if now.since(started) >= readiness.boot_deadline => HookAction::Abandon,
+            false => HookAction::Wait,
         };
-        (!self.launched).then_some((Hook::Launch, word))
+        (!self.launched).then_some((Hook::Launch, action))
     }
 
-    pub fn answered(&mut self, now: Mono, number: u64, answer: &Result<HookAnswer, CloudError>) {
-        let Some((ask, _)) = self.under_way.take_if(|(ask, _)| ask.number == number) else { return };
+    pub fn answered(&mut self, now: Mono, number: u64, answer: &Result<HookResponse, CloudError>) {
+        let Some((request, _)) = self.in_flight.take_if(|(request, _)| request.number == number) else { return };
         let pause = match answer {
-            Ok(HookAnswer::NotYet) => NOT_YET,
-            Ok(HookAnswer::Waits(patience)) => *patience / WORDS_PER_PATIENCE,
-            Ok(HookAnswer::Over) => {
-                self.launched |= ask.hook == Hook::Launch;
-                STILL_HERE
+            Ok(HookResponse::NotYet) => NOT_OPEN_RETRY_DELAY,
+            Ok(HookResponse::Waits(timeout)) => *timeout / HEARTBEATS_PER_TIMEOUT,
+            Ok(HookResponse::Over) => {
+                self.launched |= request.hook == Hook::Launch;
+                REPEAT_AFTER
             }
-            Err(_) => back_off(Duration::from_secs(1), LONGEST_PAUSE, self.failures),
+            Err(_) => back_off(Duration::from_secs(1), MAX_BACKOFF, self.failures),
         };
         self.failures = if answer.is_err() { self.failures.saturating_add(1) } else { 0 };
         self.next = now + pause;
@@ -172,91 +172,101 @@ mod tests {
         Mono(Duration::from_secs(seconds))
     }
 
-    const BOOTING: Standing =
-        Standing { state: NodeState::Active, is_ready: false, boot_deadline: Duration::from_secs(600) };
-    const READY: Standing = Standing { is_ready: true, ..BOOTING };
-    const DRAINING: Standing = Standing { state: NodeState::Draining, ..READY };
-    const DRAINED: Standing = Standing { state: NodeState::Offline, ..READY };
+    const BOOTING: NodeReadiness =
+        NodeReadiness { state: NodeState::Active, is_ready: false, boot_deadline: Duration::from_secs(600) };
+    const READY: NodeReadiness = NodeReadiness { is_ready: true, ..BOOTING };
+    const DRAINING: NodeReadiness = NodeReadiness { state: NodeState::Draining, ..READY };
+    const DRAINED: NodeReadiness = NodeReadiness { state: NodeState::Offline, ..READY };
 
-    fn ended_by_group(by: Option<UnixMillis>) -> Option<Farewell> {
-        Some(Farewell { why: "its group ends it".into(), by, by_group: true })
+    fn terminated_by_group(by: Option<UnixMillis>) -> Option<TerminationNotice> {
+        Some(TerminationNotice { why: "its group ends it".into(), by, by_group: true })
     }
 
     /// Returns the action sent at `now`, and immediately completes it with `answer`.
-    fn say(
+    fn exchange(
         lifecycle: &mut Lifecycle,
         now: Mono,
-        standing: Standing,
-        answer: Result<HookAnswer, CloudError>,
-    ) -> Option<(Hook, Word)> {
-        let ask = lifecycle.pass_time(now, standing)?;
-        lifecycle.answered(now, ask.number, &answer);
-        Some((ask.hook, ask.word))
+        readiness: NodeReadiness,
+        answer: Result<HookResponse, CloudError>,
+    ) -> Option<(Hook, HookAction)> {
+        let request = lifecycle.tick(now, readiness)?;
+        lifecycle.answered(now, request.number, &answer);
+        Some((request.hook, request.action))
     }
 
     #[test]
-    fn nothing_is_said_where_no_cloud_has_hooks() {
-        assert_eq!(Lifecycle::default().pass_time(at(1), READY), None);
+    fn nothing_is_sent_without_hooks() {
+        assert_eq!(Lifecycle::default().tick(at(1), READY), None);
     }
 
     #[test]
-    fn a_launch_is_completed_once_when_the_node_serves_and_its_group_waits_until_then() {
+    fn launch_sends_heartbeats_and_completes_once_when_ready() {
         let mut lifecycle = Lifecycle::default();
-        lifecycle.see(at(0), None);
-        let waits = Ok(HookAnswer::Waits(Duration::from_secs(30)));
-        assert_eq!(say(&mut lifecycle, at(0), BOOTING, Ok(HookAnswer::NotYet)), Some((Hook::Launch, Word::Wait)));
-        assert_eq!(say(&mut lifecycle, at(4), BOOTING, waits.clone()), None);
-        assert_eq!(say(&mut lifecycle, at(5), BOOTING, waits.clone()), Some((Hook::Launch, Word::Wait)));
-        assert_eq!(say(&mut lifecycle, at(14), BOOTING, waits.clone()), None);
-        assert_eq!(say(&mut lifecycle, at(15), BOOTING, waits), Some((Hook::Launch, Word::Wait)));
-        let over = Ok(HookAnswer::Over);
-        assert_eq!(say(&mut lifecycle, at(16), READY, over.clone()), Some((Hook::Launch, Word::Continue)), "sent immediately");
-        assert_eq!(say(&mut lifecycle, at(9_999), BOOTING, over), None, "a completed launch is never reopened");
+        lifecycle.update(at(0), None);
+        let waits = Ok(HookResponse::Waits(Duration::from_secs(30)));
+        assert_eq!(
+            exchange(&mut lifecycle, at(0), BOOTING, Ok(HookResponse::NotYet)),
+            Some((Hook::Launch, HookAction::Wait))
+        );
+        assert_eq!(exchange(&mut lifecycle, at(4), BOOTING, waits.clone()), None);
+        assert_eq!(exchange(&mut lifecycle, at(5), BOOTING, waits.clone()), Some((Hook::Launch, HookAction::Wait)));
+        assert_eq!(exchange(&mut lifecycle, at(14), BOOTING, waits.clone()), None);
+        assert_eq!(exchange(&mut lifecycle, at(15), BOOTING, waits), Some((Hook::Launch, HookAction::Wait)));
+        let over = Ok(HookResponse::Over);
+        assert_eq!(
+            exchange(&mut lifecycle, at(16), READY, over.clone()),
+            Some((Hook::Launch, HookAction::Continue)),
+            "sent immediately"
+        );
+        assert_eq!(exchange(&mut lifecycle, at(9_999), BOOTING, over), None, "a completed launch is never reopened");
     }
 
     #[test]
-    fn a_launch_that_comes_to_nothing_is_abandoned_at_the_deadline() {
+    fn launch_is_abandoned_at_the_boot_deadline() {
         let mut lifecycle = Lifecycle::default();
-        lifecycle.see(at(0), None);
-        let waits = Ok(HookAnswer::Waits(Duration::from_secs(3_600)));
-        assert_eq!(say(&mut lifecycle, at(0), BOOTING, waits), Some((Hook::Launch, Word::Wait)));
-        assert_eq!(say(&mut lifecycle, at(599), BOOTING, Ok(HookAnswer::Over)), None);
-        assert_eq!(say(&mut lifecycle, at(600), BOOTING, Ok(HookAnswer::Over)), Some((Hook::Launch, Word::Abandon)));
+        lifecycle.update(at(0), None);
+        let waits = Ok(HookResponse::Waits(Duration::from_secs(3_600)));
+        assert_eq!(exchange(&mut lifecycle, at(0), BOOTING, waits), Some((Hook::Launch, HookAction::Wait)));
+        assert_eq!(exchange(&mut lifecycle, at(599), BOOTING, Ok(HookResponse::Over)), None);
+        assert_eq!(
+            exchange(&mut lifecycle, at(600), BOOTING, Ok(HookResponse::Over)),
+            Some((Hook::Launch, HookAction::Abandon))
+        );
     }
 
     #[test]
-    fn an_end_is_completed_only_after_the_drain_and_said_again_until_it_is_taken() {
+    fn termination_completes_after_the_drain_and_is_retried() {
         let mut lifecycle = Lifecycle::default();
-        lifecycle.see(at(0), ended_by_group(None));
-        let end = |word| Some((Hook::End, word));
-        assert_eq!(say(&mut lifecycle, at(0), READY, Ok(HookAnswer::NotYet)), end(Word::Wait));
-        assert_eq!(say(&mut lifecycle, at(5), DRAINING, Ok(HookAnswer::NotYet)), end(Word::Wait));
-        assert_eq!(say(&mut lifecycle, at(7), DRAINED, Ok(HookAnswer::NotYet)), end(Word::Continue));
-        assert_eq!(say(&mut lifecycle, at(11), DRAINED, Ok(HookAnswer::NotYet)), None);
+        lifecycle.update(at(0), terminated_by_group(None));
+        let end = |action| Some((Hook::Terminate, action));
+        assert_eq!(exchange(&mut lifecycle, at(0), READY, Ok(HookResponse::NotYet)), end(HookAction::Wait));
+        assert_eq!(exchange(&mut lifecycle, at(5), DRAINING, Ok(HookResponse::NotYet)), end(HookAction::Wait));
+        assert_eq!(exchange(&mut lifecycle, at(7), DRAINED, Ok(HookResponse::NotYet)), end(HookAction::Continue));
+        assert_eq!(exchange(&mut lifecycle, at(11), DRAINED, Ok(HookResponse::NotYet)), None);
         let failed = || Err(CloudError::Throttled("Rate exceeded".into()));
-        assert_eq!(say(&mut lifecycle, at(12), DRAINED, failed()), end(Word::Continue));
-        assert_eq!(say(&mut lifecycle, at(13), DRAINED, failed()), end(Word::Continue));
-        assert_eq!(say(&mut lifecycle, at(14), DRAINED, failed()), None, "the backoff grows");
-        let lost = lifecycle.pass_time(at(15), DRAINED).expect("retry after the backoff");
-        assert_eq!(lifecycle.pass_time(at(20), DRAINED), None, "only one request is in flight");
-        assert_eq!(say(&mut lifecycle, at(22), DRAINED, Ok(HookAnswer::Over)), end(Word::Continue));
+        assert_eq!(exchange(&mut lifecycle, at(12), DRAINED, failed()), end(HookAction::Continue));
+        assert_eq!(exchange(&mut lifecycle, at(13), DRAINED, failed()), end(HookAction::Continue));
+        assert_eq!(exchange(&mut lifecycle, at(14), DRAINED, failed()), None, "the backoff grows");
+        let lost = lifecycle.tick(at(15), DRAINED).expect("retry after the backoff");
+        assert_eq!(lifecycle.tick(at(20), DRAINED), None, "only one request is in flight");
+        assert_eq!(exchange(&mut lifecycle, at(22), DRAINED, Ok(HookResponse::Over)), end(HookAction::Continue));
         lifecycle.answered(at(23), lost.number, &failed());
-        assert_eq!(lifecycle.pass_time(at(60), DRAINED), None);
+        assert_eq!(lifecycle.tick(at(60), DRAINED), None);
     }
 
     #[test]
-    fn the_drain_hears_of_the_end_and_of_less_time_once_each() {
+    fn drain_is_notified_once_per_notice_and_earlier_deadline() {
         let mut lifecycle = Lifecycle::default();
         let wall = UnixMillis(1_000_000);
-        lifecycle.see(at(0), None);
-        assert_eq!(lifecycle.news_for_drain(wall, NodeState::Active), None);
-        lifecycle.see(at(1), ended_by_group(None));
-        let (_, left) = lifecycle.news_for_drain(wall, NodeState::Active).expect("the node must drain");
-        assert_eq!((left, lifecycle.news_for_drain(wall, NodeState::Draining)), (None, None));
-        lifecycle.see(at(2), ended_by_group(Some(UnixMillis(1_120_000))));
-        let (_, left) = lifecycle.news_for_drain(wall, NodeState::Draining).expect("a spot notice");
+        lifecycle.update(at(0), None);
+        assert_eq!(lifecycle.drain_update(wall, NodeState::Active), None);
+        lifecycle.update(at(1), terminated_by_group(None));
+        let (_, left) = lifecycle.drain_update(wall, NodeState::Active).expect("the node must drain");
+        assert_eq!((left, lifecycle.drain_update(wall, NodeState::Draining)), (None, None));
+        lifecycle.update(at(2), terminated_by_group(Some(UnixMillis(1_120_000))));
+        let (_, left) = lifecycle.drain_update(wall, NodeState::Draining).expect("a spot notice");
         assert_eq!(left, Some(Duration::from_secs(120)));
-        assert_eq!(lifecycle.news_for_drain(wall, NodeState::Draining), None);
-        assert_eq!(lifecycle.news_for_drain(wall, NodeState::Offline), None);
+        assert_eq!(lifecycle.drain_update(wall, NodeState::Draining), None);
+        assert_eq!(lifecycle.drain_update(wall, NodeState::Offline), None);
     }
 }

@@ -8,14 +8,14 @@ use crate::fleet_view::Member;
 
 /// A member together with the orchestrator's assessment of it, which can override the liveness from gossip.
 #[derive(Debug, Clone, Copy)]
-pub struct Assessed<'a> {
+pub struct AssessedMember<'a> {
     pub member: &'a Member,
     pub liveness: Liveness,
     /// Whether the member's metrics are current. Stale metrics are treated as unknown.
     pub is_fresh: bool,
 }
 
-impl<'a> Assessed<'a> {
+impl<'a> AssessedMember<'a> {
     /// Assesses a member from gossip alone. `now` determines whether its metrics are current.
     pub fn new(member: &'a Member, now: Mono) -> Self {
         Self { member, liveness: member.liveness, is_fresh: member.is_fresh(now) }
@@ -36,7 +36,7 @@ impl<'a> Assessed<'a> {
 
 /// Returns the role's main metric (cameras or readers) and one node's capacity for it. The capacity comes from `rules`,
 /// or from the role's default policy.
-pub fn full_at(role: Role, rules: &[MetricRule]) -> (Metric, f64) {
+pub fn node_capacity(role: Role, rules: &[MetricRule]) -> (Metric, f64) {
     let (usual, metric) = match role {
         Role::Ingestion => (crate::ingestion_orchestrator::policy(), Metric::Cameras),
         Role::Distribution => (crate::distribution_orchestrator::policy(), Metric::Readers),
@@ -48,40 +48,40 @@ pub fn full_at(role: Role, rules: &[MetricRule]) -> (Metric, f64) {
 /// Returns the engine's view of a member, or `None` if it is dead, is offline or has the other role. A member without a
 /// load report counts as launching. The caller must set the flags that gossip does not carry: `orchestrating`,
 /// `outdated` and cloud protection.
-pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Option<NodeView> {
+pub(crate) fn node(role: Role, seen: AssessedMember<'_>, metrics: &[MetricRule]) -> Option<NodeView> {
     let peer = &seen.member.peer;
     let facts = peer.facts.as_ref().filter(|facts| facts.role == role)?;
     let load = seen.load();
-    let figured = load.filter(|_| seen.is_fresh);
+    let fresh_load = load.filter(|_| seen.is_fresh);
     if seen.liveness == Liveness::Dead || seen.member.is_in(NodeState::Offline) {
         return None;
     }
     let condition = match load {
         Some(load) if load.state == NodeState::Draining => {
             // An unresponsive node would not receive the cancellation.
-            let hears = seen.liveness == Liveness::Alive;
-            let cancellable = hears && peer.drain.as_ref().is_none_or(|drain| drain.phase != Phase::Cleanup);
+            let is_alive = seen.liveness == Liveness::Alive;
+            let cancellable = is_alive && peer.drain.as_ref().is_none_or(|drain| drain.phase != Phase::Cleanup);
             Condition::Draining { cancellable }
         }
         _ if seen.liveness == Liveness::Suspect => Condition::Unhealthy,
         None => Condition::Launching,
         Some(load) => match load.server {
-            _ if load.is_broken() => Condition::Unhealthy,
+            _ if load.has_faults() => Condition::Unhealthy,
             ServerHealth::Unknown => Condition::Launching,
             ServerHealth::Up => Condition::Serving,
             // The agent started before MediaMTX, which is still starting.
             _ if load.health.as_ref().is_some_and(|health| health.starting) => Condition::Launching,
-            ServerHealth::Away(_) | ServerHealth::Odd(_) => Condition::Unhealthy,
+            ServerHealth::Unreachable(_) | ServerHealth::UnexpectedResponse(_) => Condition::Unhealthy,
         },
     };
-    let figures =
+    let load_values =
         |load: &LoadReport| metrics.iter().filter_map(|rule| Some((rule.metric, rule.metric.of(load)?))).collect();
     Some(NodeView {
         node: peer.node.clone(),
         condition,
         silent: seen.liveness != Liveness::Alive,
-        loads: figured.map(figures).unwrap_or_default(),
-        cpu: figured.and_then(|load| load.cpu).map(f64::from),
+        loads: fresh_load.map(load_values).unwrap_or_default(),
+        cpu: fresh_load.and_then(|load| load.cpu).map(f64::from),
         zone: facts.zone.clone(),
         version: facts.version.clone(),
         protected: load.is_some_and(|load| load.protected || load.declines.is_some()),
@@ -106,12 +106,12 @@ impl Metric {
 mod tests {
     use std::time::Duration;
 
-    use mtxfleet_wire::{HealthReport, Ill, RunId, Token, UnixMillis};
+    use mtxfleet_wire::{HealthFault, HealthReport, RunId, Token, UnixMillis};
 
     use super::*;
     use crate::engine::{Outcome, Policy, Reason};
     use crate::fixtures;
-    use crate::{Manner, Orchestrator, Steered, distribution_orchestrator, ingestion_orchestrator};
+    use crate::{Evaluation, Orchestrator, PlanMode, distribution_orchestrator, ingestion_orchestrator};
 
     const TOKEN: Token = Token { epoch: 1, run: RunId(1) };
 
@@ -120,13 +120,13 @@ mod tests {
     }
 
     /// Assesses all members as having current metrics.
-    fn seen(fleet: &[Member]) -> impl Iterator<Item = Assessed<'_>> {
-        fleet.iter().map(|member| Assessed::new(member, Mono::default()))
+    fn seen(fleet: &[Member]) -> impl Iterator<Item = AssessedMember<'_>> {
+        fleet.iter().map(|member| AssessedMember::new(member, Mono::default()))
     }
 
-    fn steer(orchestrator: &mut Orchestrator, at: u64, fleet: &[Member]) -> Steered {
+    fn evaluate(orchestrator: &mut Orchestrator, at: u64, fleet: &[Member]) -> Evaluation {
         let nodes = orchestrator.nodes(seen(fleet));
-        orchestrator.steer(Mono(Duration::from_secs(at)), UnixMillis(0), TOKEN, &nodes, None, Manner::Act)
+        orchestrator.evaluate(Mono(Duration::from_secs(at)), UnixMillis(0), TOKEN, &nodes, None, PlanMode::Act)
     }
 
     fn member(name: &str, role: Role, readers: Option<u32>) -> Member {
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn each_orchestrator_sees_its_own_role_and_counts_each_state_apart() {
+    fn orchestrator_counts_only_its_role_by_condition() {
         let mut fleet: Vec<Member> =
             ["d1", "d2", "d3", "d4", "d5", "d6"].map(|name| member(name, Role::Distribution, Some(10))).into();
         fleet.push(member("i1", Role::Ingestion, Some(40)));
@@ -146,19 +146,19 @@ mod tests {
         fleet[2].liveness = Liveness::Suspect;
         fleet[3].liveness = Liveness::Dead;
         fleet[4].peer.load = None;
-        fleet[5].peer.load.as_mut().expect("set").server = ServerHealth::Away("refused".into());
+        fleet[5].peer.load.as_mut().expect("set").server = ServerHealth::Unreachable("refused".into());
         let mut distribution = orchestrator(Role::Distribution, distribution_orchestrator::policy());
-        let seen = steer(&mut distribution, 0, &fleet).decision.inputs;
+        let seen = evaluate(&mut distribution, 0, &fleet).decision.inputs;
         assert_eq!((seen.serving, seen.draining, seen.unhealthy, seen.launching), (1, 1, 2, 1));
         assert_eq!(seen.cancellable, 0, "the orchestrator cannot cancel a drain that no plan requested");
         assert_eq!((seen.loads[&Metric::Readers].known, seen.loads[&Metric::Readers].missing), (80.0, 0));
         let mut ingestion = orchestrator(Role::Ingestion, ingestion_orchestrator::policy());
-        let seen = steer(&mut ingestion, 0, &fleet).decision.inputs;
+        let seen = evaluate(&mut ingestion, 0, &fleet).decision.inputs;
         assert_eq!((seen.serving, seen.loads[&Metric::Cameras].known), (1, 40.0));
     }
 
     #[test]
-    fn a_drain_whose_node_is_silent_cannot_be_cancelled() {
+    fn drain_of_an_unresponsive_node_cannot_be_cancelled() {
         let orchestrator = orchestrator(Role::Distribution, distribution_orchestrator::policy());
         let mut drains = member("d1", Role::Distribution, Some(10));
         drains.peer.load.as_mut().expect("set").state = NodeState::Draining;
@@ -170,17 +170,17 @@ mod tests {
     }
 
     #[test]
-    fn a_node_in_doubt_holds_its_place_for_a_while_and_then_another_is_launched() {
+    fn unhealthy_node_is_substituted_only_after_the_grace_period() {
         let policy = Policy { min: 2, cpu_limit: None, ..distribution_orchestrator::policy() };
         let mut orchestrator = orchestrator(Role::Distribution, policy);
         let mut fleet: Vec<Member> = ["d1", "d2"].map(|name| member(name, Role::Distribution, Some(5))).into();
-        let mut outcome = |at: u64, fleet: &[Member]| steer(&mut orchestrator, at, fleet).decision.outcome;
+        let mut outcome = |at: u64, fleet: &[Member]| evaluate(&mut orchestrator, at, fleet).decision.outcome;
         assert_eq!(outcome(0, &fleet), Outcome::Nothing);
         fleet[1].liveness = Liveness::Suspect;
         assert_eq!(outcome(1, &fleet), Outcome::Nothing, "the node may recover shortly");
         fleet[1].liveness = Liveness::Alive;
         assert_eq!(outcome(2, &fleet), Outcome::Nothing);
-        fleet[1].peer.load.as_mut().expect("set").server = ServerHealth::Away("refused".into());
+        fleet[1].peer.load.as_mut().expect("set").server = ServerHealth::Unreachable("refused".into());
         assert!((3..18).all(|at| outcome(at, &fleet) == Outcome::Nothing), "MediaMTX may be restarting");
         assert_eq!(outcome(18, &fleet), Outcome::Grow { cancel: 0, launch: 1 });
         fleet[1].liveness = Liveness::Dead;
@@ -188,64 +188,65 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_server_is_still_to_come_up_is_launching() {
+    fn node_whose_server_is_starting_counts_as_launching() {
         let policy = Policy { min: 2, cpu_limit: None, ..distribution_orchestrator::policy() };
         let mut orchestrator = orchestrator(Role::Distribution, policy);
         let mut fleet: Vec<Member> = ["d1", "d2"].map(|name| member(name, Role::Distribution, Some(5))).into();
         let load = fleet[1].peer.load.as_mut().expect("set");
-        load.server = ServerHealth::Away("refused".into());
+        load.server = ServerHealth::Unreachable("refused".into());
         load.health = Some(HealthReport { starting: true, ..HealthReport::default() });
-        let mut outcome = |at: u64, fleet: &[Member]| steer(&mut orchestrator, at, fleet).decision.outcome;
+        let mut outcome = |at: u64, fleet: &[Member]| evaluate(&mut orchestrator, at, fleet).decision.outcome;
         assert!((0..100).all(|at| outcome(at, &fleet) == Outcome::Nothing), "no second node is launched");
-        let health = HealthReport { ills: vec![Ill::Server], ..HealthReport::default() };
+        let health = HealthReport { faults: vec![HealthFault::Server], ..HealthReport::default() };
         fleet[1].peer.load.as_mut().expect("set").health = Some(health);
         assert!((100..115).all(|at| outcome(at, &fleet) == Outcome::Nothing), "MediaMTX may be restarting");
         assert_eq!(outcome(115, &fleet), Outcome::Grow { cancel: 0, launch: 1 });
     }
 
     #[test]
-    fn unknown_readers_hold_the_cluster_and_a_known_lull_shrinks_it() {
+    fn cluster_shrinks_only_when_all_readers_are_known() {
         let mut orchestrator = orchestrator(Role::Distribution, distribution_orchestrator::policy());
         let mut fleet: Vec<Member> = ["d1", "d2", "d3"].map(|name| member(name, Role::Distribution, Some(5))).into();
         let mut outcome = |fleet: &[Member], from: u64| {
-            let look = |at: u64| steer(&mut orchestrator, from + at * 5, fleet);
-            (0..=130).map(look).find(|steered| steered.decision.outcome != Outcome::Nothing)
+            let sample = |at: u64| evaluate(&mut orchestrator, from + at * 5, fleet);
+            (0..=130).map(sample).find(|evaluation| evaluation.decision.outcome != Outcome::Nothing)
         };
         fleet[2].peer.load.as_mut().expect("set").viewers = None;
         assert_eq!(outcome(&fleet, 0), None);
         fleet[2].peer.load.as_mut().expect("set").viewers = Some(4);
-        let steered = outcome(&fleet, 660).expect("a decision after ten minutes of low load");
-        assert_eq!(steered.decision.outcome, Outcome::Shrink { drain: 1 });
-        let plan = steered.plan.expect("a new plan");
+        let evaluation = outcome(&fleet, 660).expect("a decision after ten minutes of low load");
+        assert_eq!(evaluation.decision.outcome, Outcome::Shrink { drain: 1 });
+        let plan = evaluation.plan.expect("a new plan");
         assert_eq!((plan.size, plan.drains.len()), (2, 1));
         assert!(plan.drains.keys().all(|node| node.as_str() == "d3"), "d3 has the fewest readers to move: {plan:?}");
     }
 
     #[test]
-    fn a_dry_run_decides_and_plans_nothing() {
+    fn dry_run_decides_but_makes_no_plan() {
         let policy = crate::engine::Policy { dry_run: true, ..distribution_orchestrator::policy() };
         let mut orchestrator = orchestrator(Role::Distribution, policy);
-        let steered = steer(&mut orchestrator, 0, &[member("d1", Role::Distribution, Some(5))]);
-        assert_eq!(steered.decision.outcome, Outcome::Grow { cancel: 0, launch: 1 });
-        assert_eq!(steered.decision.reasons[0], Reason::BelowMin { min: 2 });
-        assert_eq!(steered.plan, None);
+        let evaluation = evaluate(&mut orchestrator, 0, &[member("d1", Role::Distribution, Some(5))]);
+        assert_eq!(evaluation.decision.outcome, Outcome::Grow { cancel: 0, launch: 1 });
+        assert_eq!(evaluation.decision.reasons[0], Reason::BelowMin { min: 2 });
+        assert_eq!(evaluation.plan, None);
     }
 
     #[test]
-    fn figures_that_are_not_of_now_are_unknown() {
+    fn stale_metrics_are_unknown() {
         let orchestrator = orchestrator(Role::Distribution, distribution_orchestrator::policy());
         let member = member("d1", Role::Distribution, Some(5));
-        let nodes = orchestrator.nodes([Assessed { is_fresh: false, ..Assessed::new(&member, Mono::default()) }]);
+        let nodes =
+            orchestrator.nodes([AssessedMember { is_fresh: false, ..AssessedMember::new(&member, Mono::default()) }]);
         assert_eq!((nodes[0].condition, nodes[0].cpu), (Condition::Serving, None));
         assert!(nodes[0].loads.is_empty(), "{nodes:?}");
     }
 
     #[test]
-    fn a_drain_that_its_node_declines_is_dropped_and_another_node_is_chosen() {
+    fn declined_drain_moves_to_another_node() {
         let mut orchestrator = orchestrator(Role::Distribution, distribution_orchestrator::policy());
         let mut fleet: Vec<Member> = ["d1", "d2", "d3"].map(|name| member(name, Role::Distribution, Some(5))).into();
         let plans = |orchestrator: &mut Orchestrator, fleet: &[Member], from: u64| {
-            (from..from + 700).step_by(5).filter_map(|at| steer(orchestrator, at, fleet).plan).last()
+            (from..from + 700).step_by(5).filter_map(|at| evaluate(orchestrator, at, fleet).plan).last()
         };
         let named = |plan: &crate::plan::Plan| plan.drains.keys().map(ToString::to_string).collect::<Vec<_>>();
         let first = plans(&mut orchestrator, &fleet, 0).expect("a plan after ten minutes of low load");
@@ -256,21 +257,21 @@ mod tests {
     }
 
     #[test]
-    fn a_role_that_is_held_decides_and_its_plan_follows_only_who_is_there() {
+    fn paused_role_decides_but_its_plan_only_tracks_membership() {
         let mut orchestrator = orchestrator(Role::Distribution, distribution_orchestrator::policy());
         let mut fleet: Vec<Member> = ["d1", "d2", "d3"].map(|name| member(name, Role::Distribution, Some(5))).into();
         let mut hold = |fleet: &[Member], at: u64| {
             let nodes = orchestrator.nodes(seen(fleet));
-            orchestrator.steer(Mono(Duration::from_secs(at)), UnixMillis(0), TOKEN, &nodes, None, Manner::Hold)
+            orchestrator.evaluate(Mono(Duration::from_secs(at)), UnixMillis(0), TOKEN, &nodes, None, PlanMode::Hold)
         };
-        let mut steered = hold(&fleet, 0);
-        assert_eq!(steered.plan.expect("the first plan").size, 3);
+        let mut evaluation = hold(&fleet, 0);
+        assert_eq!(evaluation.plan.expect("the first plan").size, 3);
         for at in (5..700).step_by(5) {
-            steered = hold(&fleet, at);
-            assert_eq!(steered.plan, None);
+            evaluation = hold(&fleet, at);
+            assert_eq!(evaluation.plan, None);
         }
-        assert_eq!(steered.decision.outcome, Outcome::Shrink { drain: 1 });
-        assert_eq!(steered.victims.len(), 1, "the node that would have been drained");
+        assert_eq!(evaluation.decision.outcome, Outcome::Shrink { drain: 1 });
+        assert_eq!(evaluation.victims.len(), 1, "the node that would have been drained");
         fleet[2].liveness = Liveness::Dead;
         let plan = hold(&fleet, 705).plan.expect("a plan with one node fewer");
         assert_eq!((plan.size, plan.drains.len()), (2, 0));

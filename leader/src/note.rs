@@ -15,13 +15,13 @@ pub enum Note {
     CloudFailed(CloudError),
     /// A registry request failed with this error.
     #[error("registry error: {0}")]
-    RegistryAway(String),
+    RegistryUnreachable(String),
     /// The registry has a later term than this orchestrator's.
     #[error("another orchestrator has taken over")]
     TermOver,
     /// More instances are needed than the cloud group's maximum.
     #[error("{wanted} instances are needed, but the cloud group's maximum is {max}; raise the group's maximum")]
-    GroupAtMost { max: u32, wanted: u32 },
+    GroupAtMax { max: u32, wanted: u32 },
     /// No node can be drained, because the cloud would refuse to terminate this instance.
     #[error("the cloud will not terminate {instance}: {why}")]
     KeptByCloud { instance: InstanceId, why: String },
@@ -30,7 +30,7 @@ pub enum Note {
     #[error("the cloud group has {present} of {desired} desired instances and has launched none for {seconds} s")]
     LaunchesNone { present: u32, desired: u32, seconds: u64 },
     #[error("cannot terminate {instance}: {error}")]
-    NotEnded { instance: InstanceId, error: CloudError },
+    NotTerminated { instance: InstanceId, error: CloudError },
     #[error("replacing {instance}: {why}")]
     Replaced { instance: InstanceId, why: ReplaceReason },
     /// A replacement is postponed. `name` is the instance ID, or the node ID if the instance is unknown. `leaderless`
@@ -46,14 +46,16 @@ pub enum Note {
         "{node} is not replaced yet: its agent is down, but its server still responds{}",
         if *.records { NOT_UPLOADED } else { "" }
     )]
-    AgentAway { node: NodeId, records: bool },
+    AgentDown { node: NodeId, records: bool },
     /// Machines are being replaced because an operator requested it or the cloud is reclaiming them. `left` is how many
     /// remain.
     #[error("{left} machine(s) remain to be replaced, one at a time")]
     Renewing { left: u32 },
     /// A node declined to be replaced for now, for the reason that it gave in `why`.
-    #[error("the replacement of {node} is postponed: {why}. It is retried within an hour, or after another \
-     `mtxfleet renew`")]
+    #[error(
+        "the replacement of {node} is postponed: {why}. It is retried within an hour, or after another \
+     `mtxfleet renew`"
+    )]
     Postponed { node: NodeId, why: String },
     /// A node joined after the renewal request but has one of the images being replaced.
     #[error(
@@ -63,11 +65,10 @@ pub enum Note {
     OldImage { node: NodeId, image: ImageId },
     /// A node is healthy, but other nodes cannot reach it.
     #[error("{node} is healthy, but {by} node(s), including {first}, cannot reach its RTSP port; check the network")]
-    CutOff { node: NodeId, by: u32, first: NodeId },
+    Partitioned { node: NodeId, by: u32, first: NodeId },
 }
 
-const NOT_UPLOADED: &str =
-    "; its recordings are not being uploaded and will be lost with the machine, so start its agent or pause \
+const NOT_UPLOADED: &str = "; its recordings are not being uploaded and will be lost with the machine, so start its agent or pause \
      the role";
 
 fn without_leader(role: Option<Role>) -> String {
@@ -77,19 +78,19 @@ fn without_leader(role: Option<Role>) -> String {
 impl Note {
     /// Returns the note's kind and subject. Two notes with the same key describe the same ongoing condition, even if
     /// their numbers differ.
-    pub fn about(&self) -> (Discriminant<Self>, String) {
-        let whom = match self {
-            Self::KeptByCloud { instance, .. } | Self::NotEnded { instance, .. } | Self::Replaced { instance, .. } => {
-                instance.to_string()
-            }
+    pub fn key(&self) -> (Discriminant<Self>, String) {
+        let subject = match self {
+            Self::KeptByCloud { instance, .. }
+            | Self::NotTerminated { instance, .. }
+            | Self::Replaced { instance, .. } => instance.to_string(),
             Self::NotReplaced { name, .. } => name.clone(),
             Self::Stray { node }
-            | Self::AgentAway { node, .. }
+            | Self::AgentDown { node, .. }
             | Self::Postponed { node, .. }
             | Self::OldImage { node, .. }
-            | Self::CutOff { node, .. } => node.to_string(),
+            | Self::Partitioned { node, .. } => node.to_string(),
             _ => String::new(),
         };
-        (std::mem::discriminant(self), whom)
+        (std::mem::discriminant(self), subject)
     }
 }

@@ -13,16 +13,16 @@ use mtxfleet_wire::{Mono, NodeId, Role, Token, UnixMillis};
 
 use crate::engine::victim::{self, VictimReason};
 use crate::engine::{Condition, Decision, Engine, NodeView, Outcome, Policy, PolicyError, Reason, Snapshot};
-use crate::health::DOUBTED_FOR;
-use crate::memory::since_when;
-use crate::node_view::{self, Assessed};
+use crate::health::UNHEALTHY_GRACE;
+use crate::node_view::{self, AssessedMember};
 use crate::plan::{Plan, PlanId};
-use crate::plan_checker::{self, Given};
+use crate::plan_checker::{self, PlanInputs};
 use crate::renewal::{self, Step};
+use crate::tracking::present_since;
 
 /// How a decision affects the plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Manner {
+pub enum PlanMode {
     /// The decision is applied to the plan.
     Act,
     /// The decision is not applied. The plan changes only to reflect nodes that have joined or left.
@@ -33,12 +33,12 @@ pub enum Manner {
 
 /// The result of evaluating the cluster once.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Steered {
+pub struct Evaluation {
     pub decision: Decision,
     /// The nodes that the decision would drain, even if it is not applied.
     pub victims: Vec<(NodeId, VictimReason)>,
     /// Whether the cluster should shrink but no node is eligible to be drained.
-    pub none_may_go: bool,
+    pub no_eligible_victim: bool,
     /// The new plan, if it differs from the last one. It is always `None` with `dry_run` or [`PlanMode::Consider`].
     pub plan: Option<Plan>,
 }
@@ -53,7 +53,7 @@ pub struct Orchestrator {
     /// launching. Entries expire, because a node keeps draining if an operator or the cloud has since asked it to.
     returning: BTreeMap<NodeId, Mono>,
     /// The nodes that are unhealthy or unresponsive, with the time when each became so.
-    ill_since: BTreeMap<NodeId, Mono>,
+    unhealthy_since: BTreeMap<NodeId, Mono>,
     /// The time of the last decision.
     decided: Mono,
     /// The nodes that counted towards the size in the last decision.
@@ -69,14 +69,14 @@ impl Orchestrator {
             engine: Engine::new(policy)?,
             last: None,
             returning: BTreeMap::new(),
-            ill_since: BTreeMap::new(),
+            unhealthy_since: BTreeMap::new(),
             decided: Mono::default(),
             counted: BTreeSet::new(),
         })
     }
 
     /// Returns the engine's view of this role's nodes. Nodes of the other role are skipped.
-    pub fn nodes<'a>(&self, fleet: impl IntoIterator<Item = Assessed<'a>>) -> Vec<NodeView> {
+    pub fn nodes<'a>(&self, fleet: impl IntoIterator<Item = AssessedMember<'a>>) -> Vec<NodeView> {
         let metrics = &self.policy().metrics;
         fleet.into_iter().filter_map(|seen| node_view::node(self.role, seen, metrics)).collect()
     }
@@ -112,25 +112,25 @@ impl Orchestrator {
     ///
     /// # Panics
     /// In debug builds, panics if [`plan_checker`] rejects the new plan.
-    pub fn steer(
+    pub fn evaluate(
         &mut self,
         now: Mono,
         wall: UnixMillis,
         token: Token,
         nodes: &[NodeView],
         lead: Option<Duration>,
-        manner: Manner,
-    ) -> Steered {
+        mode: PlanMode,
+    ) -> Evaluation {
         let parent = cfg!(debug_assertions).then(|| self.last.clone());
-        let steered = self.decide_and_plan(now, wall, token, nodes, lead, manner);
-        if let Some((parent, plan)) = parent.zip(steered.plan.as_ref()) {
-            let given = Given { parent: parent.as_ref(), nodes, policy: self.policy(), wall, manner };
+        let evaluation = self.decide_and_plan(now, wall, token, nodes, lead, mode);
+        if let Some((parent, plan)) = parent.zip(evaluation.plan.as_ref()) {
+            let given = PlanInputs { parent: parent.as_ref(), nodes, policy: self.policy(), wall, mode };
             let problems = plan_checker::check(plan, given);
             assert!(problems.is_empty(), "{problems:?} in {plan:?}\nfrom {nodes:#?}\nafter {parent:?}");
         }
-        let counted = nodes.iter().filter(|node| self.is_counted(&self.as_ordered(node)));
+        let counted = nodes.iter().filter(|node| self.is_counted(&self.as_planned(node)));
         self.counted = counted.map(|node| node.node.clone()).collect();
-        steered
+        evaluation
     }
 
     /// Whether the node counted towards the size in the last decision. It did if it is serving, launching or only
@@ -146,42 +146,42 @@ impl Orchestrator {
         token: Token,
         nodes: &[NodeView],
         lead: Option<Duration>,
-        manner: Manner,
-    ) -> Steered {
+        mode: PlanMode,
+    ) -> Evaluation {
         let still = |id: &NodeId| {
             let back = |node: &NodeView| node.condition == Condition::Draining { cancellable: true };
             nodes.iter().any(|node| node.node == *id && back(node))
         };
-        self.returning.retain(|node, since| still(node) && now.since(*since) < DOUBTED_FOR);
-        self.doubt(now, nodes);
+        self.returning.retain(|node, since| still(node) && now.since(*since) < UNHEALTHY_GRACE);
+        self.track_unhealthy(now, nodes);
         let mut drains = self.drains_left(nodes);
         // Compute the load from the states that the nodes report. Readers leave a node only after it reports that it is
         // draining, so load that appears before then is new.
         let loads = Snapshot::of(nodes, &self.policy().metrics).loads;
-        let nodes: Vec<NodeView> = nodes.iter().map(|node| self.as_ordered(node)).collect();
-        let doubted = nodes.iter().filter(|node| self.is_doubted(node)).count() as u32;
-        let seen = Snapshot { wall, lead, doubted, loads, ..Snapshot::of(&nodes, &self.policy().metrics) };
+        let nodes: Vec<NodeView> = nodes.iter().map(|node| self.as_planned(node)).collect();
+        let recently_unhealthy = nodes.iter().filter(|node| self.is_recently_unhealthy(node)).count() as u32;
+        let seen = Snapshot { wall, lead, recently_unhealthy, loads, ..Snapshot::of(&nodes, &self.policy().metrics) };
         let mut decision = self.engine.decide(now, &seen);
         let from = self.last.as_ref().and_then(|last| last.renews);
-        if matches!(decision.outcome, Outcome::Shrink { .. }) && renewal::waits(&nodes, &decision, from) {
+        if matches!(decision.outcome, Outcome::Shrink { .. }) && renewal::keeps_extra_node(&nodes, &decision, from) {
             decision.outcome = Outcome::Nothing;
         }
         let mut victims = match decision.outcome {
             Outcome::Shrink { drain } => victim::choose(&nodes, drain),
             Outcome::Nothing | Outcome::Grow { .. } => Vec::new(),
         };
-        let none_may_go = matches!(decision.outcome, Outcome::Shrink { .. }) && victims.is_empty();
-        if none_may_go {
+        let no_eligible_victim = matches!(decision.outcome, Outcome::Shrink { .. }) && victims.is_empty();
+        if no_eligible_victim {
             decision.reasons.insert(0, Reason::NoVictim);
             decision.outcome = Outcome::Nothing;
         }
-        if self.policy().dry_run || manner == Manner::Consider {
-            return Steered { decision, victims, none_may_go, plan: None };
+        if self.policy().dry_run || mode == PlanMode::Consider {
+            return Evaluation { decision, victims, no_eligible_victim, plan: None };
         }
-        let outcome = if manner == Manner::Hold { Outcome::Nothing } else { decision.outcome };
+        let outcome = if mode == PlanMode::Hold { Outcome::Nothing } else { decision.outcome };
         let mut renews = None;
         let size = match outcome {
-            Outcome::Nothing => match self.renew(wall, &nodes, &decision, manner) {
+            Outcome::Nothing => match self.renew(wall, &nodes, &decision, mode) {
                 None => seen.size(),
                 Some(Step::Launch { from, size }) => {
                     renews = Some(from);
@@ -194,7 +194,7 @@ impl Orchestrator {
                 }
             },
             Outcome::Grow { cancel, launch } => {
-                for node in to_put_back(&nodes, cancel) {
+                for node in drains_to_cancel(&nodes, cancel) {
                     drains.remove(&node);
                     self.returning.insert(node, now);
                 }
@@ -210,44 +210,45 @@ impl Orchestrator {
             }
         };
         let plan = self.next(token, size, renews, drains, &decision);
-        Steered { decision, victims, none_may_go, plan }
+        Evaluation { decision, victims, no_eligible_victim, plan }
     }
 
     /// Returns the next renewal step. It is called only when the size is not changing, and does nothing while a
     /// schedule blocks scaling down.
-    fn renew(&self, wall: UnixMillis, nodes: &[NodeView], decision: &Decision, manner: Manner) -> Option<Step> {
-        let rules = self.engine.in_force(wall);
-        let may = manner == Manner::Act && rules.inhibited_by.is_none();
+    fn renew(&self, wall: UnixMillis, nodes: &[NodeView], decision: &Decision, mode: PlanMode) -> Option<Step> {
+        let rules = self.engine.effective_limits(wall);
+        let may = mode == PlanMode::Act && rules.inhibited_by.is_none();
         may.then(|| renewal::step(nodes, decision, self.last.as_ref()?.renews, rules.max)).flatten()
     }
 
     fn is_counted(&self, node: &NodeView) -> bool {
-        matches!(node.condition, Condition::Serving | Condition::Launching) || self.is_doubted(node)
+        matches!(node.condition, Condition::Serving | Condition::Launching) || self.is_recently_unhealthy(node)
     }
 
     /// Records since when each node has been unhealthy or unresponsive.
-    fn doubt(&mut self, now: Mono, nodes: &[NodeView]) {
-        let ill = nodes.iter().filter(|node| node.condition == Condition::Unhealthy).map(|node| node.node.clone());
-        self.ill_since = since_when(&self.ill_since, now, ill);
+    fn track_unhealthy(&mut self, now: Mono, nodes: &[NodeView]) {
+        let unhealthy =
+            nodes.iter().filter(|node| node.condition == Condition::Unhealthy).map(|node| node.node.clone());
+        self.unhealthy_since = present_since(&self.unhealthy_since, now, unhealthy);
         self.decided = now;
     }
 
     /// Whether the node is unhealthy but still within its grace period. Most nodes recover or are declared dead before
     /// a substitute is needed.
-    fn is_doubted(&self, node: &NodeView) -> bool {
-        let briefly = |since: &Mono| self.decided.since(*since) < DOUBTED_FOR;
-        node.condition == Condition::Unhealthy && self.ill_since.get(&node.node).is_none_or(briefly)
+    fn is_recently_unhealthy(&self, node: &NodeView) -> bool {
+        let briefly = |since: &Mono| self.decided.since(*since) < UNHEALTHY_GRACE;
+        node.condition == Condition::Unhealthy && self.unhealthy_since.get(&node.node).is_none_or(briefly)
     }
 
     /// Adjusts a node's condition to match the plan. A node that the plan drains counts as draining, even if it is
     /// unhealthy or has not reported the drain yet. A drain that the plan did not request cannot be cancelled.
-    fn as_ordered(&self, node: &NodeView) -> NodeView {
-        let ordered = self.is_to_go(node);
+    fn as_planned(&self, node: &NodeView) -> NodeView {
+        let planned = self.is_planned_to_drain(node);
         let condition = match node.condition {
             Condition::Draining { .. } if self.returning.contains_key(&node.node) => Condition::Launching,
-            Condition::Serving if ordered => Condition::Draining { cancellable: true },
-            Condition::Unhealthy if ordered => Condition::Draining { cancellable: false },
-            Condition::Draining { cancellable } => Condition::Draining { cancellable: cancellable && ordered },
+            Condition::Serving if planned => Condition::Draining { cancellable: true },
+            Condition::Unhealthy if planned => Condition::Draining { cancellable: false },
+            Condition::Draining { cancellable } => Condition::Draining { cancellable: cancellable && planned },
             other => other,
         };
         NodeView { condition, ..node.clone() }
@@ -255,7 +256,7 @@ impl Orchestrator {
 
     /// Whether the last plan drains this node. The drain is dropped if the node is still serving and has since been
     /// protected.
-    fn is_to_go(&self, node: &NodeView) -> bool {
+    fn is_planned_to_drain(&self, node: &NodeView) -> bool {
         let is_kept = node.protected && node.condition == Condition::Serving;
         !is_kept && self.last.as_ref().is_some_and(|last| last.drains.contains_key(&node.node))
     }
@@ -263,7 +264,7 @@ impl Orchestrator {
     /// Returns the drains from the last plan that still apply.
     fn drains_left(&self, nodes: &[NodeView]) -> BTreeMap<NodeId, VictimReason> {
         let last = self.last.iter().flat_map(|last| &last.drains);
-        let goes = |id: &NodeId| nodes.iter().any(|node| node.node == *id && self.is_to_go(node));
+        let goes = |id: &NodeId| nodes.iter().any(|node| node.node == *id && self.is_planned_to_drain(node));
         last.filter(|(node, _)| goes(node)).map(|(node, reason)| (node.clone(), reason.clone())).collect()
     }
 
@@ -294,13 +295,13 @@ impl Orchestrator {
         let newer = self
             .last
             .as_ref()
-            .is_none_or(|last| plan.id > last.id && (token.epoch > last.id.epoch || !plan.wants_the_same(last)));
+            .is_none_or(|last| plan.id > last.id && (token.epoch > last.id.epoch || !plan.has_same_target(last)));
         newer.then(|| self.last.insert(plan).clone())
     }
 }
 
 /// Chooses which drains to cancel. It prefers the nodes with the most readers or cameras left to move.
-fn to_put_back(nodes: &[NodeView], count: u32) -> Vec<NodeId> {
+fn drains_to_cancel(nodes: &[NodeView], count: u32) -> Vec<NodeId> {
     let mut drains: Vec<_> =
         nodes.iter().filter(|node| node.condition == Condition::Draining { cancellable: true }).collect();
     drains.sort_by(|a, b| (b.to_move(), &a.node).cmp(&(a.to_move(), &b.node)));

@@ -30,19 +30,19 @@ pub const BALANCE: f64 = 1.25;
 ///
 /// When the bound rises by one, all displaced cameras return to their preferred nodes at once. Rounding down small
 /// fractions keeps that from happening at inventory sizes of 4, 8 or 12 cameras per node.
-pub fn bound(cameras: usize, takers: usize) -> usize {
-    let takers = takers.max(1);
+pub fn bound(cameras: usize, eligible: usize) -> usize {
+    let eligible = eligible.max(1);
     // This is floor(5/4 x mean + 3/4) in integer arithmetic, which gives the same result on every machine.
-    ((5 * cameras + 3 * takers) / (4 * takers)).max(cameras.div_ceil(takers))
+    ((5 * cameras + 3 * eligible) / (4 * eligible)).max(cameras.div_ceil(eligible))
 }
 
 /// Returns the node for each camera, or an empty map if no node is eligible. Use a [`Placer`] to place the same
 /// inventory repeatedly.
 pub fn place<'a>(
     cameras: impl IntoIterator<Item = &'a StreamName>,
-    takers: &BTreeSet<NodeId>,
+    eligible: &BTreeSet<NodeId>,
 ) -> BTreeMap<StreamName, NodeId> {
-    Placer::new(cameras).place(takers)
+    Placer::new(cameras).place(eligible)
 }
 
 /// Places one inventory repeatedly. It caches each node's ranking of the cameras, so a ranking is computed only when a
@@ -53,7 +53,7 @@ pub struct Placer {
     cameras: Vec<StreamName>,
     /// The hash of each camera name.
     keys: Vec<u64>,
-    orders: BTreeMap<NodeId, Preferences>,
+    rankings: BTreeMap<NodeId, Preferences>,
 }
 
 /// One node's ranking of all cameras, best first.
@@ -62,7 +62,7 @@ pub struct Placer {
 /// memory use low with thousands of cameras and hundreds of nodes.
 type Preferences = Vec<(u32, u32)>;
 
-fn order(node: &NodeId, cameras: &[u64]) -> Preferences {
+fn ranking(node: &NodeId, cameras: &[u64]) -> Preferences {
     let node = fnv1a(node.as_str().as_bytes());
     // Sort by the upper half of the hash, and break ties by the camera's index.
     let key = |(camera, at): (&u64, u64)| ((!rendezvous_hash(*camera, node) >> 32) << 32) | at;
@@ -71,25 +71,25 @@ fn order(node: &NodeId, cameras: &[u64]) -> Preferences {
     hashes.into_iter().map(|hash| ((hash >> 32) as u32, hash as u32)).collect()
 }
 
-const NOBODY: u32 = u32::MAX;
+const UNASSIGNED: u32 = u32::MAX;
 
 impl Placer {
     pub fn new<'a>(cameras: impl IntoIterator<Item = &'a StreamName>) -> Self {
         let names: BTreeSet<&StreamName> = cameras.into_iter().collect();
         let keys = names.iter().map(|name| fnv1a(name.as_str().as_bytes())).collect();
-        Self { cameras: names.into_iter().cloned().collect(), keys, orders: BTreeMap::new() }
+        Self { cameras: names.into_iter().cloned().collect(), keys, rankings: BTreeMap::new() }
     }
 
     /// Returns the node for each camera, or an empty map if no node is eligible.
-    pub fn place(&mut self, takers: &BTreeSet<NodeId>) -> BTreeMap<StreamName, NodeId> {
-        if takers.is_empty() {
+    pub fn place(&mut self, eligible: &BTreeSet<NodeId>) -> BTreeMap<StreamName, NodeId> {
+        if eligible.is_empty() {
             return BTreeMap::new();
         }
-        self.orders.retain(|node, _| takers.contains(node));
-        for node in takers {
-            self.orders.entry(node.clone()).or_insert_with(|| order(node, &self.keys));
+        self.rankings.retain(|node, _| eligible.contains(node));
+        for node in eligible {
+            self.rankings.entry(node.clone()).or_insert_with(|| ranking(node, &self.keys));
         }
-        let nodes: Vec<&NodeId> = takers.iter().collect();
+        let nodes: Vec<&NodeId> = eligible.iter().collect();
         let placed = self.match_up(bound(self.cameras.len(), nodes.len()));
         let found = |(camera, node): (&StreamName, u32)| (camera.clone(), nodes[node as usize].clone());
         self.cameras.iter().zip(placed).map(found).collect()
@@ -97,22 +97,22 @@ impl Placer {
 
     /// Returns each camera's node, as an index into the eligible nodes.
     fn match_up(&self, bound: usize) -> Vec<u32> {
-        let mut placed = vec![NOBODY; self.cameras.len()];
-        let mut loads = vec![0; self.orders.len()];
+        let mut placed = vec![UNASSIGNED; self.cameras.len()];
+        let mut loads = vec![0; self.rankings.len()];
         let mut left = self.cameras.len();
         // The rankings are sorted by node name. `open` keeps only the nodes that still have room.
-        let mut open: Vec<(u32, &Preferences)> = (0..).zip(self.orders.values()).collect();
-        for place in 0..self.cameras.len() {
+        let mut open: Vec<(u32, &Preferences)> = (0..).zip(self.rankings.values()).collect();
+        for rank in 0..self.cameras.len() {
             if left == 0 {
                 break;
             }
-            let claims = open.iter().map(|(node, order)| (order[place], *node));
-            let mut claims: Vec<_> = claims.filter(|((_, camera), _)| placed[*camera as usize] == NOBODY).collect();
+            let claims = open.iter().map(|(node, ranking)| (ranking[rank], *node));
+            let mut claims: Vec<_> = claims.filter(|((_, camera), _)| placed[*camera as usize] == UNASSIGNED).collect();
             // If two nodes give a camera the same rank, the hash decides. Hashes are stored inverted, so the smaller
             // value wins. Equal hashes are decided by node name.
             claims.sort_unstable();
             for ((_, camera), node) in claims {
-                if placed[camera as usize] == NOBODY {
+                if placed[camera as usize] == UNASSIGNED {
                     placed[camera as usize] = node;
                     loads[node as usize] += 1;
                     left -= 1;

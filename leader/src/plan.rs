@@ -40,7 +40,7 @@ impl Plan {
     }
 
     /// Whether both plans have the same desired state, regardless of their authors and reasons.
-    pub fn wants_the_same(&self, other: &Self) -> bool {
+    pub fn has_same_target(&self, other: &Self) -> bool {
         let same_size = (self.size, self.renews) == (other.size, other.renews);
         self.role == other.role && same_size && self.drains.keys().eq(other.drains.keys())
     }

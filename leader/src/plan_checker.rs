@@ -9,7 +9,7 @@ use mtxfleet_wire::{NodeId, UnixMillis};
 
 use crate::engine::schedule::Timetable;
 use crate::engine::{Condition, NodeView, Policy};
-use crate::orchestrator::Manner;
+use crate::orchestrator::PlanMode;
 use crate::plan::Plan;
 
 /// An invariant that a plan violates.
@@ -49,27 +49,27 @@ pub enum Violation {
 
 /// The inputs from which a plan was made.
 #[derive(Debug, Clone, Copy)]
-pub struct Given<'a> {
+pub struct PlanInputs<'a> {
     pub parent: Option<&'a Plan>,
     /// The role's nodes that are neither dead nor offline, in the condition that they report.
     pub nodes: &'a [NodeView],
     pub policy: &'a Policy,
     /// The wall-clock time, which determines the active schedules.
     pub wall: UnixMillis,
-    pub manner: Manner,
+    pub mode: PlanMode,
 }
 
 /// Returns every invariant that `plan` violates.
-pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Violation> {
-    let Given { parent, nodes, .. } = given;
+pub fn check(plan: &Plan, inputs: PlanInputs<'_>) -> Vec<Violation> {
+    let PlanInputs { parent, nodes, .. } = inputs;
     let mut problems = Vec::new();
     // Apply the active schedules to the policy's range. An invalid policy never produces a plan, so errors can be
     // ignored.
-    let mut policy = given.policy.clone();
+    let mut policy = inputs.policy.clone();
     let mut inhibited_by = None;
-    if let Ok(timetable) = Timetable::new(given.policy) {
-        let in_force = timetable.in_force(given.policy, given.wall);
-        (policy.min, policy.max, inhibited_by) = (in_force.min, in_force.max, in_force.inhibited_by);
+    if let Ok(timetable) = Timetable::new(inputs.policy) {
+        let limits = timetable.effective_limits(inputs.policy, inputs.wall);
+        (policy.min, policy.max, inhibited_by) = (limits.min, limits.max, limits.inhibited_by);
     }
     if plan.parent != parent.map(|parent| parent.id) {
         problems.push(Violation::WrongParent);
@@ -82,8 +82,8 @@ pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Violation> {
             problems.push(Violation::RoleChanged);
         }
     }
-    let ordered = |node: &NodeId| parent.is_some_and(|parent| parent.drains.contains_key(node));
-    let new: BTreeSet<&NodeId> = plan.drains.keys().filter(|node| !ordered(node)).collect();
+    let already_planned = |node: &NodeId| parent.is_some_and(|parent| parent.drains.contains_key(node));
+    let new: BTreeSet<&NodeId> = plan.drains.keys().filter(|node| !already_planned(node)).collect();
     let find = |wanted: &NodeId| nodes.iter().find(|node| node.node == *wanted);
 
     for node in plan.drains.keys() {
@@ -97,16 +97,16 @@ pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Violation> {
     }
     for view in nodes {
         let late = view.condition == Condition::Draining { cancellable: false };
-        if late && ordered(&view.node) && !plan.drains.contains_key(&view.node) {
+        if late && already_planned(&view.node) && !plan.drains.contains_key(&view.node) {
             problems.push(Violation::DropsLateDrain(view.node.clone()));
         }
     }
-    size(plan, given, &policy, &mut problems);
+    size(plan, inputs, &policy, &mut problems);
     if !new.is_empty() {
         shrinking(plan, &new, nodes, &policy, &mut problems);
     }
     for node in new {
-        if given.manner == Manner::Hold {
+        if inputs.mode == PlanMode::Hold {
             problems.push(Violation::DrainsWhileHeld(node.clone()));
         }
         if let Some(schedule) = &inhibited_by {
@@ -121,22 +121,22 @@ fn counts(view: &NodeView, drains: impl Fn(&NodeId) -> bool) -> bool {
     matches!(view.condition, Condition::Serving | Condition::Launching) && !drains(&view.node)
 }
 
-fn size(plan: &Plan, given: Given<'_>, policy: &Policy, problems: &mut Vec<Violation>) {
-    let told = |node: &NodeId| given.parent.is_some_and(|parent| parent.drains.contains_key(node));
-    let present = given.nodes.iter().filter(|view| counts(view, told)).count() as u32;
+fn size(plan: &Plan, inputs: PlanInputs<'_>, policy: &Policy, problems: &mut Vec<Violation>) {
+    let already_planned = |node: &NodeId| inputs.parent.is_some_and(|parent| parent.drains.contains_key(node));
+    let present = inputs.nodes.iter().filter(|view| counts(view, already_planned)).count() as u32;
     // A paused orchestrator may stay below the minimum, but must not reduce the size further.
-    let held = given.manner == Manner::Hold;
-    let away_below = plan.size < policy.min && if held { plan.size < present } else { plan.size <= present };
+    let held = inputs.mode == PlanMode::Hold;
+    let too_small = plan.size < policy.min && if held { plan.size < present } else { plan.size <= present };
     // Unhealthy nodes may count towards the size during their grace period.
-    let ill = |view: &&NodeView| view.condition == Condition::Unhealthy && !told(&view.node);
+    let unhealthy = |view: &&NodeView| view.condition == Condition::Unhealthy && !already_planned(&view.node);
     // A renewal may exceed the maximum by one node until an old machine has drained.
-    let most = policy.max + u32::from(plan.renews.is_some());
-    let away_above = plan.size > most && plan.size > present + given.nodes.iter().filter(ill).count() as u32;
-    let there = given.nodes.len() as u32;
-    if held && plan.size > there {
-        problems.push(Violation::GrowsWhileHeld { from: there, to: plan.size });
+    let max_size = policy.max + u32::from(plan.renews.is_some());
+    let too_large = plan.size > max_size && plan.size > present + inputs.nodes.iter().filter(unhealthy).count() as u32;
+    let node_count = inputs.nodes.len() as u32;
+    if held && plan.size > node_count {
+        problems.push(Violation::GrowsWhileHeld { from: node_count, to: plan.size });
     }
-    if away_below || away_above {
+    if too_small || too_large {
         problems.push(Violation::OutOfRange { size: plan.size, min: policy.min, max: policy.max });
     }
 }
@@ -215,8 +215,8 @@ mod tests {
         ["a", "b", "c", "d"].map(node).into()
     }
 
-    fn given<'a>(nodes: &'a [NodeView], policy: &'a Policy) -> Given<'a> {
-        Given { parent: None, nodes, policy, wall: UnixMillis(0), manner: Manner::Act }
+    fn inputs<'a>(nodes: &'a [NodeView], policy: &'a Policy) -> PlanInputs<'a> {
+        PlanInputs { parent: None, nodes, policy, wall: UnixMillis(0), mode: PlanMode::Act }
     }
 
     fn plan(drains: &[&str], size: u32) -> Plan {
@@ -235,9 +235,9 @@ mod tests {
     }
 
     #[test]
-    fn each_wrong_plan_is_told_by_its_own_problem_and_a_good_one_by_none() {
+    fn each_invalid_plan_reports_its_violation() {
         let policy = policy();
-        let all = |plan: &Plan, nodes: &[NodeView]| check(plan, given(nodes, &policy));
+        let all = |plan: &Plan, nodes: &[NodeView]| check(plan, inputs(nodes, &policy));
         assert_eq!(all(&plan(&["d"], 3), &nodes(70.0)), []);
         assert_eq!(all(&plan(&[], 9), &nodes(70.0)), []);
         let after = Violation::Overloads { after: 80.0 * 4.0 / 3.0, limit: 100.0 };
@@ -264,7 +264,7 @@ mod tests {
         let mut late = nodes(10.0);
         late[3].condition = Condition::Draining { cancellable: false };
         let policy = policy();
-        let problems = check(&child, Given { parent: Some(&parent), ..given(&late, &policy) });
+        let problems = check(&child, PlanInputs { parent: Some(&parent), ..inputs(&late, &policy) });
         let wanted = [
             Violation::WrongParent,
             Violation::NotLaterThanParent,
@@ -278,11 +278,11 @@ mod tests {
             role: Role::Distribution,
             ..parent.clone()
         };
-        assert_eq!(check(&child, Given { parent: Some(&parent), ..given(&late, &policy) }), []);
+        assert_eq!(check(&child, PlanInputs { parent: Some(&parent), ..inputs(&late, &policy) }), []);
     }
 
     #[test]
-    fn the_range_is_the_one_that_schedules_make_of_it() {
+    fn active_schedules_determine_the_range() {
         let match_day = Schedule {
             name: "match day".into(),
             // 1 January 1970 was a Thursday.
@@ -297,7 +297,7 @@ mod tests {
         let policy = Policy { schedules: vec![match_day], ..policy() };
         let hour = |hours: u64| UnixMillis(hours * 3_600_000);
         let nodes = nodes(10.0);
-        let at = |wall, plan: &Plan| check(plan, Given { wall, ..given(&nodes, &policy) });
+        let at = |wall, plan: &Plan| check(plan, PlanInputs { wall, ..inputs(&nodes, &policy) });
         let smaller = plan(&["d"], 3);
         let against = Violation::DrainsAgainstSchedule(id("d"), "match day".into());
         let out = Violation::OutOfRange { size: 3, min: 4, max: 6 };
@@ -309,12 +309,13 @@ mod tests {
     }
 
     #[test]
-    fn who_is_to_hold_neither_drains_nor_grows() {
+    fn paused_plan_may_neither_drain_nor_grow() {
         let policy = policy();
         let one = nodes(10.0);
         let few = &one[..1];
-        let held =
-            |plan: &Plan, nodes: &[NodeView]| check(plan, Given { manner: Manner::Hold, ..given(nodes, &policy) });
+        let held = |plan: &Plan, nodes: &[NodeView]| {
+            check(plan, PlanInputs { mode: PlanMode::Hold, ..inputs(nodes, &policy) })
+        };
         assert_eq!(held(&plan(&[], 1), few), [], "staying below the minimum is allowed");
         let drains = Violation::DrainsWhileHeld(id("d"));
         assert_eq!(held(&plan(&["d"], 3), &nodes(10.0)), [drains]);

@@ -36,8 +36,8 @@ impl Random {
     }
 
     /// Returns a number in `min..=max`.
-    pub fn between(&mut self, least: u64, most: u64) -> u64 {
-        least + self.below(most - least + 1)
+    pub fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.below(max - min + 1)
     }
 
     pub fn one_in(&mut self, n: u64) -> bool {

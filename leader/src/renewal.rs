@@ -40,9 +40,9 @@ pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, m
         return is_sure.then(|| Step::Launch { from, size: seen.size().max(from + 1) });
     };
     if is_there {
-        let may_go: Vec<NodeView> = nodes.iter().filter(|node| is_old(node)).cloned().collect();
+        let candidates: Vec<NodeView> = nodes.iter().filter(|node| is_old(node)).cloned().collect();
         // All candidates are serving and outdated, so the chosen reason is always replacement.
-        if let Some((node, why)) = victim::choose(&may_go, 1).pop() {
+        if let Some((node, why)) = victim::choose(&candidates, 1).pop() {
             return Some(Step::Drain { node, why });
         }
     }
@@ -51,10 +51,10 @@ pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, m
 
 /// Whether the extra node must be kept because old nodes remain but none can be drained yet. This applies only while
 /// the load still needs `from` nodes.
-pub(crate) fn waits(nodes: &[NodeView], decision: &Decision, from: Option<u32>) -> bool {
+pub(crate) fn keeps_extra_node(nodes: &[NodeView], decision: &Decision, from: Option<u32>) -> bool {
     let mut old = nodes.iter().filter(|node| is_old(node)).peekable();
     let is_for_them = from.is_some_and(|from| decision.inputs.serving <= from + 1 && decision.wanted >= from);
-    is_for_them && old.peek().is_some() && !old.any(victim::may_go)
+    is_for_them && old.peek().is_some() && !old.any(victim::can_drain)
 }
 
 fn is_old(node: &NodeView) -> bool {
@@ -71,7 +71,7 @@ mod tests {
     use crate::distribution_orchestrator;
     use crate::engine::{Lead, Metric, Policy};
     use crate::plan::Plan;
-    use crate::{Manner, Orchestrator};
+    use crate::{Orchestrator, PlanMode};
 
     const TOKEN: Token = Token { epoch: 1, run: RunId(1) };
 
@@ -103,50 +103,50 @@ mod tests {
         }
 
         /// Runs one evaluation and returns the size and the drains of the resulting plan.
-        fn look(&mut self, nodes: &[NodeView], manner: Manner) -> (u32, Vec<String>) {
+        fn evaluate(&mut self, nodes: &[NodeView], mode: PlanMode) -> (u32, Vec<String>) {
             self.at += 1;
             let now = Mono(Duration::from_secs(self.at));
-            self.orchestrator.steer(now, UnixMillis(0), TOKEN, nodes, None, manner);
+            self.orchestrator.evaluate(now, UnixMillis(0), TOKEN, nodes, None, mode);
             let Plan { size, drains, .. } = self.orchestrator.plan().expect("a plan exists").clone();
             (size, drains.keys().map(ToString::to_string).collect())
         }
     }
 
     #[test]
-    fn where_too_many_serve_nobody_is_launched_before_an_old_one_goes() {
+    fn oversized_cluster_drains_an_old_node_without_launching() {
         let mut world = World::new(2, 2);
         let nodes = ["a", "b", "c"].map(|name| node(name, name != "c", 5.0));
         // The first evaluation only records the nodes, because the down window has not passed.
-        let sizes = [(); 3].map(|()| world.look(&nodes, Manner::Act));
+        let sizes = [(); 3].map(|()| world.evaluate(&nodes, PlanMode::Act));
         assert!(sizes.iter().all(|(size, _)| *size <= 3) && sizes[2].1.len() == 1, "{sizes:?}");
     }
 
     #[test]
-    fn one_more_is_wanted_until_it_serves_and_then_an_old_one_goes() {
+    fn old_node_drains_once_the_extra_node_serves() {
         let mut world = World::new(2, 2);
         let mut nodes = vec![node("a", true, 5.0), node("b", true, 5.0)];
-        world.look(&nodes, Manner::Act);
-        assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]));
-        assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]), "the target stays until the node appears");
+        world.evaluate(&nodes, PlanMode::Act);
+        assert_eq!(world.evaluate(&nodes, PlanMode::Act), (3, vec![]));
+        assert_eq!(world.evaluate(&nodes, PlanMode::Act), (3, vec![]), "the target stays until the node appears");
         nodes.push(NodeView { condition: Condition::Launching, ..node("c", false, 0.0) });
-        assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]));
+        assert_eq!(world.evaluate(&nodes, PlanMode::Act), (3, vec![]));
         nodes[2] = node("c", false, 0.0);
-        let (size, drains) = world.look(&nodes, Manner::Act);
+        let (size, drains) = world.evaluate(&nodes, PlanMode::Act);
         assert!(size == 2 && (drains == ["a"] || drains == ["b"]), "{drains:?}");
         nodes.retain(|node| node.node.as_str() != drains[0]);
-        assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]), "the next round starts");
-        assert_eq!(world.look(&nodes, Manner::Hold).0, 2, "nothing is launched while paused");
+        assert_eq!(world.evaluate(&nodes, PlanMode::Act), (3, vec![]), "the next round starts");
+        assert_eq!(world.evaluate(&nodes, PlanMode::Hold).0, 2, "nothing is launched while paused");
         nodes.iter_mut().for_each(|node| node.outdated = false);
-        assert_eq!(world.look(&nodes, Manner::Act), (2, vec![]), "no old node remains");
+        assert_eq!(world.evaluate(&nodes, PlanMode::Act), (2, vec![]), "no old node remains");
     }
 
     #[test]
-    fn one_that_the_load_needs_meanwhile_is_not_the_one_more() {
+    fn node_needed_by_new_load_is_not_the_extra_node() {
         let mut world = World::new(1, 9);
         let mut nodes = vec![node("a", true, 5.0)];
-        world.look(&nodes, Manner::Act);
-        assert_eq!(world.look(&nodes, Manner::Act), (2, vec![]));
+        world.evaluate(&nodes, PlanMode::Act);
+        assert_eq!(world.evaluate(&nodes, PlanMode::Act), (2, vec![]));
         nodes.push(node("b", false, 190.0));
-        assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]), "both are needed");
+        assert_eq!(world.evaluate(&nodes, PlanMode::Act), (3, vec![]), "both are needed");
     }
 }

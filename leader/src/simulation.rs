@@ -6,10 +6,10 @@
 //! for immediately and serves after the lead time. A draining node is paid for until its drain ends, but provides no
 //! capacity. Metrics are delayed by the lag.
 
+pub mod chart;
 pub mod clairvoyant;
 pub mod csv;
 pub mod frontier;
-pub mod picture;
 pub mod rules;
 pub mod trace;
 
@@ -39,12 +39,12 @@ pub struct World {
 
 impl World {
     /// Returns the number of nodes needed for a load that is given in nodes, limited to `min..=max`.
-    pub fn nodes_for(&self, worth: f64) -> u32 {
-        (worth.ceil() as u32).clamp(self.min, self.max)
+    pub fn nodes_for(&self, load_in_nodes: f64) -> u32 {
+        (load_in_nodes.ceil() as u32).clamp(self.min, self.max)
     }
 
     /// Converts one step's metrics to a load in nodes. The result is the largest of the known metrics.
-    fn worth(&self, readers: Option<f64>, bandwidth: Option<f64>, cpu: Option<f64>) -> f64 {
+    fn load_in_nodes(&self, readers: Option<f64>, bandwidth: Option<f64>, cpu: Option<f64>) -> f64 {
         let readers = readers.map(|readers| readers / self.per_node);
         let bandwidth = bandwidth.map(|bandwidth| bandwidth / self.bandwidth_per_node);
         [readers, bandwidth, cpu].into_iter().flatten().fold(0.0, f64::max)
@@ -55,21 +55,21 @@ impl World {
         let at = |series: &Option<trace::Series>, at: usize| series.as_ref().map(|series| series.values[at]);
         let readers = trace.readers.values.iter().enumerate();
         readers
-            .map(|(step, readers)| self.worth(Some(*readers), at(&trace.bandwidth, step), at(&trace.cpu, step)))
+            .map(|(step, readers)| self.load_in_nodes(Some(*readers), at(&trace.bandwidth, step), at(&trace.cpu, step)))
             .collect()
     }
 }
 
 /// What an autoscaler observes at one step. A metric is `None` if it was not reported.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Look {
+pub struct Sample {
     pub wall: UnixMillis,
     pub readers: Option<f64>,
     pub bandwidth: Option<f64>,
     /// The total CPU usage, in units of one node.
     pub cpu: Option<f64>,
     /// The largest of the known metrics, expressed in nodes.
-    pub worth: f64,
+    pub load_in_nodes: f64,
     /// Whether a metric that the trace contains was not reported at this step.
     pub incomplete: bool,
     pub serving: u32,
@@ -89,7 +89,7 @@ pub struct Resize {
 
 /// An autoscaler that can be simulated.
 pub trait Rule {
-    fn wish(&mut self, now: Mono, seen: Look) -> Resize;
+    fn decide(&mut self, now: Mono, seen: Sample) -> Resize;
 }
 
 /// The result of one simulation run.
@@ -164,8 +164,9 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
     // The times at which launches and drains complete, earliest first.
     let (mut launching, mut draining) = (Vec::<Mono>::new(), Vec::<Mono>::new());
     let needed = world.needed(trace);
-    let said = |series: &Option<trace::Series>| series.as_ref().map(trace::Series::said);
-    let (readers_said, bandwidth, cpu) = (trace.readers.said(), said(&trace.bandwidth), said(&trace.cpu));
+    let reported = |series: &Option<trace::Series>| series.as_ref().map(trace::Series::reported);
+    let (readers_reported, bandwidth, cpu) =
+        (trace.readers.reported(), reported(&trace.bandwidth), reported(&trace.cpu));
     let mut outcome = Outcome::default();
     for (at, readers) in trace.readers.values.iter().copied().enumerate() {
         let since = trace.step * u32::try_from(at).unwrap_or(u32::MAX);
@@ -174,31 +175,32 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
         serving += launching.drain(..ready).len() as u32;
         draining.retain(|over| *over > now);
         let then = at.saturating_sub(lag);
-        let figure = |said: &Option<Vec<Option<f64>>>| said.as_ref().and_then(|said| said[then]);
-        let silent = |said: &Option<Vec<Option<f64>>>| said.as_ref().is_some_and(|said| said[then].is_none());
-        let seen = Look {
+        let value = |reported: &Option<Vec<Option<f64>>>| reported.as_ref().and_then(|reported| reported[then]);
+        let is_missing =
+            |reported: &Option<Vec<Option<f64>>>| reported.as_ref().is_some_and(|reported| reported[then].is_none());
+        let seen = Sample {
             wall: UnixMillis(trace.start.0 + since.as_millis() as u64),
-            readers: readers_said[then],
-            bandwidth: figure(&bandwidth),
-            cpu: figure(&cpu),
-            worth: world.worth(readers_said[then], figure(&bandwidth), figure(&cpu)),
-            incomplete: readers_said[then].is_none() || silent(&bandwidth) || silent(&cpu),
+            readers: readers_reported[then],
+            bandwidth: value(&bandwidth),
+            cpu: value(&cpu),
+            load_in_nodes: world.load_in_nodes(readers_reported[then], value(&bandwidth), value(&cpu)),
+            incomplete: readers_reported[then].is_none() || is_missing(&bandwidth) || is_missing(&cpu),
             serving,
             launching: launching.len() as u32,
             draining: draining.len() as u32,
         };
-        let wish = rule.wish(now, seen);
-        let cancel = wish.cancel.min(seen.draining);
+        let resize = rule.decide(now, seen);
+        let cancel = resize.cancel.min(seen.draining);
         draining.truncate(draining.len() - cancel as usize);
         serving += cancel;
         outcome.cancelled += cancel;
         let below_max = world.max.saturating_sub(serving + launching.len() as u32);
-        let launch = wish.launch.min(below_max);
+        let launch = resize.launch.min(below_max);
         launching.extend((0..launch).map(|_| now + world.lead));
         outcome.launches += launch;
-        let stop = wish.drain.min(launching.len() as u32);
+        let stop = resize.drain.min(launching.len() as u32);
         launching.truncate(launching.len() - stop as usize);
-        let drain = (wish.drain - stop).min(serving.saturating_sub(world.min));
+        let drain = (resize.drain - stop).min(serving.saturating_sub(world.min));
         outcome.moved += readers / f64::from(serving.max(1)) * f64::from(drain);
         serving -= drain;
         draining.extend((0..drain).map(|_| now + world.drain));

@@ -8,16 +8,16 @@ use mtxfleet_wire::Mono;
 use crate::calls::Calls;
 
 /// How long to wait for the registry's response. A confirmation is then valid for `CONFIRMATION_TTL`.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-const GOOD_FOR: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 
 /// The retry delay after the registry was unreachable.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of a fenced write, which succeeds only if its term is the latest. A term check is a fenced write with no
 /// data.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FencedAnswer {
+pub enum FencedResponse {
     Written,
     /// Nothing was written, because the latest term has this epoch and is not the writer's. The epoch is 0 if Redis has
     /// lost the term.
@@ -55,11 +55,11 @@ impl TermCheck {
     /// Requests clearance for one cloud call. Each confirmation authorizes only one call.
     pub fn clear(&mut self, now: Mono, calls: &mut Calls) -> Clearance {
         match *self {
-            Self::Passed { at } if now.since(at) <= GOOD_FOR => {
+            Self::Passed { at } if now.since(at) <= CONFIRMATION_TTL => {
                 *self = Self::default();
                 Clearance::Given
             }
-            Self::Asked { at, .. } if now.since(at) <= ANSWER_WITHIN => Clearance::NotYet,
+            Self::Asked { at, .. } if now.since(at) <= RESPONSE_TIMEOUT => Clearance::NotYet,
             Self::Due { from } if now < from => Clearance::NotYet,
             _ => {
                 let number = calls.number();
@@ -70,13 +70,13 @@ impl TermCheck {
     }
 
     /// Handles the registry's response. Returns false if it belongs to an abandoned check.
-    pub fn answered(&mut self, now: Mono, number: u64, answer: &FencedAnswer) -> bool {
+    pub fn answered(&mut self, now: Mono, number: u64, answer: &FencedResponse) -> bool {
         let is_awaited = matches!(self, Self::Asked { number: asked, .. } if *asked == number);
         if is_awaited {
             *self = match answer {
-                FencedAnswer::Written => Self::Passed { at: now },
-                FencedAnswer::Superseded { .. } => Self::default(),
-                FencedAnswer::Unreachable(_) => Self::Due { from: now + ASK_AGAIN },
+                FencedResponse::Written => Self::Passed { at: now },
+                FencedResponse::Superseded { .. } => Self::default(),
+                FencedResponse::Unreachable(_) => Self::Due { from: now + RETRY_DELAY },
             };
         }
         is_awaited

@@ -59,12 +59,12 @@ pub struct Hls {
     /// Whether to trust `X-Forwarded-For` from any address, not only `trusted_proxies`. MediaMTX ties a session to one
     /// client address, so this lets it continue through another balancer. Access rules must then not depend on
     /// addresses. Default: false.
-    pub believes_all: bool,
+    pub trusts_all_proxies: bool,
 }
 
 impl Hls {
     pub const fn new(address: SocketAddr) -> Self {
-        Self { address, believes_all: false }
+        Self { address, trusts_all_proxies: false }
     }
 }
 
@@ -146,11 +146,11 @@ impl DistributionServer {
         file.put("hls", self.hls.is_some());
         if let Some(hls) = &self.hls {
             file.put("hlsAddress", hls.address).put("hlsVariant", "lowLatency").put("hlsAlwaysRemux", false);
-            let believed = match hls.believes_all {
+            let trusted = match hls.trusts_all_proxies {
                 true => vec!["0.0.0.0/0".to_owned(), "::/0".to_owned()],
                 false => self.common.trusted_proxies.clone(),
             };
-            file.put("hlsTrustedProxies", believed);
+            file.put("hlsTrustedProxies", trusted);
             self.render_for_players("hls", file);
         }
     }

@@ -9,7 +9,7 @@ pub use needs::Need;
 
 /// Settings that the fleet depends on, each with the reason why it cannot be overridden. A `*` matches any prefix or
 /// suffix. Deprecated names are listed too.
-const OF_THE_FLEET: [(&str, &str); 20] = [
+const RESERVED_SETTINGS: [(&str, &str); 20] = [
     ("api*", "set mediamtx.api in agent.toml instead"),
     ("metrics*", "set mediamtx.metrics in agent.toml instead"),
     ("playback*", "set mediamtx.playback in agent.toml instead"),
@@ -35,7 +35,7 @@ const OF_THE_FLEET: [(&str, &str); 20] = [
 
 /// Suffixes of settings that cannot be overridden if they have a rendered value. Many operators start from MediaMTX's
 /// stock file, whose defaults would otherwise undo the agent's configuration.
-const BY_KEY: [&str; 7] =
+const PROTECTED_SUFFIXES: [&str; 7] =
     ["Address", "AdditionalHosts", "AllowOrigins", "Encryption", "Fingerprint", "ServerKey", "ServerCert"];
 
 /// The value of `readTimeout` in MediaMTX's stock file.
@@ -47,7 +47,7 @@ const CHANGED_IN_PLACE: [&str; 2] = ["record", "forward"];
 
 /// Raspberry Pi camera settings that MediaMTX can change without closing the path. Each key has the prefix `rpiCamera`.
 #[rustfmt::skip]
-const OF_RPI_CAMERA: [&str; 18] = [
+const RPI_CAMERA_CHANGED_IN_PLACE: [&str; 18] = [
     "Brightness", "Contrast", "Saturation", "Sharpness", "Exposure", "FlickerPeriod", "AWB", "AWBGains", "Denoise",
     "Shutter", "Metering", "Gain", "EV", "FPS", "TextOverlayEnable", "TextOverlay", "IDRPeriod", "Bitrate",
 ];
@@ -79,9 +79,9 @@ impl Document {
     /// Merges the operator's settings over the rendered ones. Settings that the fleet depends on are not overridden,
     /// and one warning is returned for each.
     pub fn merge(&mut self, own: &Self) -> Vec<String> {
-        let mut told = Vec::new();
-        merge(&mut self.settings, &own.settings, "", &mut told);
-        told
+        let mut warnings = Vec::new();
+        merge(&mut self.settings, &own.settings, "", &mut warnings);
+        warnings
     }
 
     /// Returns the names of all paths.
@@ -141,7 +141,7 @@ impl Document {
     /// Returns a copy that keeps the values from `old` wherever a change would make MediaMTX close connections,
     /// together with the names of those deferred settings. Adding or removing a path closes only the stream of that
     /// name, so it is deferred only if `is_live` returns true for the name.
-    pub fn sparing(&self, old: &Self, is_live: impl Fn(&str) -> bool) -> (Self, Vec<String>) {
+    pub fn without_disruptive_changes(&self, old: &Self, is_live: impl Fn(&str) -> bool) -> (Self, Vec<String>) {
         let mut spared = self.clone();
         let mut kept = Vec::new();
         for key in changed(&old.settings, &self.settings) {
@@ -193,29 +193,29 @@ fn is_marked(path: &Yaml, key: &str, mark: &str) -> bool {
     matches!(path.get(key), Some(Yaml::Text(text)) if text.starts_with(mark))
 }
 
-fn merge(rendered: &mut Map, own: &Map, inside: &str, told: &mut Vec<String>) {
+fn merge(rendered: &mut Map, own: &Map, inside: &str, warnings: &mut Vec<String>) {
     for (key, value) in own.entries() {
         let name = format!("{inside}{key}");
         match (rendered.get(key), value) {
             (Some(there), value) if there == value => {}
             (Some(Yaml::Map(_)), Yaml::Null) => {}
             (Some(_), Yaml::Text(value)) if name == "readTimeout" && value == STOCK_TIMEOUT => {
-                told.push(format!("{name} is not overridden: some cameras send only one frame every 20 s"));
+                warnings.push(format!("{name} is not overridden: some cameras send only one frame every 20 s"));
             }
             (None | Some(Yaml::Map(_)), Yaml::Map(value)) => {
                 let mut section = rendered.map(key).clone();
-                merge(&mut section, value, &format!("{name}."), told);
+                merge(&mut section, value, &format!("{name}."), warnings);
                 rendered.set(key, Yaml::Map(section));
             }
-            (there, _) => match reason(&name, there.is_some_and(|there| says_something(key, there))) {
-                Some(why) => told.push(format!("{name} is not overridden: {why}")),
+            (there, _) => match reason(&name, there.is_some_and(|there| is_significant(key, there))) {
+                Some(why) => warnings.push(format!("{name} is not overridden: {why}")),
                 None => rendered.set(key, value.clone()),
             },
         }
     }
 }
 
-fn says_something(key: &str, value: &Yaml) -> bool {
+fn is_significant(key: &str, value: &Yaml) -> bool {
     match value {
         Yaml::Text(text) => !text.is_empty() && text != "no",
         // An empty list of origins is a deliberate choice. Any other empty list is only a default.
@@ -236,10 +236,13 @@ fn reason(name: &str, is_rendered: bool) -> Option<&'static str> {
         (_, Some(end)) => name.ends_with(end),
         (None, None) => name == pattern,
     };
-    let by_key = is_rendered && BY_KEY.iter().any(|end| name.ends_with(end));
-    let always = OF_THE_FLEET.iter().find(|(pattern, _)| is(pattern)).map(|(_, why)| *why);
-    let section =
-        if name.ends_with("AllowOrigins") { "set access.origins instead" } else { "use [mediamtx] in agent.toml instead" };
+    let by_key = is_rendered && PROTECTED_SUFFIXES.iter().any(|end| name.ends_with(end));
+    let always = RESERVED_SETTINGS.iter().find(|(pattern, _)| is(pattern)).map(|(_, why)| *why);
+    let section = if name.ends_with("AllowOrigins") {
+        "set access.origins instead"
+    } else {
+        "use [mediamtx] in agent.toml instead"
+    };
     always.or(by_key.then_some(section))
 }
 
@@ -252,7 +255,7 @@ fn changed<'a>(old: &'a Map, new: &'a Map) -> impl Iterator<Item = &'a str> {
 /// Returns the changed settings that make MediaMTX close a path.
 fn closing<'a>(old: &'a Map, new: &'a Map) -> impl Iterator<Item = &'a str> {
     let in_place = |key: &str| match key.strip_prefix("rpiCamera") {
-        Some(key) => OF_RPI_CAMERA.contains(&key),
+        Some(key) => RPI_CAMERA_CHANGED_IN_PLACE.contains(&key),
         None => CHANGED_IN_PLACE.iter().any(|prefix| key.starts_with(prefix)),
     };
     changed(old, new).filter(move |key| !in_place(key))
@@ -272,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_hooks_paths_and_protocols_are_taken() {
+    fn retention_hooks_paths_and_protocols_can_be_overridden() {
         let mut file = ingestion();
         let own = "pathDefaults:\n  recordDeleteAfter: 30d\n  runOnReady: notify\npaths:\n  all_others:\n  old: {source: \"rtsp://a/b\"}\n\
                    hls: yes\nrtsp: yes\n";
@@ -287,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rendered_file_is_told_from_one_that_was_written_by_hand() {
+    fn rendered_file_is_distinguished_from_a_hand_written_one() {
         let distribution = DistributionServer::new(Credential::new("fleet", "a"), "d1", ([127, 0, 0, 1], 8700).into());
         for rendered in [ingestion(), distribution.document().unwrap()] {
             assert!(Document::is_rendered(&rendered.to_string()), "{rendered}");
@@ -298,20 +301,20 @@ mod tests {
     }
 
     #[test]
-    fn what_the_fleet_works_by_stays_and_is_told() {
+    fn reserved_settings_are_kept_with_a_warning() {
         let mut file = ingestion();
         let before = file.clone();
         let own = "apiAddress: :9997\napiEncryption: yes\nauthInternalUsers: []\nwriteQueueSize: 512\npathDefaults:\n  recordFormat: mpegts\n\
                    hlsTrustedProxies: [10.0.0.0/8]\nwebrtcTrustedProxies: [10.0.0.0/8]\nrtspAuthMethods: [digest]\nprotocols: [udp]\n";
-        let told = file.merge(&document(own));
+        let warnings = file.merge(&document(own));
         assert!(file.has_settings_of(&before), "{file}");
-        assert_eq!(told.len(), 9, "{told:?}");
-        assert_eq!(told[0], "apiAddress is not overridden: set mediamtx.api in agent.toml instead");
+        assert_eq!(warnings.len(), 9, "{warnings:?}");
+        assert_eq!(warnings[0], "apiAddress is not overridden: set mediamtx.api in agent.toml instead");
 
-        let told = file.merge(&document(
+        let warnings = file.merge(&document(
             "paths:\n  lobby: {source: \"rtsp://a/b\", recordPath: /srv/%path, recordFormat: mpegts}\n",
         ));
-        assert_eq!(told.len(), 2, "settings of a single path are reserved too: {told:?}");
+        assert_eq!(warnings.len(), 2, "settings of a single path are reserved too: {warnings:?}");
         assert!(
             file.to_string().contains("  lobby:\n    source: \"rtsp://a/b\"\n") && !file.to_string().contains("/srv"),
             "{file}"
@@ -319,13 +322,14 @@ mod tests {
 
         let resolver = "127.0.0.1:8700".parse().unwrap();
         let mut file = DistributionServer::new(Credential::new("fleet", "a"), "d", resolver).document().unwrap();
-        let told = file.merge(&document("paths:\n  \"~^(.+)$\": {source: publisher, sourceOnDemandCloseAfter: 1m}\n"));
-        assert_eq!(told, ["paths.~^(.+)$.source is not overridden: streams must be pulled through the agent"]);
+        let warnings =
+            file.merge(&document("paths:\n  \"~^(.+)$\": {source: publisher, sourceOnDemandCloseAfter: 1m}\n"));
+        assert_eq!(warnings, ["paths.~^(.+)$.source is not overridden: streams must be pulled through the agent"]);
         assert!(file.to_string().contains("sourceOnDemandCloseAfter: \"1m\""), "{file}");
     }
 
     #[test]
-    fn defaults_of_mediamtxs_stock_file_undo_nothing_that_agent_toml_says() {
+    fn stock_defaults_do_not_override_the_agents_configuration() {
         let address = ([127, 0, 0, 1], 8322).into();
         let (key, certificate) = ("/tls.key".to_owned(), "/tls.crt".to_owned());
         let fleet = FleetWide {
@@ -342,8 +346,8 @@ mod tests {
             (distribution.document().unwrap(), [&rtsp[..], &["hlsAddress"]].concat()),
         ] {
             let before = file.to_string();
-            let told = file.merge(&document(stock));
-            assert_eq!(told.iter().filter_map(|line| line.split(' ').next()).collect::<Vec<_>>(), kept);
+            let warnings = file.merge(&document(stock));
+            assert_eq!(warnings.iter().filter_map(|line| line.split(' ').next()).collect::<Vec<_>>(), kept);
             let after = file.to_string();
             for line in before.lines() {
                 assert!(after.lines().any(|after| after == line), "{line} is gone:\n{after}");
@@ -352,15 +356,18 @@ mod tests {
     }
 
     #[test]
-    fn a_change_names_what_it_cuts() {
+    fn disruptive_changes_are_deferred_and_listed() {
         let old = document(
             "hls: no\nauthInternalUsers: []\npathDefaults: {recordDeleteAfter: 5m}\npaths: {all_others: {}, a: {source: x}}\n",
         );
         let cuts = |own: &str| {
             let mut new = old.clone();
             new.merge(&document(own));
-            let (spared, kept) = new.sparing(&old, |path| path == "live");
-            assert!(spared.sparing(&old, |path| path == "live").1.is_empty(), "the remaining changes should disconnect no client");
+            let (spared, kept) = new.without_disruptive_changes(&old, |path| path == "live");
+            assert!(
+                spared.without_disruptive_changes(&old, |path| path == "live").1.is_empty(),
+                "the remaining changes should disconnect no client"
+            );
             assert_eq!(kept.is_empty(), spared.has_settings_of(&new));
             kept
         };
@@ -374,12 +381,12 @@ mod tests {
         let users = document(
             "hls: no\nauthInternalUsers: [{user: any}]\npathDefaults: {recordDeleteAfter: 5m}\npaths: {all_others: {}, a: {source: x}}\n",
         );
-        let (spared, kept) = users.sparing(&old, |_| true);
+        let (spared, kept) = users.without_disruptive_changes(&old, |_| true);
         assert!(kept.is_empty() && spared.has_settings_of(&users), "{kept:?}");
         let by_server = document(
             "hls: no\nauthMethod: http\npathDefaults: {recordDeleteAfter: 5m}\npaths: {all_others: {}, a: {source: x}}\n",
         );
-        let spared = by_server.sparing(&users, |_| true).0.to_string();
+        let spared = by_server.without_disruptive_changes(&users, |_| true).0.to_string();
         assert!(
             spared.contains("user: \"any\"") && !spared.contains("http"),
             "without users, MediaMTX would allow everyone: {spared}"
@@ -387,7 +394,7 @@ mod tests {
         // Deferred changes do not block the others.
         let mut both = users.clone();
         both.merge(&document("hls: yes\npathDefaults: {runOnReady: x, recordDeleteAfter: 30d}\n"));
-        let (spared, kept) = both.sparing(&old, |_| true);
+        let (spared, kept) = both.without_disruptive_changes(&old, |_| true);
         assert_eq!(kept, ["hls", "pathDefaults.runOnReady"]);
         let text = spared.to_string();
         assert!(
@@ -400,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pulled_camera_is_a_path_that_can_be_told_from_others() {
+    fn marked_camera_paths_can_be_added_and_extracted() {
         let mut file = ingestion();
         let before = file.clone();
         let settings = r#"{"source":"rtsp://u:p%40@10.0.0.9/a","mark":"mtxfleet camera 1f"}"#;

@@ -21,7 +21,7 @@ use std::time::Duration;
 use crate::setting::{self, InvalidSetting, invalid};
 
 mod backend;
-mod places;
+mod hash_ring;
 mod server;
 
 use server::Kind;
@@ -33,7 +33,7 @@ pub use server::LiveServer;
 pub const HAS_WEIGHTS: &str = "weight 100";
 
 /// The characters other than letters and digits that HAProxy allows in names.
-const IN_NAMES: &str = "._-:";
+const NAME_PUNCTUATION: &str = "._-:";
 
 /// Caps the file descriptor limit. Containers may allow a billion, for which HAProxy 2.6 would reserve memory. Newer
 /// versions apply this cap themselves.
@@ -41,8 +41,7 @@ const MAX_FILES: u32 = 1 << 20;
 
 /// The `defaults` section. Failed connections are retried on another server, and an RTSP connection is closed after an
 /// hour without traffic.
-const DEFAULTS: &str =
-    "    # If a server has died since its last check, retry on another server after one second.
+const DEFAULTS: &str = "    # If a server has died since its last check, retry on another server after one second.
     option redispatch 1
     retries 3
     timeout connect 2s
@@ -256,7 +255,7 @@ impl Haproxy {
     }
 
     fn check(&self) -> Result<(), InvalidSetting> {
-        setting::name("name", &self.name, IN_NAMES)?;
+        setting::name("name", &self.name, NAME_PUNCTUATION)?;
         let words = [
             ("stats_socket", &self.stats_socket),
             ("description", &self.description),
@@ -283,14 +282,17 @@ impl Haproxy {
         }
         if let Some(tls) = &self.tls {
             setting::word("tls.certificate", &tls.certificate)?;
-            let beside = [
+            let tls_listeners = [
                 ("tls.ingestion", tls.ingestion, self.ingestion.is_some()),
                 ("tls.distribution", tls.distribution, self.distribution.is_some()),
             ];
-            for (name, address, is_served) in beside {
+            for (name, address, is_served) in tls_listeners {
                 match address {
                     Some(_) if !is_served => {
-                        return invalid(name, "requires the plain RTSP frontend of the same role, so set that address too");
+                        return invalid(
+                            name,
+                            "requires the plain RTSP frontend of the same role, so set that address too",
+                        );
                     }
                     address => listeners.extend(address.map(|address| (name, address))),
                 }
@@ -302,7 +304,7 @@ impl Haproxy {
     fn check_servers(frontend: &str, servers: &[Server]) -> Result<(), InvalidSetting> {
         for (index, server) in servers.iter().enumerate() {
             let at = format!("{frontend}.servers[{index}]");
-            setting::name(&format!("{at}.name"), &server.name, IN_NAMES)?;
+            setting::name(&format!("{at}.name"), &server.name, NAME_PUNCTUATION)?;
             setting::word(&format!("{at}.address"), &server.address)?;
             server.trusted.iter().try_for_each(|file| setting::word(&format!("{at}.trusted"), file))?;
             if servers[..index].iter().any(|other| other.name == server.name) {

@@ -16,11 +16,11 @@ const HEADING: &str = "# Ingestion node of mtxfleet, for MediaMTX 1.20. Generate
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The duration of one fMP4 part, which is the delay before recorded data becomes readable.
-const PART: Duration = Duration::from_millis(200);
+const PART_DURATION: Duration = Duration::from_millis(200);
 
 /// The duration of one segment file. MediaMTX deletes a whole file once its *start* is older than
 /// [`Recording::delete_after`], so the guaranteed retention is shorter by this amount.
-const SEGMENT: Duration = Duration::from_secs(30);
+const SEGMENT_DURATION: Duration = Duration::from_secs(30);
 
 /// The settings of an ingestion node. [`IngestionServer::new`] fills in the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,8 +92,8 @@ impl IngestionServer {
             defaults
                 .put("recordPath", pattern)
                 .put("recordFormat", "fmp4")
-                .put("recordPartDuration", PART)
-                .put("recordSegmentDuration", SEGMENT)
+                .put("recordPartDuration", PART_DURATION)
+                .put("recordSegmentDuration", SEGMENT_DURATION)
                 .put("recordDeleteAfter", recording.delete_after);
         }
         let mut paths = Map::default();
@@ -108,8 +108,11 @@ impl IngestionServer {
         if let Some(recording) = &self.recording {
             listeners.push(("recording.playback", recording.playback));
             setting::positive("recording.delete_after", recording.delete_after)?;
-            if recording.delete_after < 2 * SEGMENT {
-                return invalid("recording.delete_after", format!("must be at least twice the segment duration of {SEGMENT:?}"));
+            if recording.delete_after < 2 * SEGMENT_DURATION {
+                return invalid(
+                    "recording.delete_after",
+                    format!("must be at least twice the segment duration of {SEGMENT_DURATION:?}"),
+                );
             }
             if recording.dir.is_empty() || recording.dir.contains('%') {
                 return invalid("recording.dir", "must be a directory path that does not contain %");

@@ -45,7 +45,9 @@ impl FromStr for Network {
                 Some(Self(IpNet::new(address, prefix.parse().ok()?).ok()?.trunc()))
             }
         };
-        network().ok_or_else(|| format!("{text:?} is not a valid network; use CIDR notation such as \"10.1.0.0/16\", or a single address"))
+        network().ok_or_else(|| {
+            format!("{text:?} is not a valid network; use CIDR notation such as \"10.1.0.0/16\", or a single address")
+        })
     }
 }
 
@@ -68,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_in_its_networks_and_in_no_other() {
+    fn network_contains_exactly_its_addresses() {
         let inside = |text: &str, address: &str| network(text).contains(address.parse().unwrap());
         assert!(inside("10.1.0.0/16", "10.1.255.255") && !inside("10.1.0.0/16", "10.2.0.0"));
         assert!(inside("0.0.0.0/0", "203.0.113.7") && !inside("0.0.0.0/0", "fd00::1"));
@@ -80,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_costs_a_network_its_own_addresses_only() {
+    fn subtracting_a_network_removes_only_its_addresses() {
         assert_eq!(without("10.0.0.0/30", "10.0.0.1"), ["10.0.0.0/32", "10.0.0.2/31"]);
         assert_eq!(without("10.0.0.0/8", "10.0.0.3").len(), 24);
         assert_eq!(without("10.0.0.0/8", "192.168.0.0/16"), ["10.0.0.0/8"]);

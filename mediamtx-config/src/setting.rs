@@ -23,7 +23,10 @@ pub(crate) fn loopback(setting: &str, address: SocketAddr) -> Result<(), Invalid
     if address.ip().is_loopback() {
         return Ok(());
     }
-    invalid(setting, format!("{address} is reachable from other machines; use a loopback address such as 127.0.0.1:9997"))
+    invalid(
+        setting,
+        format!("{address} is reachable from other machines; use a loopback address such as 127.0.0.1:9997"),
+    )
 }
 
 /// Rejects duplicate listen addresses. MediaMTX and HAProxy would reject them too, but later and without naming the

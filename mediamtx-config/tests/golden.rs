@@ -17,7 +17,10 @@ fn golden(name: &str, rendered: &str) {
         return;
     }
     let kept = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(rendered, kept, "{name} differs from its golden file; if the change is intended, rerun with UPDATE_GOLDEN=1");
+    assert_eq!(
+        rendered, kept,
+        "{name} differs from its golden file; if the change is intended, rerun with UPDATE_GOLDEN=1"
+    );
 }
 
 fn at(text: &str) -> SocketAddr {
@@ -37,12 +40,12 @@ fn servers(names: &[&str], port: u16) -> Vec<Server> {
 }
 
 #[test]
-fn an_ingestion_node_by_default() {
+fn default_ingestion_node() {
     golden("ingestion.yml", &IngestionServer::new(fleet()).render().unwrap());
 }
 
 #[test]
-fn an_ingestion_node_with_everything() {
+fn ingestion_node_with_all_options() {
     let mut server = IngestionServer::new(fleet());
     server.common.fleet.rtsp_encryption =
         RtspEncryption::Optional { address: at("0.0.0.0:8322"), key: "tls.key".into(), certificate: "tls.crt".into() };
@@ -56,16 +59,16 @@ fn an_ingestion_node_with_everything() {
 }
 
 #[test]
-fn a_distribution_node_by_default() {
+fn default_distribution_node() {
     golden("distribution.yml", &DistributionServer::new(fleet(), "dist-1", at("127.0.0.1:8700")).render().unwrap());
 }
 
 #[test]
-fn a_distribution_node_with_everything() {
+fn distribution_node_with_all_options() {
     let mut server = DistributionServer::new(fleet(), "dist-1", at("127.0.0.1:8700"));
     server.common.auth = Auth::Agent { address: at("127.0.0.1:8710") };
     server.common.trusted_proxies = vec!["10.0.0.3/32".into()];
-    server.hls = Some(Hls { believes_all: true, ..Hls::new(at("0.0.0.0:8888")) });
+    server.hls = Some(Hls { trusts_all_proxies: true, ..Hls::new(at("0.0.0.0:8888")) });
     server.webrtc = Some(WebRtc {
         address: at("0.0.0.0:8889"),
         udp: at("0.0.0.0:8189"),
@@ -76,7 +79,7 @@ fn a_distribution_node_with_everything() {
 }
 
 #[test]
-fn a_balancer_of_rendered_lists() {
+fn balancer_with_static_server_lists() {
     let dist = ["dist-1", "dist-2", "dist-3"];
     let mut balancer = Haproxy::new("lb-1");
     balancer.stats_socket = Some("/run/haproxy/mtxfleet.sock".into());
@@ -91,7 +94,7 @@ fn a_balancer_of_rendered_lists() {
 }
 
 #[test]
-fn a_balancer_for_rtmp_and_workers() {
+fn balancer_for_rtmp_and_workers() {
     let mut balancer = Haproxy::new("lb-1");
     balancer.send_proxy = true;
     balancer.rtmp = RtmpFrontends {
@@ -109,7 +112,7 @@ fn a_balancer_for_rtmp_and_workers() {
 }
 
 #[test]
-fn the_next_credential_may_do_what_the_present_one_may() {
+fn next_credential_has_the_same_permissions() {
     let next = Credential::new("fleet", "next");
     let server = IngestionServer::new(FleetWide { next_credential: Some(next), ..FleetWide::new(fleet()) });
     let text = server.render().unwrap();
@@ -118,14 +121,14 @@ fn the_next_credential_may_do_what_the_present_one_may() {
 }
 
 #[test]
-fn a_distribution_node_may_have_every_character_of_an_id() {
+fn distribution_node_accepts_all_node_id_characters() {
     let text = DistributionServer::new(fleet(), "Dist_1.a-b~c", at("127.0.0.1:8700")).render().unwrap();
     assert!(text.contains("?pull=Dist_1.a-b~c\""), "{text}");
 }
 
 /// Each case is a value that the real program would reject, or that would expose an internal port.
 #[test]
-fn what_cannot_be_rendered_names_the_setting() {
+fn validation_error_names_the_setting() {
     let ingestion = |change: fn(&mut IngestionServer)| {
         let mut server = IngestionServer::new(fleet());
         change(&mut server);
@@ -162,7 +165,7 @@ fn what_cannot_be_rendered_names_the_setting() {
 }
 
 #[test]
-fn a_password_is_never_shown_by_debug() {
+fn debug_output_hides_passwords() {
     let shown = format!("{:?} {:?}", IngestionServer::new(fleet()), User::named("u", "secret", [Action::Read]));
     assert!(!shown.contains("0123456789") && !shown.contains("secret"), "{shown}");
 }

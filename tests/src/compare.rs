@@ -44,7 +44,7 @@ pub fn vcl_hash_annex_b(codec: VideoCodec, annex_b: &[u8]) -> Option<u64> {
 #[must_use]
 pub fn vcl_hashes_annex_b(codec: VideoCodec, stream: &[u8]) -> Vec<u64> {
     let mut hashes = Vec::new();
-    let mut picture: Vec<u8> = Vec::new();
+    let mut frame: Vec<u8> = Vec::new();
     for unit in annex_b_units(stream) {
         let first = match codec {
             // Exp-Golomb coding writes the value 0 as a single 1 bit.
@@ -56,13 +56,13 @@ pub fn vcl_hashes_annex_b(codec: VideoCodec, stream: &[u8]) -> Vec<u64> {
             }
         };
         if first {
-            hashes.extend(vcl_hash(codec, &picture));
-            picture.clear();
+            hashes.extend(vcl_hash(codec, &frame));
+            frame.clear();
         }
-        picture.extend_from_slice(&(unit.len() as u32).to_be_bytes());
-        picture.extend_from_slice(unit);
+        frame.extend_from_slice(&(unit.len() as u32).to_be_bytes());
+        frame.extend_from_slice(unit);
     }
-    hashes.extend(vcl_hash(codec, &picture));
+    hashes.extend(vcl_hash(codec, &frame));
     hashes
 }
 
@@ -118,7 +118,7 @@ impl Comparison {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CannotCompare {
     #[error("the reference recording at the ingestion node has only {0} frames, too few for a comparison")]
-    NoTruth(usize),
+    NoReference(usize),
     #[error("the reader received no frames")]
     NothingReceived,
     #[error("none of the {0} frames that the reader received is in the reference recording from the ingestion node")]
@@ -127,11 +127,11 @@ pub enum CannotCompare {
         "{repeated} of the camera's {frames} frames are identical to another frame, too many to tell frames \
          apart; use a scene with more motion"
     )]
-    TooMuchAlike { repeated: usize, frames: usize },
+    TooManyRepeats { repeated: usize, frames: usize },
 }
 
 /// The comparison is unreliable if more than one frame in this many is a repeat.
-const REPEATS_AT_MOST_ONE_IN: usize = 10;
+const MIN_FRAMES_PER_REPEAT: usize = 10;
 
 /// Frames sent within this time before reading stopped may still be in flight, so they count as lost only if a later
 /// frame arrived. The value is generous because a handover can hold frames back for the skew between two legs, and the
@@ -145,64 +145,64 @@ const IN_FLIGHT: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// Returns [`CannotCompare`] if the sequences do not allow a meaningful comparison.
-pub fn compare(truth: &[Arrival], reader: &[Arrival], ended: Instant) -> Result<Comparison, CannotCompare> {
-    if truth.len() < 2 {
-        return Err(CannotCompare::NoTruth(truth.len()));
+pub fn compare(reference: &[Arrival], reader: &[Arrival], ended: Instant) -> Result<Comparison, CannotCompare> {
+    if reference.len() < 2 {
+        return Err(CannotCompare::NoReference(reference.len()));
     }
     if reader.is_empty() {
         return Err(CannotCompare::NothingReceived);
     }
-    let places = Places::of(truth)?;
-    let assigned = places.assign(reader);
+    let positions = Positions::of(reference)?;
+    let assigned = positions.assign(reader);
     let Some(first) = assigned.iter().flatten().min().copied() else {
         return Err(CannotCompare::NothingInCommon(reader.len()));
     };
     let last_received = assigned.iter().flatten().max().copied().unwrap_or(first);
-    let owed = truth.iter().take_while(|frame| frame.at + IN_FLIGHT <= ended).count();
+    let owed = reference.iter().take_while(|frame| frame.at + IN_FLIGHT <= ended).count();
     let end = (last_received + 1).max(owed);
 
     let mut comparison = Comparison {
         sent: (end - first) as u64,
         received: reader.len() as u64,
         longest_pause_ms: longest_pause(reader, ended),
-        camera_pause_ms: longest_pause(&truth[first..end], truth[end - 1].at),
-        frame_interval_ms: mean_interval(truth),
+        camera_pause_ms: longest_pause(&reference[first..end], reference[end - 1].at),
+        frame_interval_ms: mean_interval(reference),
         ..Comparison::default()
     };
-    comparison.longest_delay_ms = longest_delay(truth, reader, &assigned);
-    let mut came = vec![false; truth.len()];
+    comparison.longest_delay_ms = longest_delay(reference, reader, &assigned);
+    let mut arrived = vec![false; reference.len()];
     let mut furthest = None;
-    for place in assigned {
-        let Some(place) = place else {
+    for position in assigned {
+        let Some(position) = position else {
             comparison.foreign += 1;
             continue;
         };
-        if came[place] {
+        if arrived[position] {
             comparison.duplicated += 1;
-        } else if furthest.is_some_and(|furthest| place < furthest) {
+        } else if furthest.is_some_and(|furthest| position < furthest) {
             comparison.out_of_order += 1;
         }
-        came[place] = true;
-        furthest = furthest.max(Some(place));
+        arrived[position] = true;
+        furthest = furthest.max(Some(position));
     }
-    comparison.lost = came[first..end].iter().filter(|came| !**came).count() as u64;
+    comparison.lost = arrived[first..end].iter().filter(|arrived| !**arrived).count() as u64;
     Ok(comparison)
 }
 
 /// Maps each frame hash to its positions in the camera's sequence.
-struct Places {
+struct Positions {
     by_hash: HashMap<u64, Vec<usize>>,
 }
 
-impl Places {
-    fn of(truth: &[Arrival]) -> Result<Self, CannotCompare> {
-        let mut by_hash: HashMap<u64, Vec<usize>> = HashMap::with_capacity(truth.len());
-        for (place, frame) in truth.iter().enumerate() {
-            by_hash.entry(frame.hash).or_default().push(place);
+impl Positions {
+    fn of(reference: &[Arrival]) -> Result<Self, CannotCompare> {
+        let mut by_hash: HashMap<u64, Vec<usize>> = HashMap::with_capacity(reference.len());
+        for (position, frame) in reference.iter().enumerate() {
+            by_hash.entry(frame.hash).or_default().push(position);
         }
-        let repeated = truth.len() - by_hash.len();
-        if repeated * REPEATS_AT_MOST_ONE_IN > truth.len() {
-            return Err(CannotCompare::TooMuchAlike { repeated, frames: truth.len() });
+        let repeated = reference.len() - by_hash.len();
+        if repeated * MIN_FRAMES_PER_REPEAT > reference.len() {
+            return Err(CannotCompare::TooManyRepeats { repeated, frames: reference.len() });
         }
         Ok(Self { by_hash })
     }
@@ -213,34 +213,34 @@ impl Places {
     /// Failing that, the next unused position is chosen, and finally the last one.
     fn assign(&self, reader: &[Arrival]) -> Vec<Option<usize>> {
         let certain = |index: usize| -> Option<usize> {
-            let places = self.by_hash.get(&reader.get(index)?.hash)?;
-            (places.len() == 1).then(|| places[0])
+            let positions = self.by_hash.get(&reader.get(index)?.hash)?;
+            (positions.len() == 1).then(|| positions[0])
         };
         let mut assigned = Vec::with_capacity(reader.len());
         let mut previous: Option<usize> = None;
         for (index, frame) in reader.iter().enumerate() {
-            let Some(places) = self.by_hash.get(&frame.hash) else {
+            let Some(positions) = self.by_hash.get(&frame.hash) else {
                 assigned.push(None);
                 continue;
             };
-            let place = match places.as_slice() {
+            let position = match positions.as_slice() {
                 [only] => *only,
                 several => {
                     let after_previous = previous.map(|p| p + 1);
                     // The next frame with a unique position, if it is close enough, determines this frame's position.
                     let before_next = (index + 1..reader.len().min(index + 8))
-                        .find_map(|later| certain(later).map(|place| (place, later - index)))
-                        .and_then(|(place, distance)| place.checked_sub(distance));
+                        .find_map(|later| certain(later).map(|position| (position, later - index)))
+                        .and_then(|(position, distance)| position.checked_sub(distance));
                     [after_previous, before_next]
                         .into_iter()
                         .flatten()
                         .find(|wanted| several.contains(wanted))
-                        .or_else(|| several.iter().copied().find(|place| previous.is_none_or(|p| *place > p)))
+                        .or_else(|| several.iter().copied().find(|position| previous.is_none_or(|p| *position > p)))
                         .unwrap_or(several[several.len() - 1])
                 }
             };
-            previous = Some(place);
-            assigned.push(Some(place));
+            previous = Some(position);
+            assigned.push(Some(position));
         }
         assigned
     }
@@ -255,8 +255,9 @@ fn longest_pause(frames: &[Arrival], ended: Instant) -> u64 {
 
 /// Returns the largest delay above the median, in milliseconds. The median removes the constant difference in how long
 /// the two readers take to read a frame.
-fn longest_delay(truth: &[Arrival], reader: &[Arrival], assigned: &[Option<usize>]) -> u64 {
-    let placed = reader.iter().zip(assigned).filter_map(|(frame, place)| Some((frame.at, truth[(*place)?].at)));
+fn longest_delay(reference: &[Arrival], reader: &[Arrival], assigned: &[Option<usize>]) -> u64 {
+    let placed =
+        reader.iter().zip(assigned).filter_map(|(frame, position)| Some((frame.at, reference[(*position)?].at)));
     let since_first = placed.filter(|(_, there)| *there >= reader[0].at);
     let mut delays: Vec<i128> = since_first.map(|(here, there)| nanos_between(here, there)).collect();
     delays.sort_unstable();

@@ -16,29 +16,29 @@ use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use mtxfleet_ai_client::{Data, Item, LegId, Stream, StreamConfig};
 use mtxfleet_wire::{
-    Candidate, EventKind, LegNotice, MoveOrder, MoveReason, NodeId, StreamName, WorkerId, WorkerReport,
+    Candidate, EventKind, LegNotice, MoveCommand, MoveReason, NodeId, StreamName, WorkerId, WorkerReport,
 };
 use tokio::sync::watch;
 
+use crate::cluster::address::Loopback;
+use crate::cluster::process::{Process, ProcessSpec};
+use crate::cluster::wait::{TIMEOUT, wait_for};
 use crate::compare::{Arrival, Comparison, compare};
 use crate::delay_line::DelayLine;
-use crate::lab::address::Loopback;
-use crate::lab::process::{Process, Recipe};
-use crate::lab::wait::{PATIENCE, wait_for};
 use crate::plain_reader::PlainReader;
-use crate::scripted_agent::{Agent, TOKEN, back, notice};
+use crate::scripted_agent::{Agent, TOKEN, back_in_service, notice};
 use crate::server_binary::ServerBinary;
-use crate::stamped::{Begin, INTERVAL, Kind, Sent, StampedCamera, counter, counter_of_picture};
+use crate::stamped::{INTERVAL, Kind, RtpStart, Sent, StampedCamera, counter, frame_counter};
 
-mod seen;
+mod received;
 
-pub use seen::{Move, Seen, Tally};
+pub use received::{Move, Received, Tally};
 
 /// How far each distribution server lags behind the ingestion server.
 const DELAYS_MS: [u64; 6] = [0, 450, 90, 360, 180, 270];
 
 /// The minimum number of frames that a worker receives between two moves. The actual number varies up to twice this.
-const AT_REST: usize = 5;
+const FRAMES_BETWEEN_MOVES: usize = 5;
 
 /// Each camera starts its RTP sequence numbers a different multiple of this before the wrap-around, so that they wrap
 /// while workers move.
@@ -89,7 +89,7 @@ pub async fn run(binary: &ServerBinary, plan: Plan) -> Result<Outcome> {
     let mut workers = Vec::new();
     for (number, camera) in rig.cameras.iter().enumerate() {
         let agent = Agent::start(&mut rig.addresses).await?;
-        workers.push(work(number, &left, agent, &rig.nodes, &camera.sent));
+        workers.push(run_worker(number, &left, agent, &rig.nodes, &camera.sent));
     }
     let plain_readers = rig.cameras.iter().enumerate().take(2);
     let controls = plain_readers.map(|(number, camera)| plain(number, plan.control_moves, &rig.nodes, &camera.sent));
@@ -114,7 +114,7 @@ impl Rig {
         let mut cameras = Vec::new();
         for number in 0..streams {
             let wraps_after = BEFORE_WRAP.wrapping_mul(number as u16 + 1);
-            let begin = Begin {
+            let begin = RtpStart {
                 sequence: 0_u16.wrapping_sub(wraps_after),
                 timestamp: 0_u32.wrapping_sub(u32::from(wraps_after) * 900),
             };
@@ -160,12 +160,12 @@ fn serve(
     );
     let file = logs.join(format!("{name}.yml"));
     std::fs::write(&file, text)?;
-    Ok((Recipe::new(name, &binary.path).args([file.to_string_lossy()]).start(logs)?, api))
+    Ok((ProcessSpec::new(name, &binary.path).args([file.to_string_lossy()]).start(logs)?, api))
 }
 
 async fn wait_for_paths(api: SocketAddr, count: usize) -> Result<()> {
     let url = format!("http://{api}/v3/paths/list?itemsPerPage=1000");
-    wait_for(format!("{count} streams at a server"), PATIENCE, async || -> Result<()> {
+    wait_for(format!("{count} streams at a server"), TIMEOUT, async || -> Result<()> {
         let list: serde_json::Value = reqwest::get(&url).await?.error_for_status()?.json().await?;
         let items = list["items"].as_array().context("no items")?;
         let there = items.iter().filter(|item| item["ready"] == true).count();
@@ -176,7 +176,7 @@ async fn wait_for_paths(api: SocketAddr, count: usize) -> Result<()> {
 }
 
 /// Runs one worker, moves it repeatedly, and compares its frames with what its camera sent.
-async fn work(
+async fn run_worker(
     number: usize,
     left: &AtomicUsize,
     mut agent: Agent,
@@ -188,42 +188,45 @@ async fn work(
     let config = StreamConfig {
         agents: vec![agent.url.clone()],
         worker_token: Some(TOKEN.into()),
-        open_timeout: PATIENCE,
+        open_timeout: TIMEOUT,
         ..StreamConfig::new(&stream, &worker, format!("rtsp://{}", nodes[at]), "lab")
     };
     let mut frames = Stream::open(config).await?;
     let mut status = frames.watch();
-    let (progress, mut seen_so_far) = watch::channel(0_usize);
+    let (progress, mut received_so_far) = watch::channel(0_usize);
     let (stop, mut stopped) = tokio::sync::oneshot::channel::<()>();
     let reading = tokio::spawn(async move {
-        let mut seen = Seen::default();
+        let mut received = Received::default();
         loop {
             tokio::select! {
                 _ = &mut stopped => break,
                 item = frames.next() => match item {
-                    Some(item) => take(&mut seen, item?),
+                    Some(item) => take(&mut received, item?),
                     None => break,
                 },
             }
-            progress.send_replace(seen.pictures.len());
+            progress.send_replace(received.video_frames.len());
         }
         let counters = frames.close().await;
-        anyhow::Ok((seen, counters))
+        anyhow::Ok((received, counters))
     });
     agent.wait_for_listeners(1).await?;
     let mut done = Vec::new();
     while left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
         let n = done.len();
-        let until = *seen_so_far.borrow() + AT_REST + (n * 7 + number * 3) % (AT_REST + 1);
-        tokio::time::timeout(PATIENCE, seen_so_far.wait_for(|now| *now >= until)).await.context("no frames")??;
+        let until =
+            *received_so_far.borrow() + FRAMES_BETWEEN_MOVES + (n * 7 + number * 3) % (FRAMES_BETWEEN_MOVES + 1);
+        tokio::time::timeout(TIMEOUT, received_so_far.wait_for(|now| *now >= until)).await.context("no frames")??;
         let to = (at + 1 + (n + number) % (nodes.len() - 1)) % nodes.len();
         let leg = status.borrow().leg.clone().context("the worker has no active leg")?;
-        let order = order(&format!("{worker}-{n}"), (at, to), nodes, (&stream, &worker), &leg);
+        let move_command = move_command(&format!("{worker}-{n}"), (at, to), nodes, (&stream, &worker), &leg);
         let ordered = Instant::now();
-        agent.say(&node(at), notice(&order));
-        agent.say(&node(at), EventKind::DrainMove(order));
+        agent.send(&node(at), notice(&move_command));
+        agent.send(&node(at), EventKind::DrainMove(move_command));
         let other = |now: &mtxfleet_ai_client::Status| now.leg.as_ref().is_some_and(|now| *now != leg);
-        tokio::time::timeout(PATIENCE, status.wait_for(other)).await.context("the worker did not switch to a new leg")??;
+        tokio::time::timeout(TIMEOUT, status.wait_for(other))
+            .await
+            .context("the worker did not switch to a new leg")??;
         let reported = loop {
             match agent.report().await? {
                 WorkerReport::Moved { extra_pause_ms, .. } => break Duration::from_millis(extra_pause_ms),
@@ -231,37 +234,37 @@ async fn work(
                 other => anyhow::bail!("{worker} reports {other:?}"),
             }
         };
-        agent.say(&node(at), back());
+        agent.send(&node(at), back_in_service());
         let delay = |node: usize| Duration::from_millis(DELAYS_MS[node]);
         let skew = delay(to).saturating_sub(delay(at));
         done.push(Move { ordered, ended: Instant::now(), skew, pause: Duration::ZERO, reported });
         at = to;
     }
     let _ = stop.send(());
-    let (seen, counters) = reading.await??;
-    let sent = sent.pictures();
-    done.iter_mut().for_each(|moved| moved.pause = seen.pause(moved, &sent));
-    Ok((Tally { handovers: counters.handovers, unproven: counters.unproven_handovers, ..seen.tally() }, done))
+    let (received, counters) = reading.await??;
+    let sent = sent.frames();
+    done.iter_mut().for_each(|moved| moved.pause = received.pause(moved, &sent));
+    Ok((Tally { handovers: counters.handovers, unproven: counters.unproven_handovers, ..received.tally() }, done))
 }
 
-fn take(seen: &mut Seen, item: Item) {
+fn take(received: &mut Received, item: Item) {
     let frame = match item {
         Item::Frame(frame) => frame,
-        Item::Discontinuity(_) => return seen.gaps += 1,
+        Item::Discontinuity(_) => return received.gaps += 1,
     };
     match &frame.data {
-        Data::AnnexB(bytes) => seen.pictures.push((counter_of_picture(bytes), Instant::now())),
-        Data::Payloads(pieces) => seen.others.entry(frame.track).or_default().push(counter(&pieces.concat())),
+        Data::AnnexB(bytes) => received.video_frames.push((frame_counter(bytes), Instant::now())),
+        Data::Payloads(pieces) => received.others.entry(frame.track).or_default().push(counter(&pieces.concat())),
     }
 }
 
-fn order(
+fn move_command(
     drain: &str,
     (from, to): (usize, usize),
     nodes: &[SocketAddr],
     (stream, worker): (&str, &str),
     leg: &LegId,
-) -> MoveOrder {
+) -> MoveCommand {
     let id = |number| NodeId::new(node(number)).expect("valid");
     let legs = vec![LegNotice {
         leg: leg.clone(),
@@ -270,7 +273,7 @@ fn order(
         candidates: vec![Candidate { node: id(to), rtsp: nodes[to].to_string(), warm: true }],
         reason: MoveReason::NodeLeaves,
     }];
-    MoveOrder { drain: drain.parse().expect("valid"), node: id(from), legs }
+    MoveCommand { drain: drain.parse().expect("valid"), node: id(from), legs }
 }
 
 /// Runs a control reader, which moves by closing its connection and immediately opening one to the next node.
@@ -279,11 +282,15 @@ async fn plain(number: usize, moves: usize, nodes: &[SocketAddr], sent: &Sent) -
     for n in 0..=moves {
         let url = format!("rtsp://{}/{}", nodes[(number + n) % nodes.len()], name(number));
         let reader = PlainReader::start(&url);
-        ensure!(reader.wait_for(4 * AT_REST, PATIENCE).await, "the control reader receives no frames: {:?}", reader.ended());
+        ensure!(
+            reader.wait_for(4 * FRAMES_BETWEEN_MOVES, TIMEOUT).await,
+            "the control reader receives no frames: {:?}",
+            reader.ended()
+        );
         all.extend(reader.stop().await.into_iter().map(Arrival::from));
     }
     let ended = Instant::now();
     // Wait until the camera's log certainly includes the last frame that the reader received.
     tokio::time::sleep(2 * INTERVAL).await;
-    Ok(compare(&sent.pictures(), &all, ended)?)
+    Ok(compare(&sent.frames(), &all, ended)?)
 }

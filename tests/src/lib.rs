@@ -8,21 +8,21 @@
 //! - [`demo`] is the program behind `make demo`.
 
 pub mod aws_cloud;
+pub mod cluster;
 pub mod compare;
 pub mod delay_line;
 pub mod demo;
 pub mod handovers;
-pub mod lab;
 pub mod manual;
+pub mod mock_server;
 pub mod notes;
-pub mod odd_camera;
 pub mod plain_reader;
 pub mod publisher;
+pub mod quirky_camera;
 pub mod scripted_agent;
 pub mod scripted_server;
 pub mod server_binary;
 pub mod stamped;
-pub mod standin;
 pub mod zone;
 
 /// End-to-end tests that run whole fleets.

@@ -56,9 +56,9 @@ pub fn mentioned(root: &Path) -> Vec<Line> {
         let text = std::fs::read_to_string(root.join(&page)).expect("readable");
         let mut is_block = false;
         let prose = text.lines().map(str::trim).filter(|line| {
-            let is_edge = line.starts_with("```");
-            is_block ^= is_edge;
-            !is_block && !is_edge
+            let is_fence = line.starts_with("```");
+            is_block ^= is_fence;
+            !is_block && !is_fence
         });
         let prose = prose.collect::<Vec<_>>().join(" ");
         let spans = prose.split('`').skip(1).step_by(2);
@@ -69,12 +69,12 @@ pub fn mentioned(root: &Path) -> Vec<Line> {
 
 /// Returns the paths of all pages, relative to the repository root.
 fn pages(root: &Path) -> Vec<String> {
-    let (mut pages, mut folders) = (vec!["README.md".to_owned()], vec!["docs".to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(root.join(&folder)).expect("it exists") {
-            let path = format!("{folder}/{}", entry.expect("readable").file_name().to_string_lossy());
+    let (mut pages, mut directories) = (vec!["README.md".to_owned()], vec!["docs".to_owned()]);
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(root.join(&directory)).expect("it exists") {
+            let path = format!("{directory}/{}", entry.expect("readable").file_name().to_string_lossy());
             if root.join(&path).is_dir() {
-                folders.push(path);
+                directories.push(path);
             } else if path.ends_with(".md") {
                 pages.push(path);
             }

@@ -15,27 +15,27 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::StreamExt as _;
 use mtxfleet_wire::{
-    DrainNotice, EventId, EventKind, FleetEvent, FleetView, Liveness, MemberView, MoveOrder, NodeFacts, NodeId,
+    DrainNotice, EventId, EventKind, FleetEvent, FleetView, Liveness, MemberView, MoveCommand, NodeFacts, NodeId,
     NodeState, Role, SCHEMA, UnixMillis, WorkerReport,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::lab::address::Loopback;
-use crate::lab::wait::{PATIENCE, wait_for};
+use crate::cluster::address::Loopback;
+use crate::cluster::wait::{TIMEOUT, wait_for};
 
 /// The bearer token that workers must send with their reports.
 pub const TOKEN: &str = "a-worker-token";
 
 /// Returns the drain notice that precedes this move command.
-pub fn notice(order: &MoveOrder) -> EventKind {
-    let MoveOrder { drain, node, legs } = order.clone();
+pub fn notice(command: &MoveCommand) -> EventKind {
+    let MoveCommand { drain, node, legs } = command.clone();
     EventKind::DrainNotice(DrainNotice { drain, node, deadline: UnixMillis(u64::MAX), legs })
 }
 
 /// Returns the event for a draining node that is back in service.
-pub fn back() -> EventKind {
+pub fn back_in_service() -> EventKind {
     EventKind::NodeStateChanged { from: NodeState::Draining, to: NodeState::Active, why: "drained in a test".into() }
 }
 
@@ -102,19 +102,19 @@ impl Agent {
 
     /// If `accept` is false, closes all event streams and rejects new ones, like an agent with too many listeners.
     /// Other routes keep working.
-    pub fn take_listeners(&self, takes: bool) {
-        self.is_full.send_replace(!takes);
+    pub fn accept_listeners(&self, accept: bool) {
+        self.is_full.send_replace(!accept);
     }
 
     /// Replaces the member list with nodes at these RTSP addresses.
-    pub fn know(&self, members: impl Iterator<Item = String>) {
+    pub fn set_members(&self, members: impl Iterator<Item = String>) {
         *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members.collect();
     }
 
     /// # Errors
     /// Fails if fewer than `count` workers have subscribed to events within [`TIMEOUT`].
     pub async fn wait_for_listeners(&self, count: u32) -> Result<()> {
-        wait_for("workers to subscribe to the agent's events", PATIENCE, async || {
+        wait_for("workers to subscribe to the agent's events", TIMEOUT, async || {
             let now = self.listeners.load(Ordering::Relaxed);
             if now >= count { Ok(()) } else { Err(format!("{now} of {count}")) }
         })
@@ -126,7 +126,7 @@ impl Agent {
         self.refused.load(Ordering::Relaxed)
     }
 
-    pub fn say(&self, node: &str, what: EventKind) {
+    pub fn send(&self, node: &str, what: EventKind) {
         let _ = self.events.send(event(node, what));
     }
 
@@ -137,7 +137,7 @@ impl Agent {
     /// Fails if no report arrives within [`TIMEOUT`].
     pub async fn report(&mut self) -> Result<WorkerReport> {
         loop {
-            let report = tokio::time::timeout(PATIENCE, self.reports.recv()).await;
+            let report = tokio::time::timeout(TIMEOUT, self.reports.recv()).await;
             let report = report.context("no report")?.context("the agent is gone")?;
             if self.last.as_ref() != Some(&report) {
                 self.last = Some(report.clone());

@@ -96,7 +96,7 @@ async fn play(socket: TcpStream, medias: &[Media], packets: &broadcast::Sender<(
         );
         writer.lock().await.write_all(answer.as_bytes()).await?;
         if let Some(packets) = subscribed.take() {
-            playing.spawn(hand_on(packets, Arc::clone(&writer)));
+            playing.spawn(forward_packets(packets, Arc::clone(&writer)));
         }
         if method == "TEARDOWN" {
             break;
@@ -105,7 +105,7 @@ async fn play(socket: TcpStream, medias: &[Media], packets: &broadcast::Sender<(
     Ok(())
 }
 
-async fn hand_on(mut packets: broadcast::Receiver<(usize, Bytes)>, writer: Arc<Mutex<OwnedWriteHalf>>) {
+async fn forward_packets(mut packets: broadcast::Receiver<(usize, Bytes)>, writer: Arc<Mutex<OwnedWriteHalf>>) {
     while let Ok((track, packet)) = packets.recv().await {
         let mut framed = BytesMut::with_capacity(4 + packet.len());
         framed.put_slice(&[b'$', 2 * track as u8]);

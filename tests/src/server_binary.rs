@@ -30,7 +30,7 @@ const RELEASES_URL: &str = "https://github.com/bluenviron/mediamtx/releases/down
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The archive is about 30 MB.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(120);
-const LARGEST_ARCHIVE: u64 = 200 * 1024 * 1024;
+const MAX_ARCHIVE_BYTES: u64 = 200 * 1024 * 1024;
 
 /// A media server that is started as `path CONFIG.yml`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,14 +50,14 @@ pub enum ServerKind {
         version: String,
     },
     /// The mock server `mtxfleet-standin`, built from this crate.
-    StandIn,
+    Mock,
 }
 
 impl fmt::Display for ServerKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ServerKind::Real { version } => write!(f, "mediamtx {version}"),
-            ServerKind::StandIn => f.write_str("stand-in"),
+            ServerKind::Mock => f.write_str("stand-in"),
         }
     }
 }
@@ -74,7 +74,7 @@ pub fn find() -> anyhow::Result<ServerBinary> {
     match find_real()? {
         Ok(found) => Ok(found),
         Err(reasons) => {
-            let found = find_stand_in()?;
+            let found = find_mock()?;
             eprintln!("NOTICE: MediaMTX was not found, so the mock server {} is used instead:", found.path.display());
             for reason in reasons {
                 eprintln!("NOTICE:   {reason}");
@@ -119,16 +119,19 @@ pub fn find_real() -> anyhow::Result<Result<ServerBinary, Vec<String>>> {
 /// # Errors
 ///
 /// Fails if the mock server has not been built.
-pub fn find_stand_in() -> anyhow::Result<ServerBinary> {
+pub fn find_mock() -> anyhow::Result<ServerBinary> {
     let exe = env::current_exe().context("cannot determine the path of the running executable")?;
     exe.ancestors()
         .skip(1)
         .take(2)
         .map(|dir| dir.join("mtxfleet-standin"))
         .find(|candidate| candidate.is_file())
-        .map(|path| ServerBinary { path, kind: ServerKind::StandIn })
+        .map(|path| ServerBinary { path, kind: ServerKind::Mock })
         .with_context(|| {
-            format!("mtxfleet-standin was not found next to {}; run: cargo build -p mtxfleet-tests --bins", exe.display())
+            format!(
+                "mtxfleet-standin was not found next to {}; run: cargo build -p mtxfleet-tests --bins",
+                exe.display()
+            )
         })
 }
 
@@ -184,7 +187,7 @@ fn fetch_in_thread(name: String) -> anyhow::Result<(String, Vec<u8>)> {
             let mut response = client.get(&url).send().await?.error_for_status()?;
             let mut body = Vec::new();
             while let Some(chunk) = response.chunk().await? {
-                ensure!(body.len() as u64 + chunk.len() as u64 <= LARGEST_ARCHIVE, "{url} is too large");
+                ensure!(body.len() as u64 + chunk.len() as u64 <= MAX_ARCHIVE_BYTES, "{url} is too large");
                 body.extend_from_slice(&chunk);
             }
             Ok(body)

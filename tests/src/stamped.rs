@@ -20,10 +20,10 @@ pub const INTERVAL: Duration = Duration::from_millis(40);
 pub(crate) const TICKS: u32 = 3_600;
 
 /// The number of audio packets per video frame.
-const SOUNDS: u64 = 2;
+const AUDIO_PACKETS_PER_FRAME: u64 = 2;
 
 /// The number of frames between two metadata documents. This is longer than a handover waits for an idle track.
-const METADATA_EVERY: u64 = 80;
+const METADATA_INTERVAL: u64 = 80;
 
 /// The keyframe interval in frames.
 const GOP: u64 = 25;
@@ -49,7 +49,7 @@ pub struct Kind {
     /// Whether decode order differs from display order, which makes timestamps go backwards.
     pub b_frames: bool,
     /// Whether there is a G.711 audio track.
-    pub sound: bool,
+    pub audio: bool,
     /// Whether the last track is ONVIF metadata, which occasionally sends a document of several packets.
     pub metadata: bool,
 }
@@ -59,7 +59,7 @@ impl Kind {
     #[must_use]
     pub const fn nth(n: usize) -> Self {
         let codec = if n % 4 == 1 { VideoCodec::H265 } else { VideoCodec::H264 };
-        Self { codec, b_frames: n.is_multiple_of(2), sound: n % 4 >= 2, metadata: n % 8 == 7 }
+        Self { codec, b_frames: n.is_multiple_of(2), audio: n % 4 >= 2, metadata: n % 8 == 7 }
     }
 
     pub(crate) fn medias(self) -> Vec<Media> {
@@ -72,16 +72,16 @@ impl Kind {
             },
             VideoCodec::H265 => Media { media: "video", payload_type: 96, rtpmap: Some("H265/90000"), fmtp: None },
         };
-        let sound = Media { media: "audio", payload_type: 0, rtpmap: Some("PCMU/8000"), fmtp: None };
+        let audio = Media { media: "audio", payload_type: 0, rtpmap: Some("PCMU/8000"), fmtp: None };
         let metadata =
             Media { media: "application", payload_type: 107, rtpmap: Some("vnd.onvif.metadata/90000"), fmtp: None };
-        [Some(video), self.sound.then_some(sound), self.metadata.then_some(metadata)].into_iter().flatten().collect()
+        [Some(video), self.audio.then_some(audio), self.metadata.then_some(metadata)].into_iter().flatten().collect()
     }
 }
 
 /// A camera's initial RTP sequence number and timestamp. Tests choose them so that both wrap around.
 #[derive(Debug, Clone, Copy)]
-pub struct Begin {
+pub struct RtpStart {
     pub sequence: u16,
     pub timestamp: u32,
 }
@@ -91,13 +91,13 @@ pub struct Begin {
 pub struct Sent(Mutex<Vec<Arrival>>);
 
 impl Sent {
-    pub(crate) fn note(&self, picture: Arrival) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(picture);
+    pub(crate) fn note(&self, frame: Arrival) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(frame);
     }
 
     /// Returns all frames sent so far, indexed by their counter.
     #[must_use]
-    pub fn pictures(&self) -> Vec<Arrival> {
+    pub fn frames(&self) -> Vec<Arrival> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
@@ -114,7 +114,7 @@ impl StampedCamera {
     ///
     /// # Errors
     /// Fails if the server rejects the stream.
-    pub async fn start(server: SocketAddr, path: &str, kind: Kind, begin: Begin) -> Result<Self> {
+    pub async fn start(server: SocketAddr, path: &str, kind: Kind, begin: RtpStart) -> Result<Self> {
         let publisher = Publisher::start(server, path, &kind.medias()).await?;
         let sent = Arc::new(Sent::default());
         let noting = Arc::clone(&sent);
@@ -134,9 +134,9 @@ impl Drop for StampedCamera {
     }
 }
 
-async fn run(mut publisher: Publisher, kind: Kind, begin: Begin, sent: &Sent) -> Result<()> {
+async fn run(mut publisher: Publisher, kind: Kind, begin: RtpStart, sent: &Sent) -> Result<()> {
     let mut video = Packetiser { payload_type: 96, sequence: begin.sequence, ssrc: 0x51 };
-    let mut sound = Packetiser { payload_type: 0, sequence: begin.sequence, ssrc: 0x52 };
+    let mut audio = Packetiser { payload_type: 0, sequence: begin.sequence, ssrc: 0x52 };
     let mut metadata = Packetiser { payload_type: 107, sequence: begin.sequence, ssrc: 0x53 };
     let mut due = tokio::time::interval(INTERVAL);
     // Like a real camera, do not send faster to catch up after a delay.
@@ -149,23 +149,23 @@ async fn run(mut publisher: Publisher, kind: Kind, begin: Begin, sent: &Sent) ->
             (true, 0) => counter + 2,
             (true, _) => counter - 1,
         };
-        let nal = picture(kind.codec, counter);
-        let packets = picture_packets(kind.codec, &nal, begin.timestamp.wrapping_add(shown as u32 * TICKS), &mut video);
+        let nal = frame(kind.codec, counter);
+        let packets = frame_packets(kind.codec, &nal, begin.timestamp.wrapping_add(shown as u32 * TICKS), &mut video);
         let (first, second) = packets.split_at(packets.len() / 2);
         publisher.send(0, first).await?;
-        if kind.sound {
-            for piece in SOUNDS * counter..SOUNDS * (counter + 1) {
+        if kind.audio {
+            for piece in AUDIO_PACKETS_PER_FRAME * counter..AUDIO_PACKETS_PER_FRAME * (counter + 1) {
                 let packet =
-                    sound.packet(begin.timestamp.wrapping_add(piece as u32 * 160), false, &stamped(piece, 160));
+                    audio.packet(begin.timestamp.wrapping_add(piece as u32 * 160), false, &stamped(piece, 160));
                 publisher.send(1, [&packet]).await?;
             }
         }
-        if kind.metadata && counter.is_multiple_of(METADATA_EVERY) {
-            let document = stamped(counter / METADATA_EVERY, 900);
+        if kind.metadata && counter.is_multiple_of(METADATA_INTERVAL) {
+            let document = stamped(counter / METADATA_INTERVAL, 900);
             let timestamp = begin.timestamp.wrapping_add(counter as u32 * TICKS);
             let cut = document.chunks(FRAGMENT).enumerate();
             let packets: Vec<Bytes> = cut.map(|(n, piece)| metadata.packet(timestamp, n == 2, piece)).collect();
-            publisher.send(1 + usize::from(kind.sound), &packets).await?;
+            publisher.send(1 + usize::from(kind.audio), &packets).await?;
         }
         tokio::time::sleep(SPREAD).await;
         publisher.send(0, second).await?;
@@ -179,7 +179,7 @@ async fn run(mut publisher: Publisher, kind: Kind, begin: Begin, sent: &Sent) ->
 
 /// Builds a frame as a single slice NAL unit: the header followed by the stamped payload.
 #[must_use]
-pub fn picture(codec: VideoCodec, counter: u64) -> Vec<u8> {
+pub fn frame(codec: VideoCodec, counter: u64) -> Vec<u8> {
     let key = counter.is_multiple_of(GOP);
     let mut nal = match codec {
         VideoCodec::H264 => vec![if key { 0x65 } else { 0x41 }, SLICE],
@@ -191,15 +191,21 @@ pub fn picture(codec: VideoCodec, counter: u64) -> Vec<u8> {
 }
 
 /// Splits a frame into small packets, so that readers can join in the middle of it.
-pub fn picture_packets(codec: VideoCodec, nal: &[u8], timestamp: u32, to: &mut Packetiser) -> Vec<Bytes> {
+pub fn frame_packets(codec: VideoCodec, nal: &[u8], timestamp: u32, to: &mut Packetiser) -> Vec<Bytes> {
     fragments(codec, nal, timestamp, FRAGMENT, to)
 }
 
 /// Splits a NAL unit into fragmentation units with at most `max_bytes` of data each (RFC 6184 section 5.8, RFC 7798
 /// section 4.4.3). The NAL unit must need at least two.
-pub(crate) fn fragments(codec: VideoCodec, nal: &[u8], timestamp: u32, most: usize, to: &mut Packetiser) -> Vec<Bytes> {
+pub(crate) fn fragments(
+    codec: VideoCodec,
+    nal: &[u8],
+    timestamp: u32,
+    max_bytes: usize,
+    to: &mut Packetiser,
+) -> Vec<Bytes> {
     let header = if codec == VideoCodec::H264 { 1 } else { 2 };
-    let pieces: Vec<&[u8]> = nal[header..].chunks(most).collect();
+    let pieces: Vec<&[u8]> = nal[header..].chunks(max_bytes).collect();
     let last = pieces.len() - 1;
     let fragment = |(index, piece): (usize, &&[u8])| {
         let flags = if index == 0 { 0x80 } else { 0 } | if index == last { 0x40 } else { 0 };
@@ -229,7 +235,7 @@ fn stamped(counter: u64, length: usize) -> Vec<u8> {
 
 /// Returns the counter of an Annex B frame whose last NAL unit is the slice, or `None` if the frame is corrupted.
 #[must_use]
-pub fn counter_of_picture(annex_b: &[u8]) -> Option<u64> {
+pub fn frame_counter(annex_b: &[u8]) -> Option<u64> {
     let slice = annex_b.windows(3).rposition(|window| window == [0, 0, 1])? + 3;
     let header = annex_b[slice..].iter().position(|byte| *byte == SLICE)?;
     counter(&annex_b[slice + header + 1..])
@@ -256,16 +262,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stamp_is_read_from_what_is_whole_and_from_nothing_else() {
+    fn counter_is_read_only_from_intact_frames() {
         for codec in [VideoCodec::H264, VideoCodec::H265] {
             for number in [0, 1, 25, 77_777] {
                 let mut whole = vec![0, 0, 0, 1, 0x67, 9, 0, 0, 0, 1];
-                whole.extend(picture(codec, number));
-                assert_eq!(counter_of_picture(&whole), Some(number));
+                whole.extend(frame(codec, number));
+                assert_eq!(frame_counter(&whole), Some(number));
                 let mut damaged = whole.clone();
                 damaged.remove(200);
-                assert_eq!(counter_of_picture(&damaged), None);
-                assert_eq!(counter_of_picture(&whole[..whole.len() - 1]), None);
+                assert_eq!(frame_counter(&damaged), None);
+                assert_eq!(frame_counter(&whole[..whole.len() - 1]), None);
             }
         }
         assert_eq!(counter(&stamped(9, 160)), Some(9));

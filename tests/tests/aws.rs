@@ -9,14 +9,14 @@ use anyhow::{Context as _, Result, ensure};
 use mtxfleet_leader::random::Random;
 use mtxfleet_tests::aws_cloud::calls::Outcome;
 use mtxfleet_tests::aws_cloud::targets::{BalancerKind, TargetGroup};
-use mtxfleet_tests::aws_cloud::{Fault, Group, Pace};
-use mtxfleet_tests::lab::audience::{Audience, PerCamera};
-use mtxfleet_tests::lab::aws::{Aws, AwsSettings};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::cloud::CloudSettings;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Lab};
+use mtxfleet_tests::aws_cloud::{Fault, Group, Timings};
+use mtxfleet_tests::cluster::audience::{Audience, PerCamera};
+use mtxfleet_tests::cluster::aws::{Aws, AwsSettings};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::cloud::CloudSettings;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, TestCluster};
 use mtxfleet_tests::{notes, server_binary};
 use mtxfleet_wire::{DrainOutcome, DrainRecord};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -26,43 +26,43 @@ const COMPLETE: &str = "CompleteLifecycleAction";
 const TERMINATE: &str = "TerminateInstanceInAutoScalingGroup";
 
 /// Covers the launch, drain and lifecycle hooks of one instance.
-const WITHIN: Duration = Duration::from_secs(90);
+const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Frames that every worker must receive between two steps of a test.
-const AT_REST: usize = 25;
+const SETTLE_FRAMES: usize = 25;
 
 /// Starts a fleet with this many AWS instances. Viewers get two seconds to leave in a drain.
-async fn fleet(settings: AwsSettings, machines: usize) -> Lab {
+async fn fleet(settings: AwsSettings, machines: usize) -> TestCluster {
     fleet_with(settings, machines, "viewer_window = \"2s\"\nviewer_cut = \"1s\"\n").await
 }
 
-async fn fleet_with(settings: AwsSettings, machines: usize, drain: &str) -> Lab {
+async fn fleet_with(settings: AwsSettings, machines: usize, drain: &str) -> TestCluster {
     let node = Settings { drain: drain.to_owned(), plain_readers_are_viewers: true, ..Settings::default() };
-    let server = server_binary::find_stand_in().expect("built");
-    let builder = Lab::builder().cameras([CameraKind::H264]).settings(node).server(server).aws(settings);
-    let lab = builder.start().await.expect("the fleet starts");
+    let server = server_binary::find_mock().expect("built");
+    let builder = TestCluster::builder().cameras([CameraKind::H264]).settings(node).server(server).aws(settings);
+    let cluster = builder.start().await.expect("the fleet starts");
     if machines > 0 {
-        lab.aws().expect("it is configured").set_desired(machines).await.expect("in range");
-        lab.wait_aws_nodes(machines, WITHIN).await.expect("they serve");
+        cluster.aws().expect("it is configured").set_desired(machines).await.expect("in range");
+        cluster.wait_aws_nodes(machines, TEST_TIMEOUT).await.expect("they serve");
     }
-    lab
+    cluster
 }
 
 /// Returns the template's group with the shortest hook timeout that AWS allows, so that only the agent's heartbeats
 /// keep an instance waiting.
-fn impatient() -> Group {
+fn short_hook_group() -> Group {
     let mut group = AwsSettings::default().group;
     group.hooks.iter_mut().for_each(|hook| hook.heartbeat_timeout = Duration::from_secs(30));
     group
 }
 
 /// Starts two workers and this many viewers per camera.
-async fn readers(lab: &Lab, viewers: usize) -> Audience {
-    Audience::gather(lab, PerCamera { workers: 2, controls: 0, viewers }).await.expect("readers")
+async fn readers(cluster: &TestCluster, viewers: usize) -> Audience {
+    Audience::start(cluster, PerCamera { workers: 2, controls: 0, viewers }).await.expect("readers")
 }
 
 /// Returns the fault rates for the model's API, per thousand calls.
-fn troubles() -> Vec<(Fault, u64)> {
+fn fault_rates() -> Vec<(Fault, u64)> {
     vec![
         (Fault::Throttling, 100),
         (Fault::ResourceContention, 50),
@@ -71,8 +71,8 @@ fn troubles() -> Vec<(Fault, u64)> {
     ]
 }
 
-async fn busiest(lab: &Lab) -> (String, usize) {
-    lab.busiest_of_aws().await.expect("they read").swap_remove(0)
+async fn busiest(cluster: &TestCluster) -> (String, usize) {
+    cluster.aws_nodes_by_legs().await.expect("they read").swap_remove(0)
 }
 
 async fn nothing_was_lost(audience: Audience) -> Result<()> {
@@ -91,21 +91,21 @@ async fn wait_accepted(aws: &Aws, instance: &str, within: Duration) -> Result<Dr
     .await
     .with_context(|| format!("last lines of its log:\n{}", aws.log_of(instance)))?;
     // The group removes an instance shortly before its machine is powered off.
-    let words = wait_for(format!("{instance} to be off"), PATIENCE, async || {
-        aws.last_words().into_iter().find(|words| words.instance == instance).context("it runs")
+    let state = wait_for(format!("{instance} to be off"), TIMEOUT, async || {
+        aws.final_states().into_iter().find(|state| state.instance == instance).context("it runs")
     })
     .await?;
-    let record = words.drain.filter(|record| record.outcome == DrainOutcome::Completed);
+    let record = state.drain.filter(|record| record.outcome == DrainOutcome::Completed);
     let record = record.with_context(|| format!("the node was not drained:\n{}", aws.log_of(instance)))?;
     // One launch hook and one termination hook.
-    let times = aws.done(COMPLETE, instance);
+    let times = aws.executed_calls(COMPLETE, instance);
     ensure!(times == 2, "{times} hooks of {instance} were completed");
     Ok(record)
 }
 
 /// Waits until the desired, listed and running instance counts all equal `machines`.
 async fn wait_none_left_over(aws: &Aws, machines: usize) -> Result<()> {
-    wait_for("no machine to be left over", WITHIN, async || -> Result<()> {
+    wait_for("no machine to be left over", TEST_TIMEOUT, async || -> Result<()> {
         let (group, running) = (aws.group(), aws.running());
         let states: Vec<String> = group.instances.iter().map(|instance| instance.lifecycle_state()).collect();
         let counts = (group.desired as usize, group.instances.len(), running);
@@ -116,13 +116,13 @@ async fn wait_none_left_over(aws: &Aws, machines: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_launch_is_completed_when_the_node_serves_and_not_before() {
-    let _turn = lab::turn().await;
-    let lab = fleet(AwsSettings::default(), 0).await;
-    let aws = lab.aws().expect("it is configured");
+async fn launch_hook_is_completed_only_when_the_node_is_ready() {
+    let _turn = cluster::turn().await;
+    let cluster = fleet(AwsSettings::default(), 0).await;
+    let aws = cluster.aws().expect("it is configured");
     aws.hold_servers(true).expect("nothing is started");
     aws.set_desired(1).await.expect("in range");
-    let held = wait_for("an agent that waits for its server", PATIENCE, async || -> Result<String> {
+    let held = wait_for("an agent that waits for its server", TIMEOUT, async || -> Result<String> {
         let group = aws.group();
         let instance = group.instances.first().context("none yet")?;
         aws.api(&instance.id)?.member().await?;
@@ -130,40 +130,40 @@ async fn a_launch_is_completed_when_the_node_serves_and_not_before() {
         Ok(instance.id.clone())
     });
     let id = held.await.expect("it waits");
-    assert_eq!(aws.done(COMPLETE, &id), 0);
+    assert_eq!(aws.executed_calls(COMPLETE, &id), 0);
     aws.hold_servers(false).expect("it starts");
-    assert_eq!(lab.wait_aws_nodes(1, WITHIN).await.expect("it serves"), std::slice::from_ref(&id));
-    assert_eq!(aws.done(COMPLETE, &id), 1);
+    assert_eq!(cluster.wait_aws_nodes(1, TEST_TIMEOUT).await.expect("it serves"), std::slice::from_ref(&id));
+    assert_eq!(aws.executed_calls(COMPLETE, &id), 1);
 }
 
 /// Terminates two instances at once while API calls fail at random. The busiest node's agent is killed in the middle of
 /// its drain and restarts.
-pub async fn machines_are_drained_before_their_group_ends_them() {
-    let _turn = lab::turn().await;
-    let lab = fleet(AwsSettings::default(), 3).await;
-    let aws = lab.aws().expect("it is configured");
-    let audience = readers(&lab, 0).await;
-    let busiest = lab.busiest_of_aws().await.expect("they read");
+pub async fn instances_are_drained_before_their_group_terminates_them() {
+    let _turn = cluster::turn().await;
+    let cluster = fleet(AwsSettings::default(), 3).await;
+    let aws = cluster.aws().expect("it is configured");
+    let audience = readers(&cluster, 0).await;
+    let busiest = cluster.aws_nodes_by_legs().await.expect("they read");
     let [(killed, legs), (other, _), _] = &busiest[..] else { panic!("{busiest:?}") };
-    aws.server.cloud().faults.in_1000 = troubles();
+    aws.server.cloud().faults.per_thousand = fault_rates();
     let began = Instant::now();
     let is_killed = async {
         aws.replace(killed).await?;
-        let drains = wait_for("the drain to begin", PATIENCE, async || {
+        let drains = wait_for("the drain to begin", TIMEOUT, async || {
             aws.api(killed)?.drain_view().await?.context("the drain has not started")
         });
         drains.await.expect("it begins");
         aws.kill_agent(killed).expect("it runs");
-        wait_accepted(aws, killed, WITHIN).await
+        wait_accepted(aws, killed, TEST_TIMEOUT).await
     };
-    let is_let_be = async {
+    let is_undisturbed = async {
         aws.replace(other).await?;
-        wait_accepted(aws, other, WITHIN).await
+        wait_accepted(aws, other, TEST_TIMEOUT).await
     };
-    tokio::try_join!(is_killed, is_let_be).expect("drained, and its hook completed once");
+    tokio::try_join!(is_killed, is_undisturbed).expect("drained, and its hook completed once");
     let ended = began.elapsed();
     wait_none_left_over(aws, 3).await.expect("both instances were replaced");
-    audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
+    audience.wait_for_more(SETTLE_FRAMES, TIMEOUT).await.expect("frames");
     nothing_was_lost(audience).await.expect("no frame is lost");
     notes::ran(&format!(
         "two instances, one with {legs} workers, terminated by their group on the AWS model despite failing \
@@ -173,17 +173,17 @@ pub async fn machines_are_drained_before_their_group_ends_them() {
 
 /// Interrupts a spot instance. Workers must leave within ten seconds, and all readers before the instance is
 /// terminated.
-async fn takes_a_spot_machine_back(notice: Duration, viewers: usize) {
-    let _turn = lab::turn().await;
-    let pace = Pace { notice, ..Pace::quick() };
+async fn interrupt_spot_instance(notice: Duration, viewers: usize) {
+    let _turn = cluster::turn().await;
+    let pace = Timings { notice, ..Timings::quick() };
     let drain = "viewer_window = \"50s\"\nviewer_cut = \"10s\"\n";
-    let lab = fleet_with(AwsSettings { pace, ..AwsSettings::default() }, 2, drain).await;
-    let aws = lab.aws().expect("it is configured");
-    let audience = readers(&lab, viewers).await;
-    let (busiest, legs) = busiest(&lab).await;
+    let cluster = fleet_with(AwsSettings { pace, ..AwsSettings::default() }, 2, drain).await;
+    let aws = cluster.aws().expect("it is configured");
+    let audience = readers(&cluster, viewers).await;
+    let (busiest, legs) = busiest(&cluster).await;
     let (noticed, api) = (Instant::now(), aws.api(&busiest).expect("it runs"));
     aws.server.cloud().interrupt(&busiest);
-    wait_for("its workers to leave", PATIENCE, async || -> Result<()> {
+    wait_for("its workers to leave", TIMEOUT, async || -> Result<()> {
         let streams = api.streams().await?;
         let left = streams.iter().filter(|it| it.node == api.node).map(|it| it.stream.legs.len()).sum::<usize>();
         ensure!(left == 0, "{left} of {legs} remain");
@@ -194,52 +194,52 @@ async fn takes_a_spot_machine_back(notice: Duration, viewers: usize) {
     let moved = noticed.elapsed();
     let record = wait_accepted(aws, &busiest, notice).await.expect("drained before it is gone");
     let gone = noticed.elapsed();
-    let led_out = record.viewers_left + record.viewers_disconnected;
-    lab.wait_aws_nodes(2, WITHIN).await.expect("another takes its place");
-    audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
+    let viewers_gone = record.viewers_left + record.viewers_disconnected;
+    cluster.wait_aws_nodes(2, TEST_TIMEOUT).await.expect("another takes its place");
+    audience.wait_for_more(SETTLE_FRAMES, TIMEOUT).await.expect("frames");
     nothing_was_lost(audience).await.expect("no frame is lost");
     notes::ran(&format!(
-        "a spot notice of {notice:?}: {legs} workers moved in {moved:.1?}, {led_out} viewers left or were \
+        "a spot notice of {notice:?}: {legs} workers moved in {moved:.1?}, {viewers_gone} viewers left or were \
          disconnected, and the instance was terminated after {gone:.0?}"
     ));
     assert!(moved < Duration::from_secs(10), "{moved:?}");
-    assert!(gone < notice && (viewers == 0 || led_out > 0), "{record:#?}");
+    assert!(gone < notice && (viewers == 0 || viewers_gone > 0), "{record:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_spot_notice_moves_workers_within_ten_seconds_and_viewers_in_what_is_left() {
-    takes_a_spot_machine_back(Pace::default().notice, 6).await;
+async fn spot_notice_moves_workers_within_ten_seconds_and_then_viewers() {
+    interrupt_spot_instance(Timings::default().notice, 6).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_notice_of_thirty_seconds_is_enough_for_workers() {
-    takes_a_spot_machine_back(Duration::from_secs(30), 0).await;
+    interrupt_spot_instance(Duration::from_secs(30), 0).await;
 }
 
 /// The response to an instance's own termination call is lost, and a retry would decrement the desired capacity again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_come_and_go_and_their_machine_with_them_once() {
-    let _turn = lab::turn().await;
+async fn scale_in_terminates_once_despite_a_lost_response() {
+    let _turn = cluster::turn().await;
     let policy = CloudSettings::policy(4, Duration::from_secs(1), Duration::from_secs(6));
     let tables = format!("[orchestrator]\nenabled = true\n[distribution]\nmin = 2\nmax = 4\n{policy}");
-    let lab = fleet(AwsSettings { tables, ..AwsSettings::default() }, 2).await;
-    let aws = lab.aws().expect("it is configured");
-    aws.server.cloud().unsettled.second_end_decrements_again = true;
-    let audience = readers(&lab, 0).await;
-    let crowd: Vec<_> = (0..8).map(|_| lab.plain_reader("cam1")).collect();
-    lab.wait_aws_nodes(3, WITHIN).await.expect("one more is launched");
+    let cluster = fleet(AwsSettings { tables, ..AwsSettings::default() }, 2).await;
+    let aws = cluster.aws().expect("it is configured");
+    aws.server.cloud().undocumented.repeated_terminate_decrements = true;
+    let audience = readers(&cluster, 0).await;
+    let crowd: Vec<_> = (0..8).map(|_| cluster.plain_reader("cam1")).collect();
+    cluster.wait_aws_nodes(3, TEST_TIMEOUT).await.expect("one more is launched");
     assert_eq!(aws.group().desired, 3, "ten readers at four per node need three nodes");
 
-    aws.server.cloud().faults.next(TERMINATE, Fault::LostAnswer);
+    aws.server.cloud().faults.fail_next(TERMINATE, Fault::LostAnswer);
     let there: Vec<String> = aws.group().instances.into_iter().map(|instance| instance.id).collect();
     drop(crowd);
     wait_none_left_over(aws, 2).await.expect("one goes");
     let now = aws.group();
     let gone: Vec<&String> = there.iter().filter(|id| now.instance(id).is_none()).collect();
     let [gone] = gone[..] else { panic!("{gone:?} of {there:?}") };
-    wait_accepted(aws, gone, WITHIN).await.expect("drained, and its hook completed once");
-    assert_eq!(aws.done(TERMINATE, gone), 1);
-    audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
+    wait_accepted(aws, gone, TEST_TIMEOUT).await.expect("drained, and its hook completed once");
+    assert_eq!(aws.executed_calls(TERMINATE, gone), 1);
+    audience.wait_for_more(SETTLE_FRAMES, TIMEOUT).await.expect("frames");
     nothing_was_lost(audience).await.expect("no frame is lost");
     wait_none_left_over(aws, 2).await.expect("the size stays at two");
     notes::ran("a cluster that scaled out and in by one node on the AWS model, despite a lost response");
@@ -253,42 +253,42 @@ async fn is_answered(at: std::net::SocketAddr) -> std::io::Result<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drained_machine_stays_while_its_network_load_balancer_sends_newcomers() {
-    let _turn = lab::turn().await;
+async fn drained_instance_stays_while_its_nlb_still_routes_to_it() {
+    let _turn = cluster::turn().await;
     let targets = TargetGroup {
         deregistration_delay: Duration::from_secs(10),
         first_checks: Duration::from_secs(1),
         ..TargetGroup::new("rtsp", BalancerKind::Network, 8554)
     };
-    let settings = AwsSettings { group: impatient(), target_groups: vec![targets], ..AwsSettings::default() };
-    let lab = fleet(settings, 2).await;
-    let aws = lab.aws().expect("it is configured");
+    let settings = AwsSettings { group: short_hook_group(), target_groups: vec![targets], ..AwsSettings::default() };
+    let cluster = fleet(settings, 2).await;
+    let aws = cluster.aws().expect("it is configured");
     let balancer = aws.balancer().await.expect("a port");
-    let at = balancer.at;
-    wait_for("an answer through the balancer", PATIENCE, async || match is_answered(at).await {
+    let at = balancer.address;
+    wait_for("an answer through the balancer", TIMEOUT, async || match is_answered(at).await {
         Ok(true) => Ok(()),
         other => Err(format!("{other:?}")),
     })
     .await
     .expect("both are healthy");
     let (asked, unanswered) = (Arc::<AtomicU32>::default(), Arc::<AtomicU32>::default());
-    let (all, in_vain) = (Arc::clone(&asked), Arc::clone(&unanswered));
-    let newcomers = tokio::spawn(async move {
+    let (all, failures) = (Arc::clone(&asked), Arc::clone(&unanswered));
+    let probes = tokio::spawn(async move {
         loop {
             let answered = tokio::time::timeout(Duration::from_secs(5), is_answered(at)).await;
             all.fetch_add(1, Ordering::Relaxed);
-            in_vain.fetch_add(u32::from(!matches!(answered, Ok(Ok(true)))), Ordering::Relaxed);
+            failures.fetch_add(u32::from(!matches!(answered, Ok(Ok(true)))), Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     });
-    let audience = readers(&lab, 0).await;
-    let (busiest, _) = busiest(&lab).await;
+    let audience = readers(&cluster, 0).await;
+    let (busiest, _) = busiest(&cluster).await;
     let began = Instant::now();
     aws.replace(&busiest).await.expect("it is there");
-    wait_accepted(aws, &busiest, WITHIN * 2).await.expect("drained, and its hook completed once");
+    wait_accepted(aws, &busiest, TEST_TIMEOUT * 2).await.expect("drained, and its hook completed once");
     let stayed = began.elapsed();
     wait_none_left_over(aws, 2).await.expect("the instance was replaced");
-    newcomers.abort();
+    probes.abort();
     nothing_was_lost(audience).await.expect("no frame is lost");
     let (asked, unanswered) = (asked.load(Ordering::Relaxed), unanswered.load(Ordering::Relaxed));
     notes::ran(&format!(
@@ -301,29 +301,29 @@ async fn a_drained_machine_stays_while_its_network_load_balancer_sends_newcomers
 /// This environment variable sets the number of terminations in the test below. The target for a full run is 200.
 const TERMINATIONS: &str = "MTXFLEET_AWS_TERMINATIONS";
 const MACHINES: usize = 4;
-const AT_A_TIME: usize = 2;
+const CONCURRENCY: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machines_end_once_and_drained_whatever_fails_meanwhile() {
-    let _turn = lab::turn().await;
+async fn instances_are_drained_and_terminated_once_under_random_faults() {
+    let _turn = cluster::turn().await;
     let count = std::env::var(TERMINATIONS).map_or(6, |count| count.parse().expect("a number"));
     let seed = std::env::var("PROPTEST_RNG_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let mut random = Random::new(seed);
-    let group = Group { max: MACHINES as u32, ..impatient() };
-    let settings = AwsSettings { seed, group, slots: MACHINES + 2 * AT_A_TIME, ..AwsSettings::default() };
-    let lab = fleet(settings, MACHINES).await;
-    let aws = lab.aws().expect("it is configured");
-    let audience = readers(&lab, 0).await;
+    let group = Group { max: MACHINES as u32, ..short_hook_group() };
+    let settings = AwsSettings { seed, group, slots: MACHINES + 2 * CONCURRENCY, ..AwsSettings::default() };
+    let cluster = fleet(settings, MACHINES).await;
+    let aws = cluster.aws().expect("it is configured");
+    let audience = readers(&cluster, 0).await;
     let calls_before = {
         let mut cloud = aws.server.cloud();
-        cloud.faults.in_1000 = troubles();
+        cloud.faults.per_thousand = fault_rates();
         cloud.faults.lists_lag = Duration::from_secs(1);
         cloud.calls.len()
     };
     let (mut kills, mut with_workers, mut took) = (0, 0, Vec::new());
     while took.len() < count {
-        let mut chosen = lab.busiest_of_aws().await.expect("they read");
-        chosen.truncate(AT_A_TIME.min(count - took.len()));
+        let mut chosen = cluster.aws_nodes_by_legs().await.expect("they read");
+        chosen.truncate(CONCURRENCY.min(count - took.len()));
         let ends = chosen.iter().map(|(instance, legs)| {
             with_workers += usize::from(*legs > 0);
             let kill = random.one_in(2).then(|| Duration::from_millis(random.below(4_000)));
@@ -336,15 +336,15 @@ async fn machines_end_once_and_drained_whatever_fails_meanwhile() {
                     // The instance may already be gone.
                     _ = aws.kill_agent(instance);
                 }
-                wait_accepted(aws, instance, WITHIN).await?;
+                wait_accepted(aws, instance, TEST_TIMEOUT).await?;
                 anyhow::Ok(began.elapsed())
             }
         });
         let ended = futures::future::try_join_all(ends.collect::<Vec<_>>()).await;
         let number = took.len() + 1;
         took.extend(ended.unwrap_or_else(|error| panic!("seed {seed}, from termination {number} on: {error:#}")));
-        lab.wait_aws_nodes(MACHINES, WITHIN).await.expect("others take their places");
-        audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
+        cluster.wait_aws_nodes(MACHINES, TEST_TIMEOUT).await.expect("others take their places");
+        audience.wait_for_more(SETTLE_FRAMES, TIMEOUT).await.expect("frames");
     }
     wait_none_left_over(aws, MACHINES).await.unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
     nothing_was_lost(audience).await.unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
@@ -355,7 +355,7 @@ async fn machines_end_once_and_drained_whatever_fails_meanwhile() {
         (calls.len(), calls.iter().filter(|call| call.outcome != Outcome::Done).count())
     };
     notes::ran(&format!(
-        "{count} terminations on the AWS model, {AT_A_TIME} at a time (seed {seed}): {with_workers} with \
+        "{count} terminations on the AWS model, {CONCURRENCY} at a time (seed {seed}): {with_workers} with \
          workers, {kills} agents killed, {failed} of {calls} calls rejected or unanswered; each instance \
          was drained and its hook completed once, none was left over, and no frame was lost; median {:.0?}, \
          maximum {:.0?}",

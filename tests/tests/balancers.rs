@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_ai_client::{StreamConfig, Via};
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::agent::client;
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
-use mtxfleet_tests::lab::node::{Node, Settings};
-use mtxfleet_tests::lab::prober::Prober;
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::worker::Worker;
-use mtxfleet_tests::lab::{self, Builder, Lab, drain};
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::agent::client;
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::fleet_balancer::FleetBalancer;
+use mtxfleet_tests::cluster::node::{Node, Settings};
+use mtxfleet_tests::cluster::prober::Prober;
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::worker::Worker;
+use mtxfleet_tests::cluster::{self, Builder, TestCluster, drain};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_tests::{compare, notes};
 use mtxfleet_wire::{DrainOutcome, LegEnd, NodeId, Phase, Role};
@@ -25,18 +25,18 @@ use reqwest::Url;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-const DRAIN_WITHIN: Duration = Duration::from_secs(90);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// After a drain is requested, each balancer must stop routing to the node within this time.
-const OUT_WITHIN: Duration = Duration::from_millis(1_500);
+const MAX_REMOVAL_TIME: Duration = Duration::from_millis(1_500);
 
 /// A new node must receive readers within this time of becoming ready.
-const IN_WITHIN: Duration = Duration::from_secs(2);
+const MAX_JOIN_TIME: Duration = Duration::from_secs(2);
 
-const CUT_OFF_FOR: Duration = Duration::from_secs(15);
+const SUSPEND_DURATION: Duration = Duration::from_secs(15);
 
 /// Frames that every worker must receive between two drains.
-const AT_REST: usize = 50;
+const SETTLE_FRAMES: usize = 50;
 
 /// New connections are opened in `CROWDS` batches of `CROWD`, and each batch stays open briefly.
 const CROWDS: usize = 25;
@@ -49,99 +49,108 @@ async fn real(what: &str) -> Option<ServerBinary> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_balancers_use_a_launched_node_soon_and_a_draining_one_no_more_on_mediamtx() {
+async fn balancers_quickly_add_new_nodes_and_remove_draining_ones_on_mediamtx() {
     if let Some(server) = real("nodes that join and drain behind two balancers").await {
         nodes_come_and_go(server).await.expect("both follow");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_balancer_that_fails_in_any_phase_of_a_drain_costs_workers_no_frame_on_mediamtx() {
+async fn balancer_failure_in_any_drain_phase_loses_no_frames_on_mediamtx() {
     if let Some(server) = real("balancers that fail in a drain").await {
         balancers_fail(server).await.expect("nothing is lost");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_behind_a_balancer_loses_nothing_while_its_cameras_ingestion_node_drains_on_mediamtx() {
+async fn worker_behind_a_balancer_survives_an_ingestion_drain_on_mediamtx() {
     if let Some(server) = real("a worker that reaches only a balancer").await {
         a_camera_changes_nodes(server).await.expect("nothing is lost");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_behind_a_balancer_leaves_one_of_five_nodes_in_time_and_loses_nothing_on_mediamtx() {
+async fn worker_behind_a_balancer_leaves_one_of_five_nodes_without_loss_on_mediamtx() {
     if let Some(server) = real("a worker that reaches only a balancer in front of five nodes").await {
         one_of_five_drains(server).await.expect("nothing is lost");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_of_hls_goes_on_through_the_standby_and_both_are_reloaded_in_a_drain_on_mediamtx() {
+async fn hls_session_survives_balancer_failover_and_reload_in_a_drain_on_mediamtx() {
     if let Some(server) = real("an HLS session through two balancers").await {
         a_standby_takes_over(server).await.expect("the step completes");
     }
 }
 
 fn fleet(server: ServerBinary) -> Builder {
-    Lab::builder().cameras([CameraKind::H264]).settings(Settings::demo()).server(server)
+    TestCluster::builder().cameras([CameraKind::H264]).settings(Settings::demo()).server(server)
 }
 
 /// Starts a fleet whose drains wait for every balancer that polls the nodes, not just the test cluster's own HAProxy.
-async fn started(fleet: Builder) -> Result<Lab> {
-    let mut lab = fleet.start().await?;
-    let folder = lab.folder().to_owned();
-    let whoever_asks = |text: String| {
+async fn started(fleet: Builder) -> Result<TestCluster> {
+    let mut cluster = fleet.start().await?;
+    let directory = cluster.directory().to_owned();
+    let without_expected_pollers = |text: String| {
         let lines = text.lines().map(|line| if line.starts_with("expected_pollers") { "" } else { line });
         lines.collect::<Vec<_>>().join("\n")
     };
-    for node in &mut lab.nodes {
-        node.reconfigure(&folder, whoever_asks)?;
+    for node in &mut cluster.nodes {
+        node.reconfigure(&directory, without_expected_pollers)?;
         node.agent.process.signal(libc::SIGHUP);
     }
-    Ok(lab)
+    Ok(cluster)
 }
 
-async fn balanced(fleet: Builder) -> Result<(Lab, [FleetBalancer; 2], Vec<NodeId>)> {
-    let lab = started(fleet).await?;
-    let nodes: Vec<NodeId> = lab.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
+async fn balanced(fleet: Builder) -> Result<(TestCluster, [FleetBalancer; 2], Vec<NodeId>)> {
+    let cluster = started(fleet).await?;
+    let nodes: Vec<NodeId> = cluster.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
     // These tests check HAProxy's behaviour, so route RTSP through it too.
-    let start = |name| FleetBalancer::start_with(name, &lab, &nodes, &["--rtsp-by-haproxy"]);
+    let start = |name| FleetBalancer::start_with(name, &cluster, &nodes, &["--rtsp-by-haproxy"]);
     let balancers = tokio::try_join!(start("lb-1"), start("lb-2"))?;
-    Ok((lab, balancers.into(), nodes))
+    Ok((cluster, balancers.into(), nodes))
 }
 
 async fn nodes_come_and_go(server: ServerBinary) -> Result<()> {
-    let _turn = lab::turn_alone().await;
-    let (mut lab, balancers, _) = balanced(fleet(server)).await?;
+    let _turn = cluster::turn_alone().await;
+    let (mut cluster, balancers, _) = balanced(fleet(server)).await?;
     let gone = NodeId::new("dist-2")?;
     let mut probers = balancers.each_ref().map(|lb| Prober::start_at(lb.live, lb.statistics(), &gone));
     for prober in &mut probers {
-        prober.wait_given(PATIENCE).await?;
+        prober.wait_given(TIMEOUT).await?;
     }
-    let node = lab.node(&gone)?;
-    let (ordered, order) = (Instant::now(), drain::order(&node.agent, "test").await?);
-    drain::wait_phase(&node.agent, &order.drain, Phase::WorkerMigration, PATIENCE).await?;
+    let node = cluster.node(&gone)?;
+    let (ordered, order) = (Instant::now(), drain::request(&node.agent, "test").await?);
+    drain::wait_phase(&node.agent, &order.drain, Phase::WorkerMigration, TIMEOUT).await?;
     let mut out = Vec::new();
     for prober in probers {
         let last = prober.stop().await?.context("it had readers")?;
         out.push(last.saturating_duration_since(ordered));
     }
-    ensure!(out.iter().all(|out| *out < OUT_WITHIN), "the balancers stopped routing to the node only after {out:?}");
-    let (came, refused) = newcomers(node, &balancers).await?;
-    ensure!((came, refused) == (0, 0), "{came} of {} connections reached a drained node, and {refused} were refused", CROWDS * CROWD);
-    drain::follow(&node.agent, &order.drain, DRAIN_WITHIN, |_| {}).await?;
+    ensure!(
+        out.iter().all(|out| *out < MAX_REMOVAL_TIME),
+        "the balancers stopped routing to the node only after {out:?}"
+    );
+    let (came, refused) = open_new_connections(node, &balancers).await?;
+    ensure!(
+        (came, refused) == (0, 0),
+        "{came} of {} connections reached a drained node, and {refused} were refused",
+        CROWDS * CROWD
+    );
+    drain::follow(&node.agent, &order.drain, DRAIN_TIMEOUT, |_| {}).await?;
 
-    let taken = launched(&mut lab, &balancers).await?;
-    ensure!(taken < IN_WITHIN, "a new node waited {taken:?} for readers");
-    notes::ran(&format!("two balancers: a draining node was removed in {out:.2?}, and a new node was added {taken:.2?} after it \
-     became ready"));
+    let taken = launched(&mut cluster, &balancers).await?;
+    ensure!(taken < MAX_JOIN_TIME, "a new node waited {taken:?} for readers");
+    notes::ran(&format!(
+        "two balancers: a draining node was removed in {out:.2?}, and a new node was added {taken:.2?} after it \
+     became ready"
+    ));
     Ok(())
 }
 
 /// Opens new connections and returns how many reach this node and how many fail. One balancer is reloaded halfway
 /// through.
-async fn newcomers(node: &Node, balancers: &[FleetBalancer; 2]) -> Result<(usize, usize)> {
+async fn open_new_connections(node: &Node, balancers: &[FleetBalancer; 2]) -> Result<(usize, usize)> {
     let before = connections(node).await?;
     let (mut came, mut refused) = (0, 0);
     for crowd in 0..CROWDS {
@@ -151,7 +160,7 @@ async fn newcomers(node: &Node, balancers: &[FleetBalancer; 2]) -> Result<(usize
         let mut stay = Vec::new();
         for reader in 0..CROWD {
             let stream = format!("probe-{}", crowd * CROWD + reader);
-            match asks(balancers[reader % 2].live, &stream).await {
+            match connect_reader(balancers[reader % 2].live, &stream).await {
                 Ok(connection) => stay.push(connection),
                 Err(_) => refused += 1,
             }
@@ -162,11 +171,11 @@ async fn newcomers(node: &Node, balancers: &[FleetBalancer; 2]) -> Result<(usize
 }
 
 /// Sends an OPTIONS request for the stream and returns the open connection.
-async fn asks(balancer: SocketAddr, stream: &str) -> Result<TcpStream> {
+async fn connect_reader(balancer: SocketAddr, stream: &str) -> Result<TcpStream> {
     let mut connection = TcpStream::connect(balancer).await?;
     let request = format!("OPTIONS rtsp://{balancer}/{stream} RTSP/1.0\r\nCSeq: 1\r\n\r\n");
     connection.write_all(request.as_bytes()).await?;
-    let read = tokio::time::timeout(PATIENCE, connection.read(&mut [0; 512])).await??;
+    let read = tokio::time::timeout(TIMEOUT, connection.read(&mut [0; 512])).await??;
     ensure!(read > 0, "the connection was closed");
     Ok(connection)
 }
@@ -186,26 +195,26 @@ async fn connections(node: &Node) -> Result<BTreeSet<String>> {
 
 /// Replaces a dead node with a new one under another name. Returns the time from the new node being ready until both
 /// balancers have routed a connection to it.
-async fn launched(lab: &mut Lab, balancers: &[FleetBalancer; 2]) -> Result<Duration> {
-    let (folder, new) = (lab.folder().to_owned(), NodeId::new("dist-9")?);
-    let node = lab.node_mut(&NodeId::new("dist-3")?)?;
+async fn launched(cluster: &mut TestCluster, balancers: &[FleetBalancer; 2]) -> Result<Duration> {
+    let (directory, new) = (cluster.directory().to_owned(), NodeId::new("dist-9")?);
+    let node = cluster.node_mut(&NodeId::new("dist-3")?)?;
     node.agent.process.kill();
     node.server.process.kill();
-    node.reconfigure(&folder, |text| text.replace("id = \"dist-3\"", &format!("id = \"{new}\"")))?;
+    node.reconfigure(&directory, |text| text.replace("id = \"dist-3\"", &format!("id = \"{new}\"")))?;
     node.server.process.restart()?;
     node.server.wait_ready().await?;
     node.agent.process.restart()?;
     let ready = format!("{}/readyz", node.agent.url());
-    wait_for(format!("{new} to be ready"), PATIENCE, async || -> Result<()> {
+    wait_for(format!("{new} to be ready"), TIMEOUT, async || -> Result<()> {
         client().get(&ready).send().await?.error_for_status()?;
         Ok(())
     })
     .await?;
     let ready = Instant::now();
     for balancer in balancers {
-        wait_for(format!("readers at {new}"), PATIENCE, async || -> Result<()> {
+        wait_for(format!("readers at {new}"), TIMEOUT, async || -> Result<()> {
             for stream in 0..20 {
-                asks(balancer.live, &format!("probe-{stream}")).await?;
+                connect_reader(balancer.live, &format!("probe-{stream}")).await?;
             }
             let state = balancer.statistics().server(Role::Distribution, &new).await?;
             ensure!(state.total > 0, "{state:?}");
@@ -220,99 +229,100 @@ async fn launched(lab: &mut Lab, balancers: &[FleetBalancer; 2]) -> Result<Durat
 enum Fault {
     Crash,
     Reload,
-    CutOff,
+    Suspend,
 }
 
-const FAULTS: [Fault; 3] = [Fault::Crash, Fault::Reload, Fault::CutOff];
+const FAULTS: [Fault; 3] = [Fault::Crash, Fault::Reload, Fault::Suspend];
 
 async fn balancers_fail(server: ServerBinary) -> Result<()> {
-    let _turn = lab::turn_alone().await;
-    let (lab, mut balancers, nodes) = balanced(fleet(server)).await?;
-    let truth = lab.record_camera("cam1").await?;
+    let _turn = cluster::turn_alone().await;
+    let (cluster, mut balancers, nodes) = balanced(fleet(server)).await?;
+    let reference = cluster.record_camera("cam1").await?;
     let mut workers = Vec::new();
     for (number, balancer) in balancers.iter().enumerate() {
-        let config = lab.worker_config(&format!("worker-{number}"), "cam1");
+        let config = cluster.worker_config(&format!("worker-{number}"), "cam1");
         let url = format!("rtsp://{}", balancer.live);
         // With direct node addresses, the workers would bypass the balancers after their first move.
         workers.push(Worker::open(StreamConfig { url, via: Via::StableUrl, ..config }).await?);
     }
     let each = Phase::ALL.into_iter().flat_map(|phase| FAULTS.map(|fault| (phase, fault)));
     for (number, (phase, fault)) in each.enumerate() {
-        at_rest(&workers).await?;
-        let (busiest, _) = lab.legs().await?.swap_remove(0);
-        let agent = &lab.node(&busiest)?.agent;
-        let order = drain::order(agent, "test").await?;
-        drain::wait_phase(agent, &order.drain, phase, DRAIN_WITHIN).await?;
+        wait_settled(&workers).await?;
+        let (busiest, _) = cluster.legs().await?.swap_remove(0);
+        let agent = &cluster.node(&busiest)?.agent;
+        let order = drain::request(agent, "test").await?;
+        drain::wait_phase(agent, &order.drain, phase, DRAIN_TIMEOUT).await?;
         let balancer = &mut balancers[number % 2];
         match fault {
             Fault::Crash => balancer.crash(Duration::from_secs(2)).await?,
             Fault::Reload => balancer.reload().await?,
-            Fault::CutOff => balancer.cut_off(CUT_OFF_FOR).await?,
+            Fault::Suspend => balancer.suspend(SUSPEND_DURATION).await?,
         }
-        let record = drain::follow(agent, &order.drain, DRAIN_WITHIN, |_| {}).await?;
+        let record = drain::follow(agent, &order.drain, DRAIN_TIMEOUT, |_| {}).await?;
         ensure!(record.outcome == DrainOutcome::Completed, "{fault:?} in {phase}: {record:#?}");
         agent.undrain().await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
         for balancer in &balancers {
             balancer.wait_open(&nodes).await.with_context(|| format!("{fault:?} in {phase}"))?;
         }
     }
-    at_rest(&workers).await?;
-    judge(workers, truth).await?;
+    wait_settled(&workers).await?;
+    check_no_loss(workers, reference).await?;
     notes::ran("balancers killed, reloaded and suspended in each drain phase: workers lost no frames");
     Ok(())
 }
 
 async fn a_camera_changes_nodes(server: ServerBinary) -> Result<()> {
-    let _turn = lab::turn().await;
-    let builder = Lab::builder().ingestion(2).pulled([CameraKind::H264]).settings(Settings::demo()).server(server);
-    let lab = builder.start().await?;
+    let _turn = cluster::turn().await;
+    let builder =
+        TestCluster::builder().ingestion(2).pulled([CameraKind::H264]).settings(Settings::demo()).server(server);
+    let cluster = builder.start().await?;
     let (old, new) = (NodeId::new("ingest-1")?, NodeId::new("ingest-2")?);
-    lab.pull(&old, "cam1").await?;
-    lab.wait_owned("cam1", &old, PATIENCE).await?;
-    let truth = lab.record_camera("cam1").await?;
-    let (_balancer, worker) = behind_a_balancer(&lab).await?;
+    cluster.pull(&old, "cam1").await?;
+    cluster.wait_owned("cam1", &old, TIMEOUT).await?;
+    let reference = cluster.record_camera("cam1").await?;
+    let (_balancer, worker) = behind_a_balancer(&cluster).await?;
     let workers = vec![worker];
-    at_rest(&workers).await?;
+    wait_settled(&workers).await?;
 
-    let agent = &lab.node(&old)?.agent;
-    let order = drain::order(agent, "test").await?;
-    lab.pull(&new, "cam1").await?;
-    let record = drain::follow(agent, &order.drain, DRAIN_WITHIN, |_| {}).await?;
+    let agent = &cluster.node(&old)?.agent;
+    let order = drain::request(agent, "test").await?;
+    cluster.pull(&new, "cam1").await?;
+    let record = drain::follow(agent, &order.drain, DRAIN_TIMEOUT, |_| {}).await?;
     let all_moved = record.legs.iter().all(|leg| matches!(leg.how, LegEnd::Moved(_)));
     ensure!(record.outcome == DrainOutcome::Completed && all_moved, "{record:#?}");
-    at_rest(&workers).await?;
-    judge(workers, truth).await
+    wait_settled(&workers).await?;
+    check_no_loss(workers, reference).await
 }
 
 async fn one_of_five_drains(server: ServerBinary) -> Result<()> {
-    let _turn = lab::turn_alone().await;
-    let lab = started(fleet(server).distribution(5)).await?;
-    let truth = lab.record_camera("cam1").await?;
-    let (_balancer, worker) = behind_a_balancer(&lab).await?;
+    let _turn = cluster::turn_alone().await;
+    let cluster = started(fleet(server).distribution(5)).await?;
+    let reference = cluster.record_camera("cam1").await?;
+    let (_balancer, worker) = behind_a_balancer(&cluster).await?;
     let workers = vec![worker];
-    at_rest(&workers).await?;
+    wait_settled(&workers).await?;
 
-    let (home, _) = lab.legs().await?.swap_remove(0);
-    let record = drain::run(&lab.node(&home)?.agent, "test", DRAIN_WITHIN, |_| {}).await?;
+    let (home, _) = cluster.legs().await?.swap_remove(0);
+    let record = drain::run(&cluster.node(&home)?.agent, "test", DRAIN_TIMEOUT, |_| {}).await?;
     // Only the balancer knows the worker's new node. A worker that had stayed until the deadline would have been
     // disconnected.
     let has_moved = matches!(&record.legs[..], [leg] if leg.how == LegEnd::Moved(None));
     ensure!(record.outcome == DrainOutcome::Completed && has_moved, "{record:#?}");
-    at_rest(&workers).await?;
-    judge(workers, truth).await
+    wait_settled(&workers).await?;
+    check_no_loss(workers, reference).await
 }
 
 /// Starts a worker that can reach only this balancer, and no node, agent or Redis.
-async fn behind_a_balancer(lab: &Lab) -> Result<(FleetBalancer, Worker)> {
-    let nodes: Vec<NodeId> = lab.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
+async fn behind_a_balancer(cluster: &TestCluster) -> Result<(FleetBalancer, Worker)> {
+    let nodes: Vec<NodeId> = cluster.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
     let agents = Loopback::next().port()?.to_string();
-    let balancer = FleetBalancer::start_with("lb-1", lab, &nodes, &["--agents-bind", &agents]).await?;
+    let balancer = FleetBalancer::start_with("lb-1", cluster, &nodes, &["--agents-bind", &agents]).await?;
     let config = StreamConfig {
         url: format!("rtsp://{}", balancer.live),
         via: Via::StableUrl,
         agents: vec![format!("http://{agents}")],
         redis: None,
-        ..lab.worker_config("worker", "cam1")
+        ..cluster.worker_config("worker", "cam1")
     };
     let worker = Worker::open(config).await?;
     Ok((balancer, worker))
@@ -320,14 +330,14 @@ async fn behind_a_balancer(lab: &Lab) -> Result<(FleetBalancer, Worker)> {
 
 /// Simulates a player that can reach either balancer, through a floating IP address or two DNS records.
 async fn a_standby_takes_over(server: ServerBinary) -> Result<()> {
-    let _turn = lab::turn_alone().await;
+    let _turn = cluster::turn_alone().await;
     let drain = "viewer_window = \"15s\"\nviewer_cut = \"1s\"\n".to_owned();
     let fleet = fleet(server).settings(Settings { drain, ..Settings::demo() }).web().common_ports();
-    let (lab, balancers, _) = balanced(fleet).await?;
+    let (cluster, balancers, _) = balanced(fleet).await?;
     let players = balancers.each_ref().map(|balancer| balancer.players.map(|[hls, _]| hls));
     let [Some(active), Some(standby)] = players else { anyhow::bail!("they serve no players") };
 
-    let ask = async |url: Url| client().get(url).timeout(PATIENCE).send().await?.error_for_status();
+    let ask = async |url: Url| client().get(url).timeout(TIMEOUT).send().await?.error_for_status();
     let opened = ask(format!("http://{active}/cam1/index.m3u8").parse()?).await?;
     let address = opened.url().clone();
     let text = opened.text().await?;
@@ -336,8 +346,8 @@ async fn a_standby_takes_over(server: ServerBinary) -> Result<()> {
     let named = session.query_pairs().find(|(name, _)| name == "mtxfleet").map(|(_, node)| node.into_owned());
     let home = NodeId::new(named.with_context(|| format!("{session} names no node"))?)?;
 
-    let agent = &lab.node(&home)?.agent;
-    let order = drain::order(agent, "test").await?;
+    let agent = &cluster.node(&home)?.agent;
+    let order = drain::request(agent, "test").await?;
     for balancer in &balancers {
         balancer.reload().await?;
     }
@@ -346,29 +356,29 @@ async fn a_standby_takes_over(server: ServerBinary) -> Result<()> {
         ensure!(is_set, "{session}");
         ask(session.clone()).await.context("the session was interrupted")?;
     }
-    let record = drain::follow(agent, &order.drain, DRAIN_WITHIN, |_| {}).await?;
+    let record = drain::follow(agent, &order.drain, DRAIN_TIMEOUT, |_| {}).await?;
     ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
     notes::ran("two balancers, each reloaded during a drain: an HLS session continued through either");
     Ok(())
 }
 
-async fn at_rest(workers: &[Worker]) -> Result<()> {
+async fn wait_settled(workers: &[Worker]) -> Result<()> {
     for worker in workers {
-        let wanted = worker.frames() + AT_REST;
+        let wanted = worker.frames() + SETTLE_FRAMES;
         let more = async || if worker.frames() >= wanted { Ok(()) } else { Err(worker.frames()) };
-        wait_for(format!("{wanted} frames at {}", worker.id), DRAIN_WITHIN, more).await?;
+        wait_for(format!("{wanted} frames at {}", worker.id), DRAIN_TIMEOUT, more).await?;
     }
     Ok(())
 }
 
-async fn judge(workers: Vec<Worker>, truth: ReconnectingReader) -> Result<()> {
+async fn check_no_loss(workers: Vec<Worker>, reference: ReconnectingReader) -> Result<()> {
     let mut recordings = Vec::new();
     for worker in workers {
         recordings.push(worker.stop().await);
     }
-    let truth = truth.stop_when_level(recordings.iter().map(|recording| &recording.arrivals)).await;
+    let reference = reference.stop_when_caught_up(recordings.iter().map(|recording| &recording.arrivals)).await;
     for recording in recordings {
-        let found = compare::compare(&truth.arrivals, &recording.arrivals, recording.ended)?;
+        let found = compare::compare(&reference.arrivals, &recording.arrivals, recording.ended)?;
         ensure!(found.is_perfect(), "{found:#?} {:?} {:?}", recording.discontinuities, recording.counters);
     }
     Ok(())

@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use mtxfleet_leader::placement;
-use mtxfleet_tests::lab::camera::{Camera, CameraKind};
-use mtxfleet_tests::lab::camera_box::{CameraBox, PASSWORD, USER};
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Lab, programs};
+use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
+use mtxfleet_tests::cluster::camera_box::{CameraBox, PASSWORD, USER};
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, TestCluster, programs};
 use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::{MemberView, NodeId, Role, StreamName, StreamView};
@@ -21,47 +21,47 @@ const NAMES: [&str; 8] =
     ["gate", "yard", "site/north", "site/south", "site/east", "site/west", "site/roof", "site/cellar"];
 
 /// Returns an inventory entry for an unreachable camera.
-fn away() -> String {
+fn unreachable_camera() -> String {
     format!(
         "[[camera]]\nname = \"away\"\nurl = \"rtsp://127.0.0.1:1/away\"\nuser = \"{USER}\"\npassword = \"{PASSWORD}\"\n"
     )
 }
 
 /// A node is declared dead after about 5 s, and its cameras are taken over immediately. A busy machine is slower.
-const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(90);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(90);
 
 type Owners = BTreeMap<StreamName, NodeId>;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cameras_are_placed_put_back_taken_over_and_moved_on_mediamtx() {
+async fn cameras_are_placed_restored_taken_over_and_moved_on_mediamtx() {
     let found = tokio::task::spawn_blocking(server_binary::find_real).await.expect("no panic");
     match found.expect("MEDIAMTX_BIN works, when it is set") {
-        Ok(server) => a_life_of_cameras(server).await.expect("the check passes"),
+        Ok(server) => camera_lifecycle(server).await.expect("the check passes"),
         Err(reasons) => notes::skipped("pulled cameras on MediaMTX itself", &reasons.join("; ")),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cameras_are_placed_put_back_taken_over_and_moved_on_the_stand_in() {
-    a_life_of_cameras(server_binary::find_stand_in().expect("built")).await.expect("the check passes");
+async fn cameras_are_placed_restored_taken_over_and_moved_on_the_mock() {
+    camera_lifecycle(server_binary::find_mock().expect("built")).await.expect("the check passes");
 }
 
-async fn a_life_of_cameras(server: ServerBinary) -> Result<()> {
-    let _turn = lab::turn().await;
+async fn camera_lifecycle(server: ServerBinary) -> Result<()> {
+    let _turn = cluster::turn().await;
     let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
     let settings = Settings { cameras, ..Settings::default() };
-    let builder = Lab::builder().ingestion(3).distribution(1).settings(settings).server(server);
-    let mut lab = builder.start().await?;
-    notes::ran(&format!("pulled cameras in a whole fleet, on {}", lab.server.kind));
-    let the_box = CameraBox::start(lab.folder(), &lab.logs()).await?;
-    let inventory = lab.folder().join("cameras.toml");
+    let builder = TestCluster::builder().ingestion(3).distribution(1).settings(settings).server(server);
+    let mut cluster = builder.start().await?;
+    notes::ran(&format!("pulled cameras in a whole fleet, on {}", cluster.server.kind));
+    let the_box = CameraBox::start(cluster.directory(), &cluster.logs()).await?;
+    let inventory = cluster.directory().join("cameras.toml");
 
     // The unreachable camera comes first, to check that it does not delay the others.
-    replace(&inventory, &(away() + &the_box.inventory(NAMES)))?;
-    let all = nodes(&lab);
-    let placed = wait_placed(&lab, &all, TAKEN_OVER_WITHIN).await.context("at first")?;
-    wait_for("the unreachable camera to be named", PATIENCE, async || -> Result<()> {
-        let members = members(&lab).await?;
+    replace(&inventory, &(unreachable_camera() + &the_box.inventory(NAMES)))?;
+    let all = nodes(&cluster);
+    let placed = wait_placed(&cluster, &all, TAKEOVER_TIMEOUT).await.context("at first")?;
+    wait_for("the unreachable camera to be named", TIMEOUT, async || -> Result<()> {
+        let members = members(&cluster).await?;
         let named = members.iter().filter_map(|member| member.cameras.as_ref());
         ensure!(named.clone().any(|report| report.unreachable.first.iter().any(|name| name.as_str() == "away")));
         Ok(())
@@ -69,49 +69,51 @@ async fn a_life_of_cameras(server: ServerBinary) -> Result<()> {
     .await?;
 
     let restarted = NodeId::new("ingest-1")?;
-    let node = lab.node_mut(&restarted)?;
+    let node = cluster.node_mut(&restarted)?;
     node.server.process.kill();
     node.server.process.restart()?;
     node.server.wait_ready().await?;
-    assert_eq!(wait_placed(&lab, &all, TAKEN_OVER_WITHIN).await.context("MediaMTX was killed")?, placed);
+    assert_eq!(wait_placed(&cluster, &all, TAKEOVER_TIMEOUT).await.context("MediaMTX was killed")?, placed);
 
     let killed = NodeId::new("ingest-2")?;
     // This camera's registry entry must be removed even though its node stays down.
-    let at = lab.node(&killed)?.server.at.rtsp.to_string();
-    let published = Camera::start("published", CameraKind::H264, &at, &lab.logs())?;
-    wait_for("the published camera in the registry", PATIENCE, async || -> Result<()> {
-        let owned = registered(&lab, &killed).await?;
+    let at = cluster.node(&killed)?.server.at.rtsp.to_string();
+    let published = Camera::start("published", CameraKind::H264, &at, &cluster.logs())?;
+    wait_for("the published camera in the registry", TIMEOUT, async || -> Result<()> {
+        let owned = registered(&cluster, &killed).await?;
         ensure!(owned.iter().any(|name| name == "published"), "{owned:?}");
         Ok(())
     })
     .await?;
-    let node = lab.node_mut(&killed)?;
+    let node = cluster.node_mut(&killed)?;
     node.agent.process.kill();
     node.server.process.kill();
     let left: BTreeSet<NodeId> = all.iter().filter(|node| **node != killed).cloned().collect();
-    let without = wait_placed(&lab, &left, TAKEN_OVER_WITHIN).await.context("a node was killed")?;
-    says_taken(&lab, &killed).await?;
+    let without = wait_placed(&cluster, &left, TAKEOVER_TIMEOUT).await.context("a node was killed")?;
+    wait_takeover_event(&cluster, &killed).await?;
     drop(published);
-    wait_for("no entry of the killed node in the registry", PATIENCE, async || -> Result<()> {
-        let owned = registered(&lab, &killed).await?;
+    wait_for("no entry of the killed node in the registry", TIMEOUT, async || -> Result<()> {
+        let owned = registered(&cluster, &killed).await?;
         ensure!(owned.is_empty(), "{owned:?}");
         Ok(())
     })
     .await?;
 
-    let node = lab.node_mut(&killed)?;
+    let node = cluster.node_mut(&killed)?;
     node.server.process.restart()?;
     node.server.wait_ready().await?;
     node.restart_agent().await?;
     // During the move, every camera must be streaming from some node at all times.
     let mut gaps: BTreeSet<&str> = BTreeSet::new();
-    let back = wait_for("the restarted node to get its share of the cameras", TAKEN_OVER_WITHIN, async || -> Result<Owners> {
-        let streams = streams(&lab, &all).await?;
-        let is_nowhere = |name: &&&str| !streams.iter().any(|s| s.stream.flowing && s.stream.name.as_str() == **name);
-        gaps.extend(NAMES.iter().filter(is_nowhere));
-        is_placed(&lab, &all).await
-    })
-    .await?;
+    let back =
+        wait_for("the restarted node to get its share of the cameras", TAKEOVER_TIMEOUT, async || -> Result<Owners> {
+            let streams = streams(&cluster, &all).await?;
+            let is_nowhere =
+                |name: &&&str| !streams.iter().any(|s| s.stream.flowing && s.stream.name.as_str() == **name);
+            gaps.extend(NAMES.iter().filter(is_nowhere));
+            is_placed(&cluster, &all).await
+        })
+        .await?;
     assert_eq!(gaps, BTreeSet::new(), "these cameras were briefly not streaming from any node");
     assert_eq!(back, placed);
     let share = placement::bound(NAMES.len() + 1, all.len());
@@ -122,23 +124,23 @@ async fn a_life_of_cameras(server: ServerBinary) -> Result<()> {
     let gate = format!("[[camera]]\nname = \"gate\"\nurl = \"rtsp://{USER}:{PASSWORD}@127.0.0.1:1/x\"\n");
     let twice = the_box.inventory(["yard", "yard"]);
     let good = the_box.inventory(NAMES.into_iter().filter(|name| !["gate", "yard"].contains(name)));
-    replace(&inventory, &(gate + &away() + &twice + &good))?;
+    replace(&inventory, &(gate + &unreachable_camera() + &twice + &good))?;
     let left_out = [StreamName::new("gate")?, StreamName::new("yard")?];
-    said(&lab, "camera.url", &left_out).await.context("wrong entries")?;
-    assert_eq!(is_placed(&lab, &all).await?, placed);
+    wait_inventory_problem(&cluster, "camera.url", &left_out).await.context("wrong entries")?;
+    assert_eq!(is_placed(&cluster, &all).await?, placed);
 
     // If the file cannot be parsed, the last valid inventory stays in effect.
     replace(&inventory, "[[camera\n")?;
-    said(&lab, "no valid TOML", &left_out).await.context("a truncated file")?;
-    assert_eq!(is_placed(&lab, &all).await?, placed);
-    says_no_password(&lab).await
+    wait_inventory_problem(&cluster, "no valid TOML", &left_out).await.context("a truncated file")?;
+    assert_eq!(is_placed(&cluster, &all).await?, placed);
+    check_no_password_leak(&cluster).await
 }
 
 /// Waits until every ingestion node reports an inventory problem containing `what`, and has applied all entries except
 /// `left_out`.
-async fn said(lab: &Lab, what: &str, left_out: &[StreamName]) -> Result<()> {
-    wait_for("the inventory problem to be reported", PATIENCE, async || -> Result<()> {
-        for member in members(lab).await?.iter().filter(|member| is_ingestion(member)) {
+async fn wait_inventory_problem(cluster: &TestCluster, what: &str, left_out: &[StreamName]) -> Result<()> {
+    wait_for("the inventory problem to be reported", TIMEOUT, async || -> Result<()> {
+        for member in members(cluster).await?.iter().filter(|member| is_ingestion(member)) {
             let report = member.cameras.as_ref().context("no report")?;
             ensure!(report.problem.as_ref().is_some_and(|problem| problem.contains(what)), "{report:?}");
             ensure!(report.wrong.first == left_out, "{report:?}");
@@ -149,8 +151,8 @@ async fn said(lab: &Lab, what: &str, left_out: &[StreamName]) -> Result<()> {
     .await
 }
 
-fn nodes(lab: &Lab) -> BTreeSet<NodeId> {
-    lab.of_role(Role::Ingestion).map(|node| node.id.clone()).collect()
+fn nodes(cluster: &TestCluster) -> BTreeSet<NodeId> {
+    cluster.of_role(Role::Ingestion).map(|node| node.id.clone()).collect()
 }
 
 fn is_ingestion(member: &MemberView) -> bool {
@@ -159,19 +161,19 @@ fn is_ingestion(member: &MemberView) -> bool {
 
 /// Replaces the file atomically, as an operator's tools would.
 fn replace(path: &Path, text: &str) -> Result<()> {
-    let beside = path.with_extension("new");
-    std::fs::write(&beside, text)?;
-    Ok(std::fs::rename(beside, path)?)
+    let temporary = path.with_extension("new");
+    std::fs::write(&temporary, text)?;
+    Ok(std::fs::rename(temporary, path)?)
 }
 
-async fn members(lab: &Lab) -> Result<Vec<MemberView>> {
-    Ok(lab.node(&NodeId::new("dist-1")?)?.agent.fleet().await?.members)
+async fn members(cluster: &TestCluster) -> Result<Vec<MemberView>> {
+    Ok(cluster.node(&NodeId::new("dist-1")?)?.agent.fleet().await?.members)
 }
 
 /// Returns the streams that a node owns according to the registry.
-async fn registered(lab: &Lab, owner: &NodeId) -> Result<Vec<String>> {
-    let mut redis = lab.redis.as_ref().context("the cluster has no Redis")?.connect().await?;
-    let key = mtxfleet_wire::RegistryKeys::new(&lab::CLUSTER.parse()?).streams();
+async fn registered(cluster: &TestCluster, owner: &NodeId) -> Result<Vec<String>> {
+    let mut redis = cluster.redis.as_ref().context("the cluster has no Redis")?.connect().await?;
+    let key = mtxfleet_wire::RegistryKeys::new(&cluster::CLUSTER.parse()?).streams();
     let streams: BTreeMap<String, String> = redis::cmd("HGETALL").arg(&key).query_async(&mut redis).await?;
     let owned = |text: &String| -> Result<bool> {
         let record: mtxfleet_wire::StreamRecord = serde_json::from_str(text)?;
@@ -187,18 +189,20 @@ async fn registered(lab: &Lab, owner: &NodeId) -> Result<Vec<String>> {
 }
 
 /// Returns the streams that these nodes own, as the distribution node sees them.
-async fn streams(lab: &Lab, nodes: &BTreeSet<NodeId>) -> Result<Vec<StreamView>> {
-    let streams = lab.node(&NodeId::new("dist-1")?)?.agent.streams().await?;
+async fn streams(cluster: &TestCluster, nodes: &BTreeSet<NodeId>) -> Result<Vec<StreamView>> {
+    let streams = cluster.node(&NodeId::new("dist-1")?)?.agent.streams().await?;
     Ok(streams.into_iter().filter(|view| view.stream.owned && nodes.contains(&view.node)).collect())
 }
 
-async fn wait_placed(lab: &Lab, nodes: &BTreeSet<NodeId>, bound: Duration) -> Result<Owners> {
-    wait_for(format!("every camera to flow at its place among {nodes:?}"), bound, async || is_placed(lab, nodes).await)
-        .await
+async fn wait_placed(cluster: &TestCluster, nodes: &BTreeSet<NodeId>, timeout: Duration) -> Result<Owners> {
+    wait_for(format!("every camera to flow at its place among {nodes:?}"), timeout, async || {
+        is_placed(cluster, nodes).await
+    })
+    .await
 }
 
 /// Checks that every camera streams from its assigned node and from no other.
-async fn is_placed(lab: &Lab, nodes: &BTreeSet<NodeId>) -> Result<Owners> {
+async fn is_placed(cluster: &TestCluster, nodes: &BTreeSet<NodeId>) -> Result<Owners> {
     let mut names: Vec<StreamName> = NAMES.iter().map(|name| StreamName::new(*name)).collect::<Result<_, _>>()?;
     names.push(StreamName::new("away")?);
     let mut expected = placement::place(&names, nodes);
@@ -209,7 +213,7 @@ async fn is_placed(lab: &Lab, nodes: &BTreeSet<NodeId>) -> Result<Owners> {
     expected.retain(|name, _| name.as_str() != "away");
     let mut seen = Owners::new();
     let is_published = |view: &StreamView| view.stream.name.as_str() == "published";
-    for view in streams(lab, nodes).await?.into_iter().filter(|view| !is_published(view)) {
+    for view in streams(cluster, nodes).await?.into_iter().filter(|view| !is_published(view)) {
         ensure!(view.stream.flowing, "{} does not flow at {}", view.stream.name, view.node);
         let other = seen.insert(view.stream.name.clone(), view.node.clone());
         ensure!(other.is_none(), "{} is at {} and at {other:?}", view.stream.name, view.node);
@@ -219,11 +223,11 @@ async fn is_placed(lab: &Lab, nodes: &BTreeSet<NodeId>) -> Result<Owners> {
 }
 
 /// Waits for a `camera.taken` event that names the killed node.
-async fn says_taken(lab: &Lab, killed: &NodeId) -> Result<()> {
-    let redis = lab.redis.as_ref().context("the cluster has no Redis")?.url();
+async fn wait_takeover_event(cluster: &TestCluster, killed: &NodeId) -> Result<()> {
+    let redis = cluster.redis.as_ref().context("the cluster has no Redis")?.url();
     let mut connection = redis::Client::open(redis)?.get_multiplexed_async_connection().await?;
-    let key = mtxfleet_wire::RegistryKeys::new(&lab::CLUSTER.parse()?).event_log();
-    wait_for("the event camera.taken", PATIENCE, async || -> Result<()> {
+    let key = mtxfleet_wire::RegistryKeys::new(&cluster::CLUSTER.parse()?).event_log();
+    wait_for("the event camera.taken", TIMEOUT, async || -> Result<()> {
         let log: Vec<(String, Vec<String>)> =
             redis::cmd("XRANGE").arg(&key).arg("-").arg("+").query_async(&mut connection).await?;
         let from = format!("\"from\":\"{killed}\"");
@@ -237,15 +241,15 @@ async fn says_taken(lab: &Lab, killed: &NodeId) -> Result<()> {
 
 /// Checks that the camera password, in plain text or Base64, does not appear in logs, state files, API responses (which
 /// include all gossip), command output or Redis.
-async fn says_no_password(lab: &Lab) -> Result<()> {
+async fn check_no_password_leak(cluster: &TestCluster) -> Result<()> {
     let mut texts: Vec<(String, Vec<u8>)> = Vec::new();
-    let mut folders = vec![lab.folder().to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder)? {
+    let mut directories = vec![cluster.directory().to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory)? {
             let path = entry?.path();
             let is_source = path.file_name().is_some_and(|name| name == "cameras.toml" || name == "camera-box.yml");
             match path.is_dir() {
-                true => folders.push(path),
+                true => directories.push(path),
                 false if is_source => {}
                 // A file may be replaced or removed during the scan.
                 false => texts.push((path.display().to_string(), std::fs::read(&path).unwrap_or_default())),
@@ -253,9 +257,9 @@ async fn says_no_password(lab: &Lab) -> Result<()> {
         }
     }
     ensure!(
-        texts.iter().any(|(place, _)| place.contains("ingest-1/state")),
+        texts.iter().any(|(location, _)| location.contains("ingest-1/state")),
         "no agent state was found in {:?}",
-        lab.folder()
+        cluster.directory()
     );
     let client = reqwest::Client::new();
     let pages = [
@@ -270,7 +274,7 @@ async fn says_no_password(lab: &Lab) -> Result<()> {
         "v1/orchestrators",
         "page.json?all=1",
     ];
-    for node in &lab.nodes {
+    for node in &cluster.nodes {
         for page in pages.into_iter().chain(["v1/decisions", "v1/availability", "v1/recordings/gate", "v1/workers", ""])
         {
             let url = format!("{}/{page}", node.agent.url());
@@ -279,12 +283,12 @@ async fn says_no_password(lab: &Lab) -> Result<()> {
         for command in ["streams", "status", "availability", "decisions", "workers"] {
             let program = programs::of_workspace("mtxfleet")?;
             let mut run = tokio::process::Command::new(program);
-            run.args([command, "--agent", &node.agent.url()]).env("MTXFLEET_TOKEN", &lab.token);
+            run.args([command, "--agent", &node.agent.url()]).env("MTXFLEET_TOKEN", &cluster.token);
             let output = run.kill_on_drop(true).output().await?;
             texts.push((format!("mtxfleet {command}"), [output.stdout, output.stderr].concat()));
         }
     }
-    let mut redis = lab.redis.as_ref().context("the cluster has no Redis")?.connect().await?;
+    let mut redis = cluster.redis.as_ref().context("the cluster has no Redis")?.connect().await?;
     // Disable compression, so that DUMP returns searchable text.
     let _: String = redis::cmd("CONFIG").arg(&["SET", "rdbcompression", "no"]).query_async(&mut redis).await?;
     let keys: Vec<String> = redis::cmd("KEYS").arg("*").query_async(&mut redis).await?;
@@ -294,10 +298,10 @@ async fn says_no_password(lab: &Lab) -> Result<()> {
         texts.push((key, dump.unwrap_or_default()));
     }
     let basic = base64::engine::general_purpose::STANDARD.encode(format!("{USER}:{PASSWORD}"));
-    for (place, text) in texts {
+    for (location, text) in texts {
         for secret in [PASSWORD, &basic] {
             let holds = text.windows(secret.len()).any(|part| part == secret.as_bytes());
-            ensure!(!holds, "{place} contains the camera password");
+            ensure!(!holds, "{location} contains the camera password");
         }
     }
     Ok(())

@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use mtxfleet_tests::lab::audience::{Audience, PerCamera};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::cloud::CloudSettings;
-use mtxfleet_tests::lab::cycles;
-use mtxfleet_tests::lab::leadership;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::redis::Keeps;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Lab};
+use mtxfleet_tests::cluster::audience::{Audience, PerCamera};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::cloud::CloudSettings;
+use mtxfleet_tests::cluster::cycles;
+use mtxfleet_tests::cluster::leadership;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::redis::Persistence;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, TestCluster};
 use mtxfleet_tests::{notes, server_binary};
 use mtxfleet_wire::Role;
 use serde_json::json;
@@ -26,14 +26,15 @@ const PER_NODE: u32 = 4;
 /// Covers a whole scaling cycle (windows, launch and drain) on a busy machine.
 const CYCLE: Duration = Duration::from_secs(120);
 
-async fn lab_with(cloud: CloudSettings, redis: Keeps) -> Lab {
+async fn start_cluster(cloud: CloudSettings, redis: Persistence) -> TestCluster {
     let settings = Settings {
         drain: "viewer_window = \"2s\"\nviewer_cut = \"1s\"\n".to_owned(),
         plain_readers_are_viewers: true,
         ..Settings::default()
     };
-    let server = server_binary::find_stand_in().expect("built");
-    let builder = Lab::builder().cameras([CameraKind::H264]).settings(settings).server(server).redis(Some(redis));
+    let server = server_binary::find_mock().expect("built");
+    let builder =
+        TestCluster::builder().cameras([CameraKind::H264]).settings(settings).server(server).redis(Some(redis));
     builder.cloud(cloud).start().await.expect("the fleet starts")
 }
 
@@ -42,37 +43,41 @@ fn settings() -> CloudSettings {
 }
 
 /// Starts `count` plain readers and waits until each receives frames.
-async fn viewers(lab: &Lab, count: usize) -> Vec<ReconnectingReader> {
-    let viewers: Vec<_> = (0..count).map(|_| lab.plain_reader("cam1")).collect();
+async fn viewers(cluster: &TestCluster, count: usize) -> Vec<ReconnectingReader> {
+    let viewers: Vec<_> = (0..count).map(|_| cluster.plain_reader("cam1")).collect();
     for viewer in &viewers {
         let receives = async || if viewer.receives() { Ok(()) } else { Err("nothing") };
-        wait_for("frames at a viewer", PATIENCE, receives).await.expect("frames");
+        wait_for("frames at a viewer", TIMEOUT, receives).await.expect("frames");
     }
     viewers
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_cycles_of_growing_and_shrinking_by_an_operators_commands_cost_workers_no_frame() {
-    let _turn = lab::turn().await;
+async fn two_scaling_cycles_with_the_exec_driver_lose_no_frames() {
+    let _turn = cluster::turn().await;
     let each = PerCamera { workers: 2, controls: 1, viewers: 0 };
     let steady = 3;
     let by_commands = std::process::Command::new("curl").arg("--version").output().is_ok();
     if !by_commands {
-        notes::skipped("the exec cloud on a whole fleet", "curl is not installed, so the local driver was used instead");
+        notes::skipped(
+            "the exec cloud on a whole fleet",
+            "curl is not installed, so the local driver was used instead",
+        );
     }
-    let cloud = CloudSettings { by_commands, ..cycles::cloud(steady) };
-    let builder = Lab::builder().cameras([CameraKind::H264WithBFrames]).settings(cycles::settings()).cloud(cloud);
-    let lab = builder.start().await.expect("the fleet starts");
-    let audience = Audience::gather(&lab, each).await.expect("readers");
+    let cloud = CloudSettings { exec_driver: by_commands, ..cycles::cloud(steady) };
+    let builder =
+        TestCluster::builder().cameras([CameraKind::H264WithBFrames]).settings(cycles::settings()).cloud(cloud);
+    let cluster = builder.start().await.expect("the fleet starts");
+    let audience = Audience::start(&cluster, each).await.expect("readers");
     let mut done = Vec::new();
     for number in 1..=2 {
-        let cycle = cycles::run(&lab, &audience).await;
+        let cycle = cycles::run(&cluster, &audience).await;
         done.push(cycle.unwrap_or_else(|error| panic!("cycle {number}: {error:#}")));
     }
     let results = audience.finish().await.expect("the frames can be compared");
     notes::ran(&format!(
         "two scaling cycles with the exec driver, on {}: {done:?}; plain readers lost {} frames",
-        lab.server.kind,
+        cluster.server.kind,
         results.lost_by_control()
     ));
     assert_eq!(results.workers.len(), 2);
@@ -83,18 +88,23 @@ async fn two_cycles_of_growing_and_shrinking_by_an_operators_commands_cost_worke
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_step_of_the_load_reaches_the_cloud_a_second_after_its_window() {
-    let _turn = lab::turn().await;
-    let lab = lab_with(CloudSettings { max: 6, ..settings() }, Keeps::Nothing).await;
+async fn load_step_reaches_the_cloud_within_a_second_of_its_window() {
+    let _turn = cluster::turn().await;
+    let cluster = start_cluster(CloudSettings { max: 6, ..settings() }, Persistence::Nothing).await;
     // Only the time of the request is measured, so the cloud does not need to launch anything.
-    lab.cloud().expect("it is configured").faults(&json!({ "launch_nothing": true })).await.expect("the simulated cloud accepts the faults");
-    let mut crowd = viewers(&lab, 8).await;
+    cluster
+        .cloud()
+        .expect("it is configured")
+        .faults(&json!({ "launch_nothing": true }))
+        .await
+        .expect("the simulated cloud accepts the faults");
+    let mut crowd = viewers(&cluster, 8).await;
     // With an empty Redis, the first leader waits for one lease period before it acts.
-    leadership::wait_reason(&lab, Role::Distribution, "ask for 2 node(s)", PATIENCE).await.expect("it decides");
+    leadership::wait_reason(&cluster, Role::Distribution, "ask for 2 node(s)", TIMEOUT).await.expect("it decides");
     let mut late = Vec::new();
     for size in 3..=6 {
-        let step: Vec<_> = (0..PER_NODE).map(|_| lab.plain_reader("cam1")).collect();
-        let asked = cycles::asked_after(&lab, &step, size).await.expect("it is configured");
+        let step: Vec<_> = (0..PER_NODE).map(|_| cluster.plain_reader("cam1")).collect();
+        let asked = cycles::asked_after(&cluster, &step, size).await.expect("it is configured");
         late.push(asked.saturating_sub(UP_WINDOW));
         crowd.extend(step);
     }
@@ -105,15 +115,15 @@ async fn a_step_of_the_load_reaches_the_cloud_a_second_after_its_window() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_killed_orchestrator_did_not_get_is_asked_for_once_by_its_successor() {
-    let _turn = lab::turn().await;
-    let lab = lab_with(settings(), Keeps::Nothing).await;
-    let cloud = lab.cloud().expect("it is configured");
-    let leader = wait_for("a leader", CYCLE, async || lab.cloud_leader().await).await.expect("elected");
+async fn successor_repeats_a_killed_orchestrators_request_once() {
+    let _turn = cluster::turn().await;
+    let cluster = start_cluster(settings(), Persistence::Nothing).await;
+    let cloud = cluster.cloud().expect("it is configured");
+    let leader = wait_for("a leader", CYCLE, async || cluster.cloud_leader().await).await.expect("elected");
     // The cloud fails the call, which has the same effect as the caller dying before making it.
     cloud.faults(&json!({ "fail_desired": true })).await.expect("the simulated cloud accepts the faults");
-    let crowd = viewers(&lab, 10).await;
-    leadership::wait_reason(&lab, Role::Distribution, "the cloud failed", CYCLE).await.expect("the request failed");
+    let crowd = viewers(&cluster, 10).await;
+    leadership::wait_reason(&cluster, Role::Distribution, "the cloud failed", CYCLE).await.expect("the request failed");
     cloud.kill(&leader.id, "agent").expect("it runs");
     cloud.faults(&json!({})).await.expect("the simulated cloud accepts the faults");
     let killed = Instant::now();
@@ -127,38 +137,38 @@ async fn what_a_killed_orchestrator_did_not_get_is_asked_for_once_by_its_success
     notes::ran(&format!("a successor asked the cloud {:.1?} after the kill", killed.elapsed()));
     drop(crowd);
     // Without readers the cluster scales in again. It must never have more than three instances.
-    let mut most = 0;
+    let mut peak = 0;
     wait_for("the minimum size", CYCLE, async || -> Result<()> {
         let group = cloud.group().await?;
-        most = most.max(group.instances.len());
+        peak = peak.max(group.instances.len());
         ensure!(group.desired == 2 && group.instances.len() == 2, "{group:?}");
         Ok(())
     })
     .await
     .expect("it shrinks");
-    assert_eq!(most, 3, "the cluster must not scale out twice");
+    assert_eq!(peak, 3, "the cluster must not scale out twice");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_redis_nothing_shrinks_the_cluster_still_grows_and_all_catches_up_afterwards() {
-    let _turn = lab::turn().await;
-    let mut lab = lab_with(settings(), Keeps::Everything).await;
-    let crowd = viewers(&lab, 10).await;
-    lab.wait_cloud_nodes(3, CYCLE).await.expect("it grows");
-    lab.redis.as_mut().expect("it is configured").process.kill();
+async fn without_redis_the_cluster_scales_out_but_not_in() {
+    let _turn = cluster::turn().await;
+    let mut cluster = start_cluster(settings(), Persistence::Everything).await;
+    let crowd = viewers(&cluster, 10).await;
+    cluster.wait_cloud_nodes(3, CYCLE).await.expect("it grows");
+    cluster.redis.as_mut().expect("it is configured").process.kill();
     drop(crowd);
     // Wait for twice the scale-in window.
     let until = Instant::now() + 2 * DOWN_WINDOW;
     while Instant::now() < until {
-        let group = lab.cloud().expect("it is configured").group().await.expect("it answers");
+        let group = cluster.cloud().expect("it is configured").group().await.expect("it answers");
         assert_eq!((group.desired, group.instances.len()), (3, 3), "nothing shrinks without Redis");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    let crowd = viewers(&lab, 14).await;
-    lab.wait_cloud_nodes(4, CYCLE).await.expect("it grows without Redis");
-    assert_eq!(lab.cloud().expect("it is configured").group().await.expect("it answers").desired, 4);
-    lab.redis.as_mut().expect("it is configured").restart().await.expect("Redis is back");
+    let crowd = viewers(&cluster, 14).await;
+    cluster.wait_cloud_nodes(4, CYCLE).await.expect("it grows without Redis");
+    assert_eq!(cluster.cloud().expect("it is configured").group().await.expect("it answers").desired, 4);
+    cluster.redis.as_mut().expect("it is configured").restart().await.expect("Redis is back");
     drop(crowd);
-    let cloud = lab.cloud().expect("it is configured");
+    let cloud = cluster.cloud().expect("it is configured");
     cloud.wait_size(2, 2 * CYCLE).await.expect("the cluster scales in once Redis is back");
 }

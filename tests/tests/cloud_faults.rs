@@ -4,20 +4,20 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::cloud::CloudSettings;
-use mtxfleet_tests::lab::leadership::wait_reason;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::redis::Keeps;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, CLUSTER, Lab, programs};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::cloud::CloudSettings;
+use mtxfleet_tests::cluster::leadership::wait_reason;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::redis::Persistence;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, CLUSTER, TestCluster, programs};
 use mtxfleet_tests::{notes, server_binary};
-use mtxfleet_wire::{DecisionView, OrchestratorView, Role, StandingView};
+use mtxfleet_wire::{DecisionView, ElectionStatusView, OrchestratorView, Role};
 use serde_json::json;
 
 const ROLE: Role = Role::Distribution;
-const WITHIN: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 const DOWN_WINDOW: Duration = Duration::from_secs(4);
 const BOOT_DEADLINE: Duration = Duration::from_secs(8);
 
@@ -32,14 +32,14 @@ const READERS: usize = 13;
 const WANTED: u32 = 4;
 
 /// Returns the orchestrator's state as the ingestion node sees it.
-async fn orchestrator(lab: &Lab) -> Result<OrchestratorView> {
-    lab.of_role(Role::Ingestion).next().context("there is none")?.agent.orchestrator(ROLE).await
+async fn orchestrator(cluster: &TestCluster) -> Result<OrchestratorView> {
+    cluster.of_role(Role::Ingestion).next().context("there is none")?.agent.orchestrator(ROLE).await
 }
 
-async fn wait_group(lab: &Lab, desired: u32, instances: usize) {
+async fn wait_group(cluster: &TestCluster, desired: u32, instances: usize) {
     let what = format!("{instances} instances where {desired} are desired");
-    let there = wait_for(what, WITHIN, async || -> Result<()> {
-        let group = lab.cloud()?.group().await?;
+    let there = wait_for(what, TEST_TIMEOUT, async || -> Result<()> {
+        let group = cluster.cloud()?.group().await?;
         ensure!((group.desired, group.instances.len()) == (desired, instances), "{group:?}");
         Ok(())
     });
@@ -47,8 +47,8 @@ async fn wait_group(lab: &Lab, desired: u32, instances: usize) {
 }
 
 /// Returns the decisions that orchestrators wrote to the registry, oldest first.
-async fn decided(lab: &Lab) -> Result<Vec<DecisionView>> {
-    let mut connection = lab.redis.as_ref().context("it is not configured")?.connect().await?;
+async fn decided(cluster: &TestCluster) -> Result<Vec<DecisionView>> {
+    let mut connection = cluster.redis.as_ref().context("it is not configured")?.connect().await?;
     let key = format!("mtxfleet:{{{CLUSTER}}}:decisions");
     let entries: redis::streams::StreamRangeReply =
         redis::cmd("XRANGE").arg(key).arg("-").arg("+").query_async(&mut connection).await?;
@@ -57,8 +57,8 @@ async fn decided(lab: &Lab) -> Result<Vec<DecisionView>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_missing_and_all_ends_right() {
-    let _turn = lab::turn().await;
+async fn scaling_converges_despite_a_faulty_cloud_and_a_frozen_leader() {
+    let _turn = cluster::turn().await;
     let settings = CloudSettings {
         max: 6,
         spare_slots: 4,
@@ -71,14 +71,14 @@ async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_m
         plain_readers_are_viewers: true,
         ..Settings::default()
     };
-    let server = server_binary::find_stand_in().expect("built");
-    let builder = Lab::builder().cameras([CameraKind::H264]).server(server).settings(node);
-    let lab = builder.redis(Some(Keeps::Nothing)).cloud(settings).start().await.expect("the fleet starts");
-    let cloud = lab.cloud().expect("it is configured");
-    let frozen = wait_for("a leader", PATIENCE, async || lab.cloud_leader().await).await.expect("elected");
-    let planned = wait_for("a plan", PATIENCE, async || orchestrator(&lab).await?.plan.context("none"));
+    let server = server_binary::find_mock().expect("built");
+    let builder = TestCluster::builder().cameras([CameraKind::H264]).server(server).settings(node);
+    let cluster = builder.redis(Some(Persistence::Nothing)).cloud(settings).start().await.expect("the fleet starts");
+    let cloud = cluster.cloud().expect("it is configured");
+    let frozen = wait_for("a leader", TIMEOUT, async || cluster.cloud_leader().await).await.expect("elected");
+    let planned = wait_for("a plan", TIMEOUT, async || orchestrator(&cluster).await?.plan.context("none"));
     let old_plan = planned.await.expect("planned").id;
-    let nodes = lab.cloud_nodes().await.expect("listed");
+    let nodes = cluster.cloud_nodes().await.expect("listed");
     let other = nodes.into_iter().find(|node| node.id != frozen.id).expect("two");
 
     // Freeze the leader, make the cloud return partial listings, and put thirteen readers on a node sized for four. The
@@ -94,8 +94,8 @@ async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_m
     let frozen_at = Instant::now();
     let crowd: Vec<_> =
         (0..READERS).map(|_| ReconnectingReader::start(&format!("rtsp://{}/cam1", other.rtsp))).collect();
-    let acts = wait_for("another to act", PATIENCE, async || -> Result<Option<u64>> {
-        let view = orchestrator(&lab).await?;
+    let acts = wait_for("another to act", TIMEOUT, async || -> Result<Option<u64>> {
+        let view = orchestrator(&cluster).await?;
         let follows = view.leader.as_ref() == Some(&other.id) && view.epoch > Some(old_plan.epoch);
         ensure!(follows, "{:?} leads, epoch {:?}", view.leader, view.epoch);
         Ok(view.epoch)
@@ -105,40 +105,43 @@ async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_m
     assert!(followed <= AFTER_FREEZE, "another acted only after {followed:?}");
 
     // The orchestrator must not request anything based on a partial listing.
-    wait_reason(&lab, ROLE, "does not say that these are all", WITHIN).await.expect("it is reported");
-    wait_reason(&lab, ROLE, "ask for 4 node(s)", WITHIN).await.expect("it is reported");
-    assert_eq!(cloud.said("told how many").expect("a log"), Vec::<String>::new());
+    wait_reason(&cluster, ROLE, "does not say that these are all", TEST_TIMEOUT).await.expect("it is reported");
+    wait_reason(&cluster, ROLE, "ask for 4 node(s)", TEST_TIMEOUT).await.expect("it is reported");
+    assert_eq!(cloud.log_lines("told how many").expect("a log"), Vec::<String>::new());
 
     // The cloud accepts the desired capacity but launches nothing. It keeps the frozen instance, so one extra is
     // requested. Then its calls also fail and are throttled.
     cloud.faults(&and_kept(json!({ "launch_nothing": true }))).await.expect("the simulated cloud accepts the faults");
-    wait_reason(&lab, ROLE, "it is needed", WITHIN).await.expect("it is reported");
-    wait_group(&lab, WANTED + 1, 2).await;
-    cloud.faults(&and_kept(json!({ "fail": 2, "throttle": 1, "launch_nothing": true }))).await.expect("the simulated cloud accepts the faults");
-    wait_reason(&lab, ROLE, "failed, as told", WITHIN).await.expect("it is reported");
-    wait_reason(&lab, ROLE, "too many calls, as told", WITHIN).await.expect("it is reported");
+    wait_reason(&cluster, ROLE, "it is needed", TEST_TIMEOUT).await.expect("it is reported");
+    wait_group(&cluster, WANTED + 1, 2).await;
+    cloud
+        .faults(&and_kept(json!({ "fail": 2, "throttle": 1, "launch_nothing": true })))
+        .await
+        .expect("the simulated cloud accepts the faults");
+    wait_reason(&cluster, ROLE, "failed, as told", TEST_TIMEOUT).await.expect("it is reported");
+    wait_reason(&cluster, ROLE, "too many calls, as told", TEST_TIMEOUT).await.expect("it is reported");
     let why = "the cloud has 2 instances where 5 are desired, and has launched none";
-    wait_reason(&lab, ROLE, why, WITHIN).await.expect("it is reported");
+    wait_reason(&cluster, ROLE, why, TEST_TIMEOUT).await.expect("it is reported");
 
     // The cloud launches two instances for each one requested.
     cloud.faults(&and_kept(json!({ "launch_twice": true }))).await.expect("the simulated cloud accepts the faults");
-    wait_group(&lab, WANTED + 1, 8).await;
+    wait_group(&cluster, WANTED + 1, 8).await;
     cloud.faults(&kept).await.expect("the simulated cloud accepts the faults");
-    wait_reason(&lab, ROLE, "instances where 5 are desired", WITHIN).await.expect("it is reported");
-    let told = cloud.said("told how many").expect("a log").len();
-    assert!(told <= 3, "{told} capacity requests were made");
+    wait_reason(&cluster, ROLE, "instances where 5 are desired", TEST_TIMEOUT).await.expect("it is reported");
+    let requests = cloud.log_lines("told how many").expect("a log").len();
+    assert!(requests <= 3, "{requests} capacity requests were made");
 
     // The frozen leader's plan belongs to an expired term.
     while frozen_at.elapsed() < FROZEN_FOR {
-        assert_eq!(orchestrator(&lab).await.expect("it answers").epoch, epoch, "one term, all along");
+        assert_eq!(orchestrator(&cluster).await.expect("it answers").epoch, epoch, "one term, all along");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     let frozen_for = frozen_at.elapsed();
     cloud.signal_node(&frozen.id, libc::SIGCONT).expect("it is there");
-    wait_for("the one that was frozen to follow", PATIENCE, async || -> Result<()> {
+    wait_for("the one that was frozen to follow", TIMEOUT, async || -> Result<()> {
         let view = frozen.api.orchestrator(ROLE).await?;
         // The node is idle if it is the first to be drained.
-        let follows = matches!(view.standing, StandingView::Following | StandingView::Idle);
+        let follows = matches!(view.standing, ElectionStatusView::Following | ElectionStatusView::Idle);
         ensure!(follows && view.epoch == epoch, "{:?}, epoch {:?}: {}", view.standing, view.epoch, view.why);
         let plan = view.plan.context("it knows of one")?.id;
         ensure!(plan.epoch > old_plan.epoch, "it obeys {plan}");
@@ -149,14 +152,14 @@ async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_m
 
     // Only four of the eight nodes are needed, so the surplus is drained one node at a time.
     cloud.faults(&json!({})).await.expect("the simulated cloud accepts the faults");
-    wait_group(&lab, WANTED, WANTED as usize).await;
-    lab.wait_cloud_nodes(WANTED as usize, WITHIN).await.expect("all of them serve");
-    let started = cloud.said("starting").expect("a log");
+    wait_group(&cluster, WANTED, WANTED as usize).await;
+    cluster.wait_cloud_nodes(WANTED as usize, TEST_TIMEOUT).await.expect("all of them serve");
+    let started = cloud.log_lines("starting").expect("a log");
     assert_eq!(started.len(), 2 + 6, "three were missing, and the cloud launched each twice: {started:#?}");
     drop(crowd);
 
     // Each term had one orchestrator, and no decision was written under a term after the next one began.
-    let decided = decided(&lab).await.expect("kept");
+    let decided = decided(&cluster).await.expect("kept");
     for pair in decided.iter().filter(|decision| decision.role == ROLE).collect::<Vec<_>>().windows(2) {
         let in_order = pair[0].epoch < pair[1].epoch || (pair[0].epoch, &pair[0].by) == (pair[1].epoch, &pair[1].by);
         assert!(in_order, "{:#?}", pair);
@@ -165,7 +168,7 @@ async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_m
     assert_eq!((&last.by, last.epoch), (&other.id, epoch), "one term, to the end");
 
     let shown = tokio::process::Command::new(programs::of_workspace("mtxfleet").expect("built"))
-        .args(["decisions", "--role", "distribution", "--last", "200", "--agent", &lab.nodes[0].agent.url()])
+        .args(["decisions", "--role", "distribution", "--last", "200", "--agent", &cluster.nodes[0].agent.url()])
         .output()
         .await
         .expect("it runs");

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::operator::mtxfleet;
-use mtxfleet_tests::lab::process::{Process, Recipe};
-use mtxfleet_tests::lab::python::Python;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, CLUSTER, Lab, programs};
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::operator::mtxfleet;
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
+use mtxfleet_tests::cluster::python::Python;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, CLUSTER, TestCluster, programs};
 use mtxfleet_tests::manual::{self, Line};
 use mtxfleet_tests::notes;
 use mtxfleet_wire::{FleetView, NodeId, NodeState, Role};
@@ -22,7 +22,7 @@ use super::aws_contract::{install_moto, start_moto};
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// The prefixes of the commands that this file runs.
-const HERE: [&str; 9] = [
+const RUN_HERE: [&str; 9] = [
     "mtxfleet ",
     "target/debug/mtxfleet ",
     "sudo systemctl start mtxfleet-lb",
@@ -36,7 +36,7 @@ const HERE: [&str; 9] = [
 
 /// Commands that other tests cover: the command's prefix, the test's file, and text that the file must contain. Empty
 /// text means the command itself.
-const ELSEWHERE: &[(&str, &str, &str)] = &[
+const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
     ("make demo", "tests/tests/documented.rs", "\"mtxfleet-demo\""),
     ("make test", ".ci/run", "exec make test"),
     ("make deb", "Makefile", "image-test: deb"),
@@ -70,7 +70,7 @@ const ELSEWHERE: &[(&str, &str, &str)] = &[
 ];
 
 /// Commands that run until they are stopped, each with output that shows that it works.
-const STAY: [(&str, &str); 5] = [
+const LONG_RUNNING: [(&str, &str); 5] = [
     ("mtxfleet balancer", "Loading success"),
     ("mtxfleet relay", "streams are at rtsp://"),
     ("mtxfleet decisions --follow", "distribution"),
@@ -79,7 +79,7 @@ const STAY: [(&str, &str); 5] = [
 ];
 
 /// A simulation takes 30 seconds of CPU time in an unoptimised build.
-const ENDS_WITHIN: Duration = Duration::from_secs(300);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The placeholders in the AWS CLI commands, and their replacements for moto.
 const ON_MOTO: [(&str, &str); 5] = [
@@ -119,12 +119,12 @@ fn commands() -> Vec<Line> {
 }
 
 fn elsewhere(command: &str) -> Option<&'static (&'static str, &'static str, &'static str)> {
-    ELSEWHERE.iter().find(|(begins, ..)| command.starts_with(begins))
+    TESTED_ELSEWHERE.iter().find(|(begins, ..)| command.starts_with(begins))
 }
 
 /// # Panics
 /// Panics if a command has no test.
-pub fn no_command_of_the_manual_is_without_a_test() {
+pub fn every_command_in_the_manual_has_a_test() {
     let read = |file: &str| std::fs::read_to_string(Path::new(ROOT).join(file)).expect(file);
     let commands = commands();
     for Line { page, text } in &commands {
@@ -136,14 +136,17 @@ pub fn no_command_of_the_manual_is_without_a_test() {
             None => {
                 // Commands that run here must not use absolute paths outside /etc/mtxfleet.
                 let is_foreign = |word: &str| word.starts_with('/') && !word.starts_with("/etc/mtxfleet");
-                let is_here = HERE.iter().any(|begins| text.starts_with(begins));
+                let is_here = RUN_HERE.iter().any(|begins| text.starts_with(begins));
                 let is_good = is_here && !text.split_whitespace().any(is_foreign);
                 assert!(is_good, "{page}: {text}: name the test that runs this command in tests/tests/documented.rs");
             }
         }
     }
-    for (begins, ..) in ELSEWHERE {
-        assert!(commands.iter().any(|line| line.text.starts_with(begins)), "{begins}: this command is no longer in the manual");
+    for (begins, ..) in TESTED_ELSEWHERE {
+        assert!(
+            commands.iter().any(|line| line.text.starts_with(begins)),
+            "{begins}: this command is no longer in the manual"
+        );
     }
     for page in manual::commands(Path::new(ROOT)).iter().filter(|line| is_of_aws(line)).map(|line| &line.page) {
         assert!(read(page).contains("never in an account"), "{page} does not say that AWS's commands were never run");
@@ -151,27 +154,27 @@ pub fn no_command_of_the_manual_is_without_a_test() {
 }
 
 /// The working directory for the commands. It holds the files that they refer to, like `/etc/mtxfleet` on a real node.
-struct Desk<'a> {
-    lab: &'a Lab,
-    folder: tempfile::TempDir,
+struct Shell<'a> {
+    cluster: &'a TestCluster,
+    directory: tempfile::TempDir,
     typed: usize,
 }
 
-impl<'a> Desk<'a> {
-    fn new(lab: &'a Lab) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let at = |name: &str| folder.path().join(name);
+impl<'a> Shell<'a> {
+    fn new(cluster: &'a TestCluster) -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let at = |name: &str| directory.path().join(name);
         std::fs::create_dir(at("distribution"))?;
         for (node, file) in [("ingest-1", "agent.toml"), ("dist-1", "distribution/agent.toml")] {
-            std::fs::copy(lab.folder().join(node).join("mtxfleet.toml"), at(file))?;
+            std::fs::copy(cluster.directory().join(node).join("mtxfleet.toml"), at(file))?;
         }
-        std::fs::write(at("http.token"), &lab.token)?;
+        std::fs::write(at("http.token"), &cluster.token)?;
         let day = (0..48).map(|hour| format!("{},{}\n", hour * 3_600, 100 + 50 * (hour % 24)));
         std::fs::write(at("viewers.csv"), day.collect::<String>())?;
         let certificate = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=live.example \
                            -keyout privkey.pem -out fullchain.pem";
         let mut openssl = std::process::Command::new(programs::find("openssl")?);
-        let made = openssl.args(certificate.split_whitespace()).current_dir(folder.path()).output()?;
+        let made = openssl.args(certificate.split_whitespace()).current_dir(directory.path()).output()?;
         ensure!(made.status.success(), "{made:?}");
         // These children normally outlive `mtxfleet balancer`. Wrap them so that they cannot outlive the test.
         std::fs::create_dir(at("bin"))?;
@@ -185,15 +188,15 @@ impl<'a> Desk<'a> {
             std::fs::set_permissions(at(name), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
         }
         std::os::unix::fs::symlink(programs::of_workspace("mtxfleet")?, at("bin/mtxfleet"))?;
-        Ok(Self { lab, folder, typed: 0 })
+        Ok(Self { cluster, directory, typed: 0 })
     }
 
     /// Substitutes this fleet's names and addresses into a command. A pattern must come before any shorter pattern that
     /// it contains.
-    fn here(&self, command: &str) -> Result<String> {
-        let (lab, mut loopback) = (self.lab, Loopback::next());
-        let (agent, live) = (lab.nodes[0].agent.url(), lab.balancer.live);
-        let tried = format!("rtsp://{}/tried", lab.balancer.ingest);
+    fn substitute(&self, command: &str) -> Result<String> {
+        let (cluster, mut loopback) = (self.cluster, Loopback::next());
+        let (agent, live) = (cluster.nodes[0].agent.url(), cluster.balancer.live);
+        let tried = format!("rtsp://{}/tried", cluster.balancer.ingest);
         let names = [
             ("target/debug/mtxfleet", "mtxfleet".to_owned()),
             ("systemctl start mtxfleet-lb", "mtxfleet balancer $(sed s/^OPTIONS=// balancer.conf)".to_owned()),
@@ -219,7 +222,8 @@ impl<'a> Desk<'a> {
             ("ffplay ", "ffprobe ".to_owned()),
             ("m2-distribution", "dist-2".to_owned()),
         ];
-        let mut text = names.iter().fold(command.to_owned(), |text, (manual, here)| text.replace(manual, here));
+        let mut text =
+            names.iter().fold(command.to_owned(), |text, (manual, substitute)| text.replace(manual, substitute));
         for node in ["10.0.0.1", "10.0.0.2", "10.0.0.5", "10.0.0.7", "10.0.0.8", "127.77.0.1"] {
             text = text.replace(&format!("http://{node}:8780"), &agent);
         }
@@ -230,76 +234,83 @@ impl<'a> Desk<'a> {
         Ok(text)
     }
 
-    fn recipe(&self, command: &str) -> Result<Recipe> {
-        let path = format!("{}/bin:{}", self.folder.path().display(), std::env::var("PATH").unwrap_or_default());
-        let recipe = Recipe::new(format!("typed-{}", self.typed), programs::find("bash")?).args(["-c", command]);
-        let recipe = recipe.env("PATH", path).env("MTXFLEET_AGENT", self.lab.nodes[0].agent.url());
-        let recipe = recipe.env("MTXFLEET_TOKEN", &self.lab.token);
-        Ok(recipe.env("MTXFLEET_WORKER_TOKEN", self.lab.worker_token()).within(self.folder.path()))
+    fn spec(&self, command: &str) -> Result<ProcessSpec> {
+        let path = format!("{}/bin:{}", self.directory.path().display(), std::env::var("PATH").unwrap_or_default());
+        let spec = ProcessSpec::new(format!("typed-{}", self.typed), programs::find("bash")?).args(["-c", command]);
+        let spec = spec.env("PATH", path).env("MTXFLEET_AGENT", self.cluster.nodes[0].agent.url());
+        let spec = spec.env("MTXFLEET_TOKEN", &self.cluster.token);
+        Ok(spec.env("MTXFLEET_WORKER_TOKEN", self.cluster.worker_token()).current_dir(self.directory.path()))
     }
 
-    async fn type_in(&mut self, line: &Line) -> Result<()> {
+    async fn execute(&mut self, line: &Line) -> Result<()> {
         self.typed += 1;
-        let command = self.here(&line.text)?;
+        let command = self.substitute(&line.text)?;
         let words: Vec<&str> = command.split(' ').collect();
         // Without a node name, the command applies to the queried agent's node.
         let node =
-            words.get(2).filter(|word| !word.starts_with("--")).map_or(self.lab.nodes[0].id.as_str(), |name| name);
+            words.get(2).filter(|word| !word.starts_with("--")).map_or(self.cluster.nodes[0].id.as_str(), |name| name);
         // `drain` needs a node that is in service, and `undrain` needs one that is drained.
         match words[..] {
-            ["mtxfleet", "drain", ..] => self.bring_back(node).await?,
-            ["mtxfleet", "undrain", ..] => drop(self.order(&["drain", node, "--wait", "--force"]).await?),
+            ["mtxfleet", "drain", ..] => self.undrain(node).await?,
+            ["mtxfleet", "undrain", ..] => drop(self.cli(&["drain", node, "--wait", "--force"]).await?),
             _ => {}
         }
-        if let Some((_, says)) = STAY.iter().find(|(begins, _)| command.starts_with(begins)) {
-            let mut staying = self.recipe(&format!("exec {command}"))?.start(&self.lab.logs())?;
-            return until_it_says(&mut staying, says, PATIENCE).await;
+        if let Some((_, expected)) = LONG_RUNNING.iter().find(|(begins, _)| command.starts_with(begins)) {
+            let mut staying = self.spec(&format!("exec {command}"))?.start(&self.cluster.logs())?;
+            return wait_for_output(&mut staying, expected, TIMEOUT).await;
         }
-        let mut run = self.recipe(&command)?.start(&self.lab.logs())?;
-        let status = wait_for("the command to exit", ENDS_WITHIN, async || run.ended().context("it goes on")).await?;
+        let mut run = self.spec(&command)?.start(&self.cluster.logs())?;
+        let status =
+            wait_for("the command to exit", COMMAND_TIMEOUT, async || run.ended().context("it goes on")).await?;
         // After so many commands the fleet may report problems, so accept those exit codes.
-        let is_verdict = command.ends_with("status --check") && matches!(status.code(), Some(4 | 5));
-        ensure!(status.success() || is_verdict, "{status}: {}", run.log_tail());
+        let reports_problems = command.ends_with("status --check") && matches!(status.code(), Some(4 | 5));
+        ensure!(status.success() || reports_problems, "{status}: {}", run.log_tail());
         if let ["mtxfleet", "drain" | "undrain", ..] = words[..] {
-            self.bring_back(node).await?;
+            self.undrain(node).await?;
         }
         Ok(())
     }
 
-    async fn order(&self, order: &[&str]) -> Result<(bool, String)> {
-        let url = self.lab.nodes[0].agent.url();
-        mtxfleet(&self.lab.token, &[order, &["--agent", &url]].concat()).await
+    async fn cli(&self, cli: &[&str]) -> Result<(bool, String)> {
+        let url = self.cluster.nodes[0].agent.url();
+        mtxfleet(&self.cluster.token, &[cli, &["--agent", &url]].concat()).await
     }
 
-    async fn bring_back(&self, node: &str) -> Result<()> {
+    async fn undrain(&self, node: &str) -> Result<()> {
         let id = NodeId::new(node)?;
         // Retry, because a drain in its cleanup phase must finish first.
-        wait_for(format!("{node} to be back"), PATIENCE, async || {
-            self.order(&["undrain", node]).await?;
-            self.lab.wait_in_service(&id, Duration::from_secs(5)).await
+        wait_for(format!("{node} to be back"), TIMEOUT, async || {
+            self.cli(&["undrain", node]).await?;
+            self.cluster.wait_in_service(&id, Duration::from_secs(5)).await
         })
         .await
     }
 }
 
-async fn until_it_says(process: &mut Process, says: &str, bound: Duration) -> Result<()> {
-    wait_for(format!("{says:?}"), bound, async || -> Result<()> {
+async fn wait_for_output(process: &mut Process, expected: &str, timeout: Duration) -> Result<()> {
+    wait_for(format!("{expected:?}"), timeout, async || -> Result<()> {
         process.check_alive()?;
-        ensure!(std::fs::read_to_string(process.log_path())?.contains(says), "{}", process.log_tail());
+        ensure!(std::fs::read_to_string(process.log_path())?.contains(expected), "{}", process.log_tail());
         Ok(())
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_command_of_the_manual_works_as_it_stands() {
-    let _turn = lab::turn().await;
-    let lab = Lab::builder().ingestion(2).distribution(4).cameras([CameraKind::H264]).start().await.expect("the fleet starts");
-    let mut desk = Desk::new(&lab).expect("the files that the commands need");
+async fn every_command_in_the_manual_works() {
+    let _turn = cluster::turn().await;
+    let cluster = TestCluster::builder()
+        .ingestion(2)
+        .distribution(4)
+        .cameras([CameraKind::H264])
+        .start()
+        .await
+        .expect("the fleet starts");
+    let mut shell = Shell::new(&cluster).expect("the files that the commands need");
     let mut failed = Vec::new();
     for line in commands().iter().filter(|line| elsewhere(&line.text).is_none()) {
         eprintln!("{}: {}", line.page, line.text);
-        if let Err(error) = desk.type_in(line).await {
+        if let Err(error) = shell.execute(line).await {
             failed.push(format!("{}: {}\n    {error:#}", line.page, line.text));
         }
     }
@@ -307,37 +318,36 @@ async fn every_command_of_the_manual_works_as_it_stands() {
 }
 
 #[tokio::test]
-async fn the_manuals_commands_for_aws_work_on_moto() {
+async fn aws_commands_in_the_manual_work_on_moto() {
     let what = "the manual's commands for AWS, on moto";
-    let folder = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let moto = tokio::task::spawn_blocking(install_moto).await.expect("no panic");
-    let program = match (moto, Python::install(&["awscli>=1.29,<2"], folder.path()).await) {
+    let program = match (moto, Python::install(&["awscli>=1.29,<2"], directory.path()).await) {
         (Ok(program), Ok(_)) => program,
         (Err(why), _) | (_, Err(why)) => return notes::skipped(what, &format!("{why:#}")),
     };
-    let (moto, url) = start_moto(program, folder.path()).await.expect("it starts");
+    let (moto, url) = start_moto(program, directory.path()).await.expect("it starts");
     let template = std::fs::read_to_string(format!("{ROOT}/packaging/aws/fleet.yaml")).expect("readable");
     let (parameters, _) = template.split_once("\nConditions:").expect("the parameters come first");
     // moto cannot update a stack that has a list parameter.
     let parameters = parameters.replace("CommaDelimitedList", "String");
-    std::fs::write(folder.path().join("fleet.yaml"), parameters + STACK).expect("written");
+    std::fs::write(directory.path().join("fleet.yaml"), parameters + STACK).expect("written");
 
-    let home = folder.path().display().to_string();
+    let home = directory.path().display().to_string();
     let path = format!("{home}/venv/bin:{}", std::env::var("PATH").unwrap_or_default());
     let lines = manual::commands(Path::new(ROOT)).into_iter().filter(is_of_aws);
     for (number, Line { page, text }) in lines.enumerate() {
-        let command = ON_MOTO.iter().fold(text.clone(), |text, (manual, here)| text.replace(manual, here));
-        let recipe =
-            Recipe::new(format!("aws-{number}"), programs::find("bash").expect("it exists")).args(["-c", &command]);
+        let command = ON_MOTO.iter().fold(text.clone(), |text, (manual, substitute)| text.replace(manual, substitute));
+        let spec = ProcessSpec::new(format!("aws-{number}"), programs::find("bash").expect("it exists"))
+            .args(["-c", &command]);
         // Override HOME, so that the user's real AWS credentials are never used.
-        let recipe = recipe.env("HOME", &home).env("PATH", &path).env("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "false");
+        let spec = spec.env("HOME", &home).env("PATH", &path).env("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "false");
         let services = ["", "_CLOUDFORMATION", "_EC2", "_AUTO_SCALING"];
-        let recipe =
-            services.iter().fold(recipe, |recipe, service| recipe.env(&format!("AWS_ENDPOINT_URL{service}"), &url));
-        let recipe = recipe.env("AWS_ACCESS_KEY_ID", "test").env("AWS_SECRET_ACCESS_KEY", "test");
-        let recipe = recipe.env("AWS_DEFAULT_REGION", "us-east-1").env("AWS_EC2_METADATA_DISABLED", "true");
-        let mut run = recipe.within(folder.path()).start(folder.path()).expect("it starts");
-        let ended = wait_for("the command to exit", ENDS_WITHIN, async || run.ended().context("it goes on")).await;
+        let spec = services.iter().fold(spec, |spec, service| spec.env(&format!("AWS_ENDPOINT_URL{service}"), &url));
+        let spec = spec.env("AWS_ACCESS_KEY_ID", "test").env("AWS_SECRET_ACCESS_KEY", "test");
+        let spec = spec.env("AWS_DEFAULT_REGION", "us-east-1").env("AWS_EC2_METADATA_DISABLED", "true");
+        let mut run = spec.current_dir(directory.path()).start(directory.path()).expect("it starts");
+        let ended = wait_for("the command to exit", COMMAND_TIMEOUT, async || run.ended().context("it goes on")).await;
         // Unlike AWS, moto fails to delete a stack whose group was already deleted.
         let is_good = ended.expect("in time").success() || run.log_tail().contains("AutoScalingGroup name not found");
         assert!(is_good, "{page}: {text}\n{}\n{}", run.log_tail(), moto.log_tail());
@@ -347,15 +357,15 @@ async fn the_manuals_commands_for_aws_work_on_moto() {
 
 /// Runs the program behind `make demo`, which is the first thing that a new user tries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_demo_leaves_a_fleet_behind_in_which_the_next_commands_of_the_readme_work() {
-    let _turn = lab::turn().await;
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let demo = Recipe::new("demo", programs::of_workspace("mtxfleet-demo").expect("built"));
-    let mut demo = demo.args(["--quick", "--keep"]).start(folder.path()).expect("it starts");
-    until_it_says(&mut demo, "export MTXFLEET_AGENT=", ENDS_WITHIN).await.expect("the demo finishes");
-    let said = std::fs::read_to_string(demo.log_path()).expect("its log");
+async fn readme_commands_work_on_the_fleet_that_the_demo_keeps() {
+    let _turn = cluster::turn().await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let demo = ProcessSpec::new("demo", programs::of_workspace("mtxfleet-demo").expect("built"));
+    let mut demo = demo.args(["--quick", "--keep"]).start(directory.path()).expect("it starts");
+    wait_for_output(&mut demo, "export MTXFLEET_AGENT=", COMMAND_TIMEOUT).await.expect("the demo finishes");
+    let log = std::fs::read_to_string(demo.log_path()).expect("its log");
     let value = |name: &str| {
-        let (_, rest) = said.split_once(&format!("{name}=")).expect("it is exported");
+        let (_, rest) = log.split_once(&format!("{name}=")).expect("it is exported");
         rest.split_whitespace().next().expect("a value").to_owned()
     };
     let (agent, token) = (value("MTXFLEET_AGENT"), value("MTXFLEET_TOKEN"));
@@ -374,7 +384,7 @@ async fn the_demo_leaves_a_fleet_behind_in_which_the_next_commands_of_the_readme
     let drained = distribution(NodeState::Offline).await;
     assert_eq!(drained.len(), 1, "one is still drained");
     run(&["undrain", &drained[0]]).await;
-    wait_for("it to be active again", PATIENCE, async || {
+    wait_for("it to be active again", TIMEOUT, async || {
         let active = distribution(NodeState::Active).await;
         if active.len() == 3 { Ok(()) } else { Err(active.join(", ")) }
     })

@@ -2,17 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use mtxfleet_tests::lab::audience::{Audience, PerCamera};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::prober::Prober;
-use mtxfleet_tests::lab::wait::PATIENCE;
-use mtxfleet_tests::lab::{self, Lab, drain};
+use mtxfleet_tests::cluster::audience::{Audience, PerCamera};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::prober::Prober;
+use mtxfleet_tests::cluster::wait::TIMEOUT;
+use mtxfleet_tests::cluster::{self, TestCluster, drain};
 use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::{DrainOutcome, LegEnd, NodeId};
 
-const DRAIN_WITHIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The skew allowed between two nodes when all processes compete for two cores. The benchmarks check the real value on
 /// an idle machine.
@@ -22,7 +22,7 @@ const SKEW_MS: u64 = 1_000;
 const STARVED_MS: u64 = 9_000;
 
 /// Frames that every worker must receive between two drains.
-const AT_REST: usize = 50;
+const SETTLE_FRAMES: usize = 50;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_drains_lose_no_frame_where_a_plain_reader_does_on_mediamtx() {
@@ -34,33 +34,33 @@ async fn three_drains_lose_no_frame_where_a_plain_reader_does_on_mediamtx() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_drains_lose_no_frame_where_a_plain_reader_does_on_the_stand_in() {
-    drains_lose_no_frame(server_binary::find_stand_in().expect("built"), 3).await;
+async fn three_drains_lose_no_frame_where_a_plain_reader_does_on_the_mock() {
+    drains_lose_no_frame(server_binary::find_mock().expect("built"), 3).await;
 }
 
 /// Drains the busiest node and returns it to service, `drains` times.
 pub async fn drains_lose_no_frame(server: ServerBinary, drains: usize) {
-    let _turn = lab::turn_alone().await;
-    let builder = Lab::builder().cameras(CameraKind::DEMO).settings(Settings::demo()).server(server);
-    let lab = builder.start().await.expect("the fleet starts");
-    notes::ran(&format!("drains of a whole fleet, on {}", lab.server.kind));
+    let _turn = cluster::turn_alone().await;
+    let builder = TestCluster::builder().cameras(CameraKind::DEMO).settings(Settings::demo()).server(server);
+    let cluster = builder.start().await.expect("the fleet starts");
+    notes::ran(&format!("drains of a whole fleet, on {}", cluster.server.kind));
     let each = PerCamera { workers: 2, controls: 1, viewers: 0 };
-    let audience = Audience::gather(&lab, each).await.expect("readers");
-    audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
+    let audience = Audience::start(&cluster, each).await.expect("readers");
+    audience.wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT).await.expect("frames");
 
     let mut moved = 0;
     for _ in 0..drains {
-        let (busiest, _) = lab.legs().await.expect("legs").swap_remove(0);
-        let agent = &lab.node(&busiest).expect("it exists").agent;
-        let record = drain::run(agent, "test", DRAIN_WITHIN, |_| {}).await.expect("it ends");
+        let (busiest, _) = cluster.legs().await.expect("legs").swap_remove(0);
+        let agent = &cluster.node(&busiest).expect("it exists").agent;
+        let record = drain::run(agent, "test", DRAIN_TIMEOUT, |_| {}).await.expect("it ends");
         assert_eq!(record.outcome, DrainOutcome::Completed);
         for leg in &record.legs {
             assert!(matches!(leg.how, LegEnd::Moved(_)), "a worker did not move before the deadline: {leg:?}");
             moved += 1;
         }
-        audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
+        audience.wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT).await.expect("frames");
         agent.undrain().await.expect("the request succeeds").expect("the node returns to service");
-        lab.wait_in_service(&busiest, PATIENCE).await.expect("in service");
+        cluster.wait_in_service(&busiest, TIMEOUT).await.expect("in service");
     }
     let results = audience.finish().await.expect("the frames can be compared");
 
@@ -75,9 +75,9 @@ pub async fn drains_lose_no_frame(server: ServerBinary, drains: usize) {
     let mut late: Vec<u64> = results.workers.iter().map(|worker| worker.frames.longest_delay_ms).collect();
     late.sort_unstable();
     let interval = results.workers.iter().map(|worker| worker.frames.frame_interval_ms).max().unwrap_or_default();
-    let bound = stutter + 2 * interval + 50 + SKEW_MS;
-    assert!(late[late.len() / 2] <= bound, "frames came more than {bound} ms late: {late:?}");
-    assert!(late.last().is_some_and(|most| *most <= bound + STARVED_MS), "{late:?}");
+    let limit = stutter + 2 * interval + 50 + SKEW_MS;
+    assert!(late[late.len() / 2] <= limit, "frames came more than {limit} ms late: {late:?}");
+    assert!(late.last().is_some_and(|worst| *worst <= limit + STARVED_MS), "{late:?}");
     assert!(
         results.missed_by_control() > 0,
         "the control lost nothing, so this proves nothing: {:#?}",
@@ -86,16 +86,16 @@ pub async fn drains_lose_no_frame(server: ServerBinary, drains: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_without_viewers_is_quick_and_new_connections_stop_at_once() {
-    let _turn = lab::turn_alone().await;
-    let lab = Lab::builder().cameras([CameraKind::H264]).start().await.expect("the fleet starts");
+async fn drain_without_viewers_is_fast_and_stops_new_connections() {
+    let _turn = cluster::turn_alone().await;
+    let cluster = TestCluster::builder().cameras([CameraKind::H264]).start().await.expect("the fleet starts");
     let node = NodeId::new("dist-2").expect("an id");
-    let mut prober = Prober::start(&lab.balancer, &node);
-    prober.wait_given(PATIENCE).await.expect("it is in service");
+    let mut prober = Prober::start(&cluster.balancer, &node);
+    prober.wait_given(TIMEOUT).await.expect("it is in service");
 
     let ordered = Instant::now();
-    let agent = &lab.node(&node).expect("it exists").agent;
-    let record = drain::run(agent, "test", DRAIN_WITHIN, |_| {}).await.expect("it ends");
+    let agent = &cluster.node(&node).expect("it exists").agent;
+    let record = drain::run(agent, "test", DRAIN_TIMEOUT, |_| {}).await.expect("it ends");
     let took = ordered.elapsed();
     let last_given = prober.stop().await.expect("it probed on").expect("it was in service");
 

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use mtxfleet_tests::lab::leadership::{self, Leader, wait_leader};
-use mtxfleet_tests::lab::redis::Keeps;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Lab};
+use mtxfleet_tests::cluster::leadership::{self, Leader, wait_leader};
+use mtxfleet_tests::cluster::redis::Persistence;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, TestCluster};
 use mtxfleet_tests::{notes, server_binary};
 use mtxfleet_wire::{
-    DrainOrder, Liveness, LoadReport, MemberView, NodeId, NodeState, Role, ServerHealth, StandingView,
+    DrainCommand, ElectionStatusView, Liveness, LoadReport, MemberView, NodeId, NodeState, Role, ServerHealth,
 };
 
 const ROLE: Role = Role::Distribution;
@@ -19,23 +19,29 @@ const AFTER_KILL: Duration = Duration::from_secs(12);
 /// An unreleased lease lasts at least 4.5 s more, so a faster failover proves that it was released.
 const AFTER_RELEASE: Duration = Duration::from_secs(4);
 
-async fn fleet(keeps: Keeps) -> Lab {
-    let server = server_binary::find_stand_in().expect("built");
-    Lab::builder().server(server).settings(leadership::settings()).redis(Some(keeps)).start().await.expect("the fleet starts")
+async fn fleet(persistence: Persistence) -> TestCluster {
+    let server = server_binary::find_mock().expect("built");
+    TestCluster::builder()
+        .server(server)
+        .settings(leadership::settings())
+        .redis(Some(persistence))
+        .start()
+        .await
+        .expect("the fleet starts")
 }
 
-async fn first_leader(lab: &Lab) -> Leader {
-    wait_leader(lab, ROLE, None, PATIENCE).await.expect("one orchestrator is active").0
+async fn first_leader(cluster: &TestCluster) -> Leader {
+    wait_leader(cluster, ROLE, None, TIMEOUT).await.expect("one orchestrator is active").0
 }
 
 /// Waits until all nodes name the same orchestrator and epoch.
-async fn all_follow(lab: &Lab, leader: &Leader) {
-    wait_for(format!("all to follow {leader:?}"), PATIENCE, async || -> anyhow::Result<()> {
-        for node in &lab.nodes {
+async fn all_follow(cluster: &TestCluster, leader: &Leader) {
+    wait_for(format!("all to follow {leader:?}"), TIMEOUT, async || -> anyhow::Result<()> {
+        for node in &cluster.nodes {
             let view = leadership::view(node, ROLE).await?;
             let follows = view.leader.as_ref() == Some(&leader.node) && view.epoch == Some(leader.epoch);
             anyhow::ensure!(follows, "{} sees {:?}, epoch {:?}", node.id, view.leader, view.epoch);
-            let acts = view.standing == StandingView::Acting;
+            let acts = view.standing == ElectionStatusView::Acting;
             anyhow::ensure!(acts == (node.id == leader.node), "{} is {:?}", node.id, view.standing);
         }
         Ok(())
@@ -45,45 +51,48 @@ async fn all_follow(lab: &Lab, leader: &Leader) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orchestrator_that_is_killed_stopped_or_drained_is_followed_by_another() {
-    let _turn = lab::turn().await;
-    let mut lab = fleet(Keeps::Everything).await;
-    let first = first_leader(&lab).await;
-    all_follow(&lab, &first).await;
+async fn another_node_takes_over_from_a_killed_stopped_or_drained_orchestrator() {
+    let _turn = cluster::turn().await;
+    let mut cluster = fleet(Persistence::Everything).await;
+    let first = first_leader(&cluster).await;
+    all_follow(&cluster, &first).await;
 
-    lab.node_mut(&first.node).expect("it exists").agent.process.kill();
-    let (second, killed) = wait_leader(&lab, ROLE, Some(&first), PATIENCE).await.expect("another orchestrator takes over");
+    cluster.node_mut(&first.node).expect("it exists").agent.process.kill();
+    let (second, killed) =
+        wait_leader(&cluster, ROLE, Some(&first), TIMEOUT).await.expect("another orchestrator takes over");
     assert!(killed <= AFTER_KILL, "after SIGKILL another acted only after {killed:?}");
-    lab.node_mut(&first.node).expect("it exists").restart_agent().await.expect("it is back");
-    all_follow(&lab, &second).await;
+    cluster.node_mut(&first.node).expect("it exists").restart_agent().await.expect("it is back");
+    all_follow(&cluster, &second).await;
 
     // Stop the leader gracefully, as an upgrade would.
     let began = std::time::Instant::now();
-    lab.node_mut(&second.node).expect("it exists").agent.process.signal(libc::SIGTERM);
-    let (third, _) = wait_leader(&lab, ROLE, Some(&second), PATIENCE).await.expect("another orchestrator takes over");
+    cluster.node_mut(&second.node).expect("it exists").agent.process.signal(libc::SIGTERM);
+    let (third, _) =
+        wait_leader(&cluster, ROLE, Some(&second), TIMEOUT).await.expect("another orchestrator takes over");
     let stopped = began.elapsed();
     assert!(stopped <= AFTER_RELEASE, "after SIGTERM another acted only after {stopped:?}");
-    let node = lab.node_mut(&second.node).expect("it exists");
+    let node = cluster.node_mut(&second.node).expect("it exists");
     node.agent.process.stop();
     node.restart_agent().await.expect("it is back");
-    all_follow(&lab, &third).await;
+    all_follow(&cluster, &third).await;
 
-    let agent = &lab.node(&third.node).expect("it exists").agent;
-    wait_for("the restarted nodes to serve", PATIENCE, async || -> anyhow::Result<()> {
+    let agent = &cluster.node(&third.node).expect("it exists").agent;
+    wait_for("the restarted nodes to serve", TIMEOUT, async || -> anyhow::Result<()> {
         let members = agent.fleet().await?.members;
         let serves = |member: &&MemberView| {
             let up = |load: &LoadReport| load.state == NodeState::Active && load.server == ServerHealth::Up;
             member.liveness == Liveness::Alive && member.load.as_ref().is_some_and(up)
         };
         let serving = members.iter().filter(serves).count();
-        anyhow::ensure!(serving == lab.nodes.len(), "{serving} serve");
+        anyhow::ensure!(serving == cluster.nodes.len(), "{serving} serve");
         Ok(())
     })
     .await
     .expect("the check passes");
     let began = std::time::Instant::now();
-    agent.drain(&DrainOrder::default()).await.expect("the request succeeds").expect("it begins");
-    let (fourth, _) = wait_leader(&lab, ROLE, Some(&third), PATIENCE).await.expect("another orchestrator takes over");
+    agent.drain(&DrainCommand::default()).await.expect("the request succeeds").expect("it begins");
+    let (fourth, _) =
+        wait_leader(&cluster, ROLE, Some(&third), TIMEOUT).await.expect("another orchestrator takes over");
     let drained = began.elapsed();
     assert!(drained <= AFTER_RELEASE, "after a drain began another acted only after {drained:?}");
     assert!(fourth.epoch > third.epoch);
@@ -96,37 +105,37 @@ async fn an_orchestrator_that_is_killed_stopped_or_drained_is_followed_by_anothe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orchestrator_that_was_frozen_follows_when_it_goes_on() {
-    let _turn = lab::turn().await;
-    let mut lab = fleet(Keeps::Everything).await;
-    let frozen = first_leader(&lab).await;
-    lab.node_mut(&frozen.node).expect("it exists").agent.process.freeze();
-    let (next, _) = wait_leader(&lab, ROLE, Some(&frozen), PATIENCE).await.expect("another orchestrator takes over");
-    lab.node_mut(&frozen.node).expect("it exists").agent.process.thaw();
-    all_follow(&lab, &next).await;
+async fn frozen_orchestrator_becomes_a_follower_when_it_resumes() {
+    let _turn = cluster::turn().await;
+    let mut cluster = fleet(Persistence::Everything).await;
+    let frozen = first_leader(&cluster).await;
+    cluster.node_mut(&frozen.node).expect("it exists").agent.process.freeze();
+    let (next, _) = wait_leader(&cluster, ROLE, Some(&frozen), TIMEOUT).await.expect("another orchestrator takes over");
+    cluster.node_mut(&frozen.node).expect("it exists").agent.process.thaw();
+    all_follow(&cluster, &next).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_redis_nobody_acts_and_when_it_is_back_empty_the_next_term_is_above_all_that_were() {
-    let _turn = lab::turn().await;
-    let mut lab = fleet(Keeps::Nothing).await;
-    let before = first_leader(&lab).await;
-    all_follow(&lab, &before).await;
-    lab.redis.as_mut().expect("it exists").process.kill();
+async fn no_leader_without_redis_and_epoch_still_rises_after_data_loss() {
+    let _turn = cluster::turn().await;
+    let mut cluster = fleet(Persistence::Nothing).await;
+    let before = first_leader(&cluster).await;
+    all_follow(&cluster, &before).await;
+    cluster.redis.as_mut().expect("it exists").process.kill();
     // The first node by name may still scale out. All other nodes must be idle.
-    wait_for("one node to be grow-only and the others idle", PATIENCE, async || -> anyhow::Result<()> {
-        for node in lab.of_role(ROLE) {
+    wait_for("one node to be grow-only and the others idle", TIMEOUT, async || -> anyhow::Result<()> {
+        for node in cluster.of_role(ROLE) {
             let view = leadership::view(node, ROLE).await?;
             let first = node.id == NodeId::new("dist-1")?;
-            let wanted = if first { StandingView::GrowOnly } else { StandingView::Idle };
+            let wanted = if first { ElectionStatusView::GrowOnly } else { ElectionStatusView::Idle };
             anyhow::ensure!(view.standing == wanted, "{} is {:?}: {}", node.id, view.standing, view.why);
         }
         Ok(())
     })
     .await
     .expect("they are");
-    lab.redis.as_mut().expect("it exists").restart().await.expect("it is back, and empty");
-    let (after, _) = wait_leader(&lab, ROLE, None, PATIENCE).await.expect("one orchestrator is active");
+    cluster.redis.as_mut().expect("it exists").restart().await.expect("it is back, and empty");
+    let (after, _) = wait_leader(&cluster, ROLE, None, TIMEOUT).await.expect("one orchestrator is active");
     assert!(after.epoch > before.epoch, "{after:?} follows {before:?}");
-    all_follow(&lab, &after).await;
+    all_follow(&cluster, &after).await;
 }

@@ -2,7 +2,7 @@
 
 use mtxfleet_tests::handovers::{self, Plan};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
-use mtxfleet_tests::{lab, notes};
+use mtxfleet_tests::{cluster, notes};
 
 const PLAN: Plan = Plan { streams: 8, moves: 30, control_moves: 4 };
 
@@ -16,12 +16,12 @@ async fn handovers_over_large_skews_lose_nothing_where_plain_readers_do_on_media
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handovers_over_large_skews_lose_nothing_where_plain_readers_do_on_the_stand_in() {
-    handovers_lose_nothing(&server_binary::find_stand_in().expect("built")).await;
+async fn handovers_over_large_skews_lose_nothing_where_plain_readers_do_on_the_mock() {
+    handovers_lose_nothing(&server_binary::find_mock().expect("built")).await;
 }
 
 async fn handovers_lose_nothing(server: &ServerBinary) {
-    let _turn = lab::turn().await;
+    let _turn = cluster::turn().await;
     notes::ran(&format!("handovers over large skews, on {}", server.kind));
     let outcome = handovers::run(server, PLAN).await.expect("every worker moves");
     assert!(outcome.tally.is_perfect(), "{:?}", outcome.tally);
@@ -31,5 +31,9 @@ async fn handovers_lose_nothing(server: &ServerBinary) {
     let over = outcome.moves.iter().map(|moved| moved.pause.saturating_sub(moved.skew)).max().unwrap_or_default();
     // Only report the pause, because other tests may be using both cores. The benchmark checks it against the design
     // limit.
-    notes::ran(&format!("handovers on {}: the longest pause exceeded the skew by {} ms", server.kind, over.as_millis()));
+    notes::ran(&format!(
+        "handovers on {}: the longest pause exceeded the skew by {} ms",
+        server.kind,
+        over.as_millis()
+    ));
 }

@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
-use mtxfleet_tests::lab::audience::{Audience, PerCamera};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::pulled_camera::Publisher;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Builder, Lab, drain};
+use mtxfleet_tests::cluster::audience::{Audience, PerCamera};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::pulled_camera::Publisher;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, Builder, TestCluster, drain};
 use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::{CameraEnd, CameraSource, DrainOutcome, LegEnd, NodeId, Phase, PhaseTime, Role};
 
-const DRAIN_WITHIN: Duration = Duration::from_secs(120);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The reason that a drain reports while MediaMTX is not responding.
-const SILENT: &str = "MediaMTX has not said yet who is connected";
+const SERVER_NOT_RESPONDING: &str = "MediaMTX has not said yet who is connected";
 
 /// Frames that every worker must receive before and after a drain.
-const AT_REST: usize = 50;
+const SETTLE_FRAMES: usize = 50;
 
 fn id(text: &str) -> NodeId {
     NodeId::new(text).expect("an id")
@@ -35,43 +35,44 @@ async fn real(what: &str) -> Option<ServerBinary> {
     }
 }
 
-pub async fn pulled_cameras_change_hands(server: ServerBinary) {
-    let _turn = lab::turn().await;
+pub async fn pulled_cameras_are_handed_over(server: ServerBinary) {
+    let _turn = cluster::turn().await;
     let kinds = [CameraKind::H264WithBFrames, CameraKind::H265, CameraKind::H264WithAudio];
-    let builder = Lab::builder().ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo()).server(server);
-    let lab = builder.start().await.expect("the fleet starts");
+    let builder =
+        TestCluster::builder().ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo()).server(server);
+    let cluster = builder.start().await.expect("the fleet starts");
     let (old, new) = (id("ingest-1"), id("ingest-2"));
-    let cameras: Vec<String> = lab.pulled.iter().map(|camera| camera.name.clone()).collect();
+    let cameras: Vec<String> = cluster.pulled.iter().map(|camera| camera.name.clone()).collect();
     for camera in &cameras {
-        lab.pull(&old, camera).await.expect("the request is accepted");
+        cluster.pull(&old, camera).await.expect("the request is accepted");
     }
     for camera in &cameras {
-        lab.wait_owned(camera, &old, PATIENCE).await.expect("it flows");
+        cluster.wait_owned(camera, &old, TIMEOUT).await.expect("it flows");
     }
-    notes::ran(&format!("a drain of an ingestion node with pulled cameras, on {}", lab.server.kind));
-    let audience = Audience::gather(&lab, PerCamera { workers: 2, controls: 1, viewers: 0 }).await.expect("readers");
-    audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
+    notes::ran(&format!("a drain of an ingestion node with pulled cameras, on {}", cluster.server.kind));
+    let audience = Audience::start(&cluster, PerCamera { workers: 2, controls: 1, viewers: 0 }).await.expect("readers");
+    audience.wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT).await.expect("frames");
 
-    let agent = &lab.node(&old).expect("it exists").agent;
-    let view = drain::order(agent, "test").await.expect("the request is accepted");
+    let agent = &cluster.node(&old).expect("it exists").agent;
+    let view = drain::request(agent, "test").await.expect("the request is accepted");
     for camera in &cameras {
-        lab.pull(&new, camera).await.expect("the request is accepted");
+        cluster.pull(&new, camera).await.expect("the request is accepted");
     }
-    let record = drain::follow(agent, &view.drain, DRAIN_WITHIN, |_| {}).await.expect("it ends");
+    let record = drain::follow(agent, &view.drain, DRAIN_TIMEOUT, |_| {}).await.expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed, "{record:#?}");
     for camera in &record.cameras {
         assert_eq!((&camera.how, camera.source), (&CameraEnd::At(new.clone()), CameraSource::Pulled), "{record:#?}");
     }
     assert_eq!(record.cameras.len(), cameras.len());
     // On a busy machine, MediaMTX may stop responding for a few seconds after its last path is removed.
-    let in_time = |phase: &PhaseTime| !phase.timed_out || phase.waiting_for == [SILENT];
+    let in_time = |phase: &PhaseTime| !phase.timed_out || phase.waiting_for == [SERVER_NOT_RESPONDING];
     assert!(record.phases.iter().all(in_time), "{:#?}", record.phases);
     let legs = record.legs.len();
     assert_eq!(legs, 2 * 2 * cameras.len(), "each worker must move to a temporary leg and back: {:#?}", record.legs);
     assert!(record.legs.iter().all(|leg| matches!(leg.how, LegEnd::Moved(_))), "{:#?}", record.legs);
 
-    wait_for_legs_where_they_belong(&lab, 2 * cameras.len()).await;
-    audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
+    wait_for_legs_on_distribution_nodes(&cluster, 2 * cameras.len()).await;
+    audience.wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT).await.expect("frames");
     let results = audience.finish().await.expect("the frames can be compared");
     for worker in &results.workers {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
@@ -91,11 +92,11 @@ pub async fn pulled_cameras_change_hands(server: ServerBinary) {
 }
 
 /// Waits until every worker has exactly one leg, on a distribution node.
-async fn wait_for_legs_where_they_belong(lab: &Lab, workers: usize) {
-    wait_for("the workers to read at distribution nodes alone", PATIENCE, async || {
-        let legs: usize = lab.legs().await?.iter().map(|(_, legs)| legs).sum();
+async fn wait_for_legs_on_distribution_nodes(cluster: &TestCluster, workers: usize) {
+    wait_for("the workers to read at distribution nodes alone", TIMEOUT, async || {
+        let legs: usize = cluster.legs().await?.iter().map(|(_, legs)| legs).sum();
         let mut direct = 0;
-        for node in lab.of_role(Role::Ingestion) {
+        for node in cluster.of_role(Role::Ingestion) {
             let streams = node.agent.streams().await?;
             direct += streams.iter().filter(|s| s.node == node.id).map(|s| s.stream.legs.len()).sum::<usize>();
         }
@@ -107,47 +108,52 @@ async fn wait_for_legs_where_they_belong(lab: &Lab, workers: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_handing_over_puts_cameras_back_and_a_killed_agent_goes_on_on_mediamtx() {
+async fn cancelled_drain_restores_cameras_and_killed_agent_resumes_on_mediamtx() {
     let Some(server) = real("a cancelled drain of an ingestion node").await else { return };
-    let _turn = lab::turn().await;
+    let _turn = cluster::turn().await;
     let kinds = [CameraKind::H264, CameraKind::H265];
-    let builder = Lab::builder().ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo()).server(server);
-    let mut lab = builder.start().await.expect("the fleet starts");
+    let builder =
+        TestCluster::builder().ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo()).server(server);
+    let mut cluster = builder.start().await.expect("the fleet starts");
     let (old, new) = (id("ingest-1"), id("ingest-2"));
     for camera in ["cam1", "cam2"] {
-        lab.pull(&old, camera).await.expect("the request is accepted");
+        cluster.pull(&old, camera).await.expect("the request is accepted");
     }
     for camera in ["cam1", "cam2"] {
-        lab.wait_owned(camera, &old, PATIENCE).await.expect("it flows");
+        cluster.wait_owned(camera, &old, TIMEOUT).await.expect("it flows");
     }
-    let audience = Audience::gather(&lab, PerCamera { workers: 1, controls: 0, viewers: 0 }).await.expect("readers");
-    audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
+    let audience = Audience::start(&cluster, PerCamera { workers: 1, controls: 0, viewers: 0 }).await.expect("readers");
+    audience.wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT).await.expect("frames");
 
     // Only one of the two cameras gets a new owner, so the drain stays in phase 3.
-    lab.pull(&new, "cam1").await.expect("the request is accepted");
-    let agent = &lab.node(&old).expect("it exists").agent;
-    let view = drain::order(agent, "test").await.expect("the request is accepted");
-    assert!(drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, PATIENCE).await.expect("the state is reached"));
-    wait_for_path(&lab, &old, "cam1", false).await;
-    wait_for_legs_where_they_belong(&lab, 2).await;
+    cluster.pull(&new, "cam1").await.expect("the request is accepted");
+    let agent = &cluster.node(&old).expect("it exists").agent;
+    let view = drain::request(agent, "test").await.expect("the request is accepted");
+    assert!(
+        drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, TIMEOUT).await.expect("the state is reached")
+    );
+    wait_for_path(&cluster, &old, "cam1", false).await;
+    wait_for_legs_on_distribution_nodes(&cluster, 2).await;
     agent.undrain().await.expect("the request succeeds").expect("in time");
-    lab.wait_in_service(&old, PATIENCE).await.expect("in service");
-    wait_for_path(&lab, &old, "cam1", true).await;
-    audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
+    cluster.wait_in_service(&old, TIMEOUT).await.expect("in service");
+    wait_for_path(&cluster, &old, "cam1", true).await;
+    audience.wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT).await.expect("frames");
 
-    let agent = &lab.node(&old).expect("it exists").agent;
-    let view = drain::order(agent, "test").await.expect("the request is accepted");
-    assert!(drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, PATIENCE).await.expect("the state is reached"));
-    let node = lab.node_mut(&old).expect("it exists");
+    let agent = &cluster.node(&old).expect("it exists").agent;
+    let view = drain::request(agent, "test").await.expect("the request is accepted");
+    assert!(
+        drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, TIMEOUT).await.expect("the state is reached")
+    );
+    let node = cluster.node_mut(&old).expect("it exists");
     node.agent.process.kill();
     node.restart_agent().await.expect("it starts");
-    lab.pull(&new, "cam2").await.expect("the request is accepted");
-    let agent = &lab.node(&old).expect("it exists").agent;
-    let record = drain::follow(agent, &view.drain, DRAIN_WITHIN, |_| {}).await.expect("it ends");
+    cluster.pull(&new, "cam2").await.expect("the request is accepted");
+    let agent = &cluster.node(&old).expect("it exists").agent;
+    let record = drain::follow(agent, &view.drain, DRAIN_TIMEOUT, |_| {}).await.expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed);
     assert!(record.cameras.iter().all(|camera| camera.how == CameraEnd::At(new.clone())), "{:#?}", record.cameras);
-    wait_for_legs_where_they_belong(&lab, 2).await;
-    audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
+    wait_for_legs_on_distribution_nodes(&cluster, 2).await;
+    audience.wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT).await.expect("frames");
     for worker in &audience.finish().await.expect("the frames can be compared").workers {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
         assert_eq!(worker.discontinuities, Vec::<String>::new());
@@ -155,9 +161,9 @@ async fn a_cancelled_handing_over_puts_cameras_back_and_a_killed_agent_goes_on_o
 }
 
 /// Waits until a node's MediaMTX has the stream or, if `there` is false, no longer has it.
-async fn wait_for_path(lab: &Lab, node: &NodeId, stream: &str, there: bool) {
-    let agent = &lab.node(node).expect("it exists").agent;
-    wait_for(format!("{stream} at {node}: {there}"), PATIENCE, async || {
+async fn wait_for_path(cluster: &TestCluster, node: &NodeId, stream: &str, there: bool) {
+    let agent = &cluster.node(node).expect("it exists").agent;
+    wait_for(format!("{stream} at {node}: {there}"), TIMEOUT, async || {
         let streams = agent.streams().await?;
         let ready = streams.iter().any(|s| s.node == *node && s.stream.name.as_str() == stream && s.stream.ready);
         anyhow::ensure!(ready == there, "{streams:?}");
@@ -168,73 +174,74 @@ async fn wait_for_path(lab: &Lab, node: &NodeId, stream: &str, there: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishing_cameras_go_one_at_a_time_and_what_they_did_not_send_is_named_on_mediamtx() {
+async fn publishers_move_one_at_a_time_and_losses_are_reported_on_mediamtx() {
     if let Some(server) = real("publishing cameras that move to another node").await {
-        publishing_cameras_go_one_at_a_time(Lab::builder().server(server)).await;
+        publishing_cameras_go_one_at_a_time(TestCluster::builder().server(server)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cameras_that_publish_by_rtmp_go_one_at_a_time_and_what_they_did_not_send_is_named_on_mediamtx() {
+async fn rtmp_publishers_move_one_at_a_time_and_losses_are_reported_on_mediamtx() {
     if let Some(server) = real("RTMP cameras that move to another node").await {
-        publishing_cameras_go_one_at_a_time(Lab::builder().server(server).rtmp()).await;
+        publishing_cameras_go_one_at_a_time(TestCluster::builder().server(server).rtmp()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishing_cameras_go_one_at_a_time_and_what_they_did_not_send_is_named_on_the_stand_in() {
-    let server = server_binary::find_stand_in().expect("built");
-    publishing_cameras_go_one_at_a_time(Lab::builder().server(server)).await;
+async fn publishers_move_one_at_a_time_and_losses_are_reported_on_the_mock() {
+    let server = server_binary::find_mock().expect("built");
+    publishing_cameras_go_one_at_a_time(TestCluster::builder().server(server)).await;
 }
 
 /// The cameras publish over RTMP if the builder enables it, and otherwise over RTSP.
 async fn publishing_cameras_go_one_at_a_time(builder: Builder) {
-    let _turn = lab::turn().await;
+    let _turn = cluster::turn().await;
     let kinds = [CameraKind::H264; 3];
     let builder = builder.ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo());
-    let lab = builder.start().await.expect("the fleet starts");
-    let publish = |camera| match lab.balancer.ingest_rtmp {
-        Some(to) => Publisher::by_rtmp(camera, to, &lab.logs()).expect("ffmpeg"),
-        None => Publisher::start(camera, lab.balancer.ingest, &lab.logs()).expect("ffmpeg"),
+    let cluster = builder.start().await.expect("the fleet starts");
+    let publish = |camera| match cluster.balancer.ingest_rtmp {
+        Some(to) => Publisher::by_rtmp(camera, to, &cluster.logs()).expect("ffmpeg"),
+        None => Publisher::start(camera, cluster.balancer.ingest, &cluster.logs()).expect("ffmpeg"),
     };
-    let publishers: Vec<Publisher> = lab.pulled.iter().map(publish).collect();
+    let publishers: Vec<Publisher> = cluster.pulled.iter().map(publish).collect();
     let mut owners: Vec<(String, NodeId)> = Vec::new();
-    for camera in &lab.pulled {
-        let owner = wait_for(format!("{} to be owned", camera.name), PATIENCE, async || -> anyhow::Result<NodeId> {
-            let streams = lab.nodes[0].agent.streams().await?;
+    for camera in &cluster.pulled {
+        let owner = wait_for(format!("{} to be owned", camera.name), TIMEOUT, async || -> anyhow::Result<NodeId> {
+            let streams = cluster.nodes[0].agent.streams().await?;
             let owned = |s: &&mtxfleet_wire::StreamView| {
                 s.stream.owned && s.stream.flowing && s.stream.name.as_str() == camera.name
             };
             Ok(streams.iter().find(owned).ok_or_else(|| anyhow::anyhow!("{streams:?}"))?.node.clone())
         });
         let owner = owner.await.expect("it publishes");
-        lab.wait_owned(&camera.name, &owner, PATIENCE).await.expect("all see it");
+        cluster.wait_owned(&camera.name, &owner, TIMEOUT).await.expect("all see it");
         owners.push((camera.name.clone(), owner));
     }
     // With three cameras on two nodes, one node has at least two.
     let count = |node: &NodeId| owners.iter().filter(|(_, owner)| owner == node).count();
-    let old = lab.of_role(Role::Ingestion).map(|node| node.id.clone()).max_by_key(count).expect("two");
+    let old = cluster.of_role(Role::Ingestion).map(|node| node.id.clone()).max_by_key(count).expect("two");
     let moving: Vec<&String> = owners.iter().filter(|(_, owner)| *owner == old).map(|(name, _)| name).collect();
     notes::ran(&format!(
         "a drain of an ingestion node with {} publishing cameras, on {}",
         moving.len(),
-        lab.server.kind
+        cluster.server.kind
     ));
-    let audience = Audience::gather(&lab, PerCamera { workers: 1, controls: 0, viewers: 0 }).await.expect("readers");
-    audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
+    let audience = Audience::start(&cluster, PerCamera { workers: 1, controls: 0, viewers: 0 }).await.expect("readers");
+    audience.wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT).await.expect("frames");
 
-    let agent = &lab.node(&old).expect("it exists").agent;
-    let mut most_away = 0;
-    let record = drain::run(agent, "test", DRAIN_WITHIN, |view| {
-        most_away = most_away.max(view.waiting_for.iter().filter(|why| why.contains("was disconnected")).count());
+    let agent = &cluster.node(&old).expect("it exists").agent;
+    let mut max_disconnected = 0;
+    let record = drain::run(agent, "test", DRAIN_TIMEOUT, |view| {
+        max_disconnected =
+            max_disconnected.max(view.waiting_for.iter().filter(|why| why.contains("was disconnected")).count());
     });
     let record = record.await.expect("it ends");
-    assert_eq!(most_away, 1, "cameras disconnected at the same time");
+    assert_eq!(max_disconnected, 1, "cameras disconnected at the same time");
     let mut named: Vec<&str> = record.cameras.iter().map(|camera| camera.stream.as_str()).collect();
     named.sort_unstable();
     assert_eq!(named, moving);
-    audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
-    wait_for_legs_where_they_belong(&lab, lab.pulled.len()).await;
+    audience.wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT).await.expect("frames");
+    wait_for_legs_on_distribution_nodes(&cluster, cluster.pulled.len()).await;
     let results = audience.finish().await.expect("the frames can be compared");
     for camera in &record.cameras {
         assert!(matches!(camera.how, CameraEnd::At(_)), "{camera:?}");

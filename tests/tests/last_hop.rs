@@ -4,85 +4,89 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
+use mtxfleet_tests::cluster::fleet_balancer::FleetBalancer;
+use mtxfleet_tests::cluster::last_hop::{Event, Scenario};
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::relay::FfmpegReader;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::worker::Worker;
+use mtxfleet_tests::cluster::{self, TestCluster, operator};
 use mtxfleet_tests::compare::compare;
-use mtxfleet_tests::lab::camera::{Camera, CameraKind};
-use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
-use mtxfleet_tests::lab::last_hop::{Event, Stage};
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::relay::FfmpegReader;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::worker::Worker;
-use mtxfleet_tests::lab::{self, Lab, operator};
 use mtxfleet_tests::plain_reader::{PacketReader, PlainReader, VideoCodec};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::Role;
 
 /// How long viewers must stay connected without their camera. MediaMTX by itself disconnects them immediately.
-const CAMERA_AWAY_FOR: Duration = Duration::from_secs(12);
+const CAMERA_OUTAGE: Duration = Duration::from_secs(12);
 
-pub async fn nobody_notices_an_upgrade_nor(server: ServerBinary, events: &[(Event, Role)]) -> Result<()> {
-    let _turn = lab::turn().await;
-    let mut stage = Stage::start(server, &[25]).await?;
-    stage.balancer.upgrade(&stage.lab).await?;
+pub async fn clients_survive_upgrade_and_events(server: ServerBinary, events: &[(Event, Role)]) -> Result<()> {
+    let _turn = cluster::turn().await;
+    let mut scenario = Scenario::start(server, &[25]).await?;
+    scenario.balancer.upgrade(&scenario.cluster).await?;
     // The new process must report that it has taken over both clients.
-    for (command, said) in [("status", "lb-1 1 1"), ("streams", "camera at lb-1, 1 watching at lb-1")] {
-        wait_for(format!("`{command}` to say `{said}`"), PATIENCE, async || -> Result<()> {
-            let (_, printed) =
-                operator::mtxfleet(&stage.lab.token, &[command, "--agent", &stage.lab.nodes[0].agent.url()]).await?;
-            ensure!(printed.split_whitespace().collect::<Vec<_>>().join(" ").contains(said), "{printed}");
+    for (command, expected) in [("status", "lb-1 1 1"), ("streams", "camera at lb-1, 1 watching at lb-1")] {
+        wait_for(format!("`{command}` to say `{expected}`"), TIMEOUT, async || -> Result<()> {
+            let (_, printed) = operator::mtxfleet(
+                &scenario.cluster.token,
+                &[command, "--agent", &scenario.cluster.nodes[0].agent.url()],
+            )
+            .await?;
+            ensure!(printed.split_whitespace().collect::<Vec<_>>().join(" ").contains(expected), "{printed}");
             Ok(())
         })
         .await?;
     }
     for (event, role) in events {
-        stage.happen(*event, *role, "cam1").await?;
+        scenario.disrupt(*event, *role, "cam1").await?;
     }
-    for fate in stage.finish().await? {
-        ensure!(fate.noticed_nothing(), "{fate:#?}");
+    for result in scenario.finish().await? {
+        ensure!(result.noticed_nothing(), "{result:#?}");
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_notices_that_nodes_of_either_role_are_drained_killed_and_frozen() {
+async fn clients_survive_drains_kills_and_freezes_of_either_role() {
     let events = [Event::Drain, Event::Kill, Event::Freeze];
     let events = events.map(|event| [(event, Role::Ingestion), (event, Role::Distribution)]);
     let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("it is available");
-    nobody_notices_an_upgrade_nor(server, events.as_flattened()).await.expect("no client is disconnected");
+    clients_survive_upgrade_and_events(server, events.as_flattened()).await.expect("no client is disconnected");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_notices_that_a_fleet_becomes_strict_nor_what_happens_to_its_nodes_then_on_mediamtx() {
-    let Some(server) = crate::fleet::soak::doors::real().await else { return };
-    let _turn = lab::turn().await;
+async fn clients_survive_enabling_strict_mode_and_later_failures_on_mediamtx() {
+    let Some(server) = crate::fleet::soak::access_control::real().await else { return };
+    let _turn = cluster::turn().await;
     becomes_strict(server).await.expect("no client is disconnected");
 }
 
 async fn becomes_strict(server: ServerBinary) -> Result<()> {
-    let mut stage = Stage::start_with(server, &[25], Settings { server_files: true, ..Settings::demo() }).await?;
-    let file = stage.lab.folder().join("settings.toml");
+    let mut scenario = Scenario::start_with(server, &[25], Settings { server_files: true, ..Settings::demo() }).await?;
+    let file = scenario.cluster.directory().join("settings.toml");
     std::fs::write(&file, "cluster.strict = true\n")?;
     let run = async |command: &[&str]| -> Result<()> {
-        let agent = stage.lab.nodes[0].agent.url();
-        let (is_done, said) = operator::mtxfleet(&stage.lab.token, &[command, &["--agent", &agent]].concat()).await?;
-        ensure!(is_done, "{said}");
+        let agent = scenario.cluster.nodes[0].agent.url();
+        let (is_done, output) =
+            operator::mtxfleet(&scenario.cluster.token, &[command, &["--agent", &agent]].concat()).await?;
+        ensure!(is_done, "{output}");
         Ok(())
     };
     run(&["settings", "edit", "--from", &file.display().to_string()]).await?;
-    wait_for("all nodes to enable TLS", 4 * PATIENCE, async || -> Result<()> {
+    wait_for("all nodes to enable TLS", 4 * TIMEOUT, async || -> Result<()> {
         run(&["apply"]).await?;
-        let members = stage.lab.nodes[0].agent.fleet().await?.members;
+        let members = scenario.cluster.nodes[0].agent.fleet().await?.members;
         ensure!(members.iter().flat_map(|member| &member.facts).all(|facts| facts.tls.rtsps.is_some()), "{members:?}");
         Ok(())
     })
     .await?;
     for event in [Event::Drain, Event::Kill, Event::Freeze] {
         for role in [Role::Ingestion, Role::Distribution] {
-            stage.happen(event, role, "cam1").await?;
+            scenario.disrupt(event, role, "cam1").await?;
         }
     }
-    for fate in stage.finish().await? {
-        ensure!(fate.noticed_nothing(), "{fate:#?}");
+    for result in scenario.finish().await? {
+        ensure!(result.noticed_nothing(), "{result:#?}");
     }
     Ok(())
 }
@@ -92,19 +96,20 @@ async fn becomes_strict(server: ServerBinary) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_camera_with_b_frames_loses_none_when_its_node_dies_long_after_a_keyframe_on_mediamtx() {
     const GROUP: usize = 250;
-    let Some(server) = crate::fleet::soak::doors::real().await else { return };
-    let _turn = lab::turn().await;
-    let mut stage = Stage::start(server, &[]).await.expect("the fleet starts");
-    let (kind, to) = (CameraKind::H264WithBFrames, stage.balancer.ingest.to_string());
-    let _camera = Camera::with_group_of(GROUP as u32, "cam1", kind, &to, &stage.lab.logs()).expect("it starts");
-    let open = async || Worker::open(stage.lab.worker_config("worker-1", "cam1")).await;
-    let worker = wait_for("the worker", PATIENCE, open).await.expect("it reads");
+    let Some(server) = crate::fleet::soak::access_control::real().await else { return };
+    let _turn = cluster::turn().await;
+    let mut scenario = Scenario::start(server, &[]).await.expect("the fleet starts");
+    let (kind, to) = (CameraKind::H264WithBFrames, scenario.balancer.ingest.to_string());
+    let _camera =
+        Camera::with_keyframe_interval(GROUP as u32, "cam1", kind, &to, &scenario.cluster.logs()).expect("it starts");
+    let open = async || Worker::open(scenario.cluster.worker_config("worker-1", "cam1")).await;
+    let worker = wait_for("the worker", TIMEOUT, open).await.expect("it reads");
     for group in 0..3 {
         let wanted = 3 * group * GROUP + 150;
         let has_them = async || if worker.frames() >= wanted { Ok(()) } else { Err(worker.frames()) };
-        wait_for(format!("{wanted} frames"), 2 * PATIENCE, has_them).await.expect("the step completes");
+        wait_for(format!("{wanted} frames"), 2 * TIMEOUT, has_them).await.expect("the step completes");
         if group < 2 {
-            stage.happen(Event::Kill, Role::Ingestion, "cam1").await.expect("the node returns to service");
+            scenario.disrupt(Event::Kill, Role::Ingestion, "cam1").await.expect("the node returns to service");
         }
     }
     let seen = worker.stop().await;
@@ -112,29 +117,29 @@ async fn a_camera_with_b_frames_loses_none_when_its_node_dies_long_after_a_keyfr
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn viewers_go_on_with_their_numbers_through_upgrades_and_wait_for_their_camera() {
-    let _turn = lab::turn().await;
+async fn viewers_keep_rtp_numbering_through_upgrades_and_wait_for_their_camera() {
+    let _turn = cluster::turn().await;
     stay_connected().await.expect("no client is disconnected");
 }
 
 async fn stay_connected() -> Result<()> {
-    let mut lab = Lab::builder().distribution(1).cameras([CameraKind::H264WithAudio]).start().await?;
-    let nodes: Vec<_> = lab.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
-    let mut balancer = FleetBalancer::start("lb-1", &lab, &nodes).await?;
-    let truth = lab.record_camera("cam1").await?;
-    wait_for("the recording to begin", PATIENCE, async || truth.receives().then_some(()).ok_or("not yet")).await?;
+    let mut cluster = TestCluster::builder().distribution(1).cameras([CameraKind::H264WithAudio]).start().await?;
+    let nodes: Vec<_> = cluster.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
+    let mut balancer = FleetBalancer::start("lb-1", &cluster, &nodes).await?;
+    let reference = cluster.record_camera("cam1").await?;
+    wait_for("the recording to begin", TIMEOUT, async || reference.receives().then_some(()).ok_or("not yet")).await?;
 
     let url = format!("rtsp://{}/cam1", balancer.live);
     let (viewer, packets) = (PlainReader::start(&format!("{url}?latest")), PacketReader::start_packets(&url));
-    let mut ffmpeg = FfmpegReader::start("ffmpeg", &url, VideoCodec::H264, lab.folder(), &lab.logs())?;
-    wait_for("ffmpeg to write", PATIENCE, async || ffmpeg.check_written()).await?;
-    let goes_on = async || -> Result<()> {
-        ensure!(viewer.wait_for(viewer.frames().len() + 50, PATIENCE).await, "{:?}", viewer.ended());
+    let mut ffmpeg = FfmpegReader::start("ffmpeg", &url, VideoCodec::H264, cluster.directory(), &cluster.logs())?;
+    wait_for("ffmpeg to write", TIMEOUT, async || ffmpeg.check_written()).await?;
+    let keeps_receiving = async || -> Result<()> {
+        ensure!(viewer.wait_for(viewer.frames().len() + 50, TIMEOUT).await, "{:?}", viewer.ended());
         Ok(())
     };
     for _ in 0..2 {
-        balancer.upgrade(&lab).await?;
-        goes_on().await?;
+        balancer.upgrade(&cluster).await?;
+        keeps_receiving().await?;
     }
     ensure!(packets.ended().is_none(), "{:?}", packets.ended());
     let packets = packets.stop().await;
@@ -151,13 +156,13 @@ async fn stay_connected() -> Result<()> {
         }
     }
     let (of_ffmpeg, ended) = ffmpeg.stop()?;
-    let found = compare(&truth.stop_when_level([&of_ffmpeg]).await.arrivals, &of_ffmpeg, ended)?;
+    let found = compare(&reference.stop_when_caught_up([&of_ffmpeg]).await.arrivals, &of_ffmpeg, ended)?;
     ensure!(found.is_perfect(), "ffmpeg: {found:#?}");
 
-    lab.cameras[0].process.kill();
-    let away = Instant::now();
-    let ended = viewer.wait_for_end(CAMERA_AWAY_FOR).await;
-    ensure!(ended.is_none(), "disconnected {:?} after the camera was killed: {ended:?}", away.elapsed());
-    lab.cameras[0].process.restart()?;
-    goes_on().await
+    cluster.cameras[0].process.kill();
+    let killed_at = Instant::now();
+    let ended = viewer.wait_for_end(CAMERA_OUTAGE).await;
+    ensure!(ended.is_none(), "disconnected {:?} after the camera was killed: {ended:?}", killed_at.elapsed());
+    cluster.cameras[0].process.restart()?;
+    keeps_receiving().await
 }

@@ -4,9 +4,9 @@
 /// Run by `make test`. These tests mostly wait, so they run in their own process alongside the other tests.
 #[path = "."]
 mod merge {
+    pub mod child_processes;
     pub mod clock_change;
     pub mod every_merge;
-    pub mod lab_processes;
     pub mod player_script;
     pub mod purity;
     pub mod set_up;
@@ -16,7 +16,7 @@ mod merge {
 /// Run by `make soak`.
 #[path = "."]
 mod soak {
-    pub mod absence;
+    pub mod access_control;
     pub mod archive;
     pub mod aws;
     pub mod aws_contract;
@@ -26,14 +26,15 @@ mod soak {
     pub mod cloud;
     pub mod cloud_faults;
     pub mod documented;
-    pub mod doors;
     pub mod drain;
     pub mod election;
     pub mod faults;
     pub mod handovers;
+    pub mod health_summary;
     pub mod http_api;
     pub mod ingestion_drain;
     pub mod last_hop;
+    pub mod missing_dependencies;
     pub mod orchestrators;
     pub mod players;
     pub mod prometheus;
@@ -46,7 +47,6 @@ mod soak {
     pub mod source;
     pub mod status_page;
     pub mod two_clusters;
-    pub mod verdict;
     pub mod viewers;
 }
 
@@ -54,7 +54,7 @@ mod soak {
 #[path = "."]
 mod release {
     mod installed;
-    mod look;
     mod python;
     mod python_library;
+    mod status_latency;
 }

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::audience::{Audience, PerCamera};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::operator::mtxfleet;
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Lab};
+use mtxfleet_tests::cluster::audience::{Audience, PerCamera};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::operator::mtxfleet;
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, TestCluster};
 use mtxfleet_tests::notes;
 use mtxfleet_wire::{
     AvailabilityView, DecisionEffect, DecisionView, DrainOutcome, DrainRecord, NodeId, NodeState, OrchestratorView,
@@ -19,7 +19,7 @@ use mtxfleet_wire::{
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 /// Covers the scaling windows and a drain with viewers on a busy machine.
-const SOON: Duration = Duration::from_secs(90);
+const SCALING_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// At four readers per node, the test's eight readers need only two of the four nodes. The long viewer window leaves
 /// time to add load during a drain.
@@ -46,14 +46,18 @@ cpu_limit = 0
 }
 
 /// Returns the orchestrator's state as the first node sees it.
-async fn orchestrator(lab: &Lab) -> Result<OrchestratorView> {
-    lab.nodes[0].agent.orchestrator(Role::Distribution).await
+async fn orchestrator(cluster: &TestCluster) -> Result<OrchestratorView> {
+    cluster.nodes[0].agent.orchestrator(Role::Distribution).await
 }
 
-async fn wait_decided(lab: &Lab, what: &str, is_it: impl Fn(&DecisionView) -> bool) -> Result<DecisionView> {
+async fn wait_decided(
+    cluster: &TestCluster,
+    what: &str,
+    is_it: impl Fn(&DecisionView) -> bool,
+) -> Result<DecisionView> {
     let mut found = None;
-    wait_for(format!("a decision: {what}"), SOON, async || -> Result<()> {
-        let view = orchestrator(lab).await?;
+    wait_for(format!("a decision: {what}"), SCALING_TIMEOUT, async || -> Result<()> {
+        let view = orchestrator(cluster).await?;
         found = view.decisions.iter().rev().find(|decision| is_it(decision)).cloned();
         ensure!(found.is_some(), "{view:#?}");
         Ok(())
@@ -63,9 +67,9 @@ async fn wait_decided(lab: &Lab, what: &str, is_it: impl Fn(&DecisionView) -> bo
 }
 
 /// Returns the distribution nodes that report this state.
-async fn in_state(lab: &Lab, state: NodeState) -> Result<Vec<NodeId>> {
+async fn in_state(cluster: &TestCluster, state: NodeState) -> Result<Vec<NodeId>> {
     let mut found = Vec::new();
-    for node in lab.of_role(Role::Distribution) {
+    for node in cluster.of_role(Role::Distribution) {
         let load = node.agent.member().await?.load.context("the node reported no load")?;
         if load.state == state {
             found.push(node.id.clone());
@@ -74,33 +78,33 @@ async fn in_state(lab: &Lab, state: NodeState) -> Result<Vec<NodeId>> {
     Ok(found)
 }
 
-async fn wait_drained(lab: &Lab, nodes: usize) -> Result<Vec<DrainRecord>> {
-    wait_for(format!("{nodes} drained node(s)"), SOON, async || -> Result<()> {
-        let offline = in_state(lab, NodeState::Offline).await?;
-        ensure!(offline.len() == nodes, "{offline:?}; {:#?}", orchestrator(lab).await?.decisions.last());
+async fn wait_drained(cluster: &TestCluster, nodes: usize) -> Result<Vec<DrainRecord>> {
+    wait_for(format!("{nodes} drained node(s)"), SCALING_TIMEOUT, async || -> Result<()> {
+        let offline = in_state(cluster, NodeState::Offline).await?;
+        ensure!(offline.len() == nodes, "{offline:?}; {:#?}", orchestrator(cluster).await?.decisions.last());
         Ok(())
     })
     .await?;
     let mut records = Vec::new();
-    for node in in_state(lab, NodeState::Offline).await? {
-        let view = lab.node(&node)?.agent.drain_view().await?.context("it drained")?;
+    for node in in_state(cluster, NodeState::Offline).await? {
+        let view = cluster.node(&node)?.agent.drain_view().await?.context("it drained")?;
         records.push(view.record.context("it ended")?);
     }
     Ok(records)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_load_returns() {
-    let _turn = lab::turn().await;
-    let builder = Lab::builder().distribution(4).cameras([CameraKind::H264]).settings(settings());
-    let mut lab = builder.start().await.expect("the fleet starts");
-    let audience = Audience::gather(&lab, PerCamera { workers: 4, controls: 0, viewers: 0 }).await.expect("readers");
+async fn orchestrator_dry_runs_pauses_scales_in_and_cancels_a_drain() {
+    let _turn = cluster::turn().await;
+    let builder = TestCluster::builder().distribution(4).cameras([CameraKind::H264]).settings(settings());
+    let mut cluster = builder.start().await.expect("the fleet starts");
+    let audience = Audience::start(&cluster, PerCamera { workers: 4, controls: 0, viewers: 0 }).await.expect("readers");
     // Put a viewer on each node, so that any drain has a viewer to wait for.
-    let at_nodes = |lab: &Lab| -> Vec<ReconnectingReader> {
-        let url = |node: &lab::node::Node| format!("rtsp://{}/cam1", node.server.at.rtsp);
-        lab.of_role(Role::Distribution).map(|node| ReconnectingReader::start(&url(node))).collect()
+    let at_nodes = |cluster: &TestCluster| -> Vec<ReconnectingReader> {
+        let url = |node: &cluster::node::Node| format!("rtsp://{}/cam1", node.server.at.rtsp);
+        cluster.of_role(Role::Distribution).map(|node| ReconnectingReader::start(&url(node))).collect()
     };
-    let _viewers = at_nodes(&lab);
+    let _viewers = at_nodes(&cluster);
 
     // In a dry run the orchestrator decides, but makes no plan.
     let shrink = |effect: DecisionEffect| {
@@ -108,70 +112,72 @@ async fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_
             decision.outcome == OutcomeView::Shrink { drain: 1 } && decision.effect == effect && decision.count > 3
         }
     };
-    let tried = wait_decided(&lab, "a dry run that would shrink", shrink(DecisionEffect::DryRun)).await.expect("tried");
+    let tried =
+        wait_decided(&cluster, "a dry run that would shrink", shrink(DecisionEffect::DryRun)).await.expect("tried");
     assert_eq!((tried.victims.len(), tried.inputs.serving), (1, 4), "{tried:#?}");
-    assert_eq!(orchestrator(&lab).await.expect("shown").plan, None, "a dry run plans nothing");
+    assert_eq!(orchestrator(&cluster).await.expect("shown").plan, None, "a dry run plans nothing");
 
     // A pause survives a restart of all agents, which also turns the dry run off.
-    let (at, token) = (lab.nodes[0].agent.url(), lab.token.clone());
+    let (at, token) = (cluster.nodes[0].agent.url(), cluster.token.clone());
     let command = async |args: &[&str]| {
-        let (done, said) = mtxfleet(&token, &[args, &["--agent", &at]].concat()).await.expect("it ends");
-        assert!(done, "{args:?}: {said}");
+        let (done, output) = mtxfleet(&token, &[args, &["--agent", &at]].concat()).await.expect("it ends");
+        assert!(done, "{args:?}: {output}");
     };
     command(&["pause", "distribution", "--reason", "a test"]).await;
     // Protect the chosen node, so that the orchestrator must choose another.
     let kept = tried.victims[0].node.clone();
     command(&["protect", kept.as_str()]).await;
-    wait_for("every agent to know of the pause", PATIENCE, async || -> Result<()> {
-        for node in &lab.nodes {
+    wait_for("every agent to know of the pause", TIMEOUT, async || -> Result<()> {
+        for node in &cluster.nodes {
             ensure!(node.agent.orchestrator(Role::Distribution).await?.paused.is_some(), "{} does not", node.id);
         }
         Ok(())
     })
     .await
     .expect("passed on");
-    let folder = lab.folder().to_owned();
-    for node in &mut lab.nodes {
-        node.reconfigure(&folder, |text| text.replace("dry_run = true", "dry_run = false")).expect("written");
+    let directory = cluster.directory().to_owned();
+    for node in &mut cluster.nodes {
+        node.reconfigure(&directory, |text| text.replace("dry_run = true", "dry_run = false")).expect("written");
         node.agent.process.signal(libc::SIGTERM);
     }
-    for node in &mut lab.nodes {
+    for node in &mut cluster.nodes {
         node.restart_agent().await.expect("it starts");
     }
-    let held = wait_decided(&lab, "a decision that the pause blocks", shrink(DecisionEffect::Paused)).await.expect("held");
-    assert_eq!(in_state(&lab, NodeState::Active).await.expect("it is reported").len(), 4, "{held:#?}");
+    let held =
+        wait_decided(&cluster, "a decision that the pause blocks", shrink(DecisionEffect::Paused)).await.expect("held");
+    assert_eq!(in_state(&cluster, NodeState::Active).await.expect("it is reported").len(), 4, "{held:#?}");
 
     // After `resume`, the orchestrator drains one node.
-    let mut follows = tokio::process::Command::new(lab::programs::of_workspace("mtxfleet").expect("built"));
+    let mut follows = tokio::process::Command::new(cluster::programs::of_workspace("mtxfleet").expect("built"));
     follows.args(["decisions", "--last", "0", "--follow", "--agent", &at]).stdout(std::process::Stdio::piped());
     let mut follows = follows.kill_on_drop(true).spawn().expect("started");
     let mut lines = BufReader::new(follows.stdout.take().expect("piped")).lines();
     let mut shown = async |part: &str| while !lines.next_line().await.expect("text").expect("more").contains(part) {};
-    tokio::time::timeout(PATIENCE, shown("distribution: ")).await.expect("its heading");
+    tokio::time::timeout(TIMEOUT, shown("distribution: ")).await.expect("its heading");
     command(&["resume", "distribution"]).await;
-    let first = wait_drained(&lab, 1).await.expect("drained");
-    tokio::time::timeout(PATIENCE, shown(" drain ")).await.expect("--follow prints the decision");
-    assert!(in_state(&lab, NodeState::Active).await.expect("it is reported").contains(&kept), "it is protected");
+    let first = wait_drained(&cluster, 1).await.expect("drained");
+    tokio::time::timeout(TIMEOUT, shown(" drain ")).await.expect("--follow prints the decision");
+    assert!(in_state(&cluster, NodeState::Active).await.expect("it is reported").contains(&kept), "it is protected");
     command(&["unprotect", kept.as_str()]).await;
     assert_eq!(first[0].outcome, DrainOutcome::Completed);
     assert!(first[0].reason.starts_with("plan ") && first[0].phases.len() == 5, "{:#?}", first[0]);
 
     // It starts a second drain, and cancels it when load returns.
-    wait_for("a second drain", SOON, async || -> Result<()> {
-        let draining = in_state(&lab, NodeState::Draining).await?;
-        ensure!(draining.len() == 1, "{draining:?}; {:#?}", orchestrator(&lab).await?.decisions.last());
+    wait_for("a second drain", SCALING_TIMEOUT, async || -> Result<()> {
+        let draining = in_state(&cluster, NodeState::Draining).await?;
+        ensure!(draining.len() == 1, "{draining:?}; {:#?}", orchestrator(&cluster).await?.decisions.last());
         Ok(())
     })
     .await
     .expect("begun");
     let mut more = Vec::new();
     for at in 0..4 {
-        more.push(lab.worker(&format!("later-{at}"), "cam1").await.expect("it reads"));
+        more.push(cluster.worker(&format!("later-{at}"), "cam1").await.expect("it reads"));
     }
     let is_cancelled = |decision: &DecisionView| matches!(decision.outcome, OutcomeView::Grow { cancel: 1, .. });
-    wait_decided(&lab, "a cancelled drain", is_cancelled).await.expect("cancelled");
-    wait_for("three nodes in service", SOON, async || -> Result<()> {
-        let active = in_state(&lab, NodeState::Active).await?;
+    wait_decided(&cluster, "a cancelled drain", is_cancelled).await.expect("cancelled");
+    wait_for("three nodes in service", SCALING_TIMEOUT, async || -> Result<()> {
+        let active = in_state(&cluster, NodeState::Active).await?;
         ensure!(active.len() == 3, "{active:?}");
         Ok(())
     })
@@ -185,7 +191,7 @@ async fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_
     for part in ["distribution: dist-", "orchestrates, in term"] {
         assert!(text.contains(part), "{part} in\n{text}");
     }
-    notes::ran(&format!("orchestrated drains and a cancelled one, on {}", lab.server.kind));
+    notes::ran(&format!("orchestrated drains and a cancelled one, on {}", cluster.server.kind));
 
     drop(more);
     let results = audience.finish().await.expect("the frames can be compared");
@@ -194,9 +200,9 @@ async fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_
     }
 
     // Availability history survives an agent restart. The agent cannot have counted this much time since restarting.
-    lab.nodes[0].restart_agent().await.expect("it starts");
-    let agent = &lab.nodes[0].agent;
-    let seen = wait_for("its availability", PATIENCE, async || -> Result<AvailabilityView> {
+    cluster.nodes[0].restart_agent().await.expect("it starts");
+    let agent = &cluster.nodes[0].agent;
+    let seen = wait_for("its availability", TIMEOUT, async || -> Result<AvailabilityView> {
         let view = agent.availability().await?;
         ensure!(view.at.0 > 0, "not computed yet");
         Ok(view)

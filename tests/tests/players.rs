@@ -16,45 +16,45 @@ use anyhow::{Context as _, Result, ensure};
 use axum::Router;
 use axum::response::Html;
 use axum::routing::get;
-use mtxfleet_tests::lab::browser::{Seen, Viewer};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::pulled_camera::Publisher;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Lab, drain, programs};
+use mtxfleet_tests::cluster::browser::{PlaybackState, Viewer};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::fleet_balancer::FleetBalancer;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::pulled_camera::Publisher;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, TestCluster, drain, programs};
 use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::ServerBinary;
 use mtxfleet_wire::{DrainOutcome, NodeId, Role};
 use tokio::net::TcpListener;
 
-use super::viewers::{Kind, all_come_back, all_settled, balanced, fleet, owner_beside, real, sessions};
+use super::viewers::{Kind, all_settled, balanced, fleet, real, sessions, wait_all_reconnected, wait_for_owner};
 
 /// Allows for a machine that also runs the fleet and the browser.
-const DRAIN_WITHIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Viewers with our player take up to 12 s to leave. On a node where the stream has no readers yet, playback starts
 /// only at the second keyframe.
 const DRAIN: &str = "viewer_window = \"25s\"\nviewer_cut = \"1s\"\n";
 
 /// The time between two frames, in seconds.
-const PICTURE: f64 = 0.04;
+const FRAME_SECONDS: f64 = 0.04;
 
 /// The longest gap in seconds that a viewer would not notice when switching nodes. The median of several rounds must
 /// not exceed it.
-const UNSEEN: f64 = 2.0 * PICTURE;
+const MAX_UNNOTICED_GAP: f64 = 2.0 * FRAME_SECONDS;
 
 /// The number of rounds needed for a meaningful median.
-const SEVERAL: usize = 5;
+const MIN_ROUNDS_FOR_MEDIAN: usize = 5;
 
 /// The limit in seconds on the 95th percentile of the freeze after a crash with our player, not counting [`keyframes`].
-const CRASHED: f64 = 2.0;
+const MAX_P95_FREEZE: f64 = 2.0;
 
 /// The limit in seconds that applies if there are too few crashes for a percentile.
-const AT_MOST: f64 = 10.0;
+const MAX_FREEZE: f64 = 10.0;
 
 /// The number of crashes needed for a meaningful 95th percentile.
-const MANY: usize = 20;
+const MIN_CRASHES_FOR_P95: usize = 20;
 
 /// Returns how many seconds a node without readers waits for keyframes, which come every 2 s. WebRTC needs one
 /// keyframe, and HLS needs two to complete a segment.
@@ -80,62 +80,67 @@ impl Page {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_with_our_script_shows_nothing_of_a_drain_and_little_of_a_crash_on_mediamtx() {
+async fn our_player_hides_a_drain_and_recovers_quickly_from_a_crash_on_mediamtx() {
     let Some(server) = real("pages with our script in a browser").await else { return };
-    let times = |name, usual: usize| std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(usual);
+    let times = |name, default: usize| std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default);
     let rounds = times("MTXFLEET_PLAYER_ROUNDS", 1);
     watched(server, rounds, times("MTXFLEET_PLAYER_CRASHES", rounds).max(1)).await.expect("the scenario passes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_with_our_script_shows_nothing_of_a_node_that_comes_and_comes_back_after_its_cameras_goes_on_mediamtx() {
+async fn our_player_ignores_a_new_node_and_recovers_from_an_ingestion_drain_on_mediamtx() {
     let Some(server) = real("pages with our script, and the camera's ingestion node").await else { return };
     nodes_come_and_go(server).await.expect("the scenario passes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_of_another_site_plays_through_tls_and_where_no_udp_gets_through_on_mediamtx() {
+async fn cross_origin_page_plays_over_tls_without_udp_on_mediamtx() {
     let Some(server) = real("pages with our script through TLS and without UDP").await else { return };
     through_tls_without_udp(server).await.expect("the scenario passes");
 }
 
 /// The camera publishes directly, so draining its node disconnects it and all its viewers.
 async fn nodes_come_and_go(server: ServerBinary) -> Result<()> {
-    let _turn = lab::turn_alone().await;
-    let builder = Lab::builder().ingestion(2).distribution(2).pulled([CameraKind::H264]).settings(Settings::demo());
-    let (mut lab, balancer) = balanced(builder.server(server), &[]).await?;
+    let _turn = cluster::turn_alone().await;
+    let builder =
+        TestCluster::builder().ingestion(2).distribution(2).pulled([CameraKind::H264]).settings(Settings::demo());
+    let (mut cluster, balancer) = balanced(builder.server(server), &[]).await?;
     let late = NodeId::new("dist-2")?;
-    let node = lab.node_mut(&late)?;
+    let node = cluster.node_mut(&late)?;
     node.agent.process.kill();
     node.server.process.kill();
-    let _camera = Publisher::start(&lab.pulled[0], lab.balancer.ingest, &lab.logs())?;
-    let owner = owner_beside(&lab, None).await?;
+    let _camera = Publisher::start(&cluster.pulled[0], cluster.balancer.ingest, &cluster.logs())?;
+    let owner = wait_for_owner(&cluster, None).await?;
     let mut viewers = Vec::new();
     for kind in [Kind::WebRtc, Kind::Hls] {
-        viewers.push((kind, open(&lab, Page::Ours, kind, "http").await?));
+        viewers.push((kind, open(&cluster, Page::Ours, kind, "http").await?));
     }
 
-    let was = all_settled(&lab, &viewers).await?;
-    let node = lab.node_mut(&late)?;
+    let was = all_settled(&cluster, &viewers).await?;
+    let node = cluster.node_mut(&late)?;
     node.server.process.restart()?;
     node.server.wait_ready().await?;
     node.restart_agent().await?;
-    lab.wait_in_service(&late, DRAIN_WITHIN).await?;
+    cluster.wait_in_service(&late, DRAIN_TIMEOUT).await?;
     balancer.wait_open(&[late]).await?;
-    let now = all_settled(&lab, &viewers).await?;
+    let now = all_settled(&cluster, &viewers).await?;
     for ((before, shown), (after, seen)) in was.iter().zip(&now) {
-        ensure!(before == after && shown.cuts.len() == seen.cuts.len(), "a joining node affected the viewer: {seen:?}");
+        ensure!(
+            before == after && shown.freezes.len() == seen.freezes.len(),
+            "a joining node affected the viewer: {seen:?}"
+        );
     }
 
-    let record = drain::run(&lab.node(&owner)?.agent, "test", DRAIN_WITHIN, |_| {}).await?;
+    let record = drain::run(&cluster.node(&owner)?.agent, "test", DRAIN_TIMEOUT, |_| {}).await?;
     ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
-    owner_beside(&lab, Some(&owner)).await?;
-    all_come_back(&lab, &viewers, &now, "on a page with our script, its camera's ingestion node drained").await
+    wait_for_owner(&cluster, Some(&owner)).await?;
+    wait_all_reconnected(&cluster, &viewers, &now, "on a page with our script, its camera's ingestion node drained")
+        .await
 }
 
 async fn watched(server: ServerBinary, rounds: usize, crashes: usize) -> Result<()> {
-    let _turn = lab::turn_alone().await;
-    let (mut lab, balancer) = balanced(fleet(server, DRAIN), &[]).await?;
+    let _turn = cluster::turn_alone().await;
+    let (mut cluster, balancer) = balanced(fleet(server, DRAIN), &[]).await?;
     let pages = [
         (Page::Ours, Kind::WebRtc),
         (Page::Ours, Kind::Hls),
@@ -152,78 +157,81 @@ async fn watched(server: ServerBinary, rounds: usize, crashes: usize) -> Result<
             continue;
         }
         let is_ours = page.has_our_script();
-        let viewer = open(&lab, page, kind, "http").await?;
-        let (mut drained, mut by_itself, mut killed) = (Vec::new(), Vec::new(), Vec::new());
+        let viewer = open(&cluster, page, kind, "http").await?;
+        let (mut drained, mut baseline, mut killed) = (Vec::new(), Vec::new(), Vec::new());
         for round in 0..rounds {
-            drained.push(drained_under(&lab, &balancer, page, kind, &viewer).await?);
+            drained.push(drained_under(&cluster, &balancer, page, kind, &viewer).await?);
             // The longest gap since that drain began, excluding the node switch.
-            by_itself.push(viewer.look().await?.longest);
+            baseline.push(viewer.sample().await?.longest_gap);
             if round < crashes {
-                killed.push(killed_under(&mut lab, &balancer, page, kind, &viewer).await?);
+                killed.push(killed_under(&mut cluster, &balancer, page, kind, &viewer).await?);
             }
         }
         killed.sort_by(f64::total_cmp);
-        let bound = if killed.len() < MANY { AT_MOST } else { CRASHED + keyframes(kind) };
-        ensure!(!is_ours || at(&killed, 0.95) <= bound, "{kind:?}, killed: {killed:?}");
+        let limit = if killed.len() < MIN_CRASHES_FOR_P95 { MAX_FREEZE } else { MAX_P95_FREEZE + keyframes(kind) };
+        ensure!(!is_ours || percentile(&killed, 0.95) <= limit, "{kind:?}, killed: {killed:?}");
         drained.sort_by(f64::total_cmp);
-        ensure!(!is_ours || rounds < SEVERAL || at(&drained, 0.5) <= UNSEEN, "{kind:?}, drained: {drained:?}");
+        ensure!(
+            !is_ours || rounds < MIN_ROUNDS_FOR_MEDIAN || percentile(&drained, 0.5) <= MAX_UNNOTICED_GAP,
+            "{kind:?}, drained: {drained:?}"
+        );
         notes::ran(&format!(
             "{page:?}, {kind:?}: gap at the node switch in a drain {}, longest other gap {}, freeze after a \
              kill {}",
             spread(drained),
-            spread(by_itself),
+            spread(baseline),
             spread(killed)
         ));
         if is_ours {
-            leaves(&lab, page, kind, &viewer).await?;
+            leaves(&cluster, page, kind, &viewer).await?;
         }
     }
     Ok(())
 }
 
 /// Checks that closing the player ends its sessions, so that a later drain disconnects no viewer.
-async fn leaves(lab: &Lab, page: Page, kind: Kind, viewer: &Viewer) -> Result<()> {
-    let node = node_of(lab, page, kind, viewer).await?;
+async fn leaves(cluster: &TestCluster, page: Page, kind: Kind, viewer: &Viewer) -> Result<()> {
+    let node = node_of(cluster, page, kind, viewer).await?;
     viewer.run("player.close();").await?;
-    wait_for("all sessions to end", DRAIN_WITHIN, async || -> Result<()> {
-        let left = sessions(lab, kind).await?;
+    wait_for("all sessions to end", DRAIN_TIMEOUT, async || -> Result<()> {
+        let left = sessions(cluster, kind).await?;
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
     })
     .await?;
-    let agent = &lab.node(&node)?.agent;
-    let record = drain::run(agent, "test", DRAIN_WITHIN, |_| {}).await?;
+    let agent = &cluster.node(&node)?.agent;
+    let record = drain::run(agent, "test", DRAIN_TIMEOUT, |_| {}).await?;
     ensure!(record.outcome == DrainOutcome::Completed && record.viewers_disconnected == 0, "{record:#?}");
     agent.undrain().await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
-    lab.wait_in_service(&node, PATIENCE).await
+    cluster.wait_in_service(&node, TIMEOUT).await
 }
 
 async fn through_tls_without_udp(server: ServerBinary) -> Result<()> {
-    let _turn = lab::turn_alone().await;
-    let folder = tempfile::tempdir()?;
-    let certificate = certificate(folder.path())?;
+    let _turn = cluster::turn_alone().await;
+    let directory = tempfile::tempdir()?;
+    let certificate = certificate(directory.path())?;
     let options = ["--certificate", certificate.to_str().context("the path is not UTF-8")?];
-    let (mut lab, balancer) = balanced(fleet(server, DRAIN), &options).await?;
-    let nodes: Vec<NodeId> = lab.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
+    let (mut cluster, balancer) = balanced(fleet(server, DRAIN), &options).await?;
+    let nodes: Vec<NodeId> = cluster.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
     for node in &nodes {
-        take_udp_away(&mut lab, node).await?;
+        disable_udp(&mut cluster, node).await?;
     }
     for node in &nodes {
-        lab.wait_in_service(node, DRAIN_WITHIN).await?;
+        cluster.wait_in_service(node, DRAIN_TIMEOUT).await?;
     }
     balancer.wait_open(&nodes).await?;
     for kind in [Kind::WebRtc, Kind::Hls] {
-        let viewer = open(&lab, Page::Ours, kind, "https").await?;
-        let drained = drained_under(&lab, &balancer, Page::Ours, kind, &viewer).await?;
+        let viewer = open(&cluster, Page::Ours, kind, "https").await?;
+        let drained = drained_under(&cluster, &balancer, Page::Ours, kind, &viewer).await?;
         notes::ran(&format!("{kind:?} over TLS without UDP: a gap of {drained:.2} s in a drain"));
     }
     Ok(())
 }
 
 /// Reconfigures the node's server to send WebRTC media over TCP only.
-async fn take_udp_away(lab: &mut Lab, node: &NodeId) -> Result<()> {
-    let file = lab.folder().join(node.as_str()).join("mediamtx.yml");
-    let server = &mut lab.node_mut(node)?.server;
+async fn disable_udp(cluster: &mut TestCluster, node: &NodeId) -> Result<()> {
+    let file = cluster.directory().join(node.as_str()).join("mediamtx.yml");
+    let server = &mut cluster.node_mut(node)?.server;
     let media = server.at.web.context("the web ports are not enabled")?.media;
     let line = |transport: &str, address: &str| format!("webrtcLocal{transport}Address: \"{address}\"");
     let text = std::fs::read_to_string(&file)?;
@@ -237,17 +245,20 @@ async fn take_udp_away(lab: &mut Lab, node: &NodeId) -> Result<()> {
 }
 
 /// Generates a self-signed certificate and its key in one file.
-fn certificate(folder: &Path) -> Result<PathBuf> {
+fn certificate(directory: &Path) -> Result<PathBuf> {
     let make = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -days 2 -subj /CN=live.example -keyout tls.key -out tls.crt";
-    let made = Command::new(programs::find("openssl")?).args(make.split(' ')).current_dir(folder).output()?;
+    let made = Command::new(programs::find("openssl")?).args(make.split(' ')).current_dir(directory).output()?;
     ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let both = folder.join("live.pem");
-    std::fs::write(&both, [std::fs::read(folder.join("tls.crt"))?, std::fs::read(folder.join("tls.key"))?].concat())?;
+    let both = directory.join("live.pem");
+    std::fs::write(
+        &both,
+        [std::fs::read(directory.join("tls.crt"))?, std::fs::read(directory.join("tls.key"))?].concat(),
+    )?;
     Ok(both)
 }
 
-async fn open(lab: &Lab, page: Page, kind: Kind, scheme: &str) -> Result<Viewer> {
-    let web = lab.balancer.web.clone().context("the test cluster has no web frontends")?;
+async fn open(cluster: &TestCluster, page: Page, kind: Kind, scheme: &str) -> Result<Viewer> {
+    let web = cluster.balancer.web.clone().context("the test cluster has no web frontends")?;
     let (hls, whep) = (format!("{scheme}://{}", web.hls.bind), format!("{scheme}://{}", web.whep.bind));
     let ours = async |options: String| {
         // No authentication is needed here, but the Authorization header makes the browser send a CORS preflight for
@@ -274,7 +285,7 @@ async fn open(lab: &Lab, page: Page, kind: Kind, scheme: &str) -> Result<Viewer>
         (Page::Other, Kind::Hls) => served(of_the_guide(&hls)?).await?,
         (_, kind) => anyhow::bail!("{page:?} does not play {kind:?}"),
     };
-    Viewer::watch(&format!("{page:?}-{}-{scheme}", kind.name()), &url, lab.folder(), &lab.logs()).await
+    Viewer::watch(&format!("{page:?}-{}-{scheme}", kind.name()), &url, cluster.directory(), &cluster.logs()).await
 }
 
 /// Returns the example page for third-party players from `docs/guide/players.md`.
@@ -314,15 +325,15 @@ async fn served(text: String) -> Result<String> {
 }
 
 /// Returns the node from which the viewer is playing.
-async fn node_of(lab: &Lab, page: Page, kind: Kind, viewer: &Viewer) -> Result<NodeId> {
+async fn node_of(cluster: &TestCluster, page: Page, kind: Kind, viewer: &Viewer) -> Result<NodeId> {
     let mut found = None;
-    wait_for("one session", DRAIN_WITHIN, async || -> Result<()> {
-        let seen = viewer.look().await?;
-        ensure!(seen.still < 0.5, "{seen:?}");
+    wait_for("one session", DRAIN_TIMEOUT, async || -> Result<()> {
+        let seen = viewer.sample().await?;
+        ensure!(seen.since_last_frame < 0.5, "{seen:?}");
         found = match page {
             Page::Ours | Page::Address => seen.node.as_deref().map(NodeId::new).transpose()?,
             // Sessions of earlier pages may linger for a while, so wait until only one remains.
-            Page::MediaMtx | Page::Other => match &sessions(lab, kind).await?[..] {
+            Page::MediaMtx | Page::Other => match &sessions(cluster, kind).await?[..] {
                 [one] => Some(one.node.clone()),
                 others => anyhow::bail!("{others:?}"),
             },
@@ -334,68 +345,89 @@ async fn node_of(lab: &Lab, page: Page, kind: Kind, viewer: &Viewer) -> Result<N
 }
 
 /// Drains the viewer's node and returns the gap in playback, in seconds.
-async fn drained_under(lab: &Lab, balancer: &FleetBalancer, page: Page, kind: Kind, viewer: &Viewer) -> Result<f64> {
-    let node = node_of(lab, page, kind, viewer).await?;
-    viewer.count_anew().await?;
-    let before = viewer.look().await?;
-    let agent = &lab.node(&node)?.agent;
-    let record = drain::run(agent, "test", DRAIN_WITHIN, |_| {}).await?;
+async fn drained_under(
+    cluster: &TestCluster,
+    balancer: &FleetBalancer,
+    page: Page,
+    kind: Kind,
+    viewer: &Viewer,
+) -> Result<f64> {
+    let node = node_of(cluster, page, kind, viewer).await?;
+    viewer.reset_longest_gap().await?;
+    let before = viewer.sample().await?;
+    let agent = &cluster.node(&node)?.agent;
+    let record = drain::run(agent, "test", DRAIN_TIMEOUT, |_| {}).await?;
     ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
-    let seen = plays_elsewhere(lab, page, kind, viewer, &node).await?;
+    let seen = plays_elsewhere(cluster, page, kind, viewer, &node).await?;
     agent.undrain().await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
-    lab.wait_in_service(&node, PATIENCE).await?;
+    cluster.wait_in_service(&node, TIMEOUT).await?;
     balancer.wait_open(&[node]).await?;
-    let after = viewer.look().await?;
-    ensure!(after.node == seen.node && after.cuts.len() == seen.cuts.len(), "a returning node interrupted playback: {after:?}");
-    let stood = stood_still(&seen, &before);
+    let after = viewer.sample().await?;
+    ensure!(
+        after.node == seen.node && after.freezes.len() == seen.freezes.len(),
+        "a returning node interrupted playback: {after:?}"
+    );
+    let stood = freeze_seconds(&seen, &before);
     if !page.has_our_script() {
-        ensure!(seen.cuts.len() <= before.cuts.len() + 1, "interrupted twice: {before:?} {seen:?}");
+        ensure!(seen.freezes.len() <= before.freezes.len() + 1, "interrupted twice: {before:?} {seen:?}");
         return Ok(stood);
     }
     let changes = &seen.changes[before.changes.len()..];
     // A busy machine causes gaps of its own, so allow more than `MAX_UNNOTICED_GAP` for a single round.
-    let unseen = UNSEEN.max(seen.longest).max(0.25);
+    let unseen = MAX_UNNOTICED_GAP.max(seen.longest_gap).max(0.25);
     ensure!(stood == 0.0 && matches!(changes, [one] if *one < unseen), "{kind:?}, drained: {before:?} {seen:?}");
     Ok(changes[0])
 }
 
-async fn killed_under(lab: &mut Lab, balancer: &FleetBalancer, page: Page, kind: Kind, viewer: &Viewer) -> Result<f64> {
-    let node = node_of(lab, page, kind, viewer).await?;
-    let before = viewer.look().await?;
-    let victim = lab.node_mut(&node)?;
+async fn killed_under(
+    cluster: &mut TestCluster,
+    balancer: &FleetBalancer,
+    page: Page,
+    kind: Kind,
+    viewer: &Viewer,
+) -> Result<f64> {
+    let node = node_of(cluster, page, kind, viewer).await?;
+    let before = viewer.sample().await?;
+    let victim = cluster.node_mut(&node)?;
     victim.server.process.kill();
     victim.agent.process.kill();
-    let seen = plays_elsewhere(lab, page, kind, viewer, &node).await?;
-    let victim = lab.node_mut(&node)?;
+    let seen = plays_elsewhere(cluster, page, kind, viewer, &node).await?;
+    let victim = cluster.node_mut(&node)?;
     victim.server.process.restart()?;
     victim.restart_agent().await?;
-    lab.wait_in_service(&node, DRAIN_WITHIN).await?;
+    cluster.wait_in_service(&node, DRAIN_TIMEOUT).await?;
     balancer.wait_open(&[node]).await?;
-    Ok(stood_still(&seen, &before))
+    Ok(freeze_seconds(&seen, &before))
 }
 
 /// Returns the total freeze time in seconds since `before`. `abs` turns the -0.0 of an empty sum into 0.0.
-fn stood_still(seen: &Seen, before: &Seen) -> f64 {
-    seen.cuts[before.cuts.len()..].iter().sum::<f64>().abs()
+fn freeze_seconds(seen: &PlaybackState, before: &PlaybackState) -> f64 {
+    seen.freezes[before.freezes.len()..].iter().sum::<f64>().abs()
 }
 
-async fn plays_elsewhere(lab: &Lab, page: Page, kind: Kind, viewer: &Viewer, left: &NodeId) -> Result<Seen> {
+async fn plays_elsewhere(
+    cluster: &TestCluster,
+    page: Page,
+    kind: Kind,
+    viewer: &Viewer,
+    left: &NodeId,
+) -> Result<PlaybackState> {
     let since = Instant::now();
-    while node_of(lab, page, kind, viewer).await? == *left {
-        ensure!(since.elapsed() < DRAIN_WITHIN, "{page:?} still plays from {left}");
+    while node_of(cluster, page, kind, viewer).await? == *left {
+        ensure!(since.elapsed() < DRAIN_TIMEOUT, "{page:?} still plays from {left}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     viewer.wait_playing().await?;
-    viewer.look().await
+    viewer.sample().await
 }
 
 fn spread(mut seconds: Vec<f64>) -> String {
     seconds.sort_by(f64::total_cmp);
-    let [half, most, all] = [0.5, 0.95, 1.0].map(|share| at(&seconds, share));
-    format!("{half:.2} s (p95 {most:.2} s, longest {all:.2} s, {} times)", seconds.len())
+    let [half, p95, all] = [0.5, 0.95, 1.0].map(|share| percentile(&seconds, share));
+    format!("{half:.2} s (p95 {p95:.2} s, longest {all:.2} s, {} times)", seconds.len())
 }
 
 /// Returns a percentile of the sorted values. `share` is between 0 and 1.
-fn at(seconds: &[f64], share: f64) -> f64 {
+fn percentile(seconds: &[f64], share: f64) -> f64 {
     seconds[((seconds.len() - 1) as f64 * share).round() as usize]
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::agent::client;
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::process::{Process, Recipe};
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::worker_process::WorkerProcess;
-use mtxfleet_tests::lab::{self, Lab, drain, programs};
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::agent::client;
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::worker_process::WorkerProcess;
+use mtxfleet_tests::cluster::{self, TestCluster, drain, programs};
 use mtxfleet_tests::notes;
 use mtxfleet_wire::LegEnd;
 use serde::Deserialize;
@@ -24,7 +24,7 @@ const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/data/alerts.yml");
 const DASHBOARD: &str = include_str!("../../docs/ref/dashboard.json");
 
 /// The drain disconnects a hung worker after 5 s.
-const DRAIN_WITHIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Prometheus {
     process: Process,
@@ -47,27 +47,27 @@ struct Alert {
 
 impl Prometheus {
     /// Starts Prometheus, which scrapes every agent once per second.
-    async fn start(lab: &Lab) -> Result<Self> {
-        let agents: Vec<String> = lab.nodes.iter().map(|node| node.agent.http.to_string()).collect();
+    async fn start(cluster: &TestCluster) -> Result<Self> {
+        let agents: Vec<String> = cluster.nodes.iter().map(|node| node.agent.http.to_string()).collect();
         let job = json!({ "job_name": "mtxfleet", "static_configs": [{ "targets": agents }] });
         let times = json!({ "scrape_interval": "1s", "evaluation_interval": "1s" });
-        let config = lab.folder().join("prometheus.yml");
+        let config = cluster.directory().join("prometheus.yml");
         // JSON is valid YAML.
         std::fs::write(
             &config,
             json!({ "global": times, "rule_files": [RULES], "scrape_configs": [job] }).to_string(),
         )?;
         let listen = Loopback::next().port()?;
-        let recipe = Recipe::new("prometheus", programs::find("prometheus")?).args([
+        let spec = ProcessSpec::new("prometheus", programs::find("prometheus")?).args([
             format!("--config.file={}", config.display()),
-            format!("--storage.tsdb.path={}", lab.folder().join("prometheus").display()),
+            format!("--storage.tsdb.path={}", cluster.directory().join("prometheus").display()),
             format!("--web.listen-address={listen}"),
         ]);
-        let mut prometheus = Self { process: recipe.start(&lab.logs())?, url: format!("http://{listen}") };
-        wait_for("Prometheus to scrape every agent twice", PATIENCE, async || -> Result<()> {
+        let mut prometheus = Self { process: spec.start(&cluster.logs())?, url: format!("http://{listen}") };
+        wait_for("Prometheus to scrape every agent twice", TIMEOUT, async || -> Result<()> {
             prometheus.process.check_alive()?;
-            let heard = prometheus.query("sum_over_time(up{job=\"mtxfleet\"}[1m]) > 1").await?;
-            ensure!(heard.len() == agents.len(), "{heard:?}");
+            let scraped = prometheus.query("sum_over_time(up{job=\"mtxfleet\"}[1m]) > 1").await?;
+            ensure!(scraped.len() == agents.len(), "{scraped:?}");
             Ok(())
         })
         .await?;
@@ -92,7 +92,7 @@ impl Prometheus {
 }
 
 /// Checks that every panel's queries return finite values.
-async fn dashboard_shows_figures(prometheus: &Prometheus) -> Result<()> {
+async fn check_dashboard_has_data(prometheus: &Prometheus) -> Result<()> {
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
     let fleets = prometheus.get("label/cluster/values", &[]).await?;
     let fleet = fleets[0].as_str().context("no fleet")?;
@@ -100,33 +100,33 @@ async fn dashboard_shows_figures(prometheus: &Prometheus) -> Result<()> {
     for target in panels.iter().flat_map(|panel| panel["targets"].as_array()).flatten() {
         let expression = target["expr"].as_str().context("no query")?.replace("$fleet", fleet);
         let found = prometheus.query(&expression).await?;
-        let is_figure = |series: &Series| series.value.1.parse().is_ok_and(f64::is_finite);
-        ensure!(found.iter().any(is_figure), "{expression} gives {found:?}");
+        let is_finite = |series: &Series| series.value.1.parse().is_ok_and(f64::is_finite);
+        ensure!(found.iter().any(is_finite), "{expression} gives {found:?}");
     }
     Ok(())
 }
 
 /// Kills a camera, and drains a node on which a frozen worker is reading.
-async fn let_things_happen(lab: &mut Lab) -> Result<()> {
-    lab.nodes[0].agent.wait_known("cam2").await?;
-    let mut worker = WorkerProcess::start(lab, "anpr-1", "cam1", None, true)?;
+async fn cause_alerts(cluster: &mut TestCluster) -> Result<()> {
+    cluster.nodes[0].agent.wait_known("cam2").await?;
+    let mut worker = WorkerProcess::start(cluster, "anpr-1", "cam1", None, true)?;
     let mut reads_at = None;
-    wait_for("where the worker reads", PATIENCE, async || {
-        reads_at = lab.legs_of("cam1").await?.pop();
+    wait_for("where the worker reads", TIMEOUT, async || {
+        reads_at = cluster.legs_of("cam1").await?.pop();
         ensure!(reads_at.is_some(), "nowhere");
         Ok(())
     })
     .await?;
     let (node, _) = reads_at.context("it is not known")?;
     worker.process.freeze();
-    lab.cameras[1].process.kill();
-    let record = drain::run(&lab.node(&node)?.agent, "test", DRAIN_WITHIN, |_| {}).await?;
+    cluster.cameras[1].process.kill();
+    let record = drain::run(&cluster.node(&node)?.agent, "test", DRAIN_TIMEOUT, |_| {}).await?;
     ensure!(matches!(&record.legs[..], [leg] if leg.how == LegEnd::Disconnected), "{record:#?}");
     Ok(())
 }
 
 #[test]
-fn each_alert_fires_for_what_it_is_for_and_none_while_all_is_well() {
+fn alert_rules_pass_their_promtool_tests() {
     let promtool = match programs::find("promtool") {
         Ok(promtool) => promtool,
         Err(missing) => return notes::skipped("alerts on series", &format!("{missing} prometheus")),
@@ -140,7 +140,7 @@ fn each_alert_fires_for_what_it_is_for_and_none_while_all_is_well() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prometheus_has_figures_for_the_whole_dashboard_and_alerts_of_a_dead_camera_and_a_drain_that_cut_a_worker() {
+async fn dashboard_has_data_and_alerts_fire_for_a_lost_camera_and_a_cut_worker() {
     let promtool = match programs::find("prometheus").and_then(|_| programs::find("promtool")) {
         Ok(promtool) => promtool,
         Err(missing) => return notes::skipped("dashboard and alerts in Prometheus", &format!("{missing} prometheus")),
@@ -148,26 +148,26 @@ async fn prometheus_has_figures_for_the_whole_dashboard_and_alerts_of_a_dead_cam
     let checked = std::process::Command::new(promtool).args(["check", "rules", RULES]).output().expect("it runs");
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
 
-    let _turn = lab::turn().await;
+    let _turn = cluster::turn().await;
     // Enable an orchestrator, because the dashboard also shows the desired cluster size.
-    let settings = Settings { drain: "worker_deadline = \"5s\"\n".to_owned(), ..lab::leadership::settings() };
-    let builder = Lab::builder().cameras([CameraKind::H264; 2]).settings(settings);
-    let mut lab = builder.start().await.expect("the fleet starts");
-    let prometheus = Prometheus::start(&lab).await.expect("it asks");
-    let_things_happen(&mut lab).await.expect("a drain");
+    let settings = Settings { drain: "worker_deadline = \"5s\"\n".to_owned(), ..cluster::leadership::settings() };
+    let builder = TestCluster::builder().cameras([CameraKind::H264; 2]).settings(settings);
+    let mut cluster = builder.start().await.expect("the fleet starts");
+    let prometheus = Prometheus::start(&cluster).await.expect("it asks");
+    cause_alerts(&mut cluster).await.expect("a drain");
 
     let expected = BTreeSet::from(["MtxfleetCameraLost", "MtxfleetDrainCutWorkers"]);
-    wait_for("both alerts", PATIENCE, async || {
+    wait_for("both alerts", TIMEOUT, async || {
         let alerts = prometheus.alerts().await?;
         let firing = alerts.iter().filter(|alert| alert.state == "firing");
         let names: BTreeSet<&str> = firing.filter_map(|alert| alert.labels["alertname"].as_str()).collect();
         ensure!(names.is_superset(&expected), "{alerts:#?}");
-        let says = |what: &str| alerts.iter().any(|alert| alert.annotations.to_string().contains(what));
-        ensure!(says("1 camera(s): camera_gone") && says("runbook.md#camera_gone"), "{alerts:#?}");
+        let mentions = |what: &str| alerts.iter().any(|alert| alert.annotations.to_string().contains(what));
+        ensure!(mentions("1 camera(s): camera_gone") && mentions("runbook.md#camera_gone"), "{alerts:#?}");
         Ok(())
     })
     .await
     .expect("they fire");
-    dashboard_shows_figures(&prometheus).await.expect("figures");
+    check_dashboard_has_data(&prometheus).await.expect("figures");
     notes::ran("every query of the dashboard and two alerts in Prometheus");
 }

@@ -68,13 +68,13 @@ fn dependencies(package: &str) -> BTreeSet<String> {
 }
 
 /// Returns the `clippy.toml` that applies to a crate, which is the first one found in its directory or a parent.
-fn clippy_rules(folder: &Path) -> String {
-    let file = folder.ancestors().map(|above| above.join("clippy.toml")).find(|file| file.exists());
+fn clippy_rules(directory: &Path) -> String {
+    let file = directory.ancestors().map(|above| above.join("clippy.toml")).find(|file| file.exists());
     std::fs::read_to_string(file.expect("the workspace has one")).expect("readable")
 }
 
 #[test]
-fn pure_crates_depend_on_nothing_that_acts() {
+fn pure_crates_have_no_io_dependencies() {
     for (package, _) in PURE {
         let found = dependencies(package);
         let surplus: Vec<_> = found.iter().filter(|name| !ALLOWED.contains(&name.as_str())).collect();
@@ -84,7 +84,7 @@ fn pure_crates_depend_on_nothing_that_acts() {
 }
 
 #[test]
-fn a_demo_waits_for_no_crates_of_aws() {
+fn demo_build_excludes_the_aws_crates() {
     let makefile = std::fs::read_to_string(root().join("Makefile")).expect("it exists");
     let built =
         makefile.lines().find_map(|line| line.strip_prefix("\t@$(CARGO) build --locked ")?.strip_suffix(" --bins"));
@@ -96,7 +96,7 @@ fn a_demo_waits_for_no_crates_of_aws() {
 
 /// The node parses camera inventories, so it needs more crates than `ALLOWED` lists.
 #[test]
-fn the_node_knows_no_edge_and_nothing_that_acts() {
+fn node_depends_on_no_adapter_or_io_crate() {
     let found = dependencies(NODE.0);
     let ours: Vec<&str> = found.iter().map(String::as_str).filter(|name| name.starts_with("mtxfleet")).collect();
     assert_eq!(ours, ["mtxfleet-config-reader", "mtxfleet-drain", "mtxfleet-leader", "mtxfleet-wire"]);
@@ -108,8 +108,8 @@ fn the_node_knows_no_edge_and_nothing_that_acts() {
 #[test]
 fn clocks_and_waits_are_banned_in_pure_crates() {
     let root = root().canonicalize().expect("it exists");
-    for (package, folder) in PURE.into_iter().chain([NODE]) {
-        let rules = clippy_rules(&root.join(folder));
+    for (package, directory) in PURE.into_iter().chain([NODE]) {
+        let rules = clippy_rules(&root.join(directory));
         for banned in ["std::time::Instant::now", "std::time::SystemTime::now", "std::thread::sleep"] {
             assert!(rules.contains(&format!("path = \"{banned}\"")), "clippy allows {banned} in {package}");
         }

@@ -6,26 +6,26 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use mtxfleet_tests::cluster::agent::client;
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::process::Process;
+use mtxfleet_tests::cluster::python::{Python, WHEEL};
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, TestCluster, drain};
 use mtxfleet_tests::compare::{Arrival, compare, vcl_hashes_annex_b};
-use mtxfleet_tests::lab::agent::client;
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::process::Process;
-use mtxfleet_tests::lab::python::{Python, WHEEL};
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Lab, drain};
 use mtxfleet_tests::notes;
 use mtxfleet_tests::plain_reader::VideoCodec;
 use mtxfleet_wire::{DrainOutcome, LegEnd};
 use serde::Deserialize;
 
-const DRAIN_WITHIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Python checks for signals every 100 ms, and closing waits up to 2 s for the last reports. A busy machine is slower.
-const STOPS_WITHIN: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Frames that every worker must receive between two events. This is more than one GOP.
-const AT_REST: u64 = 60;
+const SETTLE_FRAMES: u64 = 60;
 
 /// How far a decoding worker may lag behind its camera on a busy machine. All frames before its last one must still be
 /// present.
@@ -35,11 +35,11 @@ const BEHIND: Duration = Duration::from_secs(10);
 const HELD_BACK: u64 = 32;
 
 /// For each kill of the worker: how many frames it reads first, and the milliseconds until it is restarted.
-const LIVES: [(u64, u64); 3] = [(45, 1500), (30, 0), (60, 700)];
+const KILLS: [(u64, u64); 3] = [(45, 1500), (30, 0), (60, 700)];
 
 /// The summary that `examples/worker.py` prints when it exits.
 #[derive(Debug, Deserialize)]
-struct Seen {
+struct Summary {
     gaps: Vec<String>,
     shape: Vec<u32>,
     counters: Counters,
@@ -57,33 +57,33 @@ struct Reading {
     codec: VideoCodec,
     database: PathBuf,
     decodes: bool,
-    truth: ReconnectingReader,
+    reference: ReconnectingReader,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn python_workers_have_every_frame_through_drains_their_own_death_and_a_crash_and_end_on_ctrl_c() {
-    let _turn = lab::turn().await;
+async fn python_workers_lose_no_frames_in_drains_and_crashes_and_exit_on_ctrl_c() {
+    let _turn = cluster::turn().await;
     let Some(wheel) = std::env::var_os(WHEEL).map(PathBuf::from) else {
         notes::skipped("Python workers", "no wheel was built; `make release-test` builds it");
         return;
     };
-    let folder = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let wheel = format!("{}[av]", wheel.display());
     let python =
-        Python::install(&[&wheel, "mypy"], folder.path()).await.expect("it installs into an empty environment");
-    refuses_what_is_wrong(&python).await;
-    lets_other_threads_run_and_hears_ctrl_c(&python).await;
+        Python::install(&[&wheel, "mypy"], directory.path()).await.expect("it installs into an empty environment");
+    rejects_invalid_options(&python).await;
+    releases_the_gil_and_handles_ctrl_c(&python).await;
     waits_again_after_a_timeout(&python).await;
-    is_typed(&python, folder.path()).await;
-    reads_on(&python, folder.path()).await.expect("it reads");
+    is_typed(&python, directory.path()).await;
+    reads_on(&python, directory.path()).await.expect("it reads");
 }
 
 fn example() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../agent/ai-client/python/examples/worker.py")
 }
 
-async fn refuses_what_is_wrong(python: &Python) {
-    let told = python
+async fn rejects_invalid_options(python: &Python) {
+    let output = python
         .script(
             "import mtxfleet\n\
              def said(kind, **options):\n \
@@ -110,13 +110,13 @@ async fn refuses_what_is_wrong(python: &Python) {
         "True True",
     ];
     for part in parts {
-        assert!(told.contains(part), "{part} is missing in:\n{told}");
+        assert!(output.contains(part), "{part} is missing in:\n{output}");
     }
 }
 
 /// Opens a stream on a server that never responds. The wait must release the GIL and be interruptible.
-async fn lets_other_threads_run_and_hears_ctrl_c(python: &Python) {
-    let told = python
+async fn releases_the_gil_and_handles_ctrl_c(python: &Python) {
+    let output = python
         .script(
             "import mtxfleet, os, signal, socket, threading, time\n\
              silent = socket.create_server(('127.0.0.1', 0))\n\
@@ -136,7 +136,7 @@ async fn lets_other_threads_run_and_hears_ctrl_c(python: &Python) {
         )
         .await
         .expect("it is interrupted");
-    let (turns, after) = told.trim().split_once(' ').expect("two numbers");
+    let (turns, after) = output.trim().split_once(' ').expect("two numbers");
     let (turns, after): (u32, f64) = (turns.parse().expect("a count"), after.parse().expect("seconds"));
     // Signals are checked every 100 ms. If the GIL were held in between, the other thread would get only 30 turns.
     assert!(turns > 60, "another thread had {turns} turns of 5 ms in three seconds: the GIL is held");
@@ -146,7 +146,7 @@ async fn lets_other_threads_run_and_hears_ctrl_c(python: &Python) {
 }
 
 async fn waits_again_after_a_timeout(python: &Python) {
-    let told = python
+    let output = python
         .script(
             "import asyncio, mtxfleet, socket\n\
              silent = socket.create_server(('127.0.0.1', 0))\n\
@@ -160,64 +160,68 @@ async fn waits_again_after_a_timeout(python: &Python) {
         )
         .await
         .expect("it ends");
-    assert_eq!(told.split_whitespace().collect::<Vec<_>>(), ["TimeoutError"; 2], "a timeout must not end the stream");
+    assert_eq!(output.split_whitespace().collect::<Vec<_>>(), ["TimeoutError"; 2], "a timeout must not end the stream");
 }
 
-async fn is_typed(python: &Python, folder: &Path) {
+async fn is_typed(python: &Python, directory: &Path) {
     let example = example().display().to_string();
     // Run in another directory, where no source directory can shadow the installed package.
     for (program, args) in
         [("mypy", &["--strict", &example][..]), ("mypy", &["--strict", "-p", "mtxfleet"]), ("stubtest", &["mtxfleet"])]
     {
-        python.run(program, args, folder).await.expect("types and stubs are right");
+        python.run(program, args, directory).await.expect("types and stubs are right");
     }
 }
 
-async fn reads_on(python: &Python, folder: &Path) -> Result<()> {
-    let lab = Lab::builder().cameras([CameraKind::H264WithBFrames, CameraKind::H265]).start();
-    let mut lab = lab.await.context("a fleet")?;
-    is_told_what_it_lacks(python, &lab, folder).await?;
+async fn reads_on(python: &Python, directory: &Path) -> Result<()> {
+    let cluster = TestCluster::builder().cameras([CameraKind::H264WithBFrames, CameraKind::H265]).start();
+    let mut cluster = cluster.await.context("a fleet")?;
+    reports_gap_after_restart(python, &cluster, directory).await?;
     let (mut workers, mut to_drain) = (Vec::new(), BTreeSet::new());
     for (name, stream, codec, options) in [
         ("py-sync", "cam1", VideoCodec::H264, &["--decode"][..]),
         ("py-asyncio", "cam2", VideoCodec::H265, &["--decode", "--asyncio"]),
         ("py-two-legs", "cam1", VideoCodec::H264, &["--redundancy", "2"]),
     ] {
-        let truth = lab.record_camera(stream).await?;
-        wait_for("the recording to begin", PATIENCE, async || if truth.receives() { Ok(()) } else { Err("not yet") })
-            .await?;
-        let database = folder.join(format!("{name}.db"));
+        let reference = cluster.record_camera(stream).await?;
+        wait_for(
+            "the recording to begin",
+            TIMEOUT,
+            async || if reference.receives() { Ok(()) } else { Err("not yet") },
+        )
+        .await?;
+        let database = directory.join(format!("{name}.db"));
         let path = database.display().to_string();
         let fixed = [stream, name, "--database", &path, "--keep-video", "--metrics", "0"];
-        let process = python.worker(&lab, name, &example(), &[&fixed[..], options].concat())?;
-        workers.push(Reading { process, stream, codec, database, decodes: options.contains(&"--decode"), truth });
+        let process = python.worker(&cluster, name, &example(), &[&fixed[..], options].concat())?;
+        workers.push(Reading { process, stream, codec, database, decodes: options.contains(&"--decode"), reference });
         all_read_on(&mut workers).await?;
         // Drain only the nodes of single-leg workers. The two-leg worker may be on other nodes.
-        if let [(node, _)] = &lab.legs_of(stream).await?[..] {
+        if let [(node, _)] = &cluster.legs_of(stream).await?[..] {
             to_drain.insert(node.clone());
         }
     }
 
     for node in to_drain {
-        let agent = &lab.node(&node)?.agent;
-        let record = drain::run(agent, "test", DRAIN_WITHIN, |_| {}).await?;
+        let agent = &cluster.node(&node)?.agent;
+        let record = drain::run(agent, "test", DRAIN_TIMEOUT, |_| {}).await?;
         ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
         ensure!(record.legs.iter().any(|leg| matches!(leg.how, LegEnd::Moved(_))), "{record:#?}");
         agent.undrain().await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
-        lab.wait_in_service(&node, PATIENCE).await?;
+        cluster.wait_in_service(&node, TIMEOUT).await?;
     }
     all_read_on(&mut workers).await?;
 
-    for (frames, pause) in LIVES {
+    for (frames, pause) in KILLS {
         reads(&mut workers[0], frames).await?;
         workers[0].process.kill();
         tokio::time::sleep(Duration::from_millis(pause)).await;
         workers[0].process.restart()?;
     }
     all_read_on(&mut workers).await?;
-    let (node, legs) = lab.legs().await?.swap_remove(0);
+    let (node, legs) = cluster.legs().await?.swap_remove(0);
     ensure!(legs > 0, "no worker reads anywhere");
-    let node = lab.node_mut(&node)?;
+    let node = cluster.node_mut(&node)?;
     node.server.process.kill();
     node.agent.process.kill();
     all_read_on(&mut workers).await?;
@@ -228,7 +232,7 @@ async fn reads_on(python: &Python, folder: &Path) -> Result<()> {
 }
 
 /// Checks that a worker restarted without recordings is notified of the gap.
-async fn is_told_what_it_lacks(python: &Python, lab: &Lab, folder: &Path) -> Result<()> {
+async fn reports_gap_after_restart(python: &Python, cluster: &TestCluster, directory: &Path) -> Result<()> {
     python
         .script(&format!(
             "import mtxfleet\n\
@@ -242,9 +246,9 @@ async fn is_told_what_it_lacks(python: &Python, lab: &Lab, folder: &Path) -> Res
              assert isinstance(gap, mtxfleet.Discontinuity) and len(told) == 1, (gap, told)\n\
              assert (gap.after, gap.before) == (last, frame.rtp_time) and gap.kind == 'lost', (gap, last, frame)\n\
              assert frame.gap.before == gap.before, frame.gap\n",
-            folder.join("journal").display(),
-            lab.balancer.live,
-            lab::CLUSTER
+            directory.join("journal").display(),
+            cluster.balancer.live,
+            cluster::CLUSTER
         ))
         .await
         .context("the gap must be reported")?;
@@ -257,7 +261,7 @@ async fn check(python: &Python, mut worker: Reading) -> Result<()> {
     // The database has no arrival times, so treat every frame as having arrived now.
     let ended = Instant::now();
     let seen = interrupt(&mut worker.process).await?;
-    let recording = worker.truth.stop().await;
+    let recording = worker.reference.stop().await;
     ensure!(recording.ends.is_empty(), "the reference recording was disconnected: {:?}", recording.ends);
     let video = worker.database.with_extension("video");
     let counted = python
@@ -299,7 +303,7 @@ async fn check(python: &Python, mut worker: Reading) -> Result<()> {
 
 async fn all_read_on(workers: &mut [Reading]) -> Result<()> {
     for worker in workers {
-        reads(worker, AT_REST).await?;
+        reads(worker, SETTLE_FRAMES).await?;
     }
     Ok(())
 }
@@ -307,7 +311,7 @@ async fn all_read_on(workers: &mut [Reading]) -> Result<()> {
 /// Waits until the worker's frame counter metric has risen by `more`.
 async fn reads(worker: &mut Reading, more: u64) -> Result<()> {
     let mut wanted = None;
-    wait_for(format!("{} to read", worker.process.name()), PATIENCE, async || -> Result<()> {
+    wait_for(format!("{} to read", worker.process.name()), TIMEOUT, async || -> Result<()> {
         worker.process.check_alive()?;
         let log = std::fs::read_to_string(worker.process.log_path())?;
         let port =
@@ -325,10 +329,10 @@ async fn reads(worker: &mut Reading, more: u64) -> Result<()> {
 }
 
 /// Sends SIGINT and returns the summary that the script prints.
-async fn interrupt(worker: &mut Process) -> Result<Seen> {
+async fn interrupt(worker: &mut Process) -> Result<Summary> {
     worker.check_alive()?;
     worker.signal(libc::SIGINT);
-    wait_for("the script to end", STOPS_WITHIN, async || {
+    wait_for("the script to end", STOP_TIMEOUT, async || {
         let status = worker.ended();
         ensure!(status.is_some_and(|status| status.success()), "{status:?}");
         Ok(())

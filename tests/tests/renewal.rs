@@ -4,35 +4,36 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use mtxfleet_tests::lab::audience::{Audience, PerCamera};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::cloud::CloudSettings;
-use mtxfleet_tests::lab::wait::wait_for;
-use mtxfleet_tests::lab::{self, Lab, cycles, operator};
+use mtxfleet_tests::cluster::audience::{Audience, PerCamera};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::cloud::CloudSettings;
+use mtxfleet_tests::cluster::wait::wait_for;
+use mtxfleet_tests::cluster::{self, TestCluster, cycles, operator};
 use mtxfleet_tests::notes;
 use mtxfleet_wire::{InstanceId, MemberView, Role};
 
 /// Covers two launches and two drains on a busy machine.
-const WITHIN: Duration = Duration::from_secs(240);
+const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 
-async fn instances(lab: &Lab) -> Result<BTreeSet<InstanceId>> {
-    Ok(lab.cloud()?.group().await?.present().map(|instance| instance.id.clone()).collect())
+async fn instances(cluster: &TestCluster) -> Result<BTreeSet<InstanceId>> {
+    Ok(cluster.cloud()?.group().await?.present().map(|instance| instance.id.clone()).collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_command_replaces_every_machine_and_costs_workers_no_frame() {
-    let _turn = lab::turn().await;
+async fn renew_replaces_every_machine_without_losing_frames() {
+    let _turn = cluster::turn().await;
     // Use a policy under which load does not change the cluster's size.
     let policy = CloudSettings::policy(20, Duration::from_secs(1), Duration::from_secs(60));
     let cloud = CloudSettings { min: 2, max: 3, policy, ..CloudSettings::default() };
-    let builder = Lab::builder().cameras([CameraKind::H264WithBFrames]).settings(cycles::settings()).cloud(cloud);
-    let lab = builder.start().await.expect("the fleet starts");
-    let audience = Audience::gather(&lab, PerCamera { workers: 2, controls: 0, viewers: 0 }).await.expect("readers");
-    let first = instances(&lab).await.expect("listed");
+    let builder =
+        TestCluster::builder().cameras([CameraKind::H264WithBFrames]).settings(cycles::settings()).cloud(cloud);
+    let cluster = builder.start().await.expect("the fleet starts");
+    let audience = Audience::start(&cluster, PerCamera { workers: 2, controls: 0, viewers: 0 }).await.expect("readers");
+    let first = instances(&cluster).await.expect("listed");
     assert_eq!(first.len(), 2);
-    let agent = &lab.of_role(Role::Ingestion).next().expect("one").agent;
+    let agent = &cluster.of_role(Role::Ingestion).next().expect("one").agent;
     // A node that has not joined when the command runs would count as already renewed.
-    wait_for("all to have joined", WITHIN, async || -> Result<()> {
+    wait_for("all to have joined", TEST_TIMEOUT, async || -> Result<()> {
         let members = agent.api.fleet().await?.members;
         let joined = |member: &MemberView| member.load.as_ref().is_some_and(|load| load.joined_after == 0);
         ensure!(members.len() == 3 && members.iter().all(joined), "{members:?}");
@@ -40,20 +41,20 @@ async fn one_command_replaces_every_machine_and_costs_workers_no_frame() {
     })
     .await
     .expect("they join");
-    let order = ["renew", "distribution", "--agent", &agent.url(), "--reason", "a new image"];
-    let (done, said) = operator::mtxfleet(agent.token(), &order).await.expect("it runs");
-    assert!(done && said.contains("one at a time"), "{said}");
+    let args = ["renew", "distribution", "--agent", &agent.url(), "--reason", "a new image"];
+    let (done, output) = operator::mtxfleet(agent.token(), &args).await.expect("it runs");
+    assert!(done && output.contains("one at a time"), "{output}");
     let began = std::time::Instant::now();
-    wait_for("both instances to be replaced", WITHIN, async || -> Result<()> {
-        let now = instances(&lab).await?;
+    wait_for("both instances to be replaced", TEST_TIMEOUT, async || -> Result<()> {
+        let now = instances(&cluster).await?;
         ensure!(now.len() == 2 && now.is_disjoint(&first), "{now:?} after {first:?}");
         Ok(())
     })
     .await
     .expect("both are replaced");
-    lab.wait_cloud_nodes(2, WITHIN).await.expect("they serve");
-    audience.wait_for_more(25, WITHIN).await.expect("frames");
+    cluster.wait_cloud_nodes(2, TEST_TIMEOUT).await.expect("they serve");
+    audience.wait_for_more(25, TEST_TIMEOUT).await.expect("frames");
     let results = audience.finish().await.expect("the frames can be compared");
-    notes::ran(&format!("two machines renewed within {:.0?}, on {}", began.elapsed(), lab.server.kind));
+    notes::ran(&format!("two machines renewed within {:.0?}, on {}", began.elapsed(), cluster.server.kind));
     assert_eq!(results.imperfect().collect::<Vec<_>>().len(), 0, "{:#?}", results.workers);
 }

@@ -4,18 +4,18 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::camera::{Camera, CameraKind};
-use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::operator::mtxfleet;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Lab};
+use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
+use mtxfleet_tests::cluster::fleet_balancer::FleetBalancer;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::operator::mtxfleet;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, TestCluster};
 use mtxfleet_tests::plain_reader::PlainReader;
 
 /// The documented limit, counted from the end of the command or from the expiry of a password.
 const ENDS_WITHIN: Duration = Duration::from_secs(10);
 
-async fn run(lab: &Lab, command: &[&str]) -> Result<String> {
+async fn run(lab: &TestCluster, command: &[&str]) -> Result<String> {
     let (succeeded, output) =
         mtxfleet(&lab.token, &[command, &["--agent", &lab.nodes[0].agent.url()]].concat()).await?;
     ensure!(succeeded, "{command:?}: {output}");
@@ -29,12 +29,12 @@ fn credentials(output: &str) -> Result<String> {
 
 async fn watch(credentials: &str, address: SocketAddr) -> Result<PlainReader> {
     let viewer = PlainReader::start(&format!("rtsp://{credentials}@{address}/cam1"));
-    ensure!(viewer.wait_for(5, PATIENCE).await, "no video: {:?}", viewer.ended());
+    ensure!(viewer.wait_for(5, TIMEOUT).await, "no video: {:?}", viewer.ended());
     Ok(viewer)
 }
 
-async fn has_stream(lab: &Lab, name: &str, expected: bool) -> Result<()> {
-    wait_for(format!("{name} to be published: {expected}"), PATIENCE, async || {
+async fn has_stream(lab: &TestCluster, name: &str, expected: bool) -> Result<()> {
+    wait_for(format!("{name} to be published: {expected}"), TIMEOUT, async || {
         let streams = lab.nodes[0].agent.streams().await?;
         ensure!(streams.iter().any(|view| view.stream.name.as_str() == name && view.stream.flowing) == expected);
         Ok(())
@@ -44,10 +44,11 @@ async fn has_stream(lab: &Lab, name: &str, expected: bool) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_users_are_disconnected_and_others_stay_on_mediamtx() -> Result<()> {
-    let Some(server) = crate::fleet::soak::doors::real().await else { return Ok(()) };
-    let _turn = lab::turn().await;
+    let Some(server) = crate::fleet::soak::access_control::real().await else { return Ok(()) };
+    let _turn = cluster::turn().await;
     let settings = Settings { server_files: true, ..Settings::default() };
-    let lab = Lab::builder().server(server).ingestion(1).distribution(1).redis(None).cameras([CameraKind::H264]);
+    let lab =
+        TestCluster::builder().server(server).ingestion(1).distribution(1).redis(None).cameras([CameraKind::H264]);
     let lab = lab.settings(settings).start().await?;
     let (ingestion, distribution) = (lab.nodes[0].server.at.rtsp, lab.nodes[1].server.at.rtsp);
     let balancer = FleetBalancer::start("lb-1", &lab, &[lab.nodes[1].id.clone()]).await?;
@@ -72,11 +73,7 @@ async fn revoked_users_are_disconnected_and_others_stay_on_mediamtx() -> Result<
         has_stream(&lab, camera, false).await?;
     }
     for viewer in &bobs {
-        ensure!(
-            viewer.wait_for(viewer.frames().len() + 25, PATIENCE).await,
-            "bob lost the video: {:?}",
-            viewer.ended()
-        );
+        ensure!(viewer.wait_for(viewer.frames().len() + 25, TIMEOUT).await, "bob lost the video: {:?}", viewer.ended());
     }
 
     let keep = Duration::from_secs(15);
@@ -87,6 +84,6 @@ async fn revoked_users_are_disconnected_and_others_stay_on_mediamtx() -> Result<
         ensure!(viewer.wait_for_end(keep + ENDS_WITHIN).await.is_some(), "the old password still works");
     }
     let frames = with_new_password.frames().len() + 150;
-    ensure!(with_new_password.wait_for(frames, PATIENCE).await, "{:?}", with_new_password.ended());
+    ensure!(with_new_password.wait_for(frames, TIMEOUT).await, "{:?}", with_new_password.ended());
     Ok(())
 }

@@ -7,30 +7,30 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use mtxfleet_ai_client::StreamConfig;
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::agent::client;
-use mtxfleet_tests::lab::camera::{Camera, CameraKind};
-use mtxfleet_tests::lab::process::{Process, Recipe};
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::worker::Worker;
-use mtxfleet_tests::lab::{self, programs};
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::agent::client;
+use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::worker::Worker;
+use mtxfleet_tests::cluster::{self, programs};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::MemberView;
 
 /// The number of frames that a worker must receive between two events. It is more than one GOP.
-const AT_REST: usize = 60;
+const SETTLE_FRAMES: usize = 60;
 
 pub struct Fleet {
     program: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
     nodes: Vec<Node>,
     /// The credentials that `init` printed for a camera and for a viewer, as `name:password`.
-    logins: Vec<String>,
+    credentials: Vec<String>,
 }
 
 struct Node {
     /// The directory with the node's files.
-    folder: PathBuf,
+    dir: PathBuf,
     rtsp: String,
     http: String,
     agent: Process,
@@ -39,9 +39,9 @@ struct Node {
 
 impl Fleet {
     /// Sets up one ingestion node and two distribution nodes, each in its own subdirectory of `dir`.
-    pub async fn set_up(program: &Path, server: &ServerBinary, folder: &Path) -> Result<Self> {
-        let (nodes, logins) = Default::default();
-        let mut fleet = Self { program: program.to_owned(), folder: folder.to_owned(), nodes, logins };
+    pub async fn set_up(program: &Path, server: &ServerBinary, dir: &Path) -> Result<Self> {
+        let (nodes, credentials) = Default::default();
+        let mut fleet = Self { program: program.to_owned(), dir: dir.to_owned(), nodes, credentials };
         for (name, role) in [("ingest-1", "ingestion"), ("dist-1", "distribution"), ("dist-2", "distribution")] {
             let node = fleet.add(name, role, server).with_context(|| format!("cannot set up {name}"))?;
             fleet.nodes.push(node);
@@ -51,7 +51,7 @@ impl Fleet {
     }
 
     async fn wait_in_service(&self) -> Result<()> {
-        wait_for("three nodes in service", PATIENCE, async || -> Result<()> {
+        wait_for("three nodes in service", TIMEOUT, async || -> Result<()> {
             let shown = self.run(&["status"])?;
             ensure!(shown.matches(" active").count() == 3, "{shown}");
             Ok(())
@@ -63,10 +63,10 @@ impl Fleet {
     pub async fn change(&mut self, change: impl Fn(&Path) -> Result<()>) -> Result<()> {
         for number in 0..self.nodes.len() {
             let node = &mut self.nodes[number];
-            change(&node.folder)?;
+            change(&node.dir)?;
             node.agent.restart()?;
             let ready = format!("{}/readyz", node.http);
-            wait_for(&ready, PATIENCE, async || client().get(&ready).send().await?.error_for_status()).await?;
+            wait_for(&ready, TIMEOUT, async || client().get(&ready).send().await?.error_for_status()).await?;
             self.wait_in_service().await?;
         }
         Ok(())
@@ -74,13 +74,13 @@ impl Fleet {
 
     /// Returns each node's `mediamtx.yml`, starting with the ingestion node's.
     pub fn server_files(&self) -> Result<Vec<String>> {
-        self.nodes.iter().map(|node| Ok(std::fs::read_to_string(node.folder.join("mediamtx.yml"))?)).collect()
+        self.nodes.iter().map(|node| Ok(std::fs::read_to_string(node.dir.join("mediamtx.yml"))?)).collect()
     }
 
     fn add(&mut self, name: &str, role: &str, server: &ServerBinary) -> Result<Node> {
         let mut loopback = Loopback::next();
         let ip = loopback.ip();
-        let directory = self.folder.join(name);
+        let directory = self.dir.join(name);
         let at = |file: &str| directory.join(file).display().to_string();
         let (rtsp, http) = (loopback.port()?, loopback.port()?);
         let mut settings = vec![
@@ -109,20 +109,20 @@ impl Fleet {
         command.args(["init", "--role", role, "--advertise", &ip.to_string()]).arg("--directory").arg(&directory);
         command.args(settings.iter().flat_map(|setting| ["--set", setting]));
         if !self.nodes.is_empty() {
-            let invitation = self.folder.join("invitation.toml");
-            let config = self.folder.join("ingest-1/agent.toml").display().to_string();
+            let invitation = self.dir.join("invitation.toml");
+            let config = self.dir.join("ingest-1/agent.toml").display().to_string();
             std::fs::write(&invitation, output(Command::new(&self.program).args(["invite", "--config", &config]))?)?;
             command.arg("--from").arg(invitation);
         }
-        let told = output(&mut command)?;
-        let urls = told.split_whitespace().filter_map(|word| word.strip_prefix("rtsp://")?.split_once('@'));
-        self.logins.extend(urls.map(|(login, _)| login.to_owned()));
+        let printed = output(&mut command)?;
+        let urls = printed.split_whitespace().filter_map(|word| word.strip_prefix("rtsp://")?.split_once('@'));
+        self.credentials.extend(urls.map(|(userinfo, _)| userinfo.to_owned()));
         output(Command::new(&self.program).args(["check-config", &at("agent.toml")]))?;
         let [config, file] = [at("agent.toml"), at("mediamtx.yml")];
         Ok(Node {
-            _server: Recipe::new(format!("{name}-server"), &server.path).args([file]).start(&self.folder)?,
-            agent: Recipe::new(name, &self.program).args(["agent", "--config", &config]).start(&self.folder)?,
-            folder: directory,
+            _server: ProcessSpec::new(format!("{name}-server"), &server.path).args([file]).start(&self.dir)?,
+            agent: ProcessSpec::new(name, &self.program).args(["agent", "--config", &config]).start(&self.dir)?,
+            dir: directory,
             rtsp: rtsp.to_string(),
             http: format!("http://{http}"),
         })
@@ -130,7 +130,7 @@ impl Fleet {
 
     /// Runs a command with an explicit agent URL and token file.
     pub fn run(&self, args: &[&str]) -> Result<String> {
-        let token = self.folder.join("ingest-1/http.token").display().to_string();
+        let token = self.dir.join("ingest-1/http.token").display().to_string();
         let mut command = Command::new(&self.program);
         output(command.args(args).args(["--agent", &self.nodes[0].http, "--token-file", &token]))
     }
@@ -138,19 +138,19 @@ impl Fleet {
     /// Returns the configuration for a worker of this fleet.
     pub fn worker(&self, stream: &str, worker: &str) -> StreamConfig {
         let agents = self.nodes.iter().map(|node| node.http.clone()).collect();
-        let url = format!("rtsp://{}@{}", self.logins[1], self.nodes[1].rtsp);
+        let url = format!("rtsp://{}@{}", self.credentials[1], self.nodes[1].rtsp);
         StreamConfig { agents, ..StreamConfig::new(stream, worker, url, "fleet") }
     }
 
     pub fn camera(&self) -> Result<Camera> {
-        let to = format!("{}@{}", self.logins[0], self.nodes[0].rtsp);
-        Camera::start("cam1", CameraKind::H264, &to, &self.folder)
+        let to = format!("{}@{}", self.credentials[0], self.nodes[0].rtsp);
+        Camera::start("cam1", CameraKind::H264, &to, &self.dir)
     }
 
     /// Starts a publishing camera and a worker that reads it from `dist-1`.
-    pub async fn at_work(&self) -> Result<(Camera, Worker)> {
+    pub async fn start_camera_and_worker(&self) -> Result<(Camera, Worker)> {
         let camera = self.camera()?;
-        wait_for("the camera to be listed", PATIENCE, async || -> Result<()> {
+        wait_for("the camera to be listed", TIMEOUT, async || -> Result<()> {
             let shown = self.run(&["streams"])?;
             ensure!(shown.contains("cam1"), "{shown}");
             Ok(())
@@ -158,20 +158,20 @@ impl Fleet {
         .await?;
         // On a node that has just joined, MediaMTX learns the fleet's users a moment later.
         let worker =
-            wait_for("the worker", PATIENCE, async || Worker::open(self.worker("cam1", "worker-1")).await).await?;
-        reads(&worker).await?;
+            wait_for("the worker", TIMEOUT, async || Worker::open(self.worker("cam1", "worker-1")).await).await?;
+        wait_for_frames(&worker).await?;
         Ok((camera, worker))
     }
 }
 
-pub async fn reads(worker: &Worker) -> Result<()> {
-    let wanted = worker.frames() + AT_REST;
+pub async fn wait_for_frames(worker: &Worker) -> Result<()> {
+    let wanted = worker.frames() + SETTLE_FRAMES;
     let seen = async || if worker.frames() >= wanted { Ok(()) } else { Err(worker.frames()) };
-    wait_for(format!("{wanted} frames"), PATIENCE, seen).await
+    wait_for(format!("{wanted} frames"), TIMEOUT, seen).await
 }
 
 /// Stops the worker and checks that it reported no discontinuity and no error.
-pub async fn has_lost_nothing(worker: Worker) -> Result<()> {
+pub async fn ensure_no_loss(worker: Worker) -> Result<()> {
     let seen = worker.stop().await;
     ensure!(seen.discontinuities.is_empty() && seen.failed.is_none(), "{:?} {:?}", seen.discontinuities, seen.failed);
     Ok(())
@@ -191,9 +191,9 @@ fn output(command: &mut Command) -> Result<String> {
 }
 
 /// Changes the retention of recordings as an operator would, while cameras publish and workers read.
-async fn keep_an_archive(node: &Path) -> Result<()> {
+async fn extend_retention(node: &Path) -> Result<()> {
     std::fs::write(node.join("own.yml"), "pathDefaults:\n  recordDeleteAfter: 30d\n")?;
-    wait_for("the agent to write MediaMTX's file", PATIENCE, async || -> Result<()> {
+    wait_for("the agent to write MediaMTX's file", TIMEOUT, async || -> Result<()> {
         let file = std::fs::read_to_string(node.join("mediamtx.yml"))?;
         ensure!(file.contains("recordDeleteAfter: \"30d\""), "{file}");
         Ok(())
@@ -203,10 +203,10 @@ async fn keep_an_archive(node: &Path) -> Result<()> {
 
 /// Adds a setting that makes MediaMTX close its connections. The agent must defer it until `mtxfleet apply` has moved
 /// the worker away from `dist-1`.
-async fn add_a_hook(fleet: &Fleet) -> Result<()> {
-    let Node { folder, http, .. } = &fleet.nodes[1];
-    std::fs::write(folder.join("own.yml"), "pathDefaults:\n  runOnReady: \"true\"\n")?;
-    wait_for("the new setting to be pending", PATIENCE, async || -> Result<()> {
+async fn add_hook(fleet: &Fleet) -> Result<()> {
+    let Node { dir, http, .. } = &fleet.nodes[1];
+    std::fs::write(dir.join("own.yml"), "pathDefaults:\n  runOnReady: \"true\"\n")?;
+    wait_for("the new setting to be pending", TIMEOUT, async || -> Result<()> {
         let node: MemberView = client().get(format!("{http}/v1/node")).send().await?.json().await?;
         let waiting = node.load.context("the node has not reported its load yet")?.waiting_settings;
         ensure!(waiting > 0, "no settings are pending");
@@ -222,23 +222,26 @@ async fn add_a_hook(fleet: &Fleet) -> Result<()> {
 
 /// Checks that the given `mtxfleet` binary, however it was built, can set up a fleet and drain a node without loss.
 pub async fn drains_without_loss(program: &Path, server: &ServerBinary) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let fleet = Fleet::set_up(program, server, folder.path()).await?;
-    let (_camera, worker) = fleet.at_work().await?;
-    keep_an_archive(&folder.path().join("ingest-1")).await?;
-    reads(&worker).await?;
-    add_a_hook(&fleet).await?;
-    reads(&worker).await?;
+    let dir = tempfile::tempdir()?;
+    let fleet = Fleet::set_up(program, server, dir.path()).await?;
+    let (_camera, worker) = fleet.start_camera_and_worker().await?;
+    extend_retention(&dir.path().join("ingest-1")).await?;
+    wait_for_frames(&worker).await?;
+    add_hook(&fleet).await?;
+    wait_for_frames(&worker).await?;
     let drained = tokio::task::block_in_place(|| fleet.run(&["drain", "dist-2", "--wait"]))?;
     ensure!(drained.contains("dist-2 is out of service") && drained.contains("1 worker leg(s) moved"), "{drained}");
-    reads(&worker).await?;
-    has_lost_nothing(worker).await
+    wait_for_frames(&worker).await?;
+    ensure_no_loss(worker).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_init_writes_is_a_fleet_that_drains_without_loss() {
-    let _turn = lab::turn().await;
-    let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("MediaMTX or the mock server is available");
+async fn fleet_set_up_by_init_drains_without_loss() {
+    let _turn = cluster::turn().await;
+    let server = tokio::task::spawn_blocking(server_binary::find)
+        .await
+        .expect("no panic")
+        .expect("MediaMTX or the mock server is available");
     let program = programs::of_workspace("mtxfleet").expect("built");
     drains_without_loss(&program, &server).await.expect("it drains");
 }

@@ -5,24 +5,24 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use mtxfleet_tests::cluster::agent::client;
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::process::Process;
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::web_viewer::{HlsViewer, WebSession, browser, sessions};
+use mtxfleet_tests::cluster::{self, TestCluster, drain, programs};
 use mtxfleet_tests::compare::{Arrival, compare};
-use mtxfleet_tests::lab::agent::client;
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::process::Process;
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::web_viewer::{HlsViewer, WebSession, browser, sessions};
-use mtxfleet_tests::lab::{self, Lab, drain, programs};
 use mtxfleet_tests::notes;
 use mtxfleet_tests::plain_reader::{PacketReader, PlainReader, SeenPacket};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::{CameraEnd, DrainOutcome, NodeId};
 
-const DRAIN_WITHIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of frames that a reader must receive before and after each event.
-const AT_REST: usize = 50;
+const SETTLE_FRAMES: usize = 50;
 
 const CAMERAS: [&str; 2] = ["cam1", "cam2"];
 
@@ -31,89 +31,104 @@ fn id(text: &str) -> NodeId {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_ingestion_drain_is_unseen_at_a_relaying_node_on_mediamtx() {
+async fn relaying_node_hides_an_ingestion_drain_on_mediamtx() {
     let found = tokio::task::spawn_blocking(server_binary::find_real).await.expect("no panic");
     match found.expect("MEDIAMTX_BIN works, when it is set") {
-        Ok(server) => an_ingestion_drain_is_unseen(server, true).await,
+        Ok(server) => relaying_node_hides_an_ingestion_drain(server, true).await,
         Err(reasons) => {
-            notes::skipped("viewers (RTSP, HLS, WebRTC) on a relaying node with the real MediaMTX", &reasons.join("; "));
+            notes::skipped(
+                "viewers (RTSP, HLS, WebRTC) on a relaying node with the real MediaMTX",
+                &reasons.join("; "),
+            );
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_ingestion_drain_is_unseen_at_a_relaying_node_on_the_stand_in() {
-    an_ingestion_drain_is_unseen(server_binary::find_stand_in().expect("built"), false).await;
+async fn relaying_node_hides_an_ingestion_drain_on_the_mock() {
+    relaying_node_hides_an_ingestion_drain(server_binary::find_mock().expect("built"), false).await;
 }
 
 /// In this test `dist-1` relays, and `dist-2` redirects and serves as the control.
-async fn an_ingestion_drain_is_unseen(server: ServerBinary, web: bool) {
-    let _turn = lab::turn().await;
+async fn relaying_node_hides_an_ingestion_drain(server: ServerBinary, web: bool) {
+    let _turn = cluster::turn().await;
     let settings = Settings { relaying: vec!["dist-1"], ..Settings::demo() };
     let kinds = [CameraKind::H264, CameraKind::H264WithAudio];
-    let builder = Lab::builder().ingestion(2).distribution(2).pulled(kinds).settings(settings).server(server);
+    let builder = TestCluster::builder().ingestion(2).distribution(2).pulled(kinds).settings(settings).server(server);
     let builder = if web { builder.web() } else { builder };
-    let mut lab = builder.start().await.expect("the fleet starts");
+    let mut cluster = builder.start().await.expect("the fleet starts");
     let (old, new) = (id("ingest-1"), id("ingest-2"));
     for camera in CAMERAS {
-        lab.pull(&old, camera).await.expect("the request is accepted");
+        cluster.pull(&old, camera).await.expect("the request is accepted");
     }
-    let mut truths = Vec::new();
+    let mut references = Vec::new();
     for camera in CAMERAS {
-        lab.wait_owned(camera, &old, PATIENCE).await.expect("the stream is flowing");
-        truths.push(lab.record_camera(camera).await.expect("the camera accepts readers"));
+        cluster.wait_owned(camera, &old, TIMEOUT).await.expect("the stream is flowing");
+        references.push(cluster.record_camera(camera).await.expect("the camera accepts readers"));
     }
-    wait_for("the cameras' frames", PATIENCE, async || {
-        if truths.iter().all(ReconnectingReader::receives) { Ok(()) } else { Err("some cameras have sent no frames") }
+    wait_for("the cameras' frames", TIMEOUT, async || {
+        if references.iter().all(ReconnectingReader::receives) {
+            Ok(())
+        } else {
+            Err("some cameras have sent no frames")
+        }
     })
     .await
     .expect("the cameras send frames");
-    let on = lab.server.kind.to_string();
-    let plain = CAMERAS.map(|camera| PlainReader::start(&url(&lab, "dist-1", camera)));
-    let packets = PacketReader::start_packets(&url(&lab, "dist-1", "cam2"));
-    let control = ReconnectingReader::start(&url(&lab, "dist-2", "cam1"));
-    let watching = if web { Some(Watching::start(&lab).expect("a browser")) } else { None };
+    let on = cluster.server.kind.to_string();
+    let plain = CAMERAS.map(|camera| PlainReader::start(&url(&cluster, "dist-1", camera)));
+    let packets = PacketReader::start_packets(&url(&cluster, "dist-1", "cam2"));
+    let control = ReconnectingReader::start(&url(&cluster, "dist-2", "cam1"));
+    let web_viewers = if web { Some(WebViewers::start(&cluster).expect("a browser")) } else { None };
     for reader in &plain {
-        assert!(reader.wait_for(AT_REST, PATIENCE).await, "{:?}\n{}", reader.ended(), log(&lab, "dist-1"));
+        assert!(reader.wait_for(SETTLE_FRAMES, TIMEOUT).await, "{:?}\n{}", reader.ended(), log(&cluster, "dist-1"));
     }
-    wait_for("the control", PATIENCE, async || if control.receives() { Ok(()) } else { Err("nothing") })
+    wait_for("the control", TIMEOUT, async || if control.receives() { Ok(()) } else { Err("nothing") })
         .await
         .expect("read");
-    if let Some(watching) = &watching {
-        watching.goes_on().await.expect("HLS and WebRTC play");
+    if let Some(web_viewers) = &web_viewers {
+        web_viewers.wait_for_progress().await.expect("HLS and WebRTC play");
     }
-    let before = all_sessions(&lab).await.expect("the request succeeds");
+    let before = all_sessions(&cluster).await.expect("the request succeeds");
 
-    let agent = &lab.node(&old).expect("it exists").agent;
-    let view = drain::order(agent, "test").await.expect("the request is accepted");
+    let agent = &cluster.node(&old).expect("it exists").agent;
+    let view = drain::request(agent, "test").await.expect("the request is accepted");
     for camera in CAMERAS {
-        lab.pull(&new, camera).await.expect("the request is accepted");
+        cluster.pull(&new, camera).await.expect("the request is accepted");
     }
-    let record = drain::follow(agent, &view.drain, DRAIN_WITHIN, |_| {}).await.expect("it ends");
+    let record = drain::follow(agent, &view.drain, DRAIN_TIMEOUT, |_| {}).await.expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed, "{record:#?}");
     assert!(record.cameras.iter().all(|camera| camera.how == CameraEnd::At(new.clone())), "{record:#?}");
     assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
     for reader in &plain {
-        let more = reader.frames().len() + AT_REST;
-        assert!(reader.wait_for(more, PATIENCE).await, "{:?}\n{}", reader.ended(), log(&lab, "dist-1"));
+        let more = reader.frames().len() + SETTLE_FRAMES;
+        assert!(reader.wait_for(more, TIMEOUT).await, "{:?}\n{}", reader.ended(), log(&cluster, "dist-1"));
     }
-    if let Some(watching) = &watching {
-        watching.goes_on().await.expect("HLS and WebRTC keep playing");
+    if let Some(web_viewers) = &web_viewers {
+        web_viewers.wait_for_progress().await.expect("HLS and WebRTC keep playing");
     }
-    assert_eq!(ids(&all_sessions(&lab).await.expect("the request succeeds")), ids(&before), "the same sessions as before");
-    assert!(control.times_cut_off() > 0, "the reader on the redirecting node was not disconnected, so the test proves nothing");
-    let (proven, unproven, lost) = relayed(&lab).await.expect("the request succeeds");
+    assert_eq!(
+        ids(&all_sessions(&cluster).await.expect("the request succeeds")),
+        ids(&before),
+        "the same sessions as before"
+    );
+    assert!(
+        control.disconnects() > 0,
+        "the reader on the redirecting node was not disconnected, so the test proves nothing"
+    );
+    let (proven, unproven, lost) = relay_counters(&cluster).await.expect("the request succeeds");
     assert!(proven >= CAMERAS.len() as u64 && (unproven, lost) == (0, 0), "{proven} {unproven} {lost}");
 
     assert_continuous(&packets.stop().await);
     let seconds: f64 = record.phases.iter().map(|phase| phase.seconds).sum();
-    for ((camera, reader), truth) in CAMERAS.iter().zip(plain).zip(truths) {
+    for ((camera, reader), reference) in CAMERAS.iter().zip(plain).zip(references) {
         let ended = Instant::now();
         assert_eq!(reader.ended(), None, "the reader was disconnected");
         let frames: Vec<Arrival> = reader.stop().await.into_iter().map(Arrival::from).collect();
-        assert!(truth.receives(), "the camera must still be sending");
-        let found = compare(&truth.stop_when_level([&frames]).await.arrivals, &frames, ended).expect("the frames can be compared");
-        assert!(found.is_perfect(), "{camera}: {found:#?}\n{}", log(&lab, "dist-1"));
+        assert!(reference.receives(), "the camera must still be sending");
+        let found = compare(&reference.stop_when_caught_up([&frames]).await.arrivals, &frames, ended)
+            .expect("the frames can be compared");
+        assert!(found.is_perfect(), "{camera}: {found:#?}\n{}", log(&cluster, "dist-1"));
         let (sent, received, pause) = (found.sent, found.received, found.longest_pause_ms);
         notes::ran(&format!(
             "a plain reader of {camera} on a relaying node, ingestion drain of {seconds:.1} s, {on}: {sent} \
@@ -121,34 +136,41 @@ async fn an_ingestion_drain_is_unseen(server: ServerBinary, web: bool) {
              disconnected"
         ));
     }
-    an_owner_dies(&mut lab, watching.as_ref()).await;
-    the_agent_is_killed(&mut lab).await;
+    kill_owner(&mut cluster, web_viewers.as_ref()).await;
+    kill_relaying_agent(&mut cluster).await;
 }
 
 /// Returns the drained node to service, waits until it owns its cameras again, and then kills its MediaMTX.
-async fn an_owner_dies(lab: &mut Lab, watching: Option<&Watching>) {
+async fn kill_owner(cluster: &mut TestCluster, web_viewers: Option<&WebViewers>) {
     let old = id("ingest-1");
-    lab.node(&old).expect("there").agent.undrain().await.expect("answered").expect("the node returns to service");
-    lab.wait_in_service(&old, PATIENCE).await.expect("in service");
-    let reader = PlainReader::start(&url(lab, "dist-1", "cam1"));
-    assert!(reader.wait_for(AT_REST, PATIENCE).await, "{:?}", reader.ended());
-    let api = lab.node(&old).expect("it exists").server.at.api;
-    wait_for("the relay to return to the previous owner", PATIENCE, async || -> Result<()> {
-        for camera in CAMERAS.iter().take(if watching.is_some() { 2 } else { 1 }) {
-            ensure!(!sessions(api, "rtspsessions", camera).await?.is_empty(), "the relay is not reading {camera} from the owner");
+    cluster.node(&old).expect("there").agent.undrain().await.expect("answered").expect("the node returns to service");
+    cluster.wait_in_service(&old, TIMEOUT).await.expect("in service");
+    let reader = PlainReader::start(&url(cluster, "dist-1", "cam1"));
+    assert!(reader.wait_for(SETTLE_FRAMES, TIMEOUT).await, "{:?}", reader.ended());
+    let api = cluster.node(&old).expect("it exists").server.at.api;
+    wait_for("the relay to return to the previous owner", TIMEOUT, async || -> Result<()> {
+        for camera in CAMERAS.iter().take(if web_viewers.is_some() { 2 } else { 1 }) {
+            ensure!(
+                !sessions(api, "rtspsessions", camera).await?.is_empty(),
+                "the relay is not reading {camera} from the owner"
+            );
         }
         Ok(())
     })
     .await
     .expect("the relay also switches outside a drain");
-    let before = all_sessions(lab).await.expect("the request succeeds");
-    lab.node_mut(&old).expect("it exists").server.process.kill();
-    let more = reader.frames().len() + AT_REST;
-    assert!(reader.wait_for(more, PATIENCE).await, "{:?}\n{}", reader.ended(), log(lab, "dist-1"));
-    if let Some(watching) = watching {
-        watching.goes_on().await.expect("HLS and WebRTC keep playing");
+    let before = all_sessions(cluster).await.expect("the request succeeds");
+    cluster.node_mut(&old).expect("it exists").server.process.kill();
+    let more = reader.frames().len() + SETTLE_FRAMES;
+    assert!(reader.wait_for(more, TIMEOUT).await, "{:?}\n{}", reader.ended(), log(cluster, "dist-1"));
+    if let Some(web_viewers) = web_viewers {
+        web_viewers.wait_for_progress().await.expect("HLS and WebRTC keep playing");
     }
-    assert_eq!(ids(&all_sessions(lab).await.expect("the request succeeds")), ids(&before), "the same sessions as before");
+    assert_eq!(
+        ids(&all_sessions(cluster).await.expect("the request succeeds")),
+        ids(&before),
+        "the same sessions as before"
+    );
     let frames = reader.stop().await;
     let pause = frames.windows(2).map(|pair| pair[1].at - pair[0].at).max().unwrap_or_default();
     notes::ran(&format!(
@@ -158,34 +180,38 @@ async fn an_owner_dies(lab: &mut Lab, watching: Option<&Watching>) {
 }
 
 /// Kills the relaying agent. Its MediaMTX loses the source, and requests it again when the reader reconnects.
-async fn the_agent_is_killed(lab: &mut Lab) {
-    let reader = ReconnectingReader::start(&url(lab, "dist-1", "cam1"));
+async fn kill_relaying_agent(cluster: &mut TestCluster) {
+    let reader = ReconnectingReader::start(&url(cluster, "dist-1", "cam1"));
     let receives = async || if reader.receives() { Ok(()) } else { Err("nothing") };
-    wait_for("a reader", PATIENCE, &receives).await.expect("read");
-    let node = lab.node_mut(&id("dist-1")).expect("it exists");
+    wait_for("a reader", TIMEOUT, &receives).await.expect("read");
+    let node = cluster.node_mut(&id("dist-1")).expect("it exists");
     node.agent.process.kill();
-    wait_for("the reader to be disconnected", PATIENCE, async || if reader.times_cut_off() > 0 { Ok(()) } else { Err("none") })
-        .await
-        .expect("the reader is disconnected");
+    wait_for(
+        "the reader to be disconnected",
+        TIMEOUT,
+        async || if reader.disconnects() > 0 { Ok(()) } else { Err("none") },
+    )
+    .await
+    .expect("the reader is disconnected");
     node.restart_agent().await.expect("it starts");
-    wait_for("the reader to reconnect", PATIENCE, &receives).await.expect("read");
+    wait_for("the reader to reconnect", TIMEOUT, &receives).await.expect("read");
     reader.stop().await;
 }
 
 /// An HLS player and a browser that uses WebRTC, both watching on `dist-1`.
 #[derive(Debug)]
-struct Watching {
+struct WebViewers {
     server: std::net::SocketAddr,
     hls: HlsViewer,
     chromium: Option<Process>,
 }
 
-impl Watching {
-    fn start(lab: &Lab) -> Result<Self> {
-        let at = lab.node(&id("dist-1"))?.server.at;
+impl WebViewers {
+    fn start(cluster: &TestCluster) -> Result<Self> {
+        let at = cluster.node(&id("dist-1"))?.server.at;
         let web = at.web.expect("the web ports are enabled");
         let chromium = match programs::find("chromium") {
-            Ok(_) => Some(browser(web.whep, "cam1", lab.folder(), &lab.logs())?),
+            Ok(_) => Some(browser(web.whep, "cam1", cluster.directory(), &cluster.logs())?),
             Err(why) => {
                 notes::skipped("a WebRTC viewer on a relaying node", &why.to_string());
                 None
@@ -195,9 +221,9 @@ impl Watching {
     }
 
     /// Waits until the HLS player has three more segments and the browser has been sent more data.
-    async fn goes_on(&self) -> Result<()> {
+    async fn wait_for_progress(&self) -> Result<()> {
         let (segments, sent) = (self.hls.progress().segments, self.sent().await?);
-        wait_for("HLS and WebRTC to make progress", PATIENCE, async || -> Result<()> {
+        wait_for("HLS and WebRTC to make progress", TIMEOUT, async || -> Result<()> {
             let hls = self.hls.progress();
             ensure!(hls.ended.is_none() && hls.segments >= segments + 3, "{hls:?}, {segments} before");
             let now = self.sent().await?;
@@ -213,8 +239,8 @@ impl Watching {
 }
 
 /// Returns the sessions of all protocols on the relaying node.
-async fn all_sessions(lab: &Lab) -> Result<Vec<WebSession>> {
-    let at = lab.node(&id("dist-1"))?.server.at;
+async fn all_sessions(cluster: &TestCluster) -> Result<Vec<WebSession>> {
+    let at = cluster.node(&id("dist-1"))?.server.at;
     let mut all = Vec::new();
     for camera in CAMERAS {
         all.extend(sessions(at.api, "rtspsessions", camera).await?);
@@ -231,8 +257,8 @@ fn ids(sessions: &[WebSession]) -> BTreeSet<&str> {
 }
 
 /// Reads from the metrics of `dist-1` the numbers of proven handovers, unproven handovers and lost packets.
-async fn relayed(lab: &Lab) -> Result<(u64, u64, u64)> {
-    let url = format!("http://{}/metrics", lab.node(&id("dist-1"))?.agent.http);
+async fn relay_counters(cluster: &TestCluster) -> Result<(u64, u64, u64)> {
+    let url = format!("http://{}/metrics", cluster.node(&id("dist-1"))?.agent.http);
     let text = client().get(url).send().await?.error_for_status()?.text().await?;
     let value = |name: &str| {
         let line =
@@ -263,10 +289,10 @@ fn assert_continuous(packets: &[SeenPacket]) {
     }
 }
 
-fn url(lab: &Lab, node: &str, stream: &str) -> String {
-    format!("rtsp://{}/{stream}", lab.node(&id(node)).expect("it exists").server.at.rtsp)
+fn url(cluster: &TestCluster, node: &str, stream: &str) -> String {
+    format!("rtsp://{}/{stream}", cluster.node(&id(node)).expect("it exists").server.at.rtsp)
 }
 
-fn log(lab: &Lab, node: &str) -> String {
-    lab.node(&id(node)).expect("it exists").agent.process.log_tail()
+fn log(cluster: &TestCluster, node: &str) -> String {
+    cluster.node(&id(node)).expect("it exists").agent.process.log_tail()
 }

@@ -1,105 +1,105 @@
 //! Tests the status page in a browser, checking what an operator sees during a drain and a failure.
 
-mod everybody;
+mod accessibility;
 mod while_open;
 
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::agent::Api;
-use mtxfleet_tests::lab::browser::{Browser, Screen};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::node::Settings;
-use mtxfleet_tests::lab::operator::Listing;
-use mtxfleet_tests::lab::reader::ReconnectingReader;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::worker::Worker;
-use mtxfleet_tests::lab::{self, Lab};
+use mtxfleet_tests::cluster::agent::Api;
+use mtxfleet_tests::cluster::browser::{Browser, Screen};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::node::Settings;
+use mtxfleet_tests::cluster::operator::Listing;
+use mtxfleet_tests::cluster::reader::ReconnectingReader;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::worker::Worker;
+use mtxfleet_tests::cluster::{self, TestCluster};
 use mtxfleet_tests::notes;
-use mtxfleet_wire::{DrainOrder, NodeId, OrchestratorView, Phase, Role};
+use mtxfleet_wire::{DrainCommand, NodeId, OrchestratorView, Phase, Role};
 
 const DESKTOP: Screen = Screen { width: 1280, height: 900, is_phone: false, is_dark: false };
 const PHONE: Screen = Screen { width: 360, height: 740, is_phone: true, is_dark: false };
 
 /// HTML that the page must show as text instead of interpreting it.
-const HOSTILE: &str = "<img src=x onerror=alert(1)>";
+const HTML_INJECTION: &str = "<img src=x onerror=alert(1)>";
 
 fn settings() -> Settings {
     Settings {
         drain: "viewer_window = \"2m\"\nviewer_cut = \"5s\"\n".to_owned(),
         plain_readers_are_viewers: true,
-        ..lab::leadership::settings()
+        ..cluster::leadership::settings()
     }
 }
 
 /// A fleet whose orchestrator is paused, in which one draining node waits for a viewer and another node's MediaMTX
 /// hangs.
-struct Scene {
+struct Scenario {
     _readers: (Worker, ReconnectingReader),
-    lab: Lab,
+    cluster: TestCluster,
     /// The agent whose status page the test opens.
     at: Api,
     drained: NodeId,
-    ill: NodeId,
+    unhealthy: NodeId,
     /// What the drain waits for.
-    waits: Vec<String>,
+    blockers: Vec<String>,
 }
 
-impl Scene {
-    async fn set() -> Result<Self> {
-        let builder = Lab::builder().distribution(3).cameras([CameraKind::H264]).settings(settings());
-        let mut lab = builder.start().await?;
-        let at = lab.nodes[0].agent.api.clone();
+impl Scenario {
+    async fn start() -> Result<Self> {
+        let builder = TestCluster::builder().distribution(3).cameras([CameraKind::H264]).settings(settings());
+        let mut cluster = builder.start().await?;
+        let at = cluster.nodes[0].agent.api.clone();
 
         // Pause the orchestrator, with a reason that would become an image if the page treated it as HTML.
-        at.pause(Role::Distribution, HOSTILE).await?;
-        wait_for("decisions of an orchestrator", PATIENCE, async || -> Result<()> {
+        at.pause(Role::Distribution, HTML_INJECTION).await?;
+        wait_for("decisions of an orchestrator", TIMEOUT, async || -> Result<()> {
             let view = at.orchestrator(Role::Distribution).await?;
             ensure!(view.leader.is_some() && view.paused.is_some() && !view.decisions.is_empty(), "{view:#?}");
             Ok(())
         })
         .await?;
-        let worker = lab.worker("anpr-1", "cam1").await?;
-        wait_listed(&lab, &at).await?;
+        let worker = cluster.worker("anpr-1", "cam1").await?;
+        wait_listed(&cluster, &at).await?;
 
-        let draining = lab.of_role(Role::Distribution).next().context("no node")?;
+        let draining = cluster.of_role(Role::Distribution).next().context("no node")?;
         let viewer = ReconnectingReader::start(&format!("rtsp://{}/cam1", draining.server.at.rtsp));
-        wait_for("a viewer", PATIENCE, async || {
+        wait_for("a viewer", TIMEOUT, async || {
             ensure!(viewer.receives(), "the viewer receives no frames");
             let load = draining.agent.member().await?.load.context("no load")?;
             ensure!(load.viewers == Some(1), "{load:?}");
             Ok(())
         })
         .await?;
-        draining.agent.drain(&DrainOrder::default()).await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
-        let mut waits = Vec::new();
-        wait_for("a drain that waits for its viewer", PATIENCE, async || -> Result<()> {
+        draining.agent.drain(&DrainCommand::default()).await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
+        let mut blockers = Vec::new();
+        wait_for("a drain that waits for its viewer", TIMEOUT, async || -> Result<()> {
             let members = at.fleet().await?.members;
             let report = members.into_iter().find_map(|member| member.drain).context("no node is draining")?;
             ensure!(report.phase == Phase::ViewerDraining, "{report:?}");
             // Until the agent has polled MediaMTX in this phase, the drain reports that it is waiting for the poll.
             ensure!(report.waiting_for.first().is_some_and(|why| why.contains("viewer")), "{report:?}");
-            waits = report.waiting_for;
+            blockers = report.waiting_for;
             Ok(())
         })
         .await?;
         let drained = draining.id.clone();
 
         // Freeze a server that supplies no other node, so that the viewer on the draining node keeps playing.
-        let hangs = lab.nodes.last_mut().context("no node")?;
-        hangs.server.process.freeze();
-        let ill = hangs.id.clone();
-        wait_for("the hung server to be reported", PATIENCE, async || -> Result<()> {
+        let frozen = cluster.nodes.last_mut().context("no node")?;
+        frozen.server.process.freeze();
+        let unhealthy = frozen.id.clone();
+        wait_for("the hung server to be reported", TIMEOUT, async || -> Result<()> {
             let health = at.health().await?;
             ensure!(health.problems.iter().any(|problem| problem.problem == "mediamtx_away"), "{health:?}");
             Ok(())
         })
         .await?;
-        Ok(Self { _readers: (worker, viewer), lab, at, drained, ill, waits })
+        Ok(Self { _readers: (worker, viewer), cluster, at, drained, unhealthy, blockers })
     }
 }
 
 /// Opens this agent's status page in a new browser.
-async fn browser(lab: &Lab, at: &Api, screen: Screen) -> Result<Browser> {
-    let browser = Browser::open("operator", "about:blank", lab.folder(), &lab.logs()).await?;
+async fn browser(cluster: &TestCluster, at: &Api, screen: Screen) -> Result<Browser> {
+    let browser = Browser::open("operator", "about:blank", cluster.directory(), &cluster.logs()).await?;
     open_on(&browser, at, screen).await?;
     Ok(browser)
 }
@@ -109,7 +109,7 @@ async fn browser(lab: &Lab, at: &Api, screen: Screen) -> Result<Browser> {
 async fn open_on(browser: &Browser, at: &Api, screen: Screen) -> Result<()> {
     browser.show_on(screen).await?;
     browser.go(&at.url).await?;
-    wait_for("the page to be rendered", PATIENCE, async || -> Result<()> {
+    wait_for("the page to be rendered", TIMEOUT, async || -> Result<()> {
         let is_drawn = browser.run("return !document.getElementById('workers').hidden;").await?;
         ensure!(is_drawn == true, "the page shows no workers");
         Ok(())
@@ -118,21 +118,21 @@ async fn open_on(browser: &Browser, at: &Api, screen: Screen) -> Result<()> {
 }
 
 /// Waits until the command line lists the worker, whose statistics arrive through Redis, and the stream that it reads.
-async fn wait_listed(lab: &Lab, at: &Api) -> Result<()> {
-    wait_for("the worker's statistics", PATIENCE, async || -> Result<()> {
+async fn wait_listed(cluster: &TestCluster, at: &Api) -> Result<()> {
+    wait_for("the worker's statistics", TIMEOUT, async || -> Result<()> {
         let listed = Listing::of("workers", &at.url).await?;
-        let figures = listed.row("WORKER", "anpr-1")?;
-        ensure!(figures["FRAMES"].parse::<u64>()? > 0 && figures["LEGS"] == "1", "{}", listed.text);
+        let stats = listed.row("WORKER", "anpr-1")?;
+        ensure!(stats["FRAMES"].parse::<u64>()? > 0 && stats["LEGS"] == "1", "{}", listed.text);
         let expected = [("STREAM", "cam1"), ("LOST", "0"), ("UNPROVEN", "0"), ("REPLAYED", "0"), ("BEHIND", "-")];
         for (column, value) in expected {
-            ensure!(figures[column] == value, "{column} is not {value}:\n{}", listed.text);
+            ensure!(stats[column] == value, "{column} is not {value}:\n{}", listed.text);
         }
         Ok(())
     })
     .await?;
-    wait_for("the worker's stream", PATIENCE, async || -> Result<()> {
+    wait_for("the worker's stream", TIMEOUT, async || -> Result<()> {
         let listed = Listing::of("streams", &at.url).await?;
-        let owned = listed.row("NODE", lab.nodes[0].id.as_str())?;
+        let owned = listed.row("NODE", cluster.nodes[0].id.as_str())?;
         ensure!(owned["OWNER"] == owned["NODE"] && owned["FLOWING"] == "yes", "{}", listed.text);
         ensure!(owned["BITRATE"].ends_with("bit/s") && owned["AGE"].ends_with(['s', 'm']), "{}", listed.text);
         let read = listed.rows.iter().find(|row| row["WORKERS"] == "1").context("no worker reads the stream")?;
@@ -143,16 +143,16 @@ async fn wait_listed(lab: &Lab, at: &Api) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_page_shows_a_drains_phase_and_blockers_the_decisions_reasons_and_what_is_wrong_as_text() {
+async fn page_shows_drains_decisions_and_problems_and_escapes_html() {
     if let Some(missing) = Browser::missing() {
         return notes::skipped("the status page in a browser", &missing);
     }
-    let _turn = lab::turn().await;
-    let scene = Scene::set().await.expect("the fleet starts");
+    let _turn = cluster::turn().await;
+    let scene = Scenario::start().await.expect("the fleet starts");
     let before = scene.at.orchestrator(Role::Distribution).await.expect("shown");
     let decision = &before.decisions[0];
     let reason = decision.reasons.first().expect("a decision has a reason").clone();
-    let by = &scene.lab.node(&decision.by).expect("it exists").agent.process;
+    let by = &scene.cluster.node(&decision.by).expect("it exists").agent.process;
     let log = std::fs::read_to_string(by.log_path()).expect("its log");
     // The numbers in the reason change every second, so compare only its text.
     let words = reason.split(|c: char| c.is_ascii_digit()).max_by_key(|part| part.len()).unwrap_or_default();
@@ -160,7 +160,7 @@ async fn the_page_shows_a_drains_phase_and_blockers_the_decisions_reasons_and_wh
     let logged = |line: &str| line.contains("decided to ") && line.contains(words) && line.contains(&number);
     assert!(log.lines().any(logged), "{decision:?} is not in the log:\n{log}");
 
-    let browser = browser(&scene.lab, &scene.at, DESKTOP).await.expect("it opens");
+    let browser = browser(&scene.cluster, &scene.at, DESKTOP).await.expect("it opens");
     let page = browser.run("return document.documentElement.outerHTML;").await.expect("a page");
     let page = page.as_str().expect("text");
     let shows = |what: &str| assert!(page.contains(what), "the page does not show {what:?}:\n{page}");
@@ -172,20 +172,20 @@ async fn the_page_shows_a_drains_phase_and_blockers_the_decisions_reasons_and_wh
     };
     assert!(leads(&before) || leads(&after), "the page does not show the orchestrator:\n{page}");
     // The draining node has no workers left, and one viewer.
-    let cell = |name: &str, figure: u32| format!(r#"<td class="number" role="cell" data-label="{name}">{figure}</td>"#);
+    let cell = |name: &str, count: u32| format!(r#"<td class="number" role="cell" data-label="{name}">{count}</td>"#);
     shows(&format!("draining</span></td>{}{}", cell("Workers", 0), cell("Viewers", 1)));
     shows(r#"<li class="now" aria-current="step">4 viewer draining</li>"#);
     shows(&format!(r#"<strong class="name">{}</strong>"#, scene.drained));
     // The numbers in the blocker change every second, so compare only its text.
     shows(
-        scene.waits[0]
+        scene.blockers[0]
             .trim_start_matches(|c: char| c.is_ascii_digit())
             .split(|c: char| c.is_ascii_digit())
             .next()
             .expect("words"),
     );
     shows(&reason.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"));
-    shows(&format!(r#"mediamtx away</b>: <strong class="name">{}</strong>"#, scene.ill));
+    shows(&format!(r#"mediamtx away</b>: <strong class="name">{}</strong>"#, scene.unhealthy));
     shows("systemctl restart mediamtx");
     shows(r#"<span class="name">anpr-1</span>"#);
     shows("&lt;img src=x onerror=alert(1)&gt;");

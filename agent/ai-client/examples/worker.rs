@@ -21,15 +21,15 @@ async fn main() -> anyhow::Result<()> {
     let mut frames = Stream::open(config).await?;
     frames.tracks().iter().for_each(|track| println!("{track}"));
     let mut status = frames.watch();
-    let (mut leg, mut pictures, mut bytes) = (None, 0_u64, 0);
+    let (mut leg, mut video_frames, mut bytes) = (None, 0_u64, 0);
     loop {
         tokio::select! {
             item = frames.next() => match item.transpose()? {
                 Some(Item::Frame(frame)) => {
-                    pictures += u64::from(frame.track == 0);
+                    video_frames += u64::from(frame.track == 0);
                     bytes += frame.data.len();
-                    if frame.track == 0 && pictures.is_multiple_of(100) {
-                        println!("{pictures} frames, {bytes} bytes; now at {:?}", frame.wall);
+                    if frame.track == 0 && video_frames.is_multiple_of(100) {
+                        println!("{video_frames} frames, {bytes} bytes; now at {:?}", frame.wall);
                     }
                 }
                 Some(Item::Discontinuity(gap)) => println!("a gap: {gap:?}"),

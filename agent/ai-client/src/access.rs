@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use url::Url;
 
 use crate::Error;
-use crate::agent::{self, ANSWER, get, http_client, reason};
+use crate::agent::{self, REQUEST_TIMEOUT, get, http_client, reason};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::frame::Track;
 
@@ -22,7 +22,7 @@ const ASK_AFTER: Duration = Duration::from_secs(1);
 /// Logs a warning for each Redis or agent setting that does not work.
 pub(crate) async fn check(settings: CheckedConfig, http: reqwest::Client) {
     let stream = settings.stream.as_str();
-    if let Err(why) = redis_of(&settings).await {
+    if let Err(why) = check_redis(&settings).await {
         tracing::warn!(stream, why, "cannot receive drain notices through Redis");
     }
     let asked = settings.agents.iter().map(async |url| {
@@ -33,7 +33,7 @@ pub(crate) async fn check(settings: CheckedConfig, http: reqwest::Client) {
     futures::future::join_all(asked).await;
 }
 
-async fn redis_of(settings: &CheckedConfig) -> Result<(), String> {
+async fn check_redis(settings: &CheckedConfig) -> Result<(), String> {
     let Some(redis) = &settings.redis else { return Ok(()) };
     match redis.exists(settings.keys.nodes()).await? {
         true => Ok(()),
@@ -52,12 +52,13 @@ async fn agent(settings: &CheckedConfig, http: &reqwest::Client, agent: &Url) ->
     }
     // This is the cheapest request that needs the token: the node's own most recent recording.
     let url = agent::url(agent, &format!("recordings/{}?here=true&ago=0", settings.stream));
-    let answer =
-        crate::login::send(settings, http.get(url).timeout(ANSWER)).await.map_err(|error| with_causes(&error))?;
+    let answer = crate::auth::send(settings, http.get(url).timeout(REQUEST_TIMEOUT))
+        .await
+        .map_err(|error| with_causes(&error))?;
     match answer.status().as_u16() {
         401 | 403 => {
-            let said = answer.text().await.unwrap_or_default();
-            Err(format!("the agent rejected `worker_token`: {}", reason(&said)))
+            let text = answer.text().await.unwrap_or_default();
+            Err(format!("the agent rejected `worker_token`: {}", reason(&text)))
         }
         _ => Ok(()),
     }
@@ -78,13 +79,13 @@ pub(crate) async fn opened(
         opened = &mut opened => return opened.map_err(|_| Error::Task)?,
         published = asked => published,
     };
-    let nobody = (published == Some(false)).then(|| format!("stream {} is not published", settings.stream));
-    if let Some(nobody) = &nobody {
-        tracing::warn!("{nobody}; waiting for it");
+    let unpublished = (published == Some(false)).then(|| format!("stream {} is not published", settings.stream));
+    if let Some(unpublished) = &unpublished {
+        tracing::warn!("{unpublished}; waiting for it");
     }
-    match (opened.await.map_err(|_| Error::Task)?, nobody) {
-        (Err(Error::NotOpened { after, why }), Some(nobody)) => {
-            Err(Error::NotOpened { after, why: format!("{nobody}; {why}") })
+    match (opened.await.map_err(|_| Error::Task)?, unpublished) {
+        (Err(Error::NotOpened { after, why }), Some(unpublished)) => {
+            Err(Error::NotOpened { after, why: format!("{unpublished}; {why}") })
         }
         (opened, _) => opened,
     }
@@ -145,7 +146,7 @@ mod tests {
         r#"{"type":"about:blank","title":"Unauthorized","status":401,"detail":"the token is not the one"}"#;
 
     /// Starts a mock agent of the fleet `lab`, which has `cam1` and expects the token `right`.
-    async fn an_agent() -> String {
+    async fn mock_agent() -> String {
         let recordings = async |headers: HeaderMap| match headers.get("authorization") {
             Some(token) if token == "Bearer right" => (StatusCode::OK, "{}"),
             _ => (StatusCode::UNAUTHORIZED, REFUSAL),
@@ -170,27 +171,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_would_keep_notices_from_a_worker_is_named() {
+    async fn misconfigurations_that_block_notices_are_reported() {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let (here, http) = (an_agent().await, reqwest::Client::new());
-        let said = async |cluster, token, at: &str| {
+        let (here, http) = (mock_agent().await, reqwest::Client::new());
+        let text = async |cluster, token, at: &str| {
             let settings = settings("cam1", cluster, token, at);
             agent(&settings, &http, &settings.agents[0]).await.err().unwrap_or_default()
         };
-        assert_eq!(said("lab", "right", &here).await, "");
-        assert!(said("main", "right", &here).await.contains("belongs to fleet lab, not main: check `cluster`"));
-        assert_eq!(said("lab", "wrong", &here).await, "the agent rejected `worker_token`: the token is not the one");
-        assert_ne!(said("lab", "right", "http://127.0.0.1:1").await, "", "nothing listens on this port");
+        assert_eq!(text("lab", "right", &here).await, "");
+        assert!(text("main", "right", &here).await.contains("belongs to fleet lab, not main: check `cluster`"));
+        assert_eq!(text("lab", "wrong", &here).await, "the agent rejected `worker_token`: the token is not the one");
+        assert_ne!(text("lab", "right", "http://127.0.0.1:1").await, "", "nothing listens on this port");
         let redis = Some("redis://127.0.0.1:1".to_owned());
         let config = StreamConfig { redis, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
-        let no_redis = redis_of(&CheckedConfig::try_from(config).expect("valid")).await;
+        let no_redis = check_redis(&CheckedConfig::try_from(config).expect("valid")).await;
         assert!(no_redis.is_err_and(|why| why.contains("refused")));
     }
 
     #[tokio::test]
-    async fn a_token_may_be_renewed_in_its_file() {
+    async fn token_file_can_be_rotated() {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let (here, http) = (an_agent().await, reqwest::Client::new());
+        let (here, http) = (mock_agent().await, reqwest::Client::new());
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), "right until now\n").expect("written");
         let config = StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab");
@@ -207,18 +208,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_agent_that_is_left_says_which_streams_there_are() {
+    async fn stream_list_falls_back_to_the_last_agent() {
         let config = StreamConfig::new("any", "w", "rtsp://127.0.0.1:1", "lab");
         let mut settings = CheckedConfig::try_from(config).expect("valid");
         settings.agents = vec!["http://127.0.0.1:1".parse().expect("valid"); 5];
-        settings.agents.push(an_agent().await.parse().expect("valid"));
+        settings.agents.push(mock_agent().await.parse().expect("valid"));
         let http = http_client(&settings.given.trust).expect("a client");
         assert_eq!(listed(&settings, &http).await.map(|names| names.len()), Ok(1));
     }
 
     #[tokio::test]
-    async fn the_streams_of_a_fleet_are_known_from_its_agents() {
-        let (here, none) = (an_agent().await, "http://127.0.0.1:1".to_owned());
+    async fn streams_are_listed_by_agents() {
+        let (here, none) = (mock_agent().await, "http://127.0.0.1:1".to_owned());
         let ask = async |agents: &[&String]| {
             let agents = agents.iter().copied().cloned().collect();
             published(StreamConfig { agents, ..StreamConfig::new("any", "w", "rtsp://127.0.0.1:1", "lab") }).await
@@ -229,9 +230,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whether_anybody_publishes_a_stream_is_known_from_an_agent_and_else_not_at_all() {
+    async fn publication_is_unknown_without_an_agent() {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let (here, http) = (an_agent().await, reqwest::Client::new());
+        let (here, http) = (mock_agent().await, reqwest::Client::new());
         for (stream, agent, published) in
             [("cam1", &here[..], Some(true)), ("cam99", &here[..], Some(false)), ("cam1", "http://127.0.0.1:1", None)]
         {

@@ -2,25 +2,25 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::KEPT_FOR;
+use mtxfleet_wire::CLIENT_IDLE_TIMEOUT;
 use serde::de::DeserializeOwned;
 use url::Url;
 
 use crate::config::Trust;
 
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay between starting requests to successive agents.
 const NEXT_AFTER: Duration = Duration::from_millis(200);
 
 /// The timeout for each request to an agent.
-pub(crate) const ANSWER: Duration = Duration::from_secs(2);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum response size in bytes. A list of 10,000 streams is about 4 MiB.
-const LARGEST: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// The maximum length of an error reason, in characters.
-const LONGEST_REASON: usize = 300;
+const MAX_REASON_CHARS: usize = 300;
 
 /// Builds the HTTP client for agents. For `https://`, it trusts the configured CA certificates in addition to the
 /// system's.
@@ -30,11 +30,13 @@ pub(crate) fn http_client(trust: &Trust) -> reqwest::Result<reqwest::Client> {
     let own = match trust {
         // Configuration checking has just read this file, so errors are not expected.
         Trust::Authorities(file) => {
-            reqwest::Certificate::from_pem_bundle(&mtxfleet_wire::pem_of(std::fs::read(file).unwrap_or_default()))?
+            reqwest::Certificate::from_pem_bundle(&mtxfleet_wire::decode_pem(std::fs::read(file).unwrap_or_default()))?
         }
         Trust::Machine | Trust::Certificate(_) => Vec::new(),
     };
-    let builder = || reqwest::Client::builder().no_proxy().connect_timeout(CONNECT).pool_idle_timeout(KEPT_FOR);
+    let builder = || {
+        reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(CLIENT_IDLE_TIMEOUT)
+    };
     // A minimal container has no system CA certificates, and plain HTTP does not need them.
     builder().tls_certs_merge(own).build().or_else(|_| builder().tls_certs_only([]).build())
 }
@@ -70,13 +72,14 @@ pub(crate) async fn get<T: DeserializeOwned>(http: &reqwest::Client, agent: &Url
         let mut body = Vec::new();
         while let Some(bytes) = answer.chunk().await? {
             body.extend_from_slice(&bytes);
-            if body.len() > LARGEST {
+            if body.len() > MAX_RESPONSE_BYTES {
                 break;
             }
         }
         Ok::<_, reqwest::Error>(body)
     };
-    let body = tokio::time::timeout(ANSWER, asked).await.map_err(|_| format!("no answer in {ANSWER:?}"))?;
+    let body =
+        tokio::time::timeout(REQUEST_TIMEOUT, asked).await.map_err(|_| format!("no answer in {REQUEST_TIMEOUT:?}"))?;
     serde_json::from_slice(&body.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
 }
 
@@ -84,7 +87,7 @@ pub(crate) async fn get<T: DeserializeOwned>(http: &reqwest::Client, agent: &Url
 pub(crate) fn reason(answer: &str) -> String {
     let problem: Option<serde_json::Value> = serde_json::from_str(answer).ok();
     let detail = problem.as_ref().and_then(|problem| problem["detail"].as_str().or(problem["error"].as_str()));
-    detail.unwrap_or(answer).trim().chars().take(LONGEST_REASON).collect()
+    detail.unwrap_or(answer).trim().chars().take(MAX_REASON_CHARS).collect()
 }
 
 #[cfg(test)]
@@ -92,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_without_authorities_speaks_plain_http() {
+    fn client_builds_without_system_certificates() {
         const FILE: &str = "SSL_CERT_FILE";
         const NONE: &str = "/dev/null";
         if std::env::var_os(FILE).is_some_and(|file| file == NONE) {

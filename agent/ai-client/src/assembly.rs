@@ -16,26 +16,26 @@ use crate::ledger::{Ledger, LedgerEntry};
 use crate::leg::LegItem;
 use crate::pace::Pace;
 use crate::playback;
-use crate::resume::{HandedOver, Live, Out, Splice};
+use crate::resume::{DeliveredFrame, Live, Out, Splice};
 use crate::wall::{self, WallClock};
 
 /// A frame from before this run can appear to be up to this much newer than the start of the run. Node clocks differ,
 /// and B-frames carry presentation times.
-const CLOCKS_APART: Duration = Duration::from_millis(500);
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// If a camera is absent for longer than this, it is assumed to have been off, so no frames count as missed. Time
 /// during which no server responded is excluded.
-const LONGEST_CRASH: Duration = Duration::from_secs(30);
+const MAX_CRASH_GAP: Duration = Duration::from_secs(30);
 
 /// The maximum number of live frames held while a recording is read. `budget` also limits their size. Above either
 /// limit, the frames are skipped if the recording has them, and otherwise the recording is abandoned.
-const MOST_HELD: usize = 4096;
+const MAX_HELD_FRAMES: usize = 4096;
 
 /// The number of closed legs whose parameter sets are kept.
 const LEGS_REMEMBERED: usize = 4;
 
 /// The maximum age of a live frame that a slow application can read, because the server buffers no more than this.
-const LONGEST_UNREAD: Duration = Duration::from_secs(120);
+const MAX_UNREAD_AGE: Duration = Duration::from_secs(120);
 
 pub(crate) struct Assembly {
     /// The origin of all `now` arguments.
@@ -77,7 +77,7 @@ pub(crate) struct Assembly {
     /// Records delivered frames for checkpoints.
     ledger: Option<Arc<Ledger>>,
     /// The Unix time at which this run resumed from a checkpoint. An earlier run may have processed older frames.
-    born: Option<Duration>,
+    resumed_at: Option<Duration>,
     /// Items for the application, in order.
     out: VecDeque<Item>,
     /// The total size of the frames in `out`.
@@ -129,7 +129,7 @@ impl Assembly {
             missed_frames: 0,
             recordings,
             ledger,
-            born: None,
+            resumed_at: None,
             out: VecDeque::new(),
             out_bytes: 0,
             share: Share::of_process(),
@@ -183,7 +183,7 @@ impl Assembly {
     pub(crate) fn tick(&mut self, now: Duration) {
         let now = self.stitch_time(now);
         self.stitch.tick(now);
-        self.weigh();
+        self.enforce_limits();
         self.collect();
     }
 
@@ -228,7 +228,7 @@ impl Assembly {
 
     /// Records a failed attempt to open a leg. `may_be_off` is true if the failure suggests that the stream is not
     /// published.
-    pub(crate) fn tried_in_vain(&mut self, now: Duration, may_be_off: bool) {
+    pub(crate) fn record_failed_attempt(&mut self, now: Duration, may_be_off: bool) {
         let passed = now.saturating_sub(std::mem::replace(&mut self.tried, now));
         if !may_be_off {
             self.unserved += passed;
@@ -254,7 +254,7 @@ impl Assembly {
     pub(crate) fn count_missed(&mut self) {
         let (missing, interval) = self.missing();
         let frames = missing.as_micros().checked_div(interval.as_micros()).unwrap_or(0);
-        if self.unproven > self.unproven_before && missing <= LONGEST_CRASH + self.unserved {
+        if self.unproven > self.unproven_before && missing <= MAX_CRASH_GAP + self.unserved {
             self.missed_frames += frames as u64;
         }
     }
@@ -264,10 +264,10 @@ impl Assembly {
     }
 
     /// Updates the frame count and pacing for a frame delivered on the watched track.
-    fn show(&mut self, time: i64) {
+    fn record_delivery(&mut self, time: i64) {
         let clock = i128::from(self.watched_rate());
         self.watched_frames += 1;
-        self.pace.shows((i128::from(time) * 1_000_000 / clock) as i64);
+        self.pace.record_media_time((i128::from(time) * 1_000_000 / clock) as i64);
         self.pace.frame(self.started.elapsed());
     }
 
@@ -310,7 +310,7 @@ impl Assembly {
                 }
             }
         }
-        self.give();
+        self.drain_splice();
     }
 
     fn unit(&mut self, unit: &AccessUnit) {
@@ -336,26 +336,28 @@ impl Assembly {
             return self.out(frame);
         }
         if !self.is_spliced {
-            self.show(unit.rtp_time);
+            self.record_delivery(unit.rtp_time);
             return self.out(frame);
         }
         let (hash, read) = (unit.content_hash(track.codec), wall_now());
         let (time, wall) = (unit.rtp_time, taken(frame.wall, read));
         self.splice.live(Live { hash, time, wall, read, received: unit.received, frame });
-        self.weigh();
+        self.enforce_limits();
     }
 
     /// Enforces the limits on queued and held frames.
-    fn weigh(&mut self) {
+    fn enforce_limits(&mut self) {
         let held: usize = self.splice.held_frames().map(|frame| frame.data.len()).sum();
         self.is_full = !self.share.hold(self.out_bytes + held);
         // Frames queued for the application are freed as it reads them, so act only if held frames dominate.
         let is_too_much = self.is_full && held >= self.out_bytes;
-        if !self.is_spliced || !is_too_much && self.splice.held() <= MOST_HELD {
+        if !self.is_spliced || !is_too_much && self.splice.held() <= MAX_HELD_FRAMES {
             return;
         }
         if self.splice.skip_live() {
-            tracing::debug!("too many live frames are waiting for the recording; skipping them because the recording has them");
+            tracing::debug!(
+                "too many live frames are waiting for the recording; skipping them because the recording has them"
+            );
         } else {
             tracing::warn!("too many live frames are waiting for the recording; continuing without the recording");
             self.splice.abandon();
@@ -369,11 +371,11 @@ impl Assembly {
 
     /// Returns whether an earlier run may have processed a frame with this capture time.
     fn may_be_known(&self, wall: impl FnOnce() -> Duration) -> bool {
-        self.born.is_some_and(|born| wall() < born + CLOCKS_APART)
+        self.resumed_at.is_some_and(|resumed_at| wall() < resumed_at + CLOCK_TOLERANCE)
     }
 
     /// Moves the splice's output to the application's queue.
-    fn give(&mut self) {
+    fn drain_splice(&mut self) {
         self.note_unproven();
         while let Some(out) = self.splice.poll() {
             let frame = match out {
@@ -397,14 +399,14 @@ impl Assembly {
                 }
             };
             if !frame.decode_only {
-                self.show(frame.rtp_time);
+                self.record_delivery(frame.rtp_time);
             }
             self.taken = frame.wall.map(|wall| (frame.rtp_time, wall)).or(self.taken);
             self.out(frame);
         }
     }
 
-    fn note(&self, known: HandedOver) -> Option<LedgerEntry> {
+    fn note(&self, known: DeliveredFrame) -> Option<LedgerEntry> {
         self.ledger.as_ref().map(|ledger| ledger.note(known))
     }
 
@@ -412,15 +414,15 @@ impl Assembly {
     pub(crate) fn wanted(&self) -> Option<playback::Wanted> {
         let track = self.tracks.get(self.watched).filter(|track| self.recordings && track.codec != Codec::Other)?;
         let (codec, clock_rate) = (track.codec, track.clock_rate);
-        Some(playback::Wanted { codec, clock_rate, cut: self.rtp_packets, in_vain: false })
+        Some(playback::Wanted { codec, clock_rate, cut: self.rtp_packets, found_none_before: false })
     }
 
     /// Resumes after `tail`, the last frames that an earlier run processed. Live frames are held until the recording
     /// has filled the gap.
-    pub(crate) fn resume(&mut self, tail: Vec<HandedOver>) {
+    pub(crate) fn resume(&mut self, tail: Vec<DeliveredFrame>) {
         self.taken = tail.last().and_then(|last| Some((last.time, UNIX_EPOCH.checked_add(last.wall)?)));
         self.splice.resume(tail);
-        self.born = Some(wall_now());
+        self.resumed_at = Some(wall_now());
     }
 
     /// Adds the next frame from the recording.
@@ -433,19 +435,19 @@ impl Assembly {
         let packets = self.rtp_packets.then(|| Arc::new(packets));
         let frame = Frame::new(self.watched, track.codec, 0, keyframe, data);
         self.splice.recorded(unit.with(Frame { parameter_sets, recorded: true, packets, ..frame }));
-        self.give();
+        self.drain_splice();
     }
 
     /// Reports that the recording has no more frames for now, so live frames will follow soon.
     pub(crate) fn caught_up(&mut self) {
         self.splice.caught_up();
-        self.give();
+        self.drain_splice();
     }
 
     /// Stops waiting for the recording to fill the gap.
     pub(crate) fn abandon(&mut self) {
         self.splice.abandon();
-        self.give();
+        self.drain_splice();
     }
 
     /// Returns how far the application is behind the camera while frames come from a recording.
@@ -458,7 +460,7 @@ impl Assembly {
 /// clock can be arbitrarily wrong.
 fn taken(reported: Option<SystemTime>, now: Duration) -> Duration {
     let reported = reported.and_then(|wall| wall.duration_since(UNIX_EPOCH).ok());
-    reported.filter(|wall| *wall <= now && now - *wall <= LONGEST_UNREAD).unwrap_or(now)
+    reported.filter(|wall| *wall <= now && now - *wall <= MAX_UNREAD_AGE).unwrap_or(now)
 }
 
 fn size(item: &Item) -> usize {

@@ -6,11 +6,11 @@ use std::cmp::Ordering::{Equal, Greater, Less};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The guaranteed allowance per stream, in bytes. This is several seconds of video for most cameras.
-pub(crate) const OWN: usize = 4 << 20;
+pub(crate) const PER_STREAM_BYTES: usize = 4 << 20;
 
-const COMMON: usize = 64 << 20;
+const SHARED_BYTES: usize = 64 << 20;
 
-static OF_PROCESS: Budget = Budget::new(COMMON);
+static PROCESS_BUDGET: Budget = Budget::new(SHARED_BYTES);
 
 /// The number of bytes left in the shared pool.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ impl Budget {
 
 impl Share {
     pub(crate) const fn of_process() -> Self {
-        Self::of(&OF_PROCESS)
+        Self::of(&PROCESS_BUDGET)
     }
 
     pub(crate) const fn of(budget: &'static Budget) -> Self {
@@ -40,7 +40,7 @@ impl Share {
 
     /// Sets the stream's usage to `bytes`. Returns false and keeps the previous reservation if the pool is too small.
     pub(crate) fn hold(&mut self, bytes: usize) -> bool {
-        let wanted = bytes.saturating_sub(OWN);
+        let wanted = bytes.saturating_sub(PER_STREAM_BYTES);
         let left = &self.budget.0;
         match wanted.cmp(&self.taken) {
             Equal => {}
@@ -69,15 +69,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_stream_has_its_own_and_beyond_that_who_comes_first_until_it_gives_back() {
+    fn streams_have_an_allowance_and_share_the_rest() {
         static BUDGET: Budget = Budget::new(100);
         let mut streams = [(); 3].map(|()| Share::of(&BUDGET));
-        assert!(streams.iter_mut().all(|stream| stream.hold(OWN)));
+        assert!(streams.iter_mut().all(|stream| stream.hold(PER_STREAM_BYTES)));
         let [first, second, third] = &mut streams;
-        assert!(first.hold(OWN + 70) && second.hold(OWN + 30));
-        assert!(!third.hold(OWN + 1) && !second.hold(OWN + 31) && third.hold(OWN));
-        assert!(first.hold(OWN + 60) && third.hold(OWN + 10) && !second.hold(OWN + 31));
+        assert!(first.hold(PER_STREAM_BYTES + 70) && second.hold(PER_STREAM_BYTES + 30));
+        assert!(
+            !third.hold(PER_STREAM_BYTES + 1) && !second.hold(PER_STREAM_BYTES + 31) && third.hold(PER_STREAM_BYTES)
+        );
+        assert!(
+            first.hold(PER_STREAM_BYTES + 60)
+                && third.hold(PER_STREAM_BYTES + 10)
+                && !second.hold(PER_STREAM_BYTES + 31)
+        );
         drop(streams);
-        assert!(Share::of(&BUDGET).hold(OWN + 100), "dropping the shares refills the pool");
+        assert!(Share::of(&BUDGET).hold(PER_STREAM_BYTES + 100), "dropping the shares refills the pool");
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use mtxfleet_wire::{
-    CHECKPOINT_KEPT, CHECKPOINT_SCHEMA, Checkpoint, CheckpointFrame, InvalidCheckpoint, StreamName, UnixMillis,
+    CHECKPOINT_SCHEMA, CHECKPOINT_TTL, Checkpoint, CheckpointFrame, InvalidCheckpoint, StreamName, UnixMillis,
     WorkerId, with_causes,
 };
 use tokio::sync::{oneshot, watch};
@@ -22,25 +22,25 @@ use tokio::time::Instant;
 use crate::clock::{millis, wall_now};
 use crate::config::CheckedConfig;
 use crate::frame::Track;
-use crate::journal::{Journal, JournalError, Page};
+use crate::journal::{Journal, JournalError, JournalRecord};
 use crate::ledger::Ledger;
-use crate::resume::HandedOver;
+use crate::resume::DeliveredFrame;
 use crate::shared_redis::SharedRedis;
 
 /// How long to retry Redis at startup before falling back to the journal.
-const CLAIM_WITHIN: Duration = Duration::from_secs(3);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The timeout for a journal operation. It bounds how long a slow disk can delay the write to Redis.
-const JOURNAL_WITHIN: Duration = Duration::from_secs(1);
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait for agents to register in Redis. They write every second and reconnect within two seconds.
-const AGENTS_WITHIN: Duration = Duration::from_secs(3);
+const AGENTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The delay before retrying a failed write to Redis.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// How often to check for a second instance of this worker, even if no frames are being processed.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const OWNERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Controls when frames count as processed and how often the checkpoint is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,8 +107,10 @@ pub enum CheckpointError {
     #[error("the journal cannot be used")]
     Journal(#[from] JournalError),
     /// Another instance with the same worker name has claimed the checkpoint, so this instance can no longer write it.
-    #[error("another instance of worker {worker} has taken over {stream} (epoch {epoch}, this instance had {own}); \
-     stopping")]
+    #[error(
+        "another instance of worker {worker} has taken over {stream} (epoch {epoch}, this instance had {own}); \
+     stopping"
+    )]
     Superseded { worker: WorkerId, stream: StreamName, epoch: u64, own: u64 },
 }
 
@@ -117,7 +119,7 @@ pub(crate) struct Resuming {
     /// Records delivered frames.
     pub ledger: Arc<Ledger>,
     /// The last frames that an earlier run processed. Empty on the first run.
-    pub tail: Vec<HandedOver>,
+    pub tail: Vec<DeliveredFrame>,
     /// Receives an error when another instance of the worker takes over.
     pub superseded: oneshot::Receiver<CheckpointError>,
 }
@@ -129,14 +131,14 @@ pub(crate) struct Store {
     key: String,
     holder: String,
     /// The holder of the checkpoint when this run read it. That holder started earlier, whatever Redis's clock says.
-    before: String,
+    previous_holder: String,
     /// The epoch of this run's claim, or 0 before the claim.
     epoch: u64,
     /// The start time of this run. Of two instances, the one that started later wins, regardless of which claims last.
     began: Instant,
     journal: Option<Arc<Journal>>,
     /// A journal write that has timed out. No further writes start until it finishes.
-    hangs: Option<JoinHandle<Result<Option<u64>, JournalError>>>,
+    stalled_write: Option<JoinHandle<Result<Option<u64>, JournalError>>>,
     /// The number of frames processed by earlier runs.
     done_before: u64,
     ledger: Arc<Ledger>,
@@ -155,26 +157,26 @@ impl Store {
     ) -> Result<(Self, Start, Resuming), CheckpointError> {
         let (journal, page) = match rules.journal.clone() {
             Some(folder) => {
-                let (journal, page) = in_journal(folder, settings).await?;
+                let (journal, page) = open_journal(folder, settings).await?;
                 (Some(Arc::new(journal)), page)
             }
             None => (None, None),
         };
-        let (ledger, (tell, superseded)) = (Arc::<Ledger>::default(), oneshot::channel());
+        let (ledger, (notify, superseded)) = (Arc::<Ledger>::default(), oneshot::channel());
         let mut store = Self {
             settings: settings.clone(),
             rules,
             key: settings.keys.checkpoint(&settings.worker, &settings.stream),
             holder: uuid::Uuid::new_v4().to_string(),
-            before: String::new(),
+            previous_holder: String::new(),
             epoch: 0,
             began: Instant::now(),
             journal,
-            hangs: None,
+            stalled_write: None,
             done_before: 0,
             ledger: Arc::clone(&ledger),
             resumed: 0,
-            superseded: tell,
+            superseded: notify,
         };
         let (found, known) = match (store.read_at_start().await?, page) {
             (Ok((in_redis, written)), page) => {
@@ -202,12 +204,12 @@ impl Store {
             (None, _) => Start::Live,
         };
         let frames = found.map(|checkpoint| checkpoint.frames).unwrap_or_default();
-        let known = |frame: CheckpointFrame| HandedOver {
+        let known = |frame: CheckpointFrame| DeliveredFrame {
             hash: frame.hash,
             time: frame.time,
             wall: Duration::from_micros(frame.wall_us),
         };
-        let tail: Vec<HandedOver> = frames.into_iter().map(known).collect();
+        let tail: Vec<DeliveredFrame> = frames.into_iter().map(known).collect();
         ledger.begin_with(tail.iter().copied());
         store.resumed = ledger.done();
         Ok((store, start, Resuming { ledger, tail, superseded }))
@@ -217,22 +219,22 @@ impl Store {
     /// Redis was unavailable.
     async fn read_at_start(&mut self) -> Result<Result<(Option<Checkpoint>, u64), String>, CheckpointError> {
         let Some(redis) = &self.settings.redis else { return Ok(Err("no Redis is configured".to_owned())) };
-        let until = Instant::now() + CLAIM_WITHIN;
+        let until = Instant::now() + CLAIM_TIMEOUT;
         loop {
             let answer = self.claim(redis, "look").await;
             let why = match answer.as_deref() {
-                Ok(answer @ [word, record, written, holder]) if word == "found" => {
-                    self.before.clone_from(holder);
+                Ok(answer @ [status, record, written, holder]) if status == "found" => {
+                    self.previous_holder.clone_from(holder);
                     match written.parse() {
                         Ok(written) => return Ok(Ok((self.checked(record)?, written))),
-                        Err(_) => odd(answer),
+                        Err(_) => unexpected_reply(answer),
                     }
                 }
-                Ok([word, what]) if word == "damaged" => {
+                Ok([status, what]) if status == "damaged" => {
                     let why = InvalidCheckpoint::Damaged(what.clone());
                     return Err(CheckpointError::Invalid { place: self.key.clone(), why });
                 }
-                Ok(answer) => odd(answer),
+                Ok(answer) => unexpected_reply(answer),
                 Err(why) => why.clone(),
             };
             if Instant::now() >= until {
@@ -248,7 +250,7 @@ impl Store {
         let redis = self.settings.redis.as_ref()?;
         // Agents register their nodes and flag data loss in one step. If no nodes are registered, the agents have not
         // noticed yet or do not use this Redis.
-        let until = Instant::now() + AGENTS_WITHIN;
+        let until = Instant::now() + AGENTS_TIMEOUT;
         // If the Redis user may not read these keys, assume that nothing was lost.
         while !redis.exists(self.settings.keys.nodes()).await.ok()? && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -274,7 +276,7 @@ impl Store {
         let script = redis::Script::new(include_str!("claim.lua"));
         let mut call = script.prepare_invoke();
         call.key(&self.key).arg(&self.holder).arg(known).arg(millis(self.began.elapsed())).arg(how);
-        call.arg(millis(CHECKPOINT_KEPT)).arg(&self.before);
+        call.arg(millis(CHECKPOINT_TTL)).arg(&self.previous_holder);
         redis.run(&call).await
     }
 
@@ -283,12 +285,12 @@ impl Store {
         let Some(redis) = self.settings.redis.as_ref().filter(|_| self.epoch == 0) else { return Ok(None) };
         let answer = self.claim(redis, "late").await?;
         match &answer[..] {
-            [word, epoch, _, _] if word == "claimed" => {
-                self.epoch = epoch.parse().map_err(|_| odd(&answer))?;
+            [status, epoch, _, _] if status == "claimed" => {
+                self.epoch = epoch.parse().map_err(|_| unexpected_reply(&answer))?;
                 Ok(None)
             }
-            [word, epoch] if word == "later" => Ok(Some(epoch.parse().unwrap_or(u64::MAX))),
-            _ => Err(odd(&answer)),
+            [status, epoch] if status == "later" => Ok(Some(epoch.parse().unwrap_or(u64::MAX))),
+            _ => Err(unexpected_reply(&answer)),
         }
     }
 
@@ -301,17 +303,17 @@ impl Store {
         let redis = self.settings.redis.as_ref().ok_or("no Redis is configured")?;
         let script = redis::Script::new(include_str!("write.lua"));
         let mut call = script.prepare_invoke();
-        call.key(&self.key).arg(&self.holder).arg(self.epoch).arg(record).arg(millis(CHECKPOINT_KEPT));
+        call.key(&self.key).arg(&self.holder).arg(self.epoch).arg(record).arg(millis(CHECKPOINT_TTL));
         call.arg(millis(self.began.elapsed()));
         match &redis.run(&call).await?[..] {
-            [word] if word == "written" => Ok(None),
-            [word, epoch, _] if word == "superseded" => Ok(Some(epoch.parse().unwrap_or(u64::MAX))),
-            answer => Err(odd(answer)),
+            [status] if status == "written" => Ok(None),
+            [status, epoch, _] if status == "superseded" => Ok(Some(epoch.parse().unwrap_or(u64::MAX))),
+            answer => Err(unexpected_reply(answer)),
         }
     }
 
-    fn checkpoint(&self, track: &Track, done: u64, frames: &[HandedOver]) -> Checkpoint {
-        let frame = |known: &HandedOver| CheckpointFrame {
+    fn checkpoint(&self, track: &Track, done: u64, frames: &[DeliveredFrame]) -> Checkpoint {
+        let frame = |known: &DeliveredFrame| CheckpointFrame {
             hash: known.hash,
             time: known.time,
             wall_us: u64::try_from(known.wall.as_micros()).unwrap_or(u64::MAX),
@@ -343,9 +345,9 @@ impl Store {
         }
         let (mut noted, mut written) = (self.resumed, self.resumed);
         let mut record: Option<String> = None;
-        let (mut last, mut looked, mut redis_from) = (Instant::now(), Instant::now(), Instant::now());
+        let (mut last, mut last_check, mut redis_from) = (Instant::now(), Instant::now(), Instant::now());
         let has_redis = self.settings.redis.is_some();
-        let mut complained = false;
+        let mut warned = false;
         loop {
             let stopping = stop.has_changed().is_err();
             let done = self.ledger.done();
@@ -362,24 +364,24 @@ impl Store {
                     self.journal(checkpoint).await?;
                 }
             }
-            let look = looked.elapsed() >= LOOK_EVERY;
-            if let (true, false, Some(journal)) = (look, has_redis, self.journal.clone()) {
-                looked = Instant::now();
+            let check_due = last_check.elapsed() >= OWNERSHIP_CHECK_INTERVAL;
+            if let (true, false, Some(journal)) = (check_due, has_redis, self.journal.clone()) {
+                last_check = Instant::now();
                 let began = journal.began();
                 // If the disk does not respond, assume that there is no other instance.
-                let later = tokio::task::spawn_blocking(move || journal.later_copy());
-                if let Ok(Ok(Some(later))) = tokio::time::timeout(JOURNAL_WITHIN, later).await {
+                let later = tokio::task::spawn_blocking(move || journal.newer_instance());
+                if let Ok(Ok(Some(later))) = tokio::time::timeout(JOURNAL_TIMEOUT, later).await {
                     return Err(self.superseded_by(later, began));
                 }
             }
             // The final write ignores the retry delay.
             let may = has_redis && (Instant::now() >= redis_from || stopping);
-            if let Some(text) = record.as_ref().filter(|_| (noted > written || look) && may) {
+            if let Some(text) = record.as_ref().filter(|_| (noted > written || check_due) && may) {
                 match self.write(text).await {
                     Ok(None) => {
                         written = noted;
-                        looked = Instant::now();
-                        if std::mem::take(&mut complained) {
+                        last_check = Instant::now();
+                        if std::mem::take(&mut warned) {
                             tracing::info!(worker = %self.settings.worker, "writing checkpoints to Redis works again");
                         }
                     }
@@ -387,8 +389,8 @@ impl Store {
                         return Err(self.superseded_by(epoch, self.epoch));
                     }
                     Err(problem) => {
-                        if !std::mem::replace(&mut complained, true) || stopping {
-                            self.complain(&problem, stopping);
+                        if !std::mem::replace(&mut warned, true) || stopping {
+                            self.warn_write_failed(&problem, stopping);
                         }
                         redis_from = Instant::now() + RETRY;
                     }
@@ -410,10 +412,12 @@ impl Store {
         CheckpointError::Superseded { worker, stream, epoch, own }
     }
 
-    fn complain(&self, problem: &str, at_the_end: bool) {
+    fn warn_write_failed(&self, problem: &str, at_the_end: bool) {
         let (worker, stream) = (&self.settings.worker, &self.settings.stream);
         match (at_the_end, self.journal.is_some()) {
-            (false, true) => tracing::warn!(%worker, %stream, %problem, "cannot write the checkpoint to Redis; using the journal only"),
+            (false, true) => {
+                tracing::warn!(%worker, %stream, %problem, "cannot write the checkpoint to Redis; using the journal only")
+            }
             (false, false) => tracing::warn!(
                 %worker, %stream, %problem,
                 "cannot write the checkpoint to Redis; if the worker stops now, it will resume from an \
@@ -432,23 +436,25 @@ impl Store {
     /// because a slow disk would otherwise stall other streams.
     async fn journal(&mut self, checkpoint: Checkpoint) -> Result<(), CheckpointError> {
         let Some(journal) = self.journal.clone() else { return Ok(()) };
-        if self.hangs.take_if(|write| write.is_finished()).is_some() {
+        if self.stalled_write.take_if(|write| write.is_finished()).is_some() {
             tracing::info!("the journal's disk is responding again");
         }
-        if self.hangs.is_some() {
+        if self.stalled_write.is_some() {
             return Ok(());
         }
-        let (page, began) = (Page { epoch: self.epoch, checkpoint }, journal.began());
+        let (page, began) = (JournalRecord { epoch: self.epoch, checkpoint }, journal.began());
         let mut write = tokio::task::spawn_blocking(move || journal.write(&page));
-        match tokio::time::timeout(JOURNAL_WITHIN, &mut write).await {
+        match tokio::time::timeout(JOURNAL_TIMEOUT, &mut write).await {
             Ok(Ok(Ok(Some(later)))) => return Err(self.superseded_by(later, began)),
             Ok(Ok(Err(error))) => {
                 tracing::warn!(error = with_causes(&error), "cannot write the journal");
             }
             Ok(_) => {}
             Err(_) => {
-                tracing::warn!("the journal's disk is not responding; writing checkpoints to Redis only until it recovers");
-                self.hangs = Some(write);
+                tracing::warn!(
+                    "the journal's disk is not responding; writing checkpoints to Redis only until it recovers"
+                );
+                self.stalled_write = Some(write);
             }
         }
         Ok(())
@@ -456,7 +462,10 @@ impl Store {
 }
 
 /// Opens and reads the journal on a blocking thread, so that a stalled disk does not delay other streams.
-async fn in_journal(folder: PathBuf, settings: &CheckedConfig) -> Result<(Journal, Option<Page>), JournalError> {
+async fn open_journal(
+    folder: PathBuf,
+    settings: &CheckedConfig,
+) -> Result<(Journal, Option<JournalRecord>), JournalError> {
     let (worker, stream, path) = (settings.worker.clone(), settings.stream.clone(), folder.clone());
     let opened = tokio::task::spawn_blocking(move || {
         let journal = Journal::open(&folder, &worker, &stream)?;
@@ -466,7 +475,7 @@ async fn in_journal(folder: PathBuf, settings: &CheckedConfig) -> Result<(Journa
     opened.await.unwrap_or_else(|error| Err(JournalError::Io { path, doing: "read", source: error.into() }))
 }
 
-fn odd(answer: &[String]) -> String {
+fn unexpected_reply(answer: &[String]) -> String {
     format!("unexpected reply from Redis: {answer:?}")
 }
 

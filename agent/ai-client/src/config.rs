@@ -10,17 +10,17 @@ use mtxfleet_wire::{ClusterName, RegistryKeys, StreamName, WorkerId, fnv1a, rend
 use url::Url;
 
 use crate::checkpoint::Checkpoints;
-use crate::entrance::Entrance;
+use crate::connector::Connector;
 use crate::following::Follow;
 use crate::shared_redis::SharedRedis;
 use crate::tls::Tls;
 pub use crate::tls::Trust;
 
 /// The maximum value of [`StreamConfig::buffer`]. For most cameras, this many frames would not fit in memory anyway.
-pub(crate) const LARGEST_BUFFER: usize = 65_536;
+pub(crate) const MAX_BUFFER: usize = 65_536;
 
 /// The minimum value of [`StreamConfig::latest`]. A busy machine can take this long to wake the application.
-const SHORTEST_LATEST: Duration = Duration::from_millis(100);
+const MIN_LATEST: Duration = Duration::from_millis(100);
 
 /// How a worker connects to another node during a drain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -110,7 +110,7 @@ pub struct StreamConfig {
     pub follow: Option<Follow>,
     /// Chooses the address and credentials of each leg, overriding `url` and `credentials`.
     #[doc(hidden)]
-    pub entrance: Option<Arc<dyn Entrance>>,
+    pub connector: Option<Arc<dyn Connector>>,
     /// Save the worker's position so that it resumes after the last processed frame when it restarts. Requires `redis`,
     /// a journal, or both. With `None`, the stream always starts live.
     pub checkpoints: Option<Checkpoints>,
@@ -164,7 +164,7 @@ impl StreamConfig {
             rtp_packets: false,
             redundancy: 1,
             follow: None,
-            entrance: None,
+            connector: None,
             checkpoints: None,
             recordings: true,
             recording_timeout: Duration::from_secs(5),
@@ -231,7 +231,7 @@ pub(crate) struct CheckedConfig {
     /// the agents.
     pub agents: Vec<Url>,
     /// A hash of the cluster, Redis, agent and token settings. Streams with the same hash can share connections.
-    pub speaks_by: u64,
+    pub connection_key: u64,
     /// The token at startup. Use [`Self::token`] for the current value.
     pub worker_token: Option<String>,
     /// The credentials at startup. Use [`Self::current_credentials`] for the current value.
@@ -239,22 +239,22 @@ pub(crate) struct CheckedConfig {
     /// `None` for plain RTSP.
     pub tls: Option<Tls>,
     /// Set once an agent has asked for the RTSP credentials.
-    pub shows_login: Arc<std::sync::atomic::AtomicBool>,
+    pub sends_credentials: Arc<std::sync::atomic::AtomicBool>,
     /// True if gaps can be filled from recordings.
     pub recordings: bool,
 }
 
 impl CheckedConfig {
     /// Returns the credentials for a new connection, rereading `password_file`.
-    pub fn login(&self) -> Option<Credentials> {
-        let renewed = self.given.password_file.as_deref().and_then(|file| secret_in(file).ok());
+    pub fn current_credentials(&self) -> Option<Credentials> {
+        let renewed = self.given.password_file.as_deref().and_then(|file| read_secret(file).ok());
         let login = self.credentials.clone()?;
         Some(Credentials { password: renewed.unwrap_or(login.password), ..login })
     }
 
     /// Returns the token for a request to an agent, rereading `worker_token_file`.
     pub fn token(&self) -> Option<String> {
-        let renewed = self.given.worker_token_file.as_deref().and_then(|file| secret_in(file).ok());
+        let renewed = self.given.worker_token_file.as_deref().and_then(|file| read_secret(file).ok());
         renewed.or_else(|| self.worker_token.clone())
     }
 }
@@ -279,12 +279,12 @@ impl TryFrom<StreamConfig> for CheckedConfig {
         if raw.trust != Trust::Machine && base.is_some() && !is_rtsps && !is_for_agents {
             faults.push("trust: applies only to rtsps:// URLs".to_owned());
         }
-        let led_by = fnv1a(format!("{cluster:?} {:?} {:?}", raw.redis, raw.redis_authority).as_bytes());
+        let redis_key = fnv1a(format!("{cluster:?} {:?} {:?}", raw.redis, raw.redis_authority).as_bytes());
         let token = (&raw.worker_token, &raw.worker_token_file);
-        let speaks_by = fnv1a(format!("{led_by} {:?} {token:?}", raw.agents).as_bytes());
+        let connection_key = fnv1a(format!("{redis_key} {:?} {token:?}", raw.agents).as_bytes());
         let mut secret = |name: &str, file: Option<&Path>| {
             let file = file?;
-            note(&mut faults, secret_in(file).map_err(|fault| format!("{name}: {}: {fault}", file.display())))
+            note(&mut faults, read_secret(file).map_err(|fault| format!("{name}: {}: {fault}", file.display())))
         };
         let password = secret("password_file", raw.password_file.as_deref());
         let worker_token = secret("worker_token_file", raw.worker_token_file.as_deref()).or(raw.worker_token.clone());
@@ -299,11 +299,11 @@ impl TryFrom<StreamConfig> for CheckedConfig {
             note(&mut faults, opened)
         });
         let mut agents: Vec<Url> = raw.agents.iter().filter_map(|url| note(&mut faults, agent_url(url))).collect();
-        if raw.buffer == 0 || raw.buffer > LARGEST_BUFFER {
-            faults.push(format!("buffer: must be 1 to {LARGEST_BUFFER} frames"));
+        if raw.buffer == 0 || raw.buffer > MAX_BUFFER {
+            faults.push(format!("buffer: must be 1 to {MAX_BUFFER} frames"));
         }
-        if raw.latest.is_some_and(|latest| latest < SHORTEST_LATEST) {
-            faults.push(format!("latest: must be at least {SHORTEST_LATEST:?}, or almost every frame would be skipped"));
+        if raw.latest.is_some_and(|latest| latest < MIN_LATEST) {
+            faults.push(format!("latest: must be at least {MIN_LATEST:?}, or almost every frame would be skipped"));
         }
         if raw.latest.is_some() && raw.checkpoints.is_some() {
             faults.push("latest: cannot be combined with checkpoints, which deliver every frame".to_owned());
@@ -323,7 +323,8 @@ impl TryFrom<StreamConfig> for CheckedConfig {
             faults.push("redundancy: 2 needs agents, and Via::Direct, to find a second node".to_owned());
         }
         if raw.follow.is_some() && raw.redundancy == 2 {
-            faults.push("redundancy: must be 1 when following an owner, because a stream has only one owner".to_owned());
+            faults
+                .push("redundancy: must be 1 when following an owner, because a stream has only one owner".to_owned());
         }
         if let Some(rules) = &raw.checkpoints {
             if rules.every_frames == 0 || rules.every.is_zero() {
@@ -352,13 +353,13 @@ impl TryFrom<StreamConfig> for CheckedConfig {
             stream,
             worker,
             base,
-            redis: redis.map(|redis| SharedRedis::new(led_by, redis, keys.workers())),
+            redis: redis.map(|redis| SharedRedis::new(redis_key, redis, keys.workers())),
             keys,
             cluster,
-            shows_login: Arc::default(),
+            sends_credentials: Arc::default(),
             recordings: raw.recordings && !agents.is_empty() && raw.latest.is_none(),
             agents,
-            speaks_by,
+            connection_key,
             worker_token,
             credentials,
             tls: tls.filter(|_| is_rtsps),
@@ -373,7 +374,7 @@ fn note<T>(faults: &mut Vec<String>, checked: Result<T, String>) -> Option<T> {
 
 /// Reads a secret from a file. The file may be empty or missing during rotation, so this falls back to the last value
 /// that the process read from it.
-fn secret_in(file: &Path) -> Result<String, String> {
+fn read_secret(file: &Path) -> Result<String, String> {
     static LAST: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
     first_line(file)
         .inspect(|secret| drop(crate::lock(&LAST).insert(file.to_owned(), secret.clone())))
@@ -381,7 +382,7 @@ fn secret_in(file: &Path) -> Result<String, String> {
 }
 
 fn first_line(file: &Path) -> Result<String, String> {
-    let text = std::fs::read(file).and_then(mtxfleet_wire::text_of).map_err(|error| error.to_string())?;
+    let text = std::fs::read(file).and_then(mtxfleet_wire::decode_text).map_err(|error| error.to_string())?;
     let secret = text.lines().next().unwrap_or_default().trim();
     if secret.is_empty() { Err("the file is empty".to_owned()) } else { Ok(secret.to_owned()) }
 }
@@ -422,7 +423,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_streams_of_one_worker_spread_over_the_agents() {
+    fn streams_of_one_worker_spread_over_agents() {
         let first = |camera: u32| {
             let agents = ["a", "b", "c", "d"].map(|host| format!("http://{host}:8780")).to_vec();
             let config = StreamConfig::new(format!("cam{camera}"), "w", "rtsp://127.0.0.1", "lab");
@@ -433,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_is_told_at_once() {
+    fn all_problems_are_reported_together() {
         let bad = StreamConfig {
             agents: vec!["ftp://x".into()],
             redis: Some("redis://127.0.0.1".into()),
@@ -456,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_in_the_url_are_used_and_never_sent_in_it() {
+    fn credentials_are_extracted_from_the_url() {
         let config = StreamConfig::new("cam1", "w", "rtsp://ann:se%20cret@live.example:9554", "lab");
         let settings = CheckedConfig::try_from(config).expect("accepted");
         assert_eq!(settings.base.as_str(), "rtsp://live.example:9554");
@@ -465,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_may_be_renewed_in_its_file_while_a_stream_goes_on() {
+    fn password_file_can_be_rotated() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let write = |password: &str| std::fs::write(file.path(), password).expect("written");
         let config = StreamConfig::new("cam1", "w", "rtsp://ann:old@h", "lab");
@@ -474,7 +475,12 @@ mod tests {
         assert!(fault.starts_with("password_file: "), "{fault}");
         write("first\n");
         let settings = CheckedConfig::try_from(config).expect("accepted");
-        let login = || settings.login().map(|login| (login.user, login.password)).expect("credentials are configured");
+        let login = || {
+            settings
+                .current_credentials()
+                .map(|login| (login.user, login.password))
+                .expect("credentials are configured")
+        };
         assert_eq!(login(), ("ann".to_owned(), "first".to_owned()));
         write("second");
         assert_eq!(login().1, "second");
@@ -483,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_counts_without_a_user() {
+    fn password_is_accepted_without_a_user() {
         let password = |text: &str| Some(Credentials { user: String::new(), password: text.to_owned() });
         for (url, credentials, expected) in [
             ("rtsp://:token@h", None, ("", "token")),

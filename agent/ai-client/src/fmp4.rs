@@ -16,10 +16,10 @@ use mtxfleet_wire::UnixMillis;
 use crate::clock::millis;
 
 /// The maximum box size in bytes. MediaMTX writes one fragment per second, so real boxes are much smaller.
-const LARGEST_BOX: usize = 64 << 20;
+const MAX_BOX_BYTES: usize = 64 << 20;
 
 /// The maximum number of samples examined per track and fragment. A one-second fragment has a few hundred at most.
-const MOST_SAMPLES: usize = 100_000;
+const MAX_SAMPLES: usize = 100_000;
 
 const NON_SYNC: u32 = 1 << 16;
 
@@ -235,7 +235,7 @@ impl Parser {
         let header_len = self.buffer.len() - ahead.len();
         // A box without a size extends to the end of the file, which never occurs in fragmented MP4.
         let size = header.size.ok_or(Fmp4Error::TooLarge(usize::MAX))?;
-        if size > LARGEST_BOX {
+        if size > MAX_BOX_BYTES {
             return Err(Fmp4Error::TooLarge(size));
         }
         if ahead.len() < size {
@@ -285,7 +285,7 @@ impl Parser {
 }
 
 fn samples(track: &Traf) -> impl Iterator<Item = TrunEntry> {
-    track.trun.iter().flat_map(|run| run.samples.iter()).take(MOST_SAMPLES)
+    track.trun.iter().flat_map(|run| run.samples.iter()).take(MAX_SAMPLES)
 }
 
 /// Iterates over the type and body of each child box, stopping at the first incomplete box.

@@ -9,7 +9,7 @@ use mtxfleet_stitch::RtpPacket;
 pub use mtxfleet_stitch::{Codec, DiscontinuityKind};
 
 use crate::ledger::LedgerEntry;
-use crate::wall::Later;
+use crate::wall::DeferredTime;
 
 /// One track of the stream. Tracks are listed in SDP order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,7 +83,7 @@ pub struct Frame {
     /// Set only with [`crate::StreamConfig::rtp_packets`].
     pub(crate) packets: Option<Arc<Vec<RtpPacket>>>,
     /// Provides the capture time if it becomes known after the frame was delivered.
-    pub(crate) later: Option<Box<Later>>,
+    pub(crate) later: Option<Box<DeferredTime>>,
 }
 
 /// One RTP packet of a frame, as the server sent it.
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn parameter_sets_are_kept_alone_behind_start_codes_of_either_length() {
+    fn parameter_sets_are_extracted_with_either_start_code_length() {
         let frame =
             annex_b(&[&[0x46, 1, 0x50], &[0x40, 1, 5, 0, 0, 1, 0x42, 1, 6], &[0x44, 1, 7], &[0x4e, 1, 8], &[0x26, 1]]);
         let mut sets = ParameterSets { annex_b: Bytes::new(), in_frame: true };
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delimiter_stays_in_front() {
+    fn leading_delimiter_is_measured() {
         assert_eq!(delimiter_len(Codec::H264, &annex_b(&[&[0x09, 0xf0], &[0x65, 3]])), 6);
         assert_eq!(delimiter_len(Codec::H264, &annex_b(&[&[0x65, 3]])), 0);
         assert_eq!(delimiter_len(Codec::H265, &annex_b(&[&[0x46, 1, 0x50], &[0x26, 1]])), 7);
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_packets_learns_of_parameter_sets_also_in_the_packet_of_the_first_slice() {
+    fn packet_mode_finds_parameter_sets_aggregated_with_a_slice() {
         let packet = |bytes| RtpPacket { sequence: 0, timestamp: 0, marker: true, payload: Bytes::from_static(bytes) };
         let packets = [&[0x67, 1][..], &[24, 0, 2, 0x68, 2, 0, 2, 0x65, 0x88], &[0x65, 0x44]].map(packet);
         let (data, sets) = data(&packets, true, Codec::H264, &mut Bytes::new(), true);
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keyframe_without_parameter_sets_gets_the_cameras_last_ones_and_not_older() {
+    fn keyframe_without_parameter_sets_gets_the_newest() {
         let packet =
             |nal: &[u8]| RtpPacket { sequence: 0, timestamp: 0, marker: true, payload: Bytes::copy_from_slice(nal) };
         let unit = |nals: &[&[u8]]| nals.iter().map(|nal| packet(nal)).collect::<Vec<_>>();

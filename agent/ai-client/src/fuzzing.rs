@@ -10,7 +10,7 @@ use crate::fmp4::Parser;
 use crate::sse::SseParser;
 
 /// More legs would only slow the fuzzer down.
-const MOST_LEGS: usize = 4;
+const MAX_LEGS: usize = 4;
 
 /// Feeds the stitch with packets on legs that open and close. The first byte selects the codec. Each following record
 /// has an action byte, a delay in milliseconds, a sequence number, a timestamp, a payload length and the payload.
@@ -26,7 +26,7 @@ pub fn rtp(bytes: &[u8]) {
         now += Duration::from_millis((*millis).into());
         let place = usize::from(what & 3) % legs.len();
         match what >> 4 {
-            0 if legs.len() < MOST_LEGS => legs.push(stitch.open_leg(now)),
+            0 if legs.len() < MAX_LEGS => legs.push(stitch.open_leg(now)),
             1 => stitch.close_leg(now, legs[place]),
             2 => stitch.tick(now),
             _ => {

@@ -13,19 +13,19 @@ use crate::lag::Lag;
 use crate::newest::{Kind, Newest};
 use crate::{Error, lock};
 
-pub(crate) type Given = Result<Item, Error>;
+pub(crate) type ItemResult = Result<Item, Error>;
 
 /// The receiving end of the queue, which the application reads.
 #[derive(Debug)]
 pub(crate) enum Items {
-    Every(mpsc::Receiver<Given>),
+    Every(mpsc::Receiver<ItemResult>),
     Newest(NewestItems),
 }
 
 impl Items {
     /// Polls for the next item, or `None` at the end of the stream. Cancel-safe. For `decodes`, see
     /// [`Newest::set_decodes`].
-    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>, decodes: bool) -> Poll<Option<Given>> {
+    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>, decodes: bool) -> Poll<Option<ItemResult>> {
         match self {
             Self::Every(items) => items.poll_recv(context),
             Self::Newest(newest) => lock(&newest.state).poll_next(context, decodes),
@@ -63,14 +63,14 @@ struct Buffered {
     next: Option<Frame>,
     ended: bool,
     error: Option<Error>,
-    waits: Option<Waker>,
+    waker: Option<Waker>,
 }
 
 impl NewestItems {
     pub(crate) fn start(
         latest: Duration,
         tracks: &[Track],
-        items: mpsc::Receiver<Given>,
+        items: mpsc::Receiver<ItemResult>,
         lag: watch::Sender<Lag>,
     ) -> Self {
         let state = Arc::new(Mutex::new(Buffered {
@@ -81,14 +81,14 @@ impl NewestItems {
             next: None,
             ended: false,
             error: None,
-            waits: None,
+            waker: None,
         }));
         let filling = AbortOnDropHandle::new(tokio::spawn(fill(Arc::clone(&state), items, lag)));
         Self { state, filling }
     }
 }
 
-async fn fill(state: Arc<Mutex<Buffered>>, mut items: mpsc::Receiver<Given>, lag: watch::Sender<Lag>) {
+async fn fill(state: Arc<Mutex<Buffered>>, mut items: mpsc::Receiver<ItemResult>, lag: watch::Sender<Lag>) {
     while let Some(item) = items.recv().await {
         let skipped = lock(&state).put(item);
         if skipped > 0 {
@@ -103,7 +103,7 @@ async fn fill(state: Arc<Mutex<Buffered>>, mut items: mpsc::Receiver<Given>, lag
 impl Buffered {
     /// Adds an item and returns the number of newly skipped frames. A gap before a skipped frame is reported only
     /// through [`Frame::skipped`].
-    fn put(&mut self, item: Given) -> u64 {
+    fn put(&mut self, item: ItemResult) -> u64 {
         let left_out = match item {
             Ok(Item::Frame(frame)) => {
                 let gap = self.gaps.get_mut(frame.track).and_then(Option::take);
@@ -127,12 +127,12 @@ impl Buffered {
     }
 
     fn wake(&mut self) {
-        if let Some(waker) = self.waits.take() {
+        if let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }
 
-    fn poll_next(&mut self, context: &mut Context<'_>, decodes: bool) -> Poll<Option<Given>> {
+    fn poll_next(&mut self, context: &mut Context<'_>, decodes: bool) -> Poll<Option<ItemResult>> {
         if let Some(frame) = self.next.take() {
             return Poll::Ready(Some(Ok(Item::Frame(frame))));
         }
@@ -153,7 +153,7 @@ impl Buffered {
         if self.ended {
             return Poll::Ready(None);
         }
-        self.waits = Some(context.waker().clone());
+        self.waker = Some(context.waker().clone());
         Poll::Pending
     }
 }

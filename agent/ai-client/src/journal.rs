@@ -13,10 +13,10 @@ use serde::Serialize;
 use crate::clock::wall_now;
 
 /// The maximum journal size in bytes. A checkpoint is about 2 KiB.
-const LARGEST: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Temporary files older than this were left behind by a crash.
-const LEFT_AFTER: Duration = Duration::from_secs(3_600);
+const STALE_TEMP_FILE_AGE: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
@@ -37,7 +37,7 @@ pub enum JournalError {
 
 /// The contents of the journal file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Page {
+pub(crate) struct JournalRecord {
     /// The epoch of the claim under which the record was written, or 0 if Redis has been unreachable since startup.
     pub epoch: u64,
     pub checkpoint: Checkpoint,
@@ -61,7 +61,7 @@ struct Written<'a> {
     /// The start time of the instance that wrote the record. Older releases omit it.
     began: u64,
     #[serde(flatten)]
-    page: &'a Page,
+    page: &'a JournalRecord,
 }
 
 /// Shortens a file name to fit the 255-byte limit by replacing its end with a hash.
@@ -69,8 +69,8 @@ fn short(name: String) -> String {
     use sha2::Digest as _;
     use std::fmt::Write as _;
 
-    const LONGEST: usize = 250;
-    if name.len() <= LONGEST {
+    const MAX_NAME_BYTES: usize = 250;
+    if name.len() <= MAX_NAME_BYTES {
         return name;
     }
     let mut short: String = name.chars().take(100).collect();
@@ -108,7 +108,7 @@ impl Journal {
     }
 
     /// If an instance that started later has written this journal, returns its start time.
-    pub(crate) fn later_copy(&self) -> Option<u64> {
+    pub(crate) fn newer_instance(&self) -> Option<u64> {
         let page: serde_json::Value = serde_json::from_slice(&std::fs::read(&self.path).ok()?).ok()?;
         page["began"].as_u64().filter(|began| *began > self.began())
     }
@@ -122,7 +122,7 @@ impl Journal {
         };
         let is_old = |entry: &std::fs::DirEntry| {
             let age = entry.metadata().and_then(|found| found.modified()).map(|at| at.elapsed().unwrap_or_default());
-            age.is_ok_and(|age| age > LEFT_AFTER)
+            age.is_ok_and(|age| age > STALE_TEMP_FILE_AGE)
         };
         for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
             if is_ours(&entry.file_name()) && is_old(&entry) {
@@ -132,13 +132,13 @@ impl Journal {
     }
 
     /// Reads the journal. Returns `None` if the file does not exist.
-    pub(crate) fn read(&self) -> Result<Option<Page>, JournalError> {
+    pub(crate) fn read(&self) -> Result<Option<JournalRecord>, JournalError> {
         let io = |source| JournalError::Io { path: self.path.clone(), doing: "read", source };
         let invalid = |why| JournalError::Invalid { path: self.path.clone(), why };
         match std::fs::metadata(&self.path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io(error)),
-            Ok(found) if found.len() > LARGEST => {
+            Ok(found) if found.len() > MAX_FILE_BYTES => {
                 return Err(invalid(InvalidCheckpoint::Damaged(format!("it has {} bytes", found.len()))));
             }
             Ok(_) => {}
@@ -152,25 +152,25 @@ impl Journal {
             Checkpoint::read(&page["checkpoint"].to_string(), &self.worker, &self.stream).map_err(invalid)?;
         self.epoch.fetch_max(epoch, Relaxed);
         self.began.fetch_max(page["began"].as_u64().map_or(0, |began| began.saturating_add(1)), Relaxed);
-        Ok(Some(Page { epoch, checkpoint }))
+        Ok(Some(JournalRecord { epoch, checkpoint }))
     }
 
     /// Writes the record atomically through a temporary file. If a newer instance owns the journal, writes nothing and
     /// returns that instance's start time.
-    pub(crate) fn write(&self, page: &Page) -> Result<Option<u64>, JournalError> {
-        if let Some(began) = self.later_copy() {
+    pub(crate) fn write(&self, page: &JournalRecord) -> Result<Option<u64>, JournalError> {
+        if let Some(began) = self.newer_instance() {
             return Ok(Some(began));
         }
-        let page = Page { epoch: page.epoch.max(self.epoch()), ..page.clone() };
+        let page = JournalRecord { epoch: page.epoch.max(self.epoch()), ..page.clone() };
         self.epoch.store(page.epoch, Relaxed);
         // Each instance uses its own temporary file.
-        let beside = self.path.with_extension(format!("{}.new", self.began()));
+        let temp_path = self.path.with_extension(format!("{}.new", self.began()));
         let text = serde_json::to_vec(&Written { began: self.began(), page: &page }).unwrap_or_default();
-        let written = std::fs::File::create(&beside).and_then(|mut file| {
+        let written = std::fs::File::create(&temp_path).and_then(|mut file| {
             file.write_all(&text)?;
             file.sync_data()
         });
-        let done = written.and_then(|()| std::fs::rename(&beside, &self.path));
+        let done = written.and_then(|()| std::fs::rename(&temp_path, &self.path));
         done.map_err(|source| JournalError::Io { path: self.path.clone(), doing: "written", source })?;
         Ok(None)
     }
@@ -187,7 +187,7 @@ mod tests {
         Journal::open(folder, &worker, &stream).expect("a folder")
     }
 
-    fn page(epoch: u64) -> Page {
+    fn page(epoch: u64) -> JournalRecord {
         let checkpoint = Checkpoint {
             schema: CHECKPOINT_SCHEMA,
             worker: WorkerId::new("w").expect("valid"),
@@ -198,11 +198,11 @@ mod tests {
             frames: vec![CheckpointFrame { hash: 1, time: 2, wall_us: 3 }],
             updated: UnixMillis(4),
         };
-        Page { epoch, checkpoint }
+        JournalRecord { epoch, checkpoint }
     }
 
     #[test]
-    fn names_of_any_length_have_a_file_of_their_own() {
+    fn long_names_get_distinct_files() {
         let folder = tempfile::tempdir().expect("made");
         let worker: WorkerId = "w".repeat(128).parse().expect("valid");
         let stream = |last: &str| ("s".repeat(255) + last).parse::<StreamName>().expect("valid");
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_by_the_next_life() {
+    fn journal_survives_a_restart() {
         let folder = tempfile::tempdir().expect("a folder");
         assert_eq!(journal(folder.path()).read().expect("readable"), None);
         journal(folder.path()).write(&page(5)).expect("written");
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_copies_that_write_one_journal_the_one_that_began_last_goes_on() {
+    fn newer_instance_takes_over_the_journal() {
         let folder = tempfile::tempdir().expect("a folder");
         let begun = |began: u64| {
             let copy = journal(folder.path());
@@ -242,13 +242,13 @@ mod tests {
         let new = begun(7);
         assert_eq!(old.write(&page(0)).expect("written"), None, "the new instance has not written yet");
         assert_eq!(new.write(&page(0)).expect("written"), None);
-        assert_eq!((old.later_copy(), new.later_copy()), (Some(11), None));
+        assert_eq!((old.newer_instance(), new.newer_instance()), (Some(11), None));
         assert_eq!(old.write(&page(0)).expect("read"), Some(11));
         assert_eq!(std::fs::read_dir(folder.path()).expect("a folder").count(), 1, "no temporary files remain");
     }
 
     #[test]
-    fn a_damaged_or_newer_journal_is_an_error_that_names_the_file() {
+    fn invalid_journal_error_names_the_file() {
         let folder = tempfile::tempdir().expect("a folder");
         let written = journal(folder.path());
         for text in ["", "{}", "{\"epoch\":1}", "{\"epoch\":1,\"checkpoint\":{\"schema\":9}}", "\u{0}"] {

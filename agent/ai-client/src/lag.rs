@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// The application counts as behind if it has not emptied its queue for this long.
-const KEEPS_UP_WITHIN: Duration = Duration::from_secs(3);
+const BEHIND_AFTER: Duration = Duration::from_secs(3);
 
 /// How far the application is behind its camera, and how many frames were skipped.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Lag {
 }
 
 /// Tracks how long items have been queued for the application.
-pub(crate) struct Waiting {
+pub(crate) struct LagTracker {
     stream: String,
     since: VecDeque<Duration>,
     /// The last time at which the queue was empty.
@@ -29,7 +29,7 @@ pub(crate) struct Waiting {
     lag: watch::Sender<Lag>,
 }
 
-impl Waiting {
+impl LagTracker {
     pub(crate) fn new(stream: String, lag: watch::Sender<Lag>) -> Self {
         Self { stream, since: VecDeque::new(), kept_up: Duration::ZERO, is_behind: false, lag }
     }
@@ -51,13 +51,13 @@ impl Waiting {
     ///
     /// Set `excused` while frames arrive faster than real time. The application then cannot become behind, but stays
     /// behind if it already was.
-    pub(crate) fn look(&mut self, now: Duration, waiting: usize, excused: bool) {
+    pub(crate) fn update(&mut self, now: Duration, waiting: usize, excused: bool) {
         self.taken(now, waiting);
         if excused && !self.is_behind {
             self.kept_up = now;
         }
         let waited = self.since.front().map_or(Duration::ZERO, |since| now.saturating_sub(*since));
-        let behind = now.saturating_sub(self.kept_up) >= KEEPS_UP_WITHIN;
+        let behind = now.saturating_sub(self.kept_up) >= BEHIND_AFTER;
         let stream = &self.stream;
         match (self.is_behind, behind) {
             (false, true) => tracing::warn!(
@@ -70,8 +70,9 @@ impl Waiting {
             _ => {}
         }
         self.is_behind = behind;
-        let told = if behind { Duration::from_millis(waited.as_millis() as u64 / 100 * 100) } else { Duration::ZERO };
-        self.lag.send_if_modified(|lag| std::mem::replace(&mut lag.behind, told) != told);
+        let reported =
+            if behind { Duration::from_millis(waited.as_millis() as u64 / 100 * 100) } else { Duration::ZERO };
+        self.lag.send_if_modified(|lag| std::mem::replace(&mut lag.behind, reported) != reported);
     }
 }
 
@@ -81,24 +82,28 @@ mod tests {
 
     /// Simulates a 1 fps camera and returns the reported lag for each second. `waiting` gives the queue length at each
     /// second.
-    fn told(waiting: impl IntoIterator<Item = usize>, excused: impl Fn(u64) -> bool) -> Vec<u64> {
-        let (lag, told) = watch::channel(Lag::default());
-        let mut frames = Waiting::new("cam1".to_owned(), lag);
+    fn reported_lag(waiting: impl IntoIterator<Item = usize>, excused: impl Fn(u64) -> bool) -> Vec<u64> {
+        let (lag, receiver) = watch::channel(Lag::default());
+        let mut frames = LagTracker::new("cam1".to_owned(), lag);
         let seen = waiting.into_iter().zip(1..).map(|(waiting, second)| {
             let now = Duration::from_secs(second);
             frames.add(now, waiting - 1);
-            frames.look(now, waiting, excused(second));
-            told.borrow().behind.as_secs()
+            frames.update(now, waiting, excused(second));
+            receiver.borrow().behind.as_secs()
         });
         seen.collect()
     }
 
     #[test]
-    fn who_takes_all_now_and_then_keeps_up_and_who_never_does_is_behind_until_it_has() {
-        assert_eq!(told([1, 2, 1, 2, 1, 2, 1], |_| false), [0; 7]);
+    fn lag_is_reported_until_the_queue_empties() {
+        assert_eq!(reported_lag([1, 2, 1, 2, 1, 2, 1], |_| false), [0; 7]);
         let falls_behind = [1, 2, 3, 4, 5, 6, 1, 2];
-        assert_eq!(told(falls_behind, |_| false), [0, 0, 0, 3, 4, 5, 0, 0]);
-        assert_eq!(told(falls_behind, |_| true), [0; 8], "a backlog from a recording is not lag");
-        assert_eq!(told(falls_behind, |second| second > 4), [0, 0, 0, 3, 4, 5, 0, 0], "existing lag is not excused");
+        assert_eq!(reported_lag(falls_behind, |_| false), [0, 0, 0, 3, 4, 5, 0, 0]);
+        assert_eq!(reported_lag(falls_behind, |_| true), [0; 8], "a backlog from a recording is not lag");
+        assert_eq!(
+            reported_lag(falls_behind, |second| second > 4),
+            [0, 0, 0, 3, 4, 5, 0, 0],
+            "existing lag is not excused"
+        );
     }
 }

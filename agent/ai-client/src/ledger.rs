@@ -6,16 +6,16 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 
-use crate::config::LARGEST_BUFFER;
+use crate::config::MAX_BUFFER;
 use crate::lock;
-use crate::resume::HandedOver;
+use crate::resume::DeliveredFrame;
 
 /// The number of recent frames that are always kept. 4096 frames are 164 s at 25 fps.
 const KEPT: usize = 4096;
 
 /// The maximum number of frames kept for a slow application, including a full queue. Older frames can no longer become
 /// a checkpoint.
-const MOST: usize = LARGEST_BUFFER + KEPT;
+const MAX_FRAMES: usize = MAX_BUFFER + KEPT;
 
 /// The number of frames in a checkpoint. This is enough to locate the last frame unless the scene is static.
 const IN_CHECKPOINT: usize = 16;
@@ -33,7 +33,7 @@ pub(crate) struct Ledger {
 
 #[derive(Debug, Default)]
 struct Frames {
-    known: VecDeque<HandedOver>,
+    known: VecDeque<DeliveredFrame>,
     /// The total number of frames recorded, which is also the number of the newest frame.
     count: u64,
 }
@@ -56,7 +56,7 @@ impl LedgerEntry {
 
 impl Ledger {
     /// Loads the processed frames of an earlier run, oldest first.
-    pub(crate) fn begin_with(&self, known: impl IntoIterator<Item = HandedOver>) {
+    pub(crate) fn begin_with(&self, known: impl IntoIterator<Item = DeliveredFrame>) {
         let mut frames = lock(&self.frames);
         frames.known.extend(known);
         frames.count = frames.known.len() as u64;
@@ -64,13 +64,13 @@ impl Ledger {
     }
 
     /// Records the next delivered frame.
-    pub(crate) fn note(self: &Arc<Self>, known: HandedOver) -> LedgerEntry {
+    pub(crate) fn note(self: &Arc<Self>, known: DeliveredFrame) -> LedgerEntry {
         let mut frames = lock(&self.frames);
         frames.known.push_back(known);
         frames.count += 1;
         let needed = self.done().saturating_sub(IN_CHECKPOINT as u64);
         let is_over = |frames: &Frames| frames.count - (frames.known.len() as u64) < needed;
-        while frames.known.len() > KEPT && (is_over(&frames) || frames.known.len() > MOST) {
+        while frames.known.len() > KEPT && (is_over(&frames) || frames.known.len() > MAX_FRAMES) {
             frames.known.pop_front();
         }
         LedgerEntry { ledger: Arc::clone(self), number: frames.count }
@@ -83,7 +83,7 @@ impl Ledger {
 
     /// Returns up to `IN_CHECKPOINT` frames that end at frame `number`. The result is empty if that frame has been
     /// discarded.
-    pub(crate) fn up_to(&self, number: u64) -> Vec<HandedOver> {
+    pub(crate) fn up_to(&self, number: u64) -> Vec<DeliveredFrame> {
         let frames = lock(&self.frames);
         let newer = usize::try_from(frames.count.saturating_sub(number)).unwrap_or(usize::MAX);
         let end = frames.known.len().saturating_sub(newer);
@@ -97,12 +97,12 @@ mod tests {
 
     use super::*;
 
-    fn known(time: i64) -> HandedOver {
-        HandedOver { hash: time as u64, time, wall: Duration::ZERO }
+    fn known(time: i64) -> DeliveredFrame {
+        DeliveredFrame { hash: time as u64, time, wall: Duration::ZERO }
     }
 
     #[test]
-    fn a_checkpoint_ends_at_the_newest_frame_finished_with_whatever_the_order() {
+    fn checkpoint_ends_at_the_newest_processed_frame() {
         let ledger = Arc::new(Ledger::default());
         ledger.begin_with([known(-1)]);
         let entries: Vec<LedgerEntry> = (0..40).map(|n| ledger.note(known(n))).collect();
@@ -114,17 +114,17 @@ mod tests {
     }
 
     #[test]
-    fn an_application_that_never_finishes_a_frame_fills_no_memory() {
+    fn ledger_is_bounded_without_acknowledgements() {
         let ledger = Arc::new(Ledger::default());
         let first = ledger.note(known(0));
-        (1..2 * MOST as i64).for_each(|n| drop(ledger.note(known(n))));
+        (1..2 * MAX_FRAMES as i64).for_each(|n| drop(ledger.note(known(n))));
         first.done();
         assert_eq!(ledger.up_to(ledger.done()), []);
-        assert!(ledger.frames.lock().expect("not poisoned").known.len() <= MOST);
+        assert!(ledger.frames.lock().expect("not poisoned").known.len() <= MAX_FRAMES);
     }
 
     #[test]
-    fn an_application_that_is_far_behind_has_checkpoints_and_one_that_keeps_up_little_memory() {
+    fn ledger_grows_only_while_the_application_is_behind() {
         let ledger = Arc::new(Ledger::default());
         let entries: Vec<LedgerEntry> = (0..10_000).map(|n| ledger.note(known(n))).collect();
         entries[0].done();

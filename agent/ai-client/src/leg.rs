@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use url::Url;
 
 use crate::config::{CheckedConfig, Credentials};
-use crate::entrance::{Entrance, Pass};
+use crate::connector::{Connector, Route};
 use crate::frame::{Codec, Track};
 use crate::leg_change::Target;
 use crate::tls::Tls;
@@ -31,20 +31,20 @@ const TEARDOWN: Duration = Duration::from_secs(1);
 
 /// If a leg has not opened after this long, a second connection probes whether the server is reachable. A node that
 /// already has the stream responds sooner.
-const ANSWERS_SOON: Duration = Duration::from_secs(1);
+const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// The probe's connect timeout. Connecting within a site takes milliseconds, and a lost SYN is retransmitted after one
 /// second.
-const CONNECT: Duration = Duration::from_millis(1500);
+const PROBE_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long the probe waits for the first byte of a response. This allows for a busy machine.
-const SAYS_WITHIN: Duration = Duration::from_secs(3);
+const PROBE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time that gossip needs to inform all nodes of a stream's new owner.
-const HEARD_BY_ALL: Duration = Duration::from_secs(1);
+const GOSSIP_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum number of consecutive packets with old sequence numbers. More than this means that the camera restarted
 /// its numbering. A camera that duplicates packets sends only one after each new packet.
-const MOST_REPEATS: u32 = 64;
+const MAX_REPEATS: u32 = 64;
 
 /// The default port for `rtsp://` (RFC 7826).
 const RTSP_PORT: u16 = 554;
@@ -53,7 +53,7 @@ const RTSP_PORT: u16 = 554;
 const RTSPS_PORT: u16 = 8322;
 
 /// A stream with more tracks than this is refused; cameras have two or three.
-const MOST_TRACKS: usize = 16;
+const MAX_TRACKS: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LegError {
@@ -75,7 +75,7 @@ pub(crate) enum LegError {
     Unreachable { address: String, why: std::io::Error },
     #[error("the server offers no readable track")]
     NoTracks,
-    #[error("the server offers {0} tracks, more than the maximum of {MOST_TRACKS}")]
+    #[error("the server offers {0} tracks, more than the maximum of {MAX_TRACKS}")]
     TooManyTracks(usize),
     #[error("the tracks have changed since the stream was opened: {0}")]
     OtherTracks(String),
@@ -146,18 +146,18 @@ impl Leg {
         id: &LegId,
         wanted: &[Track],
     ) -> Result<(Self, Vec<Track>), LegError> {
-        let pass = match &settings.given.entrance {
-            Some(entrance) => Some(pass(&**entrance, target).await?),
+        let route = match &settings.given.connector {
+            Some(connector) => Some(route(&**connector, target).await?),
             None => None,
         };
         let opened = tokio::select! {
-            opened = Self::play(settings, target, id, wanted, pass.as_ref()) => opened,
-            error = unreachable(settings, target, pass.as_ref()) => Err(error),
+            opened = Self::play(settings, target, id, wanted, route.as_ref()) => opened,
+            error = unreachable(settings, target, route.as_ref()) => Err(error),
         };
-        if let (Some(entrance), Some(pass), Err(LegError::WantsCredentials | LegError::WrongCredentials)) =
-            (&settings.given.entrance, &pass, &opened)
+        if let (Some(connector), Some(route), Err(LegError::WantsCredentials | LegError::WrongCredentials)) =
+            (&settings.given.connector, &route, &opened)
         {
-            entrance.refused(pass);
+            connector.refused(route);
         }
         opened
     }
@@ -167,11 +167,11 @@ impl Leg {
         target: &Target,
         id: &LegId,
         wanted: &[Track],
-        pass: Option<&Pass>,
+        route: Option<&Route>,
     ) -> Result<(Self, Vec<Track>), LegError> {
-        let base = match (pass, target) {
+        let base = match (route, target) {
             (None, Target::StableUrl | Target::Apart) => settings.base.clone(),
-            (Some(Pass { rtsp, .. }), _) | (None, Target::Node { rtsp, .. }) => {
+            (Some(Route { rtsp, .. }), _) | (None, Target::Node { rtsp, .. }) => {
                 match Url::parse(&format!("rtsp://{rtsp}")) {
                     Ok(url) if url.host().is_some() && url.username().is_empty() => url,
                     _ => return Err(LegError::BadAddress(rtsp.clone())),
@@ -184,20 +184,20 @@ impl Leg {
         };
         let mut url = leg_url(&base, &settings.stream, &settings.worker, id);
         if *target == Target::Apart {
-            tokio::time::sleep(HEARD_BY_ALL).await;
+            tokio::time::sleep(GOSSIP_DELAY).await;
             // With `apart`, the load balancer hashes the whole URL instead of only the stream name.
             url.set_query(url.query().map(|query| format!("{query}&apart")).as_deref());
         }
         if let Some(follow) = &settings.given.follow {
             url.set_query(Some(&follow.query(id)));
         }
-        if let Some(Pass { query, .. }) = pass.filter(|pass| !pass.query.is_empty()) {
+        if let Some(Route { query, .. }) = route.filter(|route| !route.query.is_empty()) {
             url.set_query(url.query().map(|own| format!("{own}&{query}")).as_deref());
         }
         let group = Arc::new(SessionGroup::default());
-        let login = pass.map_or_else(|| settings.login(), |pass| pass.login.clone());
+        let configured_credentials = route.map_or_else(|| settings.current_credentials(), |route| route.login.clone());
         let options = || {
-            let credentials = login
+            let credentials = configured_credentials
                 .clone()
                 .map(|Credentials { user, password }| retina::client::Credentials { username: user, password });
             SessionOptions::default()
@@ -205,7 +205,7 @@ impl Leg {
                 .user_agent(format!("mtxfleet-ai-client/{}", env!("CARGO_PKG_VERSION")))
                 .session_group(group.clone())
         };
-        let refused = |error: retina::Error| match (error.status_code(), &login) {
+        let refused = |error: retina::Error| match (error.status_code(), &configured_credentials) {
             (Some(401), None) => LegError::WantsCredentials,
             (Some(401), Some(_)) => LegError::WrongCredentials,
             (Some(404), _) => LegError::NotPublished,
@@ -235,7 +235,7 @@ impl Leg {
             let item = match ready!(Pin::new(&mut self.session).poll_next(context)) {
                 None => return Poll::Ready(None),
                 // retina reports a duplicate packet as an error, but the session can continue.
-                Some(Err(error)) if self.repeats < MOST_REPEATS && is_repeat(&error) => {
+                Some(Err(error)) if self.repeats < MAX_REPEATS && is_repeat(&error) => {
                     self.repeats += 1;
                     continue;
                 }
@@ -287,14 +287,14 @@ fn is_repeat(error: &retina::Error) -> bool {
 
 /// Probes a server that is slow to open, and completes only if the server is unreachable. A server that is merely
 /// pulling the stream keeps this future pending.
-async fn unreachable(settings: &CheckedConfig, target: &Target, pass: Option<&Pass>) -> LegError {
-    let address = match (pass, target) {
-        (Some(Pass { is_tunnel: true, .. }), _) => return std::future::pending().await,
-        (Some(Pass { rtsp, .. }), _) | (None, Target::Node { rtsp, .. }) => rtsp.clone(),
+async fn unreachable(settings: &CheckedConfig, target: &Target, route: Option<&Route>) -> LegError {
+    let address = match (route, target) {
+        (Some(Route { is_tunnel: true, .. }), _) => return std::future::pending().await,
+        (Some(Route { rtsp, .. }), _) | (None, Target::Node { rtsp, .. }) => rtsp.clone(),
         (None, Target::StableUrl | Target::Apart) => address_of(&settings.base, settings.tls.is_some()),
     };
-    tokio::time::sleep(ANSWERS_SOON).await;
-    let why = match tokio::time::timeout(CONNECT, TcpStream::connect(&address)).await {
+    tokio::time::sleep(PROBE_AFTER).await;
+    let why = match tokio::time::timeout(PROBE_CONNECT_TIMEOUT, TcpStream::connect(&address)).await {
         Ok(Ok(stream)) => {
             let is_node = matches!(target, Target::Node { .. });
             if !is_node || answers(stream, settings.tls.as_ref()).await {
@@ -319,7 +319,7 @@ async fn answers(mut stream: TcpStream, tls: Option<&Tls>) -> bool {
             _ = stream.read_u8().await;
         }
     };
-    tokio::time::timeout(SAYS_WITHIN, asked).await.is_ok()
+    tokio::time::timeout(PROBE_RESPONSE_TIMEOUT, asked).await.is_ok()
 }
 
 fn address_of(url: &Url, has_tls: bool) -> String {
@@ -336,29 +336,29 @@ fn is_unreadable(error: &retina::Error) -> bool {
 /// Redirects the URL to a local tunnel that rewrites the SDP to ASCII.
 async fn through_plain_tunnel(mut url: Url) -> Result<Url, LegError> {
     let (host, port) = (url.host_str().unwrap_or_default(), url.port().unwrap_or(RTSP_PORT));
-    let told = |why| LegError::Tunnel { address: format!("{host}:{port}"), why };
-    let server = TcpStream::connect((host.trim_matches(['[', ']']), port)).await.map_err(told)?;
+    let to_error = |why| LegError::Tunnel { address: format!("{host}:{port}"), why };
+    let server = TcpStream::connect((host.trim_matches(['[', ']']), port)).await.map_err(to_error)?;
     let _ = server.set_nodelay(true);
-    let tunnel = tunnel::open(server).await.map_err(told)?;
+    let tunnel = tunnel::open(server).await.map_err(to_error)?;
     let moved = url.set_ip_host(tunnel.ip()).and_then(|()| url.set_port(Some(tunnel.port())));
     moved.map_err(|()| LegError::BadAddress(tunnel.to_string()))?;
     Ok(url)
 }
 
-async fn pass(entrance: &dyn Entrance, target: &Target) -> Result<Pass, LegError> {
+async fn route(connector: &dyn Connector, target: &Target) -> Result<Route, LegError> {
     let (node, apart) = match target {
         Target::Node { rtsp, .. } => (Some(rtsp.as_str()), false),
         Target::StableUrl | Target::Apart => (None, *target == Target::Apart),
     };
-    let told = |why| LegError::Unreachable { address: node.unwrap_or("every node").to_owned(), why };
-    entrance.pass(node, apart).await.map_err(told)
+    let to_error = |why| LegError::Unreachable { address: node.unwrap_or("every node").to_owned(), why };
+    connector.route(node, apart).await.map_err(to_error)
 }
 
 /// Opens a local TLS tunnel to the server and returns the plain RTSP URL for retina to use.
 async fn through_tunnel(tls: &Tls, base: &Url) -> Result<Url, LegError> {
     let (host, port) = (base.host_str().unwrap_or_default(), base.port().unwrap_or(RTSPS_PORT));
-    let told = |why| LegError::Tls { address: format!("{host}:{port}"), why };
-    let tunnel = tls.tunnel(host, port).await.map_err(told)?;
+    let to_error = |why| LegError::Tls { address: format!("{host}:{port}"), why };
+    let tunnel = tls.tunnel(host, port).await.map_err(to_error)?;
     let url = format!("rtsp://{tunnel}");
     Url::parse(&url).map_err(|_| LegError::BadAddress(url))
 }
@@ -423,7 +423,7 @@ fn matched(offered: &[Track], wanted: &[Track]) -> Result<Vec<Option<usize>>, Le
     if offered.is_empty() {
         return Err(LegError::NoTracks);
     }
-    if offered.len() > MOST_TRACKS {
+    if offered.len() > MAX_TRACKS {
         return Err(LegError::TooManyTracks(offered.len()));
     }
     if wanted.is_empty() {
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn whether_the_stable_url_can_be_reached_at_all_is_tried_where_it_leads() {
+    fn probe_address_uses_default_ports() {
         for (url, has_tls, address) in [
             ("rtsp://ann:secret@cameras.example", false, "cameras.example:554"),
             ("rtsps://cameras.example", true, "cameras.example:8322"),
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_takes_connections_and_never_answers_is_told_from_one_that_is_slow() {
+    async fn probe_distinguishes_unresponsive_from_slow_nodes() {
         let server = async |answer: &'static [u8]| {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
             let stream = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("taken");
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn formats_are_those_of_the_sdp_also_where_a_media_was_left_out() {
+    fn formats_match_the_sdp_when_a_media_is_skipped() {
         let sdp = b"v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=x\r\nt=0 0\r\n\
             m=video 0 RTP/AVP 97\r\na=rtpmap:97 VP9/90000\r\n\
             m=video 0 RTP/AVP 96\r\na=rtpmap:96 H264/90000\r\na=fmtp:96 packetization-mode=1; a=b\r\n\
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn the_url_of_a_leg_names_worker_and_leg_in_its_query() {
+    fn leg_url_contains_worker_and_leg_ids() {
         let base = Url::parse("rtsp://[::1]:8554").expect("valid");
         let url = leg_url(
             &base,
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn tracks_are_matched_by_media_and_order_whatever_lies_between() {
+    fn tracks_are_matched_by_media_type_and_order() {
         let wanted = [track("video", "h264"), track("audio", "opus"), track("audio", "pcma")];
         let offered =
             [track("audio", "opus"), track("application", "meta"), track("video", "h264"), track("audio", "pcma")];
@@ -537,14 +537,14 @@ mod tests {
     }
 
     #[test]
-    fn sound_that_needs_another_decoder_is_refused_and_the_same_in_other_words_is_not() {
-        let sound = |encoding, rtpmap: Option<&str>, fmtp: Option<&str>| Track {
+    fn audio_is_refused_only_if_decoder_settings_differ() {
+        let audio = |encoding, rtpmap: Option<&str>, fmtp: Option<&str>| Track {
             rtpmap: rtpmap.map(str::to_owned),
             fmtp: fmtp.map(str::to_owned),
             ..track("audio", encoding)
         };
-        let aac = |fmtp| sound("mpeg4-generic", Some("mpeg4-generic/48000/2"), Some(fmtp));
-        let pcma = |rtpmap| sound("pcma", rtpmap, None);
+        let aac = |fmtp| audio("mpeg4-generic", Some("mpeg4-generic/48000/2"), Some(fmtp));
+        let pcma = |rtpmap| audio("pcma", rtpmap, None);
         let refusal = |offered, wanted| matched(&[offered], &[wanted]).err().map(|error| error.to_string());
         let other_profile = refusal(aac("config=0990; mode=AAC-hbr"), aac("config=1190; mode=AAC-hbr"));
         assert!(other_profile.is_some_and(|why| why.contains("0990") && why.contains("1190")));
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leg_with_another_codec_or_fewer_tracks_is_refused() {
+    fn leg_with_different_codec_or_fewer_tracks_is_refused() {
         let wanted = [track("video", "h264"), track("audio", "opus")];
         assert!(matches!(matched(&[track("video", "h264")], &wanted), Err(LegError::OtherTracks(_))));
         let other = [track("video", "h265"), track("audio", "opus")];

@@ -27,8 +27,8 @@ use memory::{Kind, Memory};
 pub(crate) use targets::Target;
 
 /// The initial reconnect delay. It doubles after each failure, up to [`MAX_BACKOFF`].
-const FIRST_WAIT: Duration = Duration::from_millis(50);
-const LONGEST_WAIT: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A leg that lasted this long resets the back-off, so it is replaced without delay.
 const STEADY: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ const STEADY: Duration = Duration::from_secs(5);
 const BRIDGE_FOR: Duration = Duration::from_secs(180);
 
 /// The delay before retrying a failed return from a bridge.
-const BACK_AGAIN: Duration = Duration::from_secs(10);
+const RETURN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The number of errors kept for the failure message.
 const ERRORS_KEPT: usize = 8;
@@ -139,7 +139,7 @@ struct Attempt {
     /// The time at which this stage times out or the back-off ends.
     deadline: Duration,
     /// The command that caused the attempt. `None` at startup and after a lost leg.
-    order: Option<Order>,
+    command: Option<MoveCommand>,
     /// The remaining targets to try if this one fails.
     left: VecDeque<Target>,
     errors: VecDeque<String>,
@@ -147,7 +147,7 @@ struct Attempt {
 
 /// A drain's command to replace a leg.
 #[derive(Debug, Clone)]
-struct Order {
+struct MoveCommand {
     drain: DrainId,
     leg: LegId,
     reason: MoveReason,
@@ -182,7 +182,7 @@ pub(crate) struct LegChange {
     /// The number of consecutive attempts that failed or produced a short-lived leg.
     failures: u32,
     /// Move commands for this stream's legs that cannot be carried out yet.
-    orders: VecDeque<(DrainId, LegNotice)>,
+    commands: VecDeque<(DrainId, LegNotice)>,
     bridge: Option<Bridge>,
     /// Set when a drain has announced that this leg's camera will be disconnected and will publish to another node.
     camera_leaves: Option<(DrainId, LegId)>,
@@ -216,7 +216,7 @@ impl LegChange {
             longest_pause: Duration::ZERO,
             attempt: None,
             failures: 0,
-            orders: VecDeque::new(),
+            commands: VecDeque::new(),
             bridge: None,
             camera_leaves: None,
             memory: Memory::default(),
@@ -325,18 +325,18 @@ impl LegChange {
                     }
                 }
             }
-            EventKind::DrainMove(order) if !self.memory.is_over(&order.drain) => {
-                self.memory.draining(now, &order.drain, &order.node);
-                for named in self.ours(&order.legs) {
-                    if self.memory.first_of(&order.drain, &named.leg, Kind::Move) {
-                        self.orders.push_back((order.drain.clone(), named));
+            EventKind::DrainMove(command) if !self.memory.is_over(&command.drain) => {
+                self.memory.draining(now, &command.drain, &command.node);
+                for named in self.ours(&command.legs) {
+                    if self.memory.first_of(&command.drain, &named.leg, Kind::Move) {
+                        self.commands.push_back((command.drain.clone(), named));
                     }
                 }
                 self.begin_move(now);
             }
             EventKind::DrainCancelled { drain, .. } => {
                 // A move in progress continues, because it loses no frames and aborting it gains nothing.
-                self.orders.retain(|(of, _)| of != drain);
+                self.commands.retain(|(of, _)| of != drain);
                 self.camera_leaves.take_if(|(of, _)| of == drain);
                 self.over(now, drain);
             }
@@ -358,8 +358,8 @@ impl LegChange {
     /// Starts the first command for the current leg, unless an attempt is already in progress.
     fn begin_move(&mut self, now: Duration) {
         let (Some(current), None) = (&self.current, &self.attempt) else { return };
-        let Some(index) = self.orders.iter().position(|(_, named)| named.leg == *current) else { return };
-        let Some((drain, named)) = self.orders.remove(index) else { return };
+        let Some(index) = self.commands.iter().position(|(_, named)| named.leg == *current) else { return };
+        let Some((drain, named)) = self.commands.remove(index) else { return };
         let draining = self.memory.draining_nodes(now);
         let moves = self.moves_for(&drain);
         let mut left = targets::in_order(self.limits.via, &named, &draining, moves);
@@ -368,8 +368,8 @@ impl LegChange {
             let why = "the camera's new owner cannot be reached through the stable URL".to_owned();
             return self.actions.push(Action::Failed { drain, leg: named.leg, why });
         };
-        let order = Order { drain, leg: named.leg, reason: named.reason };
-        self.open(now, target, Some(order), left, VecDeque::new());
+        let command = MoveCommand { drain, leg: named.leg, reason: named.reason };
+        self.open(now, target, Some(command), left, VecDeque::new());
     }
 
     fn moves_for(&self, drain: &DrainId) -> u32 {
@@ -380,14 +380,14 @@ impl LegChange {
         &mut self,
         now: Duration,
         target: Target,
-        order: Option<Order>,
+        command: Option<MoveCommand>,
         left: VecDeque<Target>,
         errors: VecDeque<String>,
     ) {
         let leg = (self.new_id)();
         self.actions.push(Action::Open { leg: leg.clone(), target: target.clone() });
         let deadline = now.saturating_add(self.limits.leg_timeout);
-        self.attempt = Some(Attempt { leg, target, stage: Stage::Opening, deadline, order, left, errors });
+        self.attempt = Some(Attempt { leg, target, stage: Stage::Opening, deadline, command, left, errors });
     }
 
     fn packets(&mut self, now: Duration, leg: &LegId) {
@@ -412,9 +412,9 @@ impl LegChange {
         }
         self.since = now;
         let was_lost = std::mem::replace(&mut self.ever_live, true) && nothing_delivered;
-        let moves = attempt.order.as_ref().map_or(0, |order| self.moves_for(&order.drain)) + 1;
+        let moves = attempt.command.as_ref().map_or(0, |command| self.moves_for(&command.drain)) + 1;
         let bridge = self.bridge.take();
-        if let Some(Order { drain, leg, reason }) = attempt.order {
+        if let Some(MoveCommand { drain, leg, reason }) = attempt.command {
             self.bridge = match reason {
                 MoveReason::OwnerChanges => {
                     let until = if self.memory.is_over(&drain) { now } else { now.saturating_add(BRIDGE_FOR) };
@@ -431,7 +431,7 @@ impl LegChange {
         } else if was_lost {
             self.actions.push(Action::Replaced);
         }
-        self.orders.retain(|(_, named)| named.leg == attempt.leg);
+        self.commands.retain(|(_, named)| named.leg == attempt.leg);
         self.begin_move(now);
     }
 
@@ -455,20 +455,20 @@ impl LegChange {
     fn next_target(&mut self, now: Duration, why: String) {
         let Some(mut attempt) = self.attempt.take() else { return };
         self.actions.push(Action::Close { leg: attempt.leg });
-        let told = format!("{}: {why}", attempt.target);
-        if attempt.errors.back() != Some(&told) {
-            attempt.errors.push_back(told);
+        let message = format!("{}: {why}", attempt.target);
+        if attempt.errors.back() != Some(&message) {
+            attempt.errors.push_back(message);
         }
         while attempt.errors.len() > ERRORS_KEPT {
             attempt.errors.pop_front();
         }
         if let Some(target) = attempt.left.pop_front() {
-            return self.open(now, target, attempt.order, attempt.left, attempt.errors);
+            return self.open(now, target, attempt.command, attempt.left, attempt.errors);
         }
         if let Some(bridge) = &mut self.bridge {
-            bridge.until = bridge.until.max(now.saturating_add(BACK_AGAIN));
+            bridge.until = bridge.until.max(now.saturating_add(RETURN_RETRY_INTERVAL));
         }
-        if let Some(Order { drain, leg, .. }) = attempt.order {
+        if let Some(MoveCommand { drain, leg, .. }) = attempt.command {
             // Allow a later command for the same leg, which may name other candidates.
             self.memory.forget(&drain, &leg, Kind::Move);
             self.actions.push(Action::Failed { drain, leg, why: joined(&attempt.errors) });
@@ -501,15 +501,15 @@ impl LegChange {
         if self.failures == 0 {
             return self.open_home(now, errors);
         }
-        let wait = FIRST_WAIT.saturating_mul(1 << (self.failures - 1).min(8)).min(LONGEST_WAIT);
+        let wait = INITIAL_BACKOFF.saturating_mul(1 << (self.failures - 1).min(8)).min(MAX_BACKOFF);
         let leg = (self.new_id)();
         let (target, left) = (Target::StableUrl, VecDeque::new());
         let stage = Stage::Waiting;
-        self.attempt = Some(Attempt { leg, target, stage, deadline: now + wait, order: None, left, errors });
+        self.attempt = Some(Attempt { leg, target, stage, deadline: now + wait, command: None, left, errors });
     }
 
     fn tick(&mut self, now: Duration) {
-        self.tend(now);
+        self.move_to_owner(now);
         if self.attempt.is_none() && self.bridge.as_ref().is_some_and(|bridge| bridge.until <= now) {
             return self.open_home(now, VecDeque::new());
         }
@@ -521,8 +521,8 @@ impl LegChange {
             }
             Stage::Opening => self.next_target(now, format!("no answer in {:?}", self.limits.leg_timeout)),
             Stage::Playing => {
-                let patience = self.limits.leg_timeout.max(self.longest_pause);
-                self.next_target(now, format!("no packet in {patience:?}"));
+                let timeout = self.limits.leg_timeout.max(self.longest_pause);
+                self.next_target(now, format!("no packet in {timeout:?}"));
             }
             Stage::Joining => {
                 self.next_target(

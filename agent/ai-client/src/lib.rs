@@ -34,13 +34,13 @@
 //! - `resume`, `replay` and `playback` fill gaps from recordings.
 //! - `notices` receives drain notices, and `uplink` reports to the fleet through Redis or an agent.
 
+mod auth;
 pub mod checkpoint;
 pub mod config;
 pub mod frame;
 /// Used by the agent's fuzz targets. Not part of the public API.
 #[doc(hidden)]
 pub mod fuzzing;
-mod login;
 pub mod metrics;
 /// Used by the relay to handle slow readers. Not part of the public API.
 #[doc(hidden)]
@@ -53,8 +53,9 @@ mod access;
 mod agent;
 mod assembly;
 mod budget;
+mod catch_up;
 mod clock;
-mod entrance;
+mod connector;
 mod fmp4;
 mod following;
 mod items;
@@ -68,7 +69,6 @@ mod outage;
 mod pace;
 mod packets;
 mod playback;
-mod race;
 mod redundancy;
 mod replay;
 mod resume;
@@ -81,14 +81,14 @@ mod stream;
 mod tls;
 mod tunnel;
 mod uplink;
-mod vouching;
+mod verification;
 mod wall;
 
 pub use access::{NoList, published};
 pub use checkpoint::{CheckpointError, Checkpoints, Start};
 pub use config::{Credentials, StreamConfig, Trust, Via};
 #[doc(hidden)]
-pub use entrance::{Entrance, Pass};
+pub use connector::{Connector, Route};
 pub use following::{Follow, Owner};
 pub use frame::{Codec, Data, Discontinuity, DiscontinuityKind, Frame, Item, Packet, ParameterSets, Track};
 pub use lag::Lag;

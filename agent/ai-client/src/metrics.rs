@@ -17,10 +17,10 @@ use crate::{Lag, State, Status, Stream, lock};
 const CONNECTIONS: usize = 16;
 
 /// The timeout for reading a request and writing its response.
-const WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum size of a request's headers in bytes.
-const HEAD: usize = 8 * 1024;
+const MAX_HEADER_BYTES: usize = 8 * 1024;
 
 /// Collects the metrics of open streams. Clones share the same collection.
 #[derive(Debug, Clone, Default)]
@@ -63,7 +63,7 @@ impl MetricsListener {
                 };
                 let page = Arc::clone(&page);
                 tokio::spawn(async move {
-                    let _ = tokio::time::timeout(WITHIN, answer(stream, &*page)).await;
+                    let _ = tokio::time::timeout(REQUEST_TIMEOUT, answer(stream, &*page)).await;
                     drop(permit);
                 });
             }
@@ -79,12 +79,12 @@ impl MetricsListener {
 }
 
 /// A metric's name, type, help text and getter. The metric is omitted if the getter returns `None`.
-type Figure = (&'static str, &'static str, &'static str, fn(&Status, &Lag) -> Option<f64>);
+type MetricDefinition = (&'static str, &'static str, &'static str, fn(&Status, &Lag) -> Option<f64>);
 
 /// The number of entries at the end of `METRICS` that come from [`Lag`].
-const OF_LAG: usize = 2;
+const LAG_METRICS: usize = 2;
 
-const FIGURES: [Figure; 14] = [
+const METRICS: [MetricDefinition; 14] = [
     ("frames_total", "counter", "Frames delivered, including frames from recordings.", |s, _| {
         Some(s.counters.frames as f64)
     }),
@@ -101,9 +101,12 @@ const FIGURES: [Figure; 14] = [
         "Frames missed while no leg was delivering and not recovered from a recording.",
         |s, _| Some(s.counters.missed_frames as f64),
     ),
-    ("duplicates_dropped_total", "counter", "Frames dropped because another leg had already delivered them.", |s, _| {
-        Some(s.counters.duplicates_dropped as f64)
-    }),
+    (
+        "duplicates_dropped_total",
+        "counter",
+        "Frames dropped because another leg had already delivered them.",
+        |s, _| Some(s.counters.duplicates_dropped as f64),
+    ),
     ("replayed_frames_total", "counter", "Frames that came from recordings.", |s, _| Some(s.counters.replayed as f64)),
     (
         "gap_seconds",
@@ -146,22 +149,22 @@ pub(crate) fn backlog(status: &Status, lag: &Lag) -> Option<Duration> {
 
 /// Returns every metric that has a value, by its Prometheus name without the `mtxfleet_worker_` prefix.
 pub fn figures(status: &Status, lag: &Lag) -> impl Iterator<Item = (&'static str, f64)> {
-    FIGURES.iter().filter_map(move |(name, _, _, figure)| Some((*name, figure(status, lag)?)))
+    METRICS.iter().filter_map(move |(name, _, _, value_of)| Some((*name, value_of(status, lag)?)))
 }
 
 impl Status {
     /// Like [`figures`], but without the metrics from [`Lag`].
     pub fn figures(&self) -> impl Iterator<Item = (&'static str, f64)> {
-        let known = move |(name, _, _, figure): &Figure| Some((*name, figure(self, &Lag::default())?));
-        FIGURES[..FIGURES.len() - OF_LAG].iter().filter_map(known)
+        let known = move |(name, _, _, value_of): &MetricDefinition| Some((*name, value_of(self, &Lag::default())?));
+        METRICS[..METRICS.len() - LAG_METRICS].iter().filter_map(known)
     }
 }
 
 impl Lag {
     /// Like [`figures`], but only the metrics from this `Lag`.
     pub fn figures(&self) -> impl Iterator<Item = (&'static str, f64)> {
-        let known = move |(name, _, _, figure): &Figure| Some((*name, figure(&Status::opening(), self)?));
-        FIGURES[FIGURES.len() - OF_LAG..].iter().filter_map(known)
+        let known = move |(name, _, _, value_of): &MetricDefinition| Some((*name, value_of(&Status::opening(), self)?));
+        METRICS[METRICS.len() - LAG_METRICS..].iter().filter_map(known)
     }
 }
 
@@ -186,8 +189,8 @@ impl Metrics {
         let mut streams = lock(&self.streams);
         streams.retain(|followed| followed.status.borrow().state != State::Closed);
         let mut text = String::new();
-        for figure in FIGURES {
-            write(&mut text, figure, &streams);
+        for value_of in METRICS {
+            write(&mut text, value_of, &streams);
         }
         text
     }
@@ -202,12 +205,12 @@ impl Metrics {
     }
 }
 
-fn write(text: &mut String, (name, kind, help, figure): Figure, streams: &[Followed]) {
+fn write(text: &mut String, (name, kind, help, value_of): MetricDefinition, streams: &[Followed]) {
     // Writing to a `String` does not fail.
     let _ = writeln!(text, "# HELP mtxfleet_worker_{name} {help}\n# TYPE mtxfleet_worker_{name} {kind}");
     for followed in streams {
         let Followed { worker, stream, status, lag } = followed;
-        let Some(value) = figure(&status.borrow(), &lag.borrow()) else { continue };
+        let Some(value) = value_of(&status.borrow(), &lag.borrow()) else { continue };
         // IDs contain no characters that need escaping.
         let _ = writeln!(text, "mtxfleet_worker_{name}{{worker=\"{worker}\",stream=\"{stream}\"}} {value}");
     }
@@ -219,7 +222,7 @@ async fn answer(mut stream: TcpStream, page: impl Fn() -> String) -> std::io::Re
     while !head.windows(4).any(|bytes| bytes == b"\r\n\r\n") {
         let read = stream.read(&mut piece).await?;
         head.extend_from_slice(&piece[..read]);
-        if read == 0 || head.len() > HEAD {
+        if read == 0 || head.len() > MAX_HEADER_BYTES {
             return Ok(());
         }
     }
@@ -244,15 +247,15 @@ mod tests {
         let counters = StitchCounters { frames: 70, replayed: 7, ..StitchCounters::default() };
         let replay = Some(ReplayStatus { backlog: Duration::from_millis(2500), rate: Some(8.5) });
         let last_pause = Some(Duration::from_millis(40));
-        let (tell, status) = watch::channel(Status { state, leg: None, legs: 1, counters, replay, last_pause });
+        let (sender, status) = watch::channel(Status { state, leg: None, legs: 1, counters, replay, last_pause });
         let (_, lag) = watch::channel(Lag::default());
         let followed = Followed { worker: "w".to_owned(), stream: stream.to_owned(), status, lag };
         metrics.streams.lock().expect("not poisoned").push(followed);
-        tell
+        sender
     }
 
     #[tokio::test]
-    async fn every_open_stream_is_on_the_page_and_closed_ones_are_not() {
+    async fn only_open_streams_are_served() {
         let metrics = Metrics::default();
         let _open = followed(&metrics, "site/cam1", State::Live);
         let _closed = followed(&metrics, "cam2", State::Closed);
@@ -277,19 +280,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_left_out_and_not_zero() {
+    fn unknown_values_are_omitted() {
         let status = Status { replay: Some(ReplayStatus::default()), ..Status::opening() };
         let names: Vec<_> = status.figures().map(|(name, _)| name).collect();
         assert!(!names.contains(&"gap_seconds") && !names.contains(&"replay_rate"), "{names:?}");
-        assert_eq!(names.len(), FIGURES.len() - OF_LAG - 2);
+        assert_eq!(names.len(), METRICS.len() - LAG_METRICS - 2);
         let metrics = Metrics::default();
-        let tell = followed(&metrics, "cam1", State::Live);
-        tell.send_modify(|status| status.last_pause = None);
+        let sender = followed(&metrics, "cam1", State::Live);
+        sender.send_modify(|status| status.last_pause = None);
         assert!(!metrics.render().contains("gap_seconds{"), "{}", metrics.render());
     }
 
     #[test]
-    fn a_worker_has_a_backlog_whether_its_recording_or_its_application_is_behind() {
+    fn backlog_covers_replay_and_slow_application() {
         let (recording, none) = (ReplayStatus { backlog: Duration::from_secs(2), rate: None }, Lag::default());
         let slow = Lag { behind: Duration::from_secs(275), ..none };
         for (replay, lag, expected) in [(None, none, 0.0), (Some(recording), none, 2.0), (Some(recording), slow, 275.0)]

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// The maximum backlog kept for a decoding reader. Decoding more would take as long as waiting for the next keyframe.
-const DECODED_AT_MOST: Duration = Duration::from_secs(20);
+const MAX_DECODE_BACKLOG: Duration = Duration::from_secs(20);
 
 /// The queued frames of one stream. `T` is a frame with any data that belongs to it.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct Kind {
 
 #[derive(Debug)]
 struct Waiting<T> {
-    came: Instant,
+    arrived: Instant,
     kind: Kind,
     item: T,
 }
@@ -60,7 +60,7 @@ impl<T> Newest<T> {
     pub fn set_decodes(&mut self, decodes: bool) -> Vec<T> {
         let mut left_out = Vec::new();
         let did = std::mem::replace(&mut self.decodes, decodes);
-        if let Some(now) = self.waiting.back().filter(|_| did && !decodes).map(|newest| newest.came) {
+        if let Some(now) = self.waiting.back().filter(|_| did && !decodes).map(|newest| newest.arrived) {
             for track in 0..self.tracks.len() {
                 self.trim(now, track, &mut left_out);
             }
@@ -69,7 +69,7 @@ impl<T> Newest<T> {
     }
 
     /// Adds a frame and returns the frames skipped as a result.
-    pub fn push(&mut self, came: Instant, kind: Kind, item: T) -> Vec<T> {
+    pub fn push(&mut self, arrived: Instant, kind: Kind, item: T) -> Vec<T> {
         if self.tracks.len() <= kind.track {
             self.tracks.resize_with(kind.track + 1, Track::default);
         }
@@ -79,10 +79,10 @@ impl<T> Newest<T> {
             of.skipped += 1;
             return vec![item];
         }
-        self.waiting.push_back(Waiting { came, kind, item });
+        self.waiting.push_back(Waiting { arrived, kind, item });
         let mut left_out = Vec::new();
         for track in 0..self.tracks.len() {
-            self.trim(came, track, &mut left_out);
+            self.trim(arrived, track, &mut left_out);
         }
         left_out
     }
@@ -95,17 +95,17 @@ impl<T> Newest<T> {
     }
 
     fn trim(&mut self, now: Instant, track: usize, left_out: &mut Vec<T>) {
-        let age = |waiting: &Waiting<T>| now.saturating_duration_since(waiting.came);
+        let age = |waiting: &Waiting<T>| now.saturating_duration_since(waiting.arrived);
         let mut own = self.waiting.iter().enumerate().filter(|(_, waiting)| waiting.kind.track == track);
         let Some((_, oldest)) = own.next().filter(|(_, oldest)| age(oldest) > self.latest) else { return };
         let video = oldest.kind.video;
-        let latest = if video && self.decodes { self.latest.max(DECODED_AT_MOST) } else { self.latest };
+        let latest = if video && self.decodes { self.latest.max(MAX_DECODE_BACKLOG) } else { self.latest };
         let good = |(_, waiting): &(usize, &Waiting<T>)| waiting.kind.keyframe && age(waiting) <= latest;
-        let goes_on = if video { own.rfind(good) } else { own.find(good) }.map(|(index, _)| index);
-        if goes_on.is_none() && age(oldest) <= latest {
+        let resume_at = if video { own.rfind(good) } else { own.find(good) }.map(|(index, _)| index);
+        if resume_at.is_none() && age(oldest) <= latest {
             return;
         }
-        let (before, kept) = (left_out.len(), goes_on.unwrap_or(usize::MAX));
+        let (before, kept) = (left_out.len(), resume_at.unwrap_or(usize::MAX));
         for (index, waiting) in std::mem::take(&mut self.waiting).into_iter().enumerate() {
             if waiting.kind.track == track && index < kept {
                 left_out.push(waiting.item);
@@ -114,7 +114,7 @@ impl<T> Newest<T> {
             }
         }
         let of = &mut self.tracks[track];
-        of.waits_for_keyframe = video && goes_on.is_none();
+        of.waits_for_keyframe = video && resume_at.is_none();
         of.skipped += (left_out.len() - before) as u64;
     }
 }
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     const VIDEO: usize = 0;
-    const SOUND: usize = 1;
+    const AUDIO: usize = 1;
     const GOP: u64 = 10;
 
     /// A 10 fps camera with a keyframe every [`GOP`] frames. Each frame number produces one video and one audio frame.
@@ -137,11 +137,11 @@ mod tests {
 
         fn sends(&mut self, numbers: impl Iterator<Item = u64>) {
             for number in numbers {
-                let came = self.0 + Duration::from_millis(100 * number);
-                for track in [VIDEO, SOUND] {
+                let arrived = self.0 + Duration::from_millis(100 * number);
+                for track in [VIDEO, AUDIO] {
                     let kind =
-                        Kind { track, video: track == VIDEO, keyframe: track == SOUND || number.is_multiple_of(GOP) };
-                    self.1.push(came, kind, (track, number));
+                        Kind { track, video: track == VIDEO, keyframe: track == AUDIO || number.is_multiple_of(GOP) };
+                    self.1.push(arrived, kind, (track, number));
                 }
             }
         }
@@ -158,17 +158,17 @@ mod tests {
     }
 
     #[test]
-    fn who_keeps_up_gets_every_frame() {
+    fn fast_reader_gets_every_frame() {
         let mut camera = Camera::new(300);
         for number in 0..25 {
             camera.sends(number..number + 1);
             assert_eq!(camera.gives(VIDEO), Some((number, 0)));
-            assert_eq!(camera.gives(SOUND), Some((number, 0)));
+            assert_eq!(camera.gives(AUDIO), Some((number, 0)));
         }
     }
 
     #[test]
-    fn who_is_behind_goes_on_at_the_newest_keyframe_and_is_told_how_much_was_left_out() {
+    fn slow_reader_resumes_at_the_newest_keyframe() {
         let mut camera = Camera::new(1_500);
         camera.sends(0..37);
         assert_eq!(camera.gives(VIDEO), Some((30, 30)));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_keyframe_that_is_new_enough_the_next_one_is_waited_for() {
+    fn waits_for_the_next_keyframe_if_none_is_recent() {
         let mut camera = Camera::new(300);
         camera.sends(0..5);
         assert_eq!(camera.gives(VIDEO), None, "a decoder cannot begin at 2");
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn who_decodes_all_has_what_came_since_the_last_keyframe_and_waits_for_none() {
+    fn decoding_reader_gets_all_frames_since_the_last_keyframe() {
         let mut camera = Camera::new(300);
         assert!(camera.1.set_decodes(true).is_empty());
         camera.sends(0..9);
@@ -201,27 +201,27 @@ mod tests {
     }
 
     #[test]
-    fn what_came_since_a_keyframe_of_long_ago_is_not_kept() {
+    fn decode_backlog_is_bounded() {
         let (mut newest, began) = (Newest::new(Duration::from_secs(1)), Instant::now());
         newest.set_decodes(true);
         for second in 0..100 {
             let kind = Kind { track: VIDEO, video: true, keyframe: second == 0 };
             newest.push(began + Duration::from_secs(second), kind, second);
-            assert!(newest.waiting.len() as u64 <= DECODED_AT_MOST.as_secs() + 1);
+            assert!(newest.waiting.len() as u64 <= MAX_DECODE_BACKLOG.as_secs() + 1);
         }
         assert_eq!(newest.pop(), None);
     }
 
     #[test]
-    fn sound_is_left_out_piece_by_piece() {
+    fn audio_is_skipped_frame_by_frame() {
         let mut camera = Camera::new(300);
         camera.sends(0..5);
-        assert_eq!(camera.gives(SOUND), Some((1, 1)));
-        assert_eq!(camera.gives(SOUND), Some((2, 0)));
+        assert_eq!(camera.gives(AUDIO), Some((1, 1)));
+        assert_eq!(camera.gives(AUDIO), Some((2, 0)));
     }
 
     #[test]
-    fn whoever_takes_one_now_and_then_finds_no_more_waiting_than_is_allowed() {
+    fn lag_stays_bounded_for_an_occasional_reader() {
         let mut camera = Camera::new(1_000);
         let mut behind = Vec::new();
         for number in 0..500 {

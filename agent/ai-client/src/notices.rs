@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use mtxfleet_redis::{ConnectError, Redis};
-use mtxfleet_wire::{FleetEvent, MOST_NAMED, RegistryKeys, WorkerId};
+use mtxfleet_wire::{FleetEvent, MAX_WORKER_FILTERS, RegistryKeys, WorkerId};
 use redis::AsyncCommands as _;
 use redis::streams::StreamRangeReply;
 use tokio::sync::{mpsc, watch};
@@ -23,7 +23,7 @@ use crate::config::CheckedConfig;
 use crate::sse::{self, SseError};
 
 /// How often the event log is polled in addition to pub/sub.
-const LOG_EVERY: Duration = Duration::from_secs(3);
+const LOG_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The number of log entries read per request.
 const LOG_PAGE: usize = 256;
@@ -39,13 +39,13 @@ const HEAD_START: Duration = Duration::from_secs(1);
 const TRUSTED_AFTER: Duration = Duration::from_secs(15);
 
 /// The delay before resubscribing for a new worker, so that streams opened together cause only one new request.
-const TOGETHER: Duration = Duration::from_millis(100);
+const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(100);
 
 /// The timeout for connecting to Redis and for each response.
-const ANSWER: Duration = Duration::from_secs(2);
+const REDIS_TIMEOUT: Duration = Duration::from_secs(2);
 
-const FIRST_WAIT: Duration = Duration::from_millis(100);
-const LONGEST_WAIT: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Forwards fleet events until the future is dropped. Events from Redis use a separate channel, because any Redis
 /// client could have forged them. `workers` names the workers whose streams are listening.
@@ -56,22 +56,26 @@ pub(crate) async fn run(
     from_redis: mpsc::Sender<FleetEvent>,
     from_agents: mpsc::Sender<FleetEvent>,
 ) {
-    let (tell, agent_tells) = watch::channel(false);
-    let mut agents = Agents { http: http.clone(), workers, events: from_agents, tell };
-    tokio::join!(stand_in(settings, &from_redis, agent_tells), agents.follow(settings));
+    let (agent_connected, agent_available) = watch::channel(false);
+    let mut agents = Agents { http: http.clone(), workers, events: from_agents, agent_connected };
+    tokio::join!(redis_fallback(settings, &from_redis, agent_available), agents.follow(settings));
 }
 
 /// Receives events from Redis, if configured, while no agent is available.
-async fn stand_in(settings: &CheckedConfig, events: &mpsc::Sender<FleetEvent>, mut agent_tells: watch::Receiver<bool>) {
+async fn redis_fallback(
+    settings: &CheckedConfig,
+    events: &mpsc::Sender<FleetEvent>,
+    mut agent_available: watch::Receiver<bool>,
+) {
     let Some(redis) = &settings.redis else { return };
     let head_start = if settings.agents.is_empty() { Duration::ZERO } else { HEAD_START };
-    while agent_tells.wait_for(|tells| !*tells).await.is_ok() {
-        if tokio::time::timeout(head_start, agent_tells.wait_for(|tells| *tells)).await.is_ok() {
+    while agent_available.wait_for(|available| !*available).await.is_ok() {
+        if tokio::time::timeout(head_start, agent_available.wait_for(|available| *available)).await.is_ok() {
             continue;
         }
         tokio::select! {
             () = follow_redis(redis.server(), &settings.keys, events) => {}
-            _ = agent_tells.wait_for(|tells| *tells) => {}
+            _ = agent_available.wait_for(|available| *available) => {}
         }
     }
 }
@@ -82,7 +86,7 @@ enum LinkError {
     Redis(#[from] redis::RedisError),
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("no answer in {ANSWER:?}")]
+    #[error("no answer in {REDIS_TIMEOUT:?}")]
     Slow(#[from] tokio::time::error::Elapsed),
     #[error("the connection was closed")]
     Closed,
@@ -90,18 +94,18 @@ enum LinkError {
 
 /// Receives events from Redis forever, reconnecting after failures.
 async fn follow_redis(redis: &Redis, keys: &RegistryKeys, events: &mpsc::Sender<FleetEvent>) {
-    let (mut last, mut wait, mut is_said) = (None, FIRST_WAIT, false);
+    let (mut last, mut wait, mut has_warned) = (None, INITIAL_BACKOFF, false);
     loop {
         let mut was_there = false;
         let Err(error) = follow_redis_once(redis, keys, events, &mut was_there, &mut last).await;
-        if was_there || !is_said {
+        if was_there || !has_warned {
             tracing::warn!(%error, "cannot receive drain notices from Redis or any agent; a drain would disconnect this worker");
-            (wait, is_said) = (FIRST_WAIT, true);
+            (wait, has_warned) = (INITIAL_BACKOFF, true);
         } else {
             tracing::debug!(%error, "Redis is still unreachable");
         }
         tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(LONGEST_WAIT);
+        wait = (wait * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -113,16 +117,16 @@ async fn follow_redis_once(
     is_there: &mut bool,
     last: &mut Option<String>,
 ) -> Result<Infallible, LinkError> {
-    let mut log = redis.connect(&keys.event_log(), ANSWER).await?;
-    log.set_response_timeout(ANSWER);
-    let mut pubsub = redis.listen(ANSWER).await?;
-    let may_listen = match tokio::time::timeout(ANSWER, pubsub.subscribe(keys.events())).await? {
+    let mut log = redis.connect(&keys.event_log(), REDIS_TIMEOUT).await?;
+    log.set_response_timeout(REDIS_TIMEOUT);
+    let mut pubsub = redis.listen(REDIS_TIMEOUT).await?;
+    let may_listen = match tokio::time::timeout(REDIS_TIMEOUT, pubsub.subscribe(keys.events())).await? {
         // Redis 7 users have no channel permissions by default. The log has the same events, a few seconds later.
         Err(error) if error.code() == Some("NOPERM") => false,
-        heard => heard.map(|()| true)?,
+        result => result.map(|()| true)?,
     };
     let mut messages = pubsub.into_on_message();
-    let mut read_log = tokio::time::interval(LOG_EVERY);
+    let mut read_log = tokio::time::interval(LOG_POLL_INTERVAL);
     read_log.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         // The first tick fires immediately and picks up anything published before the subscription.
@@ -135,7 +139,7 @@ async fn follow_redis_once(
             }
             message = messages.next(), if may_listen => {
                 let payload: String = message.ok_or(LinkError::Closed)?.get_payload()?;
-                pass_on(&payload, events).await;
+                forward_event(&payload, events).await;
             }
         }
     }
@@ -158,7 +162,7 @@ async fn catch_up(
         let StreamRangeReply { ids, .. } =
             redis.xrange_count(keys.event_log(), format!("({from}"), "+", LOG_PAGE).await?;
         for text in ids.iter().filter_map(|entry| entry.get::<String>("event")) {
-            pass_on(&text, events).await;
+            forward_event(&text, events).await;
         }
         if let Some(newest) = ids.last() {
             from.clone_from(&newest.id);
@@ -170,7 +174,7 @@ async fn catch_up(
     Ok(())
 }
 
-async fn pass_on(text: &str, events: &mpsc::Sender<FleetEvent>) {
+async fn forward_event(text: &str, events: &mpsc::Sender<FleetEvent>) {
     match serde_json::from_str(text) {
         Ok(event) => _ = events.send(event).await,
         Err(error) => tracing::debug!(%error, "ignoring an event that this version does not know"),
@@ -183,14 +187,14 @@ struct Agents {
     workers: watch::Receiver<BTreeSet<WorkerId>>,
     events: mpsc::Sender<FleetEvent>,
     /// True while an agent is trusted to report all drains.
-    tell: watch::Sender<bool>,
+    agent_connected: watch::Sender<bool>,
 }
 
 impl Agents {
     /// Follows the agents in rotation. Returns only if no agents are configured.
     async fn follow(&mut self, settings: &CheckedConfig) {
         let agents = &settings.agents;
-        let (mut wait, mut in_vain) = (FIRST_WAIT, 0);
+        let (mut wait, mut failures) = (INITIAL_BACKOFF, 0);
         let (mut last, mut trusted_after) = (None, Duration::ZERO);
         for agent in agents.iter().cycle() {
             if agents.len() > 1 {
@@ -198,18 +202,18 @@ impl Agents {
                 last = None;
             }
             tracing::debug!(%agent, "subscribing to an agent's events");
-            let (told_for, error) = self.listen(agent, &mut last, trusted_after).await;
-            self.tell.send_replace(false);
+            let (connected_for, error) = self.listen(agent, &mut last, trusted_after).await;
+            self.agent_connected.send_replace(false);
             tracing::debug!(%agent, %error, "an agent's event stream failed");
-            match told_for {
-                Some(told_for) => {
-                    trusted_after = if told_for < TRUSTED_AFTER { TRUSTED_AFTER } else { Duration::ZERO };
-                    (wait, in_vain) = (FIRST_WAIT, 0);
+            match connected_for {
+                Some(connected_for) => {
+                    trusted_after = if connected_for < TRUSTED_AFTER { TRUSTED_AFTER } else { Duration::ZERO };
+                    (wait, failures) = (INITIAL_BACKOFF, 0);
                 }
-                None => (wait, in_vain) = ((wait * 2).min(LONGEST_WAIT), in_vain + 1),
+                None => (wait, failures) = ((wait * 2).min(MAX_BACKOFF), failures + 1),
             }
             // If Redis is configured, the Redis fallback logs the warning instead.
-            if in_vain == agents.len() && settings.redis.is_none() {
+            if failures == agents.len() && settings.redis.is_none() {
                 tracing::warn!(stream = %settings.stream, %error, "cannot receive drain notices from any agent; a drain would disconnect this worker");
             }
             tokio::time::sleep(wait).await;
@@ -223,10 +227,10 @@ impl Agents {
         last: &mut Option<String>,
         trusted_after: Duration,
     ) -> (Option<Duration>, SseError) {
-        let Self { http, workers, events, tell } = self;
+        let Self { http, workers, events, agent_connected } = self;
         let mut answered: Option<Instant> = None;
         loop {
-            let asked = Some(workers.borrow().clone()).filter(|asked| asked.len() <= MOST_NAMED);
+            let asked = Some(workers.borrow().clone()).filter(|asked| asked.len() <= MAX_WORKER_FILTERS);
             let answer = match sse::open(http, agent, asked.as_ref(), last.as_deref()).await {
                 Ok(answer) => answer,
                 Err(error) => return (answered.map(|at| at.elapsed()), error),
@@ -234,7 +238,7 @@ impl Agents {
             let since = *answered.get_or_insert_with(Instant::now);
             let believing = async {
                 tokio::time::sleep_until(since + trusted_after).await;
-                tell.send_replace(true);
+                agent_connected.send_replace(true);
                 std::future::pending::<()>().await;
             };
             let is_more = |now: &BTreeSet<WorkerId>| asked.as_ref().is_some_and(|asked| !now.is_subset(asked));
@@ -244,7 +248,7 @@ impl Agents {
                 _ = workers.wait_for(is_more) => {}
             }
             // The agent replays events from this pause, including the legs of the new workers.
-            tokio::time::sleep(TOGETHER).await;
+            tokio::time::sleep(RESUBSCRIBE_DELAY).await;
         }
     }
 }
@@ -254,7 +258,7 @@ mod tests {
     use mtxfleet_wire::{EventKind, SCHEMA, UnixMillis};
 
     use super::*;
-    use crate::shared_redis::tests::a_redis;
+    use crate::shared_redis::tests::start_redis;
 
     async fn add(redis: &mut redis::aio::MultiplexedConnection, keys: &RegistryKeys, at: u64) {
         let what = EventKind::NodeSuspected;
@@ -265,25 +269,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_may_not_listen_to_the_channel_reads_the_log() {
-        let Some((server, _folder)) = a_redis("a user of Redis without the channel of events").await else { return };
+    async fn user_without_channel_permission_reads_the_log() {
+        let Some((server, _folder)) = start_redis("a user of Redis without the channel of events").await else {
+            return;
+        };
         let mut redis = server.connect().await.expect("it answers");
         let keys = RegistryKeys::new(&"lab".parse().expect("valid"));
-        let rights = ["worker", "on", ">secret", "~*", "resetchannels", "+@all"];
-        redis::cmd("ACL").arg("SETUSER").arg(&rights).exec_async(&mut redis).await.expect("a user");
+        let permissions = ["worker", "on", ">secret", "~*", "resetchannels", "+@all"];
+        redis::cmd("ACL").arg("SETUSER").arg(&permissions).exec_async(&mut redis).await.expect("a user");
         add(&mut redis, &keys, 1_760_000_000_000).await;
         let url = server.url().replace("redis://", "redis://worker:secret@");
-        let (worker, (events, mut heard)) = (Redis::open(&url, None).expect("valid"), mpsc::channel(1));
+        let (worker, (events, mut received)) = (Redis::open(&url, None).expect("valid"), mpsc::channel(1));
         let (mut is_there, mut last) = (false, None);
         tokio::select! {
             ended = follow_redis_once(&worker, &keys, &events, &mut is_there, &mut last) => panic!("{ended:?}"),
-            event = heard.recv() => assert!(event.is_some()),
+            event = received.recv() => assert!(event.is_some()),
         }
     }
 
     #[tokio::test]
-    async fn a_new_worker_reads_the_last_minute_of_the_log_and_then_what_is_new() {
-        let Some((server, _folder)) = a_redis("the log of events, at the first connection").await else { return };
+    async fn new_worker_reads_the_last_minute_then_new_events() {
+        let Some((server, _folder)) = start_redis("the log of events, at the first connection").await else { return };
         let mut redis = server.connect().await.expect("it answers");
         let keys = RegistryKeys::new(&"lab".parse().expect("valid"));
         let now = 1_760_000_000_000_u64;
@@ -291,11 +297,11 @@ mod tests {
         for second in (0..600).rev() {
             add(&mut redis, &keys, now - 1_000 * second).await;
         }
-        let (events, mut heard) = mpsc::channel(1_000);
+        let (events, mut received) = mpsc::channel(1_000);
         let (mut log, mut last) = (server.connect().await.expect("it answers"), None);
         let mut read = async || {
             catch_up(&mut log, &keys, &events, &mut last).await.expect("read");
-            std::iter::from_fn(|| heard.try_recv().ok()).map(|event| event.at.0).collect::<Vec<_>>()
+            std::iter::from_fn(|| received.try_recv().ok()).map(|event| event.at.0).collect::<Vec<_>>()
         };
         assert_eq!(read().await, (0..60).rev().map(|second| now - 1_000 * second).collect::<Vec<_>>());
         add(&mut redis, &keys, now + 1).await;

@@ -7,11 +7,11 @@ const OUTAGE: Duration = Duration::from_secs(2);
 
 /// The longest silence that is accepted as normal for a bursty camera. By default, MediaMTX disconnects a camera after
 /// 10 s.
-const LONGEST_HABIT: Duration = Duration::from_secs(10);
+const MAX_USUAL_SILENCE: Duration = Duration::from_secs(10);
 
 /// A change to log. Each is reported once per outage.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum News {
+pub(crate) enum OutageEvent {
     Begins,
     Ends { away: Duration },
 }
@@ -19,40 +19,40 @@ pub(crate) enum News {
 #[derive(Debug, Default)]
 pub(crate) struct Outage {
     /// The arrival time of the last packet.
-    heard: Duration,
+    last_packet: Duration,
     /// The start time of the current outage, if it has been reported.
-    told: Option<Duration>,
+    reported_since: Option<Duration>,
     /// True if the connection was lost at some point during the last reported outage.
     was_lost: bool,
     /// The length of the last silence on a connection that stayed open. Similar silences are not reported again.
-    habit: Duration,
+    usual_silence: Duration,
 }
 
 impl Outage {
     /// Records that a packet arrived, or that reading was paused.
-    pub(crate) const fn heard(&mut self, now: Duration) {
-        self.heard = now;
+    pub(crate) const fn record_packet(&mut self, now: Duration) {
+        self.last_packet = now;
     }
 
     /// Returns the event to log, if any. `lost` is the time since which no leg has been delivering. A working leg may
     /// be silent for up to `pause` between frames.
-    pub(crate) fn look(&mut self, now: Duration, lost: Option<Duration>, pause: Duration) -> Option<News> {
-        let silence = pause.max(OUTAGE).max(self.habit * 2);
-        let (since, patience) = lost.map_or((self.heard, silence), |lost| (lost, OUTAGE));
+    pub(crate) fn poll(&mut self, now: Duration, lost: Option<Duration>, pause: Duration) -> Option<OutageEvent> {
+        let silence = pause.max(OUTAGE).max(self.usual_silence * 2);
+        let (since, timeout) = lost.map_or((self.last_packet, silence), |lost| (lost, OUTAGE));
         self.was_lost |= lost.is_some();
-        match self.told {
-            Some(began) if lost.is_none() && self.heard > began => {
-                self.told = None;
-                let away = self.heard.saturating_sub(began);
+        match self.reported_since {
+            Some(began) if lost.is_none() && self.last_packet > began => {
+                self.reported_since = None;
+                let away = self.last_packet.saturating_sub(began);
                 if !self.was_lost {
-                    self.habit = away.min(LONGEST_HABIT);
+                    self.usual_silence = away.min(MAX_USUAL_SILENCE);
                 }
-                Some(News::Ends { away })
+                Some(OutageEvent::Ends { away })
             }
-            None if now.saturating_sub(since) >= patience => {
-                self.told = Some(since);
+            None if now.saturating_sub(since) >= timeout => {
+                self.reported_since = Some(since);
                 self.was_lost = lost.is_some();
-                Some(News::Begins)
+                Some(OutageEvent::Begins)
             }
             _ => None,
         }
@@ -65,42 +65,49 @@ mod tests {
 
     /// Polls every tenth of a second and returns the events with their times in tenths. The closures give the inputs at
     /// each time.
-    fn said(pause: u64, heard: impl Fn(u64) -> bool, lost: impl Fn(u64) -> Option<u64>) -> Vec<(u64, News)> {
+    fn events(
+        pause: u64,
+        has_packet: impl Fn(u64) -> bool,
+        lost: impl Fn(u64) -> Option<u64>,
+    ) -> Vec<(u64, OutageEvent)> {
         let (time, mut outage) = (|tenths| Duration::from_millis(100 * tenths), Outage::default());
-        let look = |tenths| {
-            if heard(tenths) {
-                outage.heard(time(tenths));
+        let poll = |tenths| {
+            if has_packet(tenths) {
+                outage.record_packet(time(tenths));
             }
-            Some((tenths, outage.look(time(tenths), lost(tenths).map(time), time(pause))?))
+            Some((tenths, outage.poll(time(tenths), lost(tenths).map(time), time(pause))?))
         };
-        (0..200).filter_map(look).collect()
+        (0..200).filter_map(poll).collect()
     }
 
-    fn ends(tenths: u64) -> News {
-        News::Ends { away: Duration::from_millis(100 * tenths) }
+    fn ends(tenths: u64) -> OutageEvent {
+        OutageEvent::Ends { away: Duration::from_millis(100 * tenths) }
     }
 
     #[test]
-    fn a_connection_that_is_silent_is_told_after_two_seconds_and_once_however_often_it_is_replaced() {
+    fn silent_connection_is_reported_once_after_two_seconds() {
         let silent = |tenths: u64| !(51..130).contains(&tenths);
         let replaced = |tenths: u64| (110..130).contains(&tenths).then_some(110);
-        assert_eq!(said(1, silent, replaced), [(70, News::Begins), (130, ends(80))]);
+        assert_eq!(events(1, silent, replaced), [(70, OutageEvent::Begins), (130, ends(80))]);
     }
 
     #[test]
-    fn a_connection_that_is_back_within_two_seconds_is_not_told_and_one_that_is_not_is() {
+    fn only_outages_over_two_seconds_are_reported() {
         let lost = |until: u64| move |tenths: u64| (50..until).contains(&tenths).then_some(50);
-        assert!(said(1, |tenths| !(50..69).contains(&tenths), lost(69)).is_empty());
-        assert_eq!(said(1, |tenths| !(50..90).contains(&tenths), lost(90)), [(70, News::Begins), (90, ends(40))]);
+        assert!(events(1, |tenths| !(50..69).contains(&tenths), lost(69)).is_empty());
+        assert_eq!(
+            events(1, |tenths| !(50..90).contains(&tenths), lost(90)),
+            [(70, OutageEvent::Begins), (90, ends(40))]
+        );
     }
 
     #[test]
-    fn a_camera_that_sends_in_bursts_is_told_once() {
-        assert_eq!(said(1, |tenths| tenths % 50 < 10, |_| None), [(29, News::Begins), (50, ends(41))]);
+    fn bursty_camera_is_reported_once() {
+        assert_eq!(events(1, |tenths| tenths % 50 < 10, |_| None), [(29, OutageEvent::Begins), (50, ends(41))]);
     }
 
     #[test]
-    fn a_camera_that_takes_few_pictures_is_not_away_between_two_of_them() {
-        assert!(said(120, |tenths| tenths.is_multiple_of(40), |_| None).is_empty());
+    fn low_frame_rate_is_not_an_outage() {
+        assert!(events(120, |tenths| tenths.is_multiple_of(40), |_| None).is_empty());
     }
 }

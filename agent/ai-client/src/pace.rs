@@ -30,7 +30,7 @@ struct Measure {
 
 impl Pace {
     /// Records the media time, in microseconds, of the next delivered frame. It can decrease with B-frames.
-    pub(crate) fn shows(&mut self, time: i64) {
+    pub(crate) fn record_media_time(&mut self, time: i64) {
         if let Some(measure) = &mut self.measuring {
             measure.shown_since = measure.shown_since.max(Some(time));
             measure.frames += 1;
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_camera_has_no_extra_pause_and_a_late_frame_has_its_lateness() {
+    fn extra_pause_equals_the_lateness_of_a_frame() {
         let mut pace = Pace::default();
         (0..30).for_each(|n| pace.frame(ms(40 * n)));
         pace.begin();
@@ -130,14 +130,14 @@ mod tests {
     }
 
     #[test]
-    fn frames_that_come_late_or_from_a_recording_are_not_missing_and_those_between_are() {
+    fn only_undelivered_frames_count_as_missing() {
         // The stream has two B-frames between references, and a gap of 30 frames of 40 ms.
         let media = |n: i64| 40_000 * (3 * (n / 3) + [2, 0, 1][n as usize % 3]);
         let mut pace = Pace::default();
-        (0..30).for_each(|n| pace.shows(media(n)));
+        (0..30).for_each(|n| pace.record_media_time(media(n)));
         pace.begin();
         assert_eq!(pace.missing(), (ms(0), ms(40)));
-        (30..36).chain(66..90).for_each(|n| pace.shows(media(n)));
+        (30..36).chain(66..90).for_each(|n| pace.record_media_time(media(n)));
         assert_eq!(pace.missing(), (ms(1_200), ms(40)));
     }
 }

@@ -4,7 +4,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use mtxfleet_stitch::{Codec, RtpPacket};
 
 /// The maximum payload size, which matches MediaMTX: 1,452 bytes of UDP payload minus the RTP header.
-const LARGEST: usize = 1440;
+const MAX_PAYLOAD: usize = 1440;
 
 /// Packetizes one access unit and sets the marker bit on the last packet. Sequence numbers start at 0, because the
 /// camera's are unknown. With `whole`, large NAL units are not fragmented, which saves a copy if the packets will not
@@ -12,7 +12,7 @@ const LARGEST: usize = 1440;
 pub(crate) fn of_nal_units(codec: Codec, nals: &[Bytes], timestamp: u32, whole: bool) -> Vec<RtpPacket> {
     let mut payloads: Vec<Bytes> = Vec::with_capacity(nals.len());
     for nal in nals {
-        if whole || nal.len() <= LARGEST {
+        if whole || nal.len() <= MAX_PAYLOAD {
             payloads.push(nal.clone());
         } else {
             fragments(codec, nal, &mut payloads);
@@ -26,7 +26,7 @@ pub(crate) fn of_nal_units(codec: Codec, nals: &[Bytes], timestamp: u32, whole: 
 fn fragments(codec: Codec, nal: &Bytes, payloads: &mut Vec<Bytes>) {
     let header_len = if codec == Codec::H265 { 2 } else { 1 };
     let (header, body) = nal.split_at(header_len.min(nal.len()));
-    let pieces = body.chunks(LARGEST - header_len - 1);
+    let pieces = body.chunks(MAX_PAYLOAD - header_len - 1);
     let count = pieces.len();
     for (index, piece) in pieces.enumerate() {
         let bits = (u8::from(index == 0) << 7) | (u8::from(index + 1 == count) << 6);
@@ -50,13 +50,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_unit_cut_and_put_together_again_is_the_same() {
+    fn fragmentation_round_trips() {
         for (codec, header) in [(Codec::H264, &[0x65][..]), (Codec::H265, &[0x26, 0x01])] {
             let large: Bytes = header.iter().copied().chain((0..5000_u32).map(|n| n as u8)).collect();
             let nals = [Bytes::copy_from_slice(&[header, &[7; 20]].concat()), large];
             let cut = of_nal_units(codec, &nals, 9, false);
             let whole = of_nal_units(codec, &nals, 9, true);
-            assert!(cut.iter().all(|packet| packet.payload.len() <= LARGEST));
+            assert!(cut.iter().all(|packet| packet.payload.len() <= MAX_PAYLOAD));
             assert_eq!((cut.len(), whole.len()), (5, 2));
             assert!(cut.last().is_some_and(|packet| packet.marker) && !cut[0].marker);
             assert_eq!(mtxfleet_stitch::annex_b(codec, &cut), mtxfleet_stitch::annex_b(codec, &whole));

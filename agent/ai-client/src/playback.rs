@@ -19,16 +19,16 @@ use crate::clock::wall_now;
 use crate::config::CheckedConfig;
 use crate::fmp4::Sample;
 use crate::packets;
-use crate::resume::alignment::Mark;
+use crate::resume::alignment::FrameSignature;
 use crate::resume::{Entry, Need, Recorded};
 use crate::spawn;
 use agents::{Agents, Answer, ReadError};
-use log::{Ask, Log, ReadFailure};
+use log::{ReadFailure, ReadPlanner, Request};
 use piece::{Cursor, Piece, PieceFrame};
 use samples::Samples;
 
 /// The interval between requests while the recording is still being written.
-const ASK_AGAIN: Duration = Duration::from_millis(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(120);
 
 /// Polling slows down only after this long without a new frame. Recorders write with a delay, and confirming a gap
 /// takes several attempts.
@@ -36,10 +36,10 @@ const IDLE_AFTER: Duration = Duration::from_secs(3);
 
 /// While no live frames are held, the polling interval grows to the idle time divided by this value, because a camera
 /// may be off for days.
-const IDLE_PART: u32 = 4;
+const IDLE_DIVISOR: u32 = 4;
 
 /// The maximum polling interval. It is short compared with the minutes for which recordings are kept.
-const LONGEST_IDLE: Duration = Duration::from_secs(10);
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The delay before retrying after a failure, or while there is nothing to read.
 const RETRY: Duration = Duration::from_millis(400);
@@ -85,7 +85,7 @@ pub(crate) struct Wanted {
     /// If true, large NAL units are fragmented into packets.
     pub cut: bool,
     /// True if the previous attempt found no recording. Unresponsive nodes are then not waited for.
-    pub in_vain: bool,
+    pub found_none_before: bool,
 }
 
 impl Reading {
@@ -95,7 +95,7 @@ impl Reading {
         let (to_session, events) = mpsc::channel(QUEUE);
         let agents = Agents::new(settings, http, first.tail.last().map_or(Duration::ZERO, |last| last.wall));
         let began = Instant::now();
-        let log = Log::new(
+        let log = ReadPlanner::new(
             settings.agents.len(),
             wanted.clock_rate,
             settings.given.recording_timeout / 2,
@@ -122,7 +122,7 @@ impl Reading {
     }
 
     /// Tells the task what is needed next. Call this after every [`Event::End`], even if the need is unchanged.
-    pub(crate) fn go_on(&self, need: Option<Need>) {
+    pub(crate) fn request(&self, need: Option<Need>) {
         self.need.send_replace(need);
     }
 
@@ -150,10 +150,10 @@ struct Reader {
 }
 
 /// The session has stopped receiving events.
-struct Unwanted;
+struct SessionClosed;
 
 impl Reader {
-    async fn run(mut self, mut log: Log) {
+    async fn run(mut self, mut log: ReadPlanner) {
         self.agents.prefer_reachable().await;
         loop {
             let Ok((event, pause)) = self.read_to_the_end(&mut log).await else { return };
@@ -165,42 +165,42 @@ impl Reader {
                 log.needs(need, self.began.elapsed());
             }
             tokio::time::sleep(pause).await;
-            let idle = (self.progress.elapsed().saturating_sub(IDLE_AFTER) / IDLE_PART).min(LONGEST_IDLE);
+            let idle = (self.progress.elapsed().saturating_sub(IDLE_AFTER) / IDLE_DIVISOR).min(MAX_IDLE_INTERVAL);
             let _ = tokio::time::timeout(idle.saturating_sub(pause), self.hurried.wait_for(|waits| *waits)).await;
         }
     }
 
     /// Performs the log's requests until nothing more is available. Returns the event to report and the pause before
     /// the next round.
-    async fn read_to_the_end(&mut self, log: &mut Log) -> Result<(Event, Duration), Unwanted> {
+    async fn read_to_the_end(&mut self, log: &mut ReadPlanner) -> Result<(Event, Duration), SessionClosed> {
         let busy = || Event::Busy("the agents are at their limit of concurrent recording downloads".to_owned());
         let (mut last_error, mut has_answered, mut held_up) = (None, false, None);
         loop {
             let ask = log.next(self.began.elapsed());
             let (agent, done) = match &ask {
-                Ask::Rest => break,
-                Ask::List(agent) => {
+                Request::Rest => break,
+                Request::List(agent) => {
                     let asked = wall_now();
                     let view = self.agents.list(*agent, asked.saturating_sub(log.place())).await;
                     has_answered |= view.is_ok();
                     (*agent, view.map(|view| log.listed(*agent, &view, asked, wall_now())))
                 }
-                Ask::Look(agent, piece) => {
-                    let seen = self.look(*agent, piece, piece.there(log.place())).await;
-                    (*agent, seen.map(|seen| log.looked(*agent, piece, &seen)))
+                Request::Probe(agent, piece) => {
+                    let seen = self.fetch_index(*agent, piece, piece.to_node_time(log.place())).await;
+                    (*agent, seen.map(|seen| log.on_index(*agent, piece, &seen)))
                 }
-                Ask::Read(cursor, entry) => {
+                Request::Read(cursor, entry) => {
                     if let Some(entry) = entry {
-                        self.tell(Event::Begin(*entry)).await?;
+                        self.send(Event::Begin(*entry)).await?;
                     }
                     (cursor.agent, self.follow(log, cursor.clone()).await?)
                 }
             };
-            if matches!(ask, Ask::Read(..)) {
+            if matches!(ask, Request::Read(..)) {
                 self.broke_off = done.as_ref().err().map(|error| with_causes(error));
             }
             match done {
-                Ok(()) if matches!(ask, Ask::Read(..)) => last_error = None,
+                Ok(()) if matches!(ask, Request::Read(..)) => last_error = None,
                 Ok(()) => {}
                 Err(error) => {
                     let busy_for = if let ReadError::Busy(_, pause) = &error { Some(*pause) } else { None };
@@ -210,13 +210,13 @@ impl Reader {
                         ReadError::Slow(_) => ReadFailure::Slow,
                         error if error.is_nothing() => ReadFailure::Gone,
                         error if error.is_of_recording() => ReadFailure::Recording,
-                        _ => ReadFailure::Way,
+                        _ => ReadFailure::Transport,
                     };
                     if log.failed(&ask, failure) {
                         return Ok((busy(), held_up.unwrap_or(RETRY)));
                     }
                     // Another agent may have capacity.
-                    if busy_for.is_some() && matches!(ask, Ask::Look(..)) {
+                    if busy_for.is_some() && matches!(ask, Request::Probe(..)) {
                         continue;
                     }
                     if error.is_refusal() {
@@ -232,25 +232,25 @@ impl Reader {
         Ok(match last_error {
             Some(error) if self.refused.len() >= settings.agents.len() => (Event::Nothing(with_causes(&error)), RETRY),
             Some(_) if let Some(pause) = held_up => (busy(), pause),
-            _ if self.wanted.in_vain && has_answered && log.knows_none() => (nothing(), RETRY),
+            _ if self.wanted.found_none_before && has_answered && log.knows_none() => (nothing(), RETRY),
             Some(error) if !log.is_reading() => (failed(with_causes(&error)), RETRY),
             _ if let Some(why) = self.broke_off.clone() => (Event::BrokeOff(why), RETRY),
-            _ if log.is_reading() => (Event::End, ASK_AGAIN),
+            _ if log.is_reading() => (Event::End, POLL_INTERVAL),
             _ if log.is_sure_of_none(self.began.elapsed()) => (nothing(), RETRY),
             _ => (failed("no reachable recording continues from the last frame".to_owned()), RETRY),
         })
     }
 
-    async fn tell(&self, event: Event) -> Result<(), Unwanted> {
-        self.to_session.send(event).await.map_err(|_| Unwanted)
+    async fn send(&self, event: Event) -> Result<(), SessionClosed> {
+        self.to_session.send(event).await.map_err(|_| SessionClosed)
     }
 
     /// Fetches the frame index of a piece around `time`.
-    async fn look(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Vec<PieceFrame>, ReadError> {
+    async fn fetch_index(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Vec<PieceFrame>, ReadError> {
         if let Some(segment) = &piece.segment {
             let index = self.agents.index(agent, piece, segment, time).await?;
             let seen = |frame: &crate::segment::Indexed| PieceFrame {
-                mark: Mark { hash: frame.hash, time: frame.ticks },
+                mark: FrameSignature { hash: frame.hash, time: frame.ticks },
                 keyframe: frame.keyframe,
                 wall: Duration::from_millis(frame.wall.0),
                 at: frame.at,
@@ -262,7 +262,7 @@ impl Reader {
         while self.more(&mut answer, &mut samples).await? {
             while let Some(sample) = samples.next() {
                 let unit = self.unit(&samples, sample);
-                let mark = Mark { hash: unit.hash, time: unit.ticks };
+                let mark = FrameSignature { hash: unit.hash, time: unit.ticks };
                 seen.push(PieceFrame { mark, keyframe: unit.keyframe, wall: unit.wall, at: 0 });
             }
         }
@@ -271,7 +271,11 @@ impl Reader {
 
     /// Downloads from `cursor` onwards and sends the frames to the session. The outer error means that the session has
     /// ended.
-    async fn follow(&mut self, log: &mut Log, mut cursor: Cursor) -> Result<Result<(), ReadError>, Unwanted> {
+    async fn follow(
+        &mut self,
+        log: &mut ReadPlanner,
+        mut cursor: Cursor,
+    ) -> Result<Result<(), ReadError>, SessionClosed> {
         let mut answer = match self.agents.follow(&cursor).await {
             Ok(answer) => answer,
             Err(error) if error.is_nothing() && cursor.piece.segment.is_none() => {
@@ -305,9 +309,9 @@ impl Reader {
                 } else {
                     cursor.after = unit.wall;
                     self.progress = Instant::now();
-                    log.passed(Mark { hash: unit.hash, time: unit.ticks }, unit.wall);
+                    log.passed(FrameSignature { hash: unit.hash, time: unit.ticks }, unit.wall);
                 }
-                self.tell(Event::Unit(unit)).await?;
+                self.send(Event::Unit(unit)).await?;
             }
             // Check for errors last, so that frames before a damaged part are still delivered.
             match more {

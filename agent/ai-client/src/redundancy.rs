@@ -19,18 +19,18 @@ use crate::leg_change::{Action, Input, LegChange, Limits, State, Target};
 use crate::spawn;
 
 /// How often the agents are polled for the locations of nodes and legs.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The slower polling interval used while the legs are on different nodes. Each response lists every stream in the
 /// fleet.
-const LOOK_SELDOM: Duration = Duration::from_secs(10);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of nodes tried in turn for the second leg.
-const MOST_HOMES: usize = 4;
+const MAX_HOMES: usize = 4;
 
 /// One agent's view of the distribution nodes and of which node each leg is on.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Places {
+pub(crate) struct Topology {
     /// The nodes in service, each with its RTSP `host:port` and whether it already has the stream.
     nodes: Vec<(NodeId, String, bool)>,
     legs: HashMap<LegId, NodeId>,
@@ -38,32 +38,32 @@ pub(crate) struct Places {
 
 /// Polls the agents for the topology until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Spread {
-    places: watch::Receiver<Arc<Places>>,
+pub(crate) struct TopologyPoller {
+    places: watch::Receiver<Arc<Topology>>,
     rest: watch::Sender<bool>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Spread {
+impl TopologyPoller {
     /// Starts polling. `settings` must name at least one agent.
     pub(crate) fn start(settings: &CheckedConfig, http: reqwest::Client) -> Self {
-        let (tell, places) = watch::channel(Arc::default());
+        let (sender, places) = watch::channel(Arc::default());
         let (rest, mut resting) = watch::channel(false);
         let settings = settings.clone();
         let task = spawn(async move {
             let mut agents: VecDeque<Url> = settings.agents.clone().into();
             loop {
-                match look(&http, &agents[0], &settings).await {
+                match fetch_topology(&http, &agents[0], &settings).await {
                     Ok(found) => {
-                        tell.send_replace(Arc::new(found));
+                        sender.send_replace(Arc::new(found));
                     }
                     Err(why) => {
                         tracing::debug!(why, "cannot get the list of nodes from an agent");
                         agents.rotate_left(1);
                     }
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
-                let _ = tokio::time::timeout(LOOK_SELDOM - LOOK_EVERY, resting.wait_for(|rest| !*rest)).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let _ = tokio::time::timeout(IDLE_POLL_INTERVAL - POLL_INTERVAL, resting.wait_for(|rest| !*rest)).await;
             }
         });
         Self { places, rest, _task: AbortOnDropHandle::new(task) }
@@ -75,20 +75,20 @@ impl Spread {
     }
 
     /// Waits for the next poll result. Returns `None` if there is no poller. Cancel-safe.
-    pub(crate) async fn next(spread: &mut Option<Self>) -> Option<Arc<Places>> {
+    pub(crate) async fn next(spread: &mut Option<Self>) -> Option<Arc<Topology>> {
         let places = &mut spread.as_mut()?.places;
         places.changed().await.ok()?;
         Some(places.borrow_and_update().clone())
     }
 }
 
-async fn look(http: &reqwest::Client, agent: &Url, settings: &CheckedConfig) -> Result<Places, String> {
+async fn fetch_topology(http: &reqwest::Client, agent: &Url, settings: &CheckedConfig) -> Result<Topology, String> {
     let fleet: FleetView = get(http, agent, "fleet").await?;
     let streams: Vec<StreamView> = get(http, agent, "streams").await?;
     Ok(places(&fleet, &streams, settings.stream.as_str()))
 }
 
-fn places(fleet: &FleetView, streams: &[StreamView], stream: &str) -> Places {
+fn places(fleet: &FleetView, streams: &[StreamView], stream: &str) -> Topology {
     let of_stream = || streams.iter().filter(|view| view.stream.name.as_str() == stream);
     let nodes = fleet.members.iter().filter_map(|member| {
         let (facts, load) = (member.facts.as_ref()?, member.load.as_ref()?);
@@ -100,7 +100,7 @@ fn places(fleet: &FleetView, streams: &[StreamView], stream: &str) -> Places {
         serves.then(|| (member.node.clone(), facts.rtsp.clone(), warm))
     });
     let legs = of_stream().flat_map(|view| view.stream.legs.iter().map(|leg| (leg.leg.clone(), view.node.clone())));
-    Places { nodes: nodes.collect(), legs: legs.collect() }
+    Topology { nodes: nodes.collect(), legs: legs.collect() }
 }
 
 /// Presents one or two [`LegChange`] state machines to the session as a single one.
@@ -191,7 +191,7 @@ impl LegChanges {
     }
 
     /// Opens or moves the second leg so that it uses a different node than the first leg.
-    pub(crate) fn spread(&mut self, now: Duration, places: &Places, settings: &CheckedConfig) {
+    pub(crate) fn spread(&mut self, now: Duration, places: &Topology, settings: &CheckedConfig) {
         let Some(first) = self.first.current().and_then(|leg| places.legs.get(leg)) else { return };
         let second = self.second.as_ref().and_then(LegChange::current).and_then(|leg| places.legs.get(leg));
         if second.is_some_and(|second| second != first) {
@@ -222,13 +222,13 @@ impl LegChanges {
 
 /// Returns the nodes for the second leg, excluding `but`. Nodes that already have the stream come first, and a
 /// per-worker rendezvous hash breaks ties.
-fn homes(places: &Places, but: &NodeId, settings: &CheckedConfig) -> VecDeque<Target> {
+fn homes(places: &Topology, but: &NodeId, settings: &CheckedConfig) -> VecDeque<Target> {
     let mut nodes: Vec<_> = places.nodes.iter().filter(|(node, ..)| node != but).collect();
     let key = format!("{}/{}", settings.worker, settings.stream);
     let score = |node: &NodeId| rendezvous_score(&key, node.as_str(), 1.0);
     nodes.sort_by(|a, b| b.2.cmp(&a.2).then(score(&b.0).total_cmp(&score(&a.0))));
     let target = |(node, rtsp, _): &(NodeId, String, bool)| Target::Node { node: node.clone(), rtsp: rtsp.clone() };
-    nodes.into_iter().take(MOST_HOMES).map(target).collect()
+    nodes.into_iter().take(MAX_HOMES).map(target).collect()
 }
 
 #[cfg(test)]
@@ -259,7 +259,7 @@ mod tests {
     const NOW: Duration = Duration::from_secs(1);
 
     /// Performs the pending actions as if every leg succeeded, and returns the targets that were opened.
-    fn carry_out(changes: &mut LegChanges, places: &mut Places) -> Vec<Target> {
+    fn carry_out(changes: &mut LegChanges, places: &mut Topology) -> Vec<Target> {
         let mut opened = Vec::new();
         for action in changes.actions() {
             match action {
@@ -278,9 +278,9 @@ mod tests {
     }
 
     #[test]
-    fn the_second_leg_goes_to_another_node_and_leaves_when_the_first_comes_there() {
+    fn second_leg_avoids_the_first_legs_node() {
         let limits = Limits { via: crate::config::Via::Direct, leg_timeout: NOW, cover_timeout: NOW };
-        let mut places = Places {
+        let mut places = Topology {
             nodes: ["d1", "d2", "d3"].map(|name| (node(name), format!("{name}:8554"), name == "d3")).to_vec(),
             legs: HashMap::new(),
         };
@@ -319,18 +319,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn agents_are_asked_seldom_while_the_legs_are_apart_and_at_once_when_they_are_not() {
+    async fn polling_slows_down_only_while_legs_are_apart() {
         // Another test may already have installed the provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let agent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = Url::parse(&format!("http://{}", agent.local_addr().expect("bound"))).expect("valid");
-        let spread = Spread::start(&CheckedConfig { agents: vec![url], ..settings() }, reqwest::Client::new());
+        let spread = TopologyPoller::start(&CheckedConfig { agents: vec![url], ..settings() }, reqwest::Client::new());
         spread.rest(true);
         drop(agent.accept().await.expect("asked"));
-        let again = tokio::time::timeout(3 * LOOK_EVERY, agent.accept()).await;
+        let again = tokio::time::timeout(3 * POLL_INTERVAL, agent.accept()).await;
         assert!(again.is_err(), "asked again");
         spread.rest(false);
-        let asked = tokio::time::timeout(LOOK_SELDOM / 2, agent.accept()).await;
+        let asked = tokio::time::timeout(IDLE_POLL_INTERVAL / 2, agent.accept()).await;
         assert!(asked.is_ok(), "not asked");
     }
 }

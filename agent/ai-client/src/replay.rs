@@ -5,30 +5,30 @@ use std::time::Duration;
 
 use crate::ReplayStatus;
 use crate::assembly::Assembly;
+use crate::catch_up::CatchUp;
 use crate::config::CheckedConfig;
 use crate::playback::{Event, Reading, Wanted};
-use crate::race::Race;
 
 /// The replay rate is reported only after the replay has run this long.
 const RATE_AFTER: Duration = Duration::from_millis(200);
 
 /// A replay is abandoned this much before its timeout, so that held frames reach the application within the timeout.
-const HANDED_OVER_WITHIN: Duration = Duration::from_millis(100);
+const DELIVERY_MARGIN: Duration = Duration::from_millis(100);
 
 /// After the camera has been silent this long, the timeout is suspended, because nothing is being recorded either.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 /// The upper limit on a silence allowance derived from frame timestamps, which can be arbitrary.
-const LONGEST_SILENCE: Duration = Duration::from_secs(120);
+const MAX_SILENCE: Duration = Duration::from_secs(120);
 
 /// The shortened timeout that applies if the previous replay found no recording.
-const BRIEFLY: Duration = Duration::from_secs(1);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the shortened timeout stays in effect.
-const REMEMBERED: Duration = Duration::from_secs(600);
+const SHORT_TIMEOUT_PERIOD: Duration = Duration::from_secs(600);
 
 /// How long to keep retrying busy agents before giving up on the frames. Recordings are kept for several minutes.
-const LONGEST_BUSY: Duration = Duration::from_secs(120);
+const MAX_BUSY_WAIT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Replay {
     settings: CheckedConfig,
@@ -42,11 +42,11 @@ pub(crate) struct Replay {
     at_end: bool,
     /// The time since which the agents have been busy.
     busy_since: Option<Duration>,
-    race: Race,
+    catch_up: CatchUp,
     /// True if no agent knows of any recording.
     unknown: bool,
     /// The last time a replay was abandoned because there was no recording.
-    in_vain: Option<Duration>,
+    found_none: Option<Duration>,
     waited: bool,
     /// The number of held live frames, and the time at which that number last changed.
     held: (usize, Duration),
@@ -68,9 +68,9 @@ impl Replay {
             progress: Duration::ZERO,
             at_end: false,
             busy_since: None,
-            race: Race::default(),
+            catch_up: CatchUp::default(),
             unknown: false,
-            in_vain: None,
+            found_none: None,
             waited: false,
             held: (0, Duration::ZERO),
             silence: Duration::ZERO,
@@ -88,7 +88,7 @@ impl Replay {
     pub(crate) fn apply(&mut self, now: Duration, event: Event, assembly: &mut Assembly) {
         self.unknown = matches!(event, Event::Unknown(_) | Event::Nothing(_));
         if !self.unknown {
-            self.in_vain = None;
+            self.found_none = None;
         }
         match event {
             Event::Begin(entry) => {
@@ -111,7 +111,7 @@ impl Replay {
             }
             Event::Busy(why) => {
                 assembly.splice.promise();
-                if now.saturating_sub(*self.busy_since.get_or_insert(now)) < LONGEST_BUSY {
+                if now.saturating_sub(*self.busy_since.get_or_insert(now)) < MAX_BUSY_WAIT {
                     self.progress = now;
                 }
                 self.note_error(why);
@@ -124,12 +124,12 @@ impl Replay {
             }
         }
         if let Some(reading) = &self.reading {
-            reading.go_on(assembly.splice.need());
+            reading.request(assembly.splice.need());
         }
     }
 
     /// Starts and stops reading as needed, and abandons a replay that takes too long.
-    pub(crate) fn tend(&mut self, now: Duration, assembly: &mut Assembly) {
+    pub(crate) fn update(&mut self, now: Duration, assembly: &mut Assembly) {
         let passed = now.saturating_sub(std::mem::replace(&mut self.now, now));
         if !assembly.splice.wants_recording() {
             if self.reading.take().is_some() {
@@ -147,7 +147,7 @@ impl Replay {
             self.progress = now;
         }
         if waits != self.waited || self.began.is_none() || self.at_end || self.busy_since.is_some() {
-            self.race.begin(now, assembly.backlog(), assembly.splice.replayed);
+            self.catch_up.begin(now, assembly.backlog(), assembly.splice.replayed);
         }
         if waits != self.waited || self.began.is_none() {
             (self.waited, self.progress, self.silence) = (waits, now, Duration::ZERO);
@@ -155,12 +155,11 @@ impl Replay {
         if assembly.splice.held() != self.held.0 {
             self.held = (assembly.splice.held(), now);
         }
-        let in_vain = self.in_vain.is_some_and(|at| now.saturating_sub(at) < REMEMBERED);
+        let found_none = self.found_none.is_some_and(|at| now.saturating_sub(at) < SHORT_TIMEOUT_PERIOD);
         let silent = self.held.0 > 0 && now.saturating_sub(self.held.1) >= SILENT_AFTER;
         // MediaMTX writes a frame two frames late, and some cameras send only three frames per minute.
-        let longest_silence =
-            || self.settings.given.recording_timeout.max((assembly.interval() * 5).min(LONGEST_SILENCE));
-        if silent && !in_vain && self.silence < longest_silence() {
+        let longest_silence = || self.settings.given.recording_timeout.max((assembly.interval() * 5).min(MAX_SILENCE));
+        if silent && !found_none && self.silence < longest_silence() {
             self.silence += passed;
             self.progress += passed;
         }
@@ -171,26 +170,26 @@ impl Replay {
             self.frames = assembly.splice.replayed;
             self.began = Some((now, assembly.backlog()));
             (self.at_end, self.unknown) = (false, false);
-            let wanted = Wanted { in_vain, ..wanted };
+            let wanted = Wanted { found_none_before: found_none, ..wanted };
             self.reading = Some(Reading::start(&self.settings, self.http.clone(), wanted, need));
         }
         if let Some(reading) = &self.reading {
             reading.hurry(waits);
         }
-        self.race.look(now, passed, assembly.backlog(), self.frames, assembly.waiting() > 0);
-        if waits && self.race.is_hopeless() {
+        self.catch_up.update(now, passed, assembly.backlog(), self.frames, assembly.waiting() > 0);
+        if waits && self.catch_up.is_too_slow() {
             self.note_error("the recording arrives more slowly than the live stream".to_owned());
             return self.give_up(assembly);
         }
-        let patience = self.settings.given.recording_timeout.min(if in_vain { BRIEFLY } else { Duration::MAX });
-        if waits && now.saturating_sub(self.progress) >= patience.saturating_sub(HANDED_OVER_WITHIN) {
+        let timeout = self.settings.given.recording_timeout.min(if found_none { SHORT_TIMEOUT } else { Duration::MAX });
+        if waits && now.saturating_sub(self.progress) >= timeout.saturating_sub(DELIVERY_MARGIN) {
             self.give_up(assembly);
         }
     }
 
     /// Returns whether the replay is catching up with the live stream.
     pub(crate) const fn gains(&self) -> bool {
-        !self.race.is_lost()
+        !self.catch_up.is_falling_behind()
     }
 
     pub(crate) fn status(&self, assembly: Option<&Assembly>) -> Option<ReplayStatus> {
@@ -233,7 +232,7 @@ impl Replay {
         self.reading = None;
         (self.began, self.busy_since, self.waited) = (None, None, false);
         if std::mem::take(&mut self.unknown) {
-            self.in_vain = Some(self.now);
+            self.found_none = Some(self.now);
         }
     }
 }

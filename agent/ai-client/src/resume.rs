@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use crate::frame::{Discontinuity, DiscontinuityKind};
 
-pub(crate) use frames::{Entry, HandedOver, Live, Need, Out, Recorded};
+pub(crate) use frames::{DeliveredFrame, Entry, Live, Need, Out, Recorded};
 use take::Take;
 
 /// The number of delivered frames remembered for locating the position in a recording.
@@ -37,7 +37,7 @@ const COMPARED: usize = 256;
 
 /// The number of content hashes remembered for detecting repeated frames. This is usually 40 seconds, and keyframes can
 /// be ten seconds apart.
-const PICTURES: usize = 1024;
+const HASH_HISTORY: usize = 1024;
 
 /// Rounding can make two timestamps of the same frame differ by up to 1/`ROUNDING` of a second.
 pub(crate) const ROUNDING: u32 = 1000;
@@ -57,7 +57,7 @@ impl<T> Waiting<T> {
 /// A recorded frame that has been placed on the output timeline but not delivered yet.
 #[derive(Debug)]
 struct Located<T> {
-    known: HandedOver,
+    known: DeliveredFrame,
     /// True if frames are missing before this frame.
     missing: bool,
     /// The capture time, by the recording node's clock.
@@ -89,7 +89,7 @@ struct Filling<T> {
     at_end: Option<u64>,
     /// True if the recording just reached its end and had grown since the previous time. Its last frames are then
     /// current, whatever the clocks say.
-    is_of_now: bool,
+    is_current: bool,
     /// If true, live frames are dropped as they arrive.
     skips_live: bool,
     /// The losses that the stitch reported among the dropped live frames.
@@ -106,13 +106,13 @@ pub(crate) struct Splice<T> {
     clock_rate: f64,
     /// [`ROUNDING`] in ticks.
     rounding: i64,
-    tail: VecDeque<HandedOver>,
+    tail: VecDeque<DeliveredFrame>,
     /// The content hashes of recently delivered frames, oldest first.
-    pictures: VecDeque<u64>,
+    hashes: VecDeque<u64>,
     /// The offset added to the timestamps of live frames.
     shift: i64,
     /// The unshifted timestamps and arrival times of recent live frames.
-    came: VecDeque<(i64, Duration)>,
+    arrivals: VecDeque<(i64, Duration)>,
     /// True if no live frame has arrived since the last leg was lost.
     is_without_legs: bool,
     filling: Option<Filling<T>>,
@@ -152,9 +152,9 @@ impl<T> Splice<T> {
             clock_rate: f64::from(clock_rate.max(1)),
             rounding: i64::from(clock_rate / ROUNDING).max(1),
             tail: VecDeque::with_capacity(TAIL),
-            pictures: VecDeque::new(),
+            hashes: VecDeque::new(),
             shift: 0,
-            came: VecDeque::new(),
+            arrivals: VecDeque::new(),
             is_without_legs: false,
             filling: None,
             fillings: 0,
@@ -168,7 +168,7 @@ impl<T> Splice<T> {
     }
 
     /// Resumes after `tail`, the frames that an earlier run delivered, oldest first.
-    pub(crate) fn resume(&mut self, tail: impl IntoIterator<Item = HandedOver>) {
+    pub(crate) fn resume(&mut self, tail: impl IntoIterator<Item = DeliveredFrame>) {
         tail.into_iter().for_each(|known| self.remember(known));
         self.begin_filling(|number| {
             // Assume that a recording exists until an agent says otherwise. The missed frames matter more than those
@@ -213,7 +213,7 @@ impl<T> Splice<T> {
     pub(crate) fn need(&self) -> Option<Need> {
         let filling = self.filling.as_ref().filter(|_| self.wants_recording())?;
         let tail = self.tail.iter().chain(filling.ahead.iter().map(|ahead| &ahead.known)).copied().collect();
-        let repeating = repeating(self.pictures.iter().copied());
+        let repeating = repeating(self.hashes.iter().copied());
         let waits = !self.held.is_empty();
         Some(Need { filling: filling.number, tail, repeating, fresh_decoder: filling.fresh_decoder, waits })
     }
@@ -224,7 +224,7 @@ impl<T> Splice<T> {
         match self.filling.take_if(|filling| filling.met) {
             // The live frames were still catching up with the recording, so go back to reading the recording.
             Some(Filling { gap, frames, skipped, .. }) => {
-                self.made_up_for(gap, skipped);
+                self.count_repaired(gap, skipped);
                 self.given_before += self.held.len() as u64;
                 self.held.clear();
                 self.begin_filling(|number| Filling { restarted: true, frames, ..Filling::new(number, None) });
@@ -238,7 +238,7 @@ impl<T> Splice<T> {
 
     /// Called after the recording has advanced. If it has reached the frames of a leg that is now lost, reading
     /// continues after them.
-    fn go_on(&mut self) {
+    fn advance(&mut self) {
         self.join();
         if self.is_without_legs {
             self.lost_legs();
@@ -264,9 +264,9 @@ impl<T> Splice<T> {
     /// Adds the next live frame.
     pub(crate) fn live(&mut self, live: Live<T>) {
         self.is_without_legs = false;
-        self.came.push_back((live.time, live.received));
-        if self.came.len() > COMPARED {
-            self.came.pop_front();
+        self.arrivals.push_back((live.time, live.received));
+        if self.arrivals.len() > COMPARED {
+            self.arrivals.pop_front();
         }
         if self.filling.is_none() {
             return self.give_live(live);
@@ -314,7 +314,7 @@ impl<T> Splice<T> {
     /// Stops dropping live frames and holds them again.
     pub(crate) fn hold_live(&mut self) {
         if let Some(filling) = &mut self.filling {
-            (filling.skips_live, filling.promised, filling.is_of_now) = (false, false, false);
+            (filling.skips_live, filling.promised, filling.is_current) = (false, false, false);
         }
     }
 
@@ -323,9 +323,9 @@ impl<T> Splice<T> {
         self.hold_live();
         let Some(filling) = &mut self.filling else { return };
         let given = filling.frames + filling.ahead.len() as u64;
-        filling.is_of_now = filling.at_end.replace(given).is_some_and(|before| before < given);
-        if filling.is_of_now {
-            self.go_on();
+        filling.is_current = filling.at_end.replace(given).is_some_and(|before| before < given);
+        if filling.is_current {
+            self.advance();
         }
     }
 
@@ -347,20 +347,20 @@ impl<T> Splice<T> {
         }
     }
 
-    fn remember(&mut self, known: HandedOver) {
+    fn remember(&mut self, known: DeliveredFrame) {
         self.tail.push_back(known);
         if self.tail.len() > TAIL {
             self.tail.pop_front();
         }
-        self.pictures.push_back(known.hash);
-        if self.pictures.len() > PICTURES {
-            self.pictures.pop_front();
+        self.hashes.push_back(known.hash);
+        if self.hashes.len() > HASH_HISTORY {
+            self.hashes.pop_front();
         }
     }
 
     fn give_live(&mut self, live: Live<T>) {
         let time = live.time + self.shift;
-        let known = HandedOver { hash: live.hash, time, wall: live.wall };
+        let known = DeliveredFrame { hash: live.hash, time, wall: live.wall };
         self.remember(known);
         self.out.push_back(Out::Live { known, frame: live.frame });
     }
@@ -379,7 +379,7 @@ impl<T> Filling<T> {
             abandoned: false,
             promised: false,
             at_end: None,
-            is_of_now: false,
+            is_current: false,
             skips_live: false,
             skipped: Undecided::default(),
             take: None,
@@ -396,7 +396,7 @@ pub(crate) fn repeating(hashes: impl Iterator<Item = u64>) -> Vec<u64> {
 
 /// Returns the offset in ticks from Unix time to the frames' timestamps. It uses the median, because some timestamps
 /// are hours off.
-pub(crate) fn zero(frames: impl Iterator<Item = (i64, Duration)>, clock_rate: f64) -> i64 {
+pub(crate) fn timestamp_offset(frames: impl Iterator<Item = (i64, Duration)>, clock_rate: f64) -> i64 {
     let mut zeros: Vec<i64> = frames.map(|(time, wall)| time - (wall.as_secs_f64() * clock_rate) as i64).collect();
     zeros.sort_unstable();
     zeros.get(zeros.len() / 2).copied().unwrap_or(0)

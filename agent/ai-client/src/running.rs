@@ -15,7 +15,7 @@ pub(crate) struct Running {
     pub key: LegKey,
     pub leg: Leg,
     /// The time of the last packet or sender report, or the opening time if nothing has arrived.
-    pub heard: Duration,
+    pub last_seen: Duration,
     /// True once a media packet has arrived.
     pub flowing: bool,
 }

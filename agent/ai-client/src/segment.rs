@@ -13,7 +13,7 @@ use crate::packets;
 pub use cut::Cut;
 
 /// An upper bound on the size of a file's header, which is everything before the first fragment.
-pub const LONGEST_HEAD: usize = 64 << 10;
+pub const MAX_HEAD_BYTES: usize = 64 << 10;
 
 /// The number of bytes read from disk at a time.
 const PIECE: usize = 1 << 20;

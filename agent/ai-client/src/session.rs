@@ -23,15 +23,15 @@ use crate::leg::{Leg, LegError, LegItem};
 use crate::leg_change::{Action, Input, Limits, State, Target};
 use crate::outage::Outage;
 use crate::playback;
-use crate::redundancy::{LegChanges, Places, Spread};
+use crate::redundancy::{LegChanges, Topology, TopologyPoller};
 use crate::replay::Replay;
 use crate::running::{Running, next_item};
 use crate::{Error, Status};
 
 mod legs;
-mod telling;
+mod reporting;
 
-use telling::Moved;
+use reporting::Moved;
 
 /// The stitch needs a tick about ten times per second to apply its timeouts.
 const TICK: Duration = Duration::from_millis(100);
@@ -75,7 +75,7 @@ pub(crate) struct Session {
     /// Reads recordings to fill gaps.
     replay: Replay,
     /// Finds nodes for the second leg. `None` without redundancy.
-    spread: Option<Spread>,
+    spread: Option<TopologyPoller>,
     resuming: Option<Resuming>,
     /// The time of the last tick.
     ticked: Duration,
@@ -85,7 +85,7 @@ pub(crate) struct Session {
     /// The longest expected pause between the camera's frames.
     longest_pause: Duration,
     /// Tracks the items that the application has not read yet.
-    unread: lag::Waiting,
+    unread: lag::LagTracker,
     /// True once a failure to open the stream has been logged.
     warned: bool,
     /// The number of consecutive authentication failures. It matters only before the stream has opened.
@@ -107,7 +107,7 @@ enum Step {
     Packet(usize, Option<Result<LegItem, LegError>>),
     Recording(playback::Event),
     Superseded(CheckpointError),
-    Places(Arc<Places>),
+    Places(Arc<Topology>),
     Owner,
     Tick,
     Stop,
@@ -130,7 +130,7 @@ impl Session {
         Self {
             started: Instant::now(),
             leg_changes,
-            spread: (settings.given.redundancy == 2).then(|| Spread::start(&settings, http.clone())),
+            spread: (settings.given.redundancy == 2).then(|| TopologyPoller::start(&settings, http.clone())),
             assembly: None,
             legs: Vec::new(),
             opening: JoinSet::new(),
@@ -144,7 +144,7 @@ impl Session {
             away_since: Some(Duration::ZERO),
             outage: Outage::default(),
             longest_pause: settings.given.silence_timeout,
-            unread: lag::Waiting::new(settings.stream.to_string(), lag),
+            unread: lag::LagTracker::new(settings.stream.to_string(), lag),
             warned: false,
             refusals: 0,
             fatal: None,
@@ -164,7 +164,7 @@ impl Session {
         let mut timer = pin!(tokio::time::sleep(next_tick));
         loop {
             self.settle();
-            if let Some(error) = self.verdict() {
+            if let Some(error) = self.terminal_error() {
                 self.give_up(error).await;
                 break;
             }
@@ -217,7 +217,7 @@ impl Session {
             biased;
             _ = &mut *stop => Step::Stop,
             Some(error) = superseded(&mut self.resuming) => Step::Superseded(error),
-            Some(places) = Spread::next(&mut self.spread) => Step::Places(places),
+            Some(places) = TopologyPoller::next(&mut self.spread) => Step::Places(places),
             Some(()) = Follow::changed(&mut self.settings.given.follow) => Step::Owner,
             Some(event) = events.recv() => Step::Event(event),
             Some(done) = self.opening.join_next(), if !self.opening.is_empty() => match done {
@@ -290,7 +290,7 @@ impl Session {
         }
         // Any items still queued are now waiting for the application.
         if let Some(assembly) = &mut self.assembly {
-            self.replay.tend(now, assembly);
+            self.replay.update(now, assembly);
         }
         self.publish(now);
     }
@@ -320,17 +320,17 @@ impl Session {
     }
 
     /// Returns the error that ends the stream, if there is one.
-    fn verdict(&mut self) -> Option<Error> {
+    fn terminal_error(&mut self) -> Option<Error> {
         if let Some(fatal) = self.fatal.take() {
             return Some(fatal);
         }
         let away = self.now().saturating_sub(self.away_since?);
         let why = || self.leg_changes.last_errors();
         // The assembly exists once a server has started playing.
-        let patience =
+        let timeout =
             self.settings.given.open_timeout.saturating_mul(self.assembly.as_ref().map_or(1, |_| SLOW_CAMERA));
         match (&self.ready, self.settings.given.give_up_after) {
-            (Some(_), _) if away >= patience => Some(Error::NotOpened { after: away, why: why() }),
+            (Some(_), _) if away >= timeout => Some(Error::NotOpened { after: away, why: why() }),
             (None, Some(limit)) if away >= limit => Some(Error::Gone { after: away, why: why() }),
             _ => None,
         }
@@ -390,7 +390,7 @@ async fn superseded(resuming: &mut Option<Resuming>) -> Option<CheckpointError> 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_leg_says_that_its_worker_tells_how_it_fares() {
+    fn leg_ids_advertise_worker_records() {
         let (one, other) = (super::fresh_leg_id(), super::fresh_leg_id());
         assert!(one.has_record() && other.has_record() && one != other, "{one} {other}");
         let before = mtxfleet_wire::LegId::new(uuid::Uuid::new_v4().to_string()).expect("valid");

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::lock;
 
 /// The timeout for each connection step and each response.
-const ANSWER: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After a failed connection attempt, requests fail immediately for this long.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -48,13 +48,13 @@ struct Lent {
 
 impl SharedRedis {
     /// Returns the shared connection for `settings_hash`, creating it if necessary.
-    pub(crate) fn new(led_by: u64, redis: Redis, key: String) -> Self {
+    pub(crate) fn new(settings_hash: u64, redis: Redis, key: String) -> Self {
         let mut all = lock(&ALL);
         all.retain(|(_, known)| known.strong_count() > 0);
-        let known = all.iter().find(|(by, _)| *by == led_by).and_then(|(_, known)| known.upgrade());
+        let known = all.iter().find(|(by, _)| *by == settings_hash).and_then(|(_, known)| known.upgrade());
         Self(known.unwrap_or_else(|| {
             let new = Arc::new(Server { redis, key, state: tokio::sync::Mutex::default() });
-            all.push((led_by, Arc::downgrade(&new)));
+            all.push((settings_hash, Arc::downgrade(&new)));
             new
         }))
     }
@@ -102,9 +102,9 @@ impl SharedRedis {
         {
             return Err(why.clone());
         }
-        match self.0.redis.connect(&self.0.key, ANSWER).await {
+        match self.0.redis.connect(&self.0.key, TIMEOUT).await {
             Ok(mut connection) => {
-                connection.set_response_timeout(ANSWER);
+                connection.set_response_timeout(TIMEOUT);
                 let lent = Lent { connection, mark: Arc::default() };
                 state.lent = Some(lent.clone());
                 Ok(lent)
@@ -128,22 +128,22 @@ impl SharedRedis {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use mtxfleet_tests::lab::address::Loopback;
-    use mtxfleet_tests::lab::programs;
-    use mtxfleet_tests::lab::redis::{Keeps, Redis};
+    use mtxfleet_tests::cluster::address::Loopback;
+    use mtxfleet_tests::cluster::programs;
+    use mtxfleet_tests::cluster::redis::{Persistence, Redis};
     use mtxfleet_tests::notes;
 
     use crate::StreamConfig;
     use crate::config::CheckedConfig;
 
     /// Starts a Redis server. If redis-server is not installed, reports the test as skipped and returns `None`.
-    pub(crate) async fn a_redis(what: &str) -> Option<(Redis, tempfile::TempDir)> {
+    pub(crate) async fn start_redis(what: &str) -> Option<(Redis, tempfile::TempDir)> {
         if let Err(error) = programs::find("redis-server") {
             notes::skipped(what, &format!("{error:#}"));
             return None;
         }
         let folder = tempfile::tempdir().expect("a folder");
-        let redis = Redis::start(&mut Loopback::next(), Keeps::Nothing, folder.path(), folder.path()).await;
+        let redis = Redis::start(&mut Loopback::next(), Persistence::Nothing, folder.path(), folder.path()).await;
         Some((redis.expect("it starts"), folder))
     }
 
@@ -158,13 +158,13 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn all_streams_of_a_process_share_one_connection_and_get_another_when_it_is_cut() {
-        let Some((redis, _folder)) = a_redis("one connection to Redis for all streams").await else { return };
+    async fn streams_share_one_connection_and_reconnect() {
+        let Some((redis, _folder)) = start_redis("one connection to Redis for all streams").await else { return };
         let mut other = redis.connect().await.expect("it answers");
         let mut accepted = async || -> u64 {
             let info: String = redis::cmd("INFO").arg("stats").query_async(&mut other).await.expect("INFO");
-            let figure = info.lines().find_map(|line| line.strip_prefix("total_connections_received:"));
-            figure.expect("the statistic is present").trim().parse().expect("a number")
+            let count = info.lines().find_map(|line| line.strip_prefix("total_connections_received:"));
+            count.expect("the statistic is present").trim().parse().expect("a number")
         };
         let before = accepted().await;
         let streams = ["cam1", "cam2", "cam3"].map(|stream| settings(stream, &redis));

@@ -5,20 +5,20 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use mtxfleet_wire::{DrainNotice, EventKind, FleetEvent, LegNotice, MoveOrder, StreamName, WorkerId, WorkerRecord};
+use mtxfleet_wire::{DrainNotice, EventKind, FleetEvent, LegNotice, MoveCommand, StreamName, WorkerId, WorkerRecord};
 use tokio::sync::{mpsc, watch};
 
 use crate::config::CheckedConfig;
 use crate::leg_change::State;
-use crate::uplink::{Figures, tell_records};
-use crate::vouching::Vouching;
+use crate::uplink::{StatusSource, send_records};
+use crate::verification::TargetVerifier;
 use crate::{lock, notices};
 
 /// The capacity of the event queues from Redis and from agents.
 const QUEUE: usize = 64;
 
 /// How often a feed checks whether any stream still uses it.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The active feeds, keyed by [`CheckedConfig::connection_key`].
 static FEEDS: Mutex<Vec<(u64, Weak<Feed>)>> = Mutex::new(Vec::new());
@@ -38,56 +38,61 @@ struct Feed {
 struct Listener {
     worker: WorkerId,
     stream: StreamName,
-    figures: Figures,
+    status_source: StatusSource,
     events: mpsc::Sender<FleetEvent>,
 }
 
 /// Subscribes a stream to fleet events and reports its status to the fleet, until the receiver is dropped.
-pub(crate) fn join(settings: &CheckedConfig, http: &reqwest::Client, figures: Figures) -> mpsc::Receiver<FleetEvent> {
+pub(crate) fn join(
+    settings: &CheckedConfig,
+    http: &reqwest::Client,
+    status_source: StatusSource,
+) -> mpsc::Receiver<FleetEvent> {
     // Leave room for a full feed queue while the stream is still handling the previous one.
-    let (events, heard) = mpsc::channel(2 * QUEUE);
+    let (events, receiver) = mpsc::channel(2 * QUEUE);
     let (worker, stream) = (settings.worker.clone(), settings.stream.clone());
-    let listener = Listener { worker, stream, figures, events };
+    let listener = Listener { worker, stream, status_source, events };
     let mut feeds = lock(&FEEDS);
     feeds.retain(|(_, feed)| feed.strong_count() > 0);
     let runtime = Some(tokio::runtime::Handle::current().id());
-    let mut alike = feeds.iter().filter(|(key, _)| *key == settings.speaks_by).filter_map(|(_, feed)| feed.upgrade());
+    let mut alike =
+        feeds.iter().filter(|(key, _)| *key == settings.connection_key).filter_map(|(_, feed)| feed.upgrade());
     let known = alike.find(|feed| feed.runtime == runtime);
     if let Some(feed) = known {
         feed.add(listener);
-        return heard;
+        return receiver;
     }
     let feed = Arc::new(Feed { runtime, ..Feed::default() });
     feed.add(listener);
-    feeds.push((settings.speaks_by, Arc::downgrade(&feed)));
+    feeds.push((settings.connection_key, Arc::downgrade(&feed)));
     tokio::spawn(follow(feed, settings.clone(), http.clone()));
-    heard
+    receiver
 }
 
 async fn follow(feed: Arc<Feed>, settings: CheckedConfig, http: reqwest::Client) {
     let (from_redis, mut by_redis) = mpsc::channel(QUEUE);
     let (from_agents, mut by_agent) = mpsc::channel(QUEUE);
-    let mut vouching = Vouching::new(&settings, &http);
+    let mut verifier = TargetVerifier::new(&settings, &http);
     let ordering = async {
         while let Some(event) = by_redis.recv().await {
-            feed.tell_if_vouched_for(event, &mut vouching).await;
+            feed.verify_and_dispatch(event, &mut verifier).await;
         }
     };
     let passing_on = async {
         while let Some(event) = by_agent.recv().await {
-            feed.tell(&event);
+            feed.dispatch(&event);
         }
     };
     // Run these concurrently, because verifying a command with the agents can be slow.
     let working = futures::future::join4(
         notices::run(&settings, &http, feed.workers.subscribe(), from_redis, from_agents),
-        tell_records(settings.clone(), http.clone(), || feed.records()),
+        send_records(settings.clone(), http.clone(), || feed.records()),
         ordering,
         passing_on,
     );
     let needed = async {
-        while !feed.is_left() {
-            tokio::time::sleep(LOOK_EVERY).await;
+        while !feed.is_unused() {
+            tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -103,7 +108,7 @@ impl Feed {
         self.workers.send_if_modified(|workers| workers.insert(worker));
     }
 
-    fn tell(&self, event: &FleetEvent) {
+    fn dispatch(&self, event: &FleetEvent) {
         for listener in &*lock(&self.listeners) {
             if let Some(event) = event_for(event, &listener.worker, &listener.stream) {
                 // A listener with a full queue is stuck and misses the event.
@@ -114,20 +119,20 @@ impl Feed {
 
     /// Dispatches an event from Redis, verifying the targets of move commands first. A notice is dispatched immediately
     /// and starts the lookup, so that the result is ready when the command arrives.
-    async fn tell_if_vouched_for(&self, mut event: FleetEvent, vouching: &mut Vouching) {
+    async fn verify_and_dispatch(&self, mut event: FleetEvent, verifier: &mut TargetVerifier) {
         match &mut event.what {
             EventKind::DrainNotice(notice) => {
                 let ours = self.ours(std::mem::take(&mut notice.legs));
                 notice.legs.clone_from(&ours);
-                self.tell(&event);
-                vouching.look(&ours).await;
+                self.dispatch(&event);
+                verifier.refresh(&ours).await;
             }
             EventKind::DrainMove(order) => {
                 order.legs = self.ours(std::mem::take(&mut order.legs));
-                vouching.check(&mut order.legs).await;
-                self.tell(&event);
+                verifier.check(&mut order.legs).await;
+                self.dispatch(&event);
             }
-            _ => self.tell(&event),
+            _ => self.dispatch(&event),
         }
     }
 
@@ -141,13 +146,13 @@ impl Feed {
     fn records(&self) -> Vec<WorkerRecord> {
         let listeners = lock(&self.listeners);
         // A closed stream has already deleted its record.
-        let open = listeners.iter().filter(|listener| listener.figures.status.borrow().state != State::Closed);
-        open.map(|listener| listener.figures.record(&listener.worker, &listener.stream)).collect()
+        let open = listeners.iter().filter(|listener| listener.status_source.status.borrow().state != State::Closed);
+        open.map(|listener| listener.status_source.record(&listener.worker, &listener.stream)).collect()
     }
 
     /// Removes closed listeners and returns whether none are left. It holds the same lock as `join`, so no stream can
     /// join a feed that is ending.
-    fn is_left(&self) -> bool {
+    fn is_unused(&self) -> bool {
         let mut feeds = lock(&FEEDS);
         let mut listeners = lock(&self.listeners);
         listeners.retain(|listener| !listener.events.is_closed());
@@ -176,7 +181,7 @@ fn event_for(event: &FleetEvent, worker: &WorkerId, stream: &StreamName) -> Opti
             deadline: notice.deadline,
             legs: ours(&notice.legs),
         }),
-        EventKind::DrainMove(order) => EventKind::DrainMove(MoveOrder {
+        EventKind::DrainMove(order) => EventKind::DrainMove(MoveCommand {
             drain: order.drain.clone(),
             node: order.node.clone(),
             legs: ours(&order.legs),
@@ -195,14 +200,14 @@ mod tests {
     use axum::extract::RawQuery;
     use axum::http::HeaderMap;
     use futures::StreamExt as _;
-    use mtxfleet_wire::{DrainId, EventId, LegId, NodeId, SCHEMA, ToldRecords, UnixMillis};
+    use mtxfleet_wire::{DrainId, EventId, LegId, NodeId, ReportedRecords, SCHEMA, UnixMillis};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
     use crate::{Lag, Status, StreamConfig};
 
-    fn figures() -> Figures {
-        Figures { status: watch::channel(Status::opening()).1, lag: watch::channel(Lag::default()).1 }
+    fn status_source() -> StatusSource {
+        StatusSource { status: watch::channel(Status::opening()).1, lag: watch::channel(Lag::default()).1 }
     }
 
     fn notice(legs: &[(&str, &str)]) -> FleetEvent {
@@ -230,17 +235,17 @@ mod tests {
 
     /// Uses a mock agent that sends one drain notice to each client and counts the clients.
     #[tokio::test]
-    async fn a_hundred_streams_take_one_connection_and_each_hears_of_itself() {
+    async fn streams_share_one_connection_and_receive_their_own_legs() {
         let agent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", agent.local_addr().expect("bound"));
         let (came, mut clients) = mpsc::unbounded_channel();
-        let (tell, told) = tokio::sync::watch::channel(false);
+        let (trigger, receiver) = tokio::sync::watch::channel(false);
         let names: Vec<String> = (0..100).map(|number| format!("cam{number}")).collect();
         let all: Vec<(&str, &str)> = names.iter().map(|name| ("w", name.as_str())).collect();
         let event = serde_json::to_string(&notice(&all)).expect("JSON");
         tokio::spawn(async move {
             while let Ok((mut client, _)) = agent.accept().await {
-                let (came, mut told, event) = (came.clone(), told.clone(), event.clone());
+                let (came, mut receiver, event) = (came.clone(), receiver.clone(), event.clone());
                 tokio::spawn(async move {
                     let mut asked = [0; 1024];
                     let _ = client.read(&mut asked).await;
@@ -250,7 +255,7 @@ mod tests {
                     let head = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n: hello\n\n";
                     let _ = client.write_all(head.as_bytes()).await;
                     let _ = came.send(());
-                    let _ = told.wait_for(|told| *told).await;
+                    let _ = receiver.wait_for(|receiver| *receiver).await;
                     let _ = client.write_all(format!("id: e1\ndata: {event}\n\n").as_bytes()).await;
                     // Keep the connection open until the client closes it.
                     let _ = client.read(&mut asked).await;
@@ -264,14 +269,16 @@ mod tests {
             let config =
                 StreamConfig { agents: vec![url.clone()], ..StreamConfig::new(name, "w", "rtsp://127.0.0.1", "lab") };
             let settings = CheckedConfig::try_from(config).expect("valid");
-            key = settings.speaks_by;
-            streams.push(join(&settings, &http, figures()));
+            key = settings.connection_key;
+            streams.push(join(&settings, &http, status_source()));
         }
         clients.recv().await.expect("one comes");
-        tell.send_replace(true);
-        for (name, heard) in names.iter().zip(&mut streams) {
-            let event =
-                tokio::time::timeout(Duration::from_secs(20), heard.recv()).await.expect("in time").expect("an event");
+        trigger.send_replace(true);
+        for (name, receiver) in names.iter().zip(&mut streams) {
+            let event = tokio::time::timeout(Duration::from_secs(20), receiver.recv())
+                .await
+                .expect("in time")
+                .expect("an event");
             assert_eq!(legs(&event), [format!("w-{name}")]);
         }
         assert!(clients.try_recv().is_err(), "only one client connected");
@@ -285,12 +292,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_worker_that_joins_later_is_named_to_the_agent_which_goes_on_after_the_last_event() {
-        let (tell, mut asked) = mpsc::unbounded_channel();
+    async fn new_worker_resubscribes_from_the_last_event() {
+        let (sender, mut asked) = mpsc::unbounded_channel();
         let event = serde_json::to_string(&notice(&[("w1", "cam1")])).expect("JSON");
         let events = move |RawQuery(query): RawQuery, headers: HeaderMap| {
             let last = headers.get("last-event-id").map(|id| id.to_str().expect("text").to_owned());
-            let _ = tell.send((query.expect("one"), last));
+            let _ = sender.send((query.expect("one"), last));
             let first = futures::stream::iter([Ok::<_, std::io::Error>(format!("id: e1\ndata: {event}\n\n"))]);
             std::future::ready(axum::body::Body::from_stream(first.chain(futures::stream::pending())))
         };
@@ -303,7 +310,7 @@ mod tests {
         let open = |worker: &str| {
             let agents = vec![url.clone()];
             let config = StreamConfig { agents, ..StreamConfig::new("cam1", worker, "rtsp://127.0.0.1", "lab") };
-            join(&CheckedConfig::try_from(config).expect("valid"), &http, figures())
+            join(&CheckedConfig::try_from(config).expect("valid"), &http, status_source())
         };
         let within = Duration::from_secs(20);
         let mut first = open("w1");
@@ -315,10 +322,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_redis_an_agent_is_told_of_all_open_streams_in_few_requests() {
-        let (tell, mut told) = mpsc::unbounded_channel();
-        let take = move |axum::Json(ToldRecords { records, .. }): axum::Json<ToldRecords>| {
-            let _ = tell.send(records.into_iter().map(|record| record.stream.to_string()).collect::<Vec<_>>());
+    async fn records_are_batched_to_an_agent_without_redis() {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let take = move |axum::Json(ReportedRecords { records, .. }): axum::Json<ReportedRecords>| {
+            let _ = sender.send(records.into_iter().map(|record| record.stream.to_string()).collect::<Vec<_>>());
             std::future::ready(())
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -326,14 +333,14 @@ mod tests {
         let app = axum::Router::new().route("/v1/worker-records", axum::routing::post(take));
         tokio::spawn(async { axum::serve(listener, app).await });
         let (closed, status) = watch::channel(Status { state: State::Closed, ..Status::opening() });
-        let listener = |(name, figures): (String, Figures)| Listener {
+        let listener = |(name, status_source): (String, StatusSource)| Listener {
             worker: "w".parse().expect("valid"),
             stream: name.parse().expect("valid"),
-            figures,
+            status_source,
             events: mpsc::channel(1).0,
         };
-        let open = (0..100).map(|number| (format!("cam{number}"), figures()));
-        let gone = ("gone".to_owned(), Figures { status, ..figures() });
+        let open = (0..100).map(|number| (format!("cam{number}"), status_source()));
+        let gone = ("gone".to_owned(), StatusSource { status, ..status_source() });
         let feed = Feed::default();
         open.chain([gone]).map(listener).for_each(|listener| feed.add(listener));
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -341,9 +348,11 @@ mod tests {
         let agents = vec!["http://127.0.0.1:1".to_owned(), url];
         let config = StreamConfig { agents, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1", "lab") };
         let settings = CheckedConfig::try_from(config).expect("valid");
-        let both = async { [told.recv().await.expect("first batch"), told.recv().await.expect("second batch")].concat() };
+        let both = async {
+            [receiver.recv().await.expect("first batch"), receiver.recv().await.expect("second batch")].concat()
+        };
         let streams = tokio::select! {
-            () = tell_records(settings, reqwest::Client::new(), || feed.records()) => unreachable!("it never ends"),
+            () = send_records(settings, reqwest::Client::new(), || feed.records()) => unreachable!("it never ends"),
             streams = tokio::time::timeout(Duration::from_secs(20), both) => streams.expect("in time"),
         };
         assert_eq!(streams, (0..100).map(|number| format!("cam{number}")).collect::<Vec<_>>());
@@ -351,14 +360,14 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_leg_in_it_hears_all_the_same_that_a_node_drains() {
+    fn drain_notice_reaches_streams_without_affected_legs() {
         let event = notice(&[("w", "cam1"), ("w", "cam2"), ("v", "cam1")]);
-        let hears = |worker: &str, stream: &str| {
+        let filtered = |worker: &str, stream: &str| {
             let (worker, stream) = (WorkerId::new(worker).expect("valid"), StreamName::new(stream).expect("valid"));
             event_for(&event, &worker, &stream).expect("a relevant event")
         };
-        assert_eq!(legs(&hears("w", "cam1")), ["w-cam1"]);
-        assert!(legs(&hears("v", "cam2")).is_empty());
+        assert_eq!(legs(&filtered("w", "cam1")), ["w-cam1"]);
+        assert!(legs(&filtered("v", "cam2")).is_empty());
         let other = FleetEvent { what: EventKind::NodeSuspected, ..event.clone() };
         assert!(
             event_for(&other, &WorkerId::new("w").expect("valid"), &StreamName::new("cam1").expect("valid")).is_none()

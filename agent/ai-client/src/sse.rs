@@ -15,7 +15,7 @@ const MAX_EVENT: usize = 1 << 20;
 const IDLE: Duration = Duration::from_secs(15);
 
 /// The timeout for the response headers, after which the next agent is tried.
-const ANSWER: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of past events that an agent replays if the client sends no last event ID.
 const REPLAYED: usize = 64;
@@ -112,7 +112,9 @@ pub(crate) async fn open(
     if let Some(id) = last {
         request = request.header("last-event-id", id);
     }
-    let answer = tokio::time::timeout(ANSWER, request.send()).await.map_err(|_| SseError::Silent(ANSWER))??;
+    let answer = tokio::time::timeout(RESPONSE_TIMEOUT, request.send())
+        .await
+        .map_err(|_| SseError::Silent(RESPONSE_TIMEOUT))??;
     if answer.status().is_success() { Ok(answer) } else { Err(SseError::Status(answer.status())) }
 }
 
@@ -130,7 +132,9 @@ pub(crate) async fn read(
             let id = event.id;
             match serde_json::from_str(&event.data) {
                 Ok(event) => events.send(event).await.map_err(|_| SseError::Closed)?,
-                Err(error) => tracing::debug!(name = event.name, %error, "ignoring an event that this version does not know"),
+                Err(error) => {
+                    tracing::debug!(name = event.name, %error, "ignoring an event that this version does not know")
+                }
             }
             // Update the ID only after sending, so that an event is replayed if this future is cancelled.
             if id.is_some() {
@@ -157,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_and_events_without_data_give_nothing() {
+    fn comments_and_empty_events_are_ignored() {
         assert_eq!(SseParser::default().push(TEXT.as_bytes()), Ok(expected()));
     }
 
@@ -177,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_event_is_refused_and_does_not_fill_memory() {
+    fn oversized_event_is_rejected() {
         let mut parser = SseParser::default();
         let chunk = vec![b'x'; 100_000];
         assert!((0..20).any(|_| parser.push(&chunk) == Err(TooLarge)));

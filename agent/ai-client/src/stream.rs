@@ -18,7 +18,7 @@ use crate::lag::Lag;
 use crate::ledger::LedgerEntry;
 use crate::leg_change::State;
 use crate::session::{Outlets, Session};
-use crate::uplink::Figures;
+use crate::uplink::StatusSource;
 use crate::{access, agent, sharing, spawn, uplink};
 
 /// The capacity of the report queue to the uplink.
@@ -52,7 +52,9 @@ pub enum Error {
 
 fn not_opened(after: Duration, why: &str) -> String {
     if why.ends_with("(401)") {
-        return format!("the stream cannot be opened: {why}; check the user and password, and that they may read this stream");
+        return format!(
+            "the stream cannot be opened: {why}; check the user and password, and that they may read this stream"
+        );
     }
     format!(
         "the stream did not open in {after:.1?}; check that the camera is publishing and the stable URL is \
@@ -107,14 +109,14 @@ pub struct Stream {
     session: JoinHandle<()>,
     uplink: JoinHandle<()>,
     start: Start,
-    checkpoints: Option<Writing>,
+    checkpoints: Option<CheckpointWriter>,
     /// The worker name and the stream name.
     names: (String, String),
 }
 
 /// The handle to the task that writes checkpoints.
 #[derive(Debug)]
-struct Writing {
+struct CheckpointWriter {
     /// True if only the application marks frames as processed.
     explicit: bool,
     /// The ledger entry of the most recently returned frame.
@@ -168,8 +170,8 @@ impl Stream {
         let (to_status, status) = watch::channel(Status::opening());
         let (to_lag, lag) = watch::channel(Lag::default());
         // The subscription ends when the session drops its receiver. The uplink ends when the session drops its sender.
-        let figures = Figures { status: status.clone(), lag: lag.clone() };
-        let events = sharing::join(&settings, &http, figures);
+        let status_source = StatusSource { status: status.clone(), lag: lag.clone() };
+        let events = sharing::join(&settings, &http, status_source);
         let uplink = spawn(uplink::run(settings.clone(), http.clone(), reports));
         let outlets =
             Outlets { to_app, reports: to_uplink, status: to_status, lag: to_lag.clone(), ready, without_packets };
@@ -181,7 +183,7 @@ impl Stream {
         let checkpoints = store.zip(watched.cloned()).map(|(store, track)| {
             let explicit = settings.given.checkpoints.as_ref().is_some_and(|rules| rules.explicit);
             let (stop, stopped) = watch::channel(());
-            Writing { explicit, given: None, stop, task: spawn(store.run(track, stopped)) }
+            CheckpointWriter { explicit, given: None, stop, task: spawn(store.run(track, stopped)) }
         });
         let items = match settings.given.latest {
             Some(latest) => Items::Newest(NewestItems::start(latest, &tracks, items, to_lag)),
@@ -300,7 +302,7 @@ impl Stream {
         drop(self.stop.take());
         self.items.close();
         self.finish_given();
-        if let Some(Writing { stop, mut task, .. }) = self.checkpoints.take() {
+        if let Some(CheckpointWriter { stop, mut task, .. }) = self.checkpoints.take() {
             drop(stop);
             if tokio::time::timeout(LAST_REPORTS, &mut task).await.is_err() {
                 tracing::warn!("the last checkpoint could not be written");

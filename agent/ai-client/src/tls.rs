@@ -84,7 +84,7 @@ impl Tls {
     /// Never fails with the built-in crypto provider.
     #[doc(hidden)]
     pub fn of_this_machine() -> Result<Self, String> {
-        let config = trusting(Trusted::Anybody);
+        let config = trusting(Trusted::Any);
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), authorities: None, name: name("localhost")? })
     }
 
@@ -113,9 +113,9 @@ impl Tls {
     /// Fails if the server does not use TLS or is not trusted.
     pub async fn wrap(&self, server: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
         // Reload the CA file so that it can be rotated. If it is unreadable, use the certificates loaded at startup.
-        let anew = |file: &PathBuf| Self::new(&Trust::Authorities(file.clone()), "localhost").ok();
+        let reload = |file: &PathBuf| Self::new(&Trust::Authorities(file.clone()), "localhost").ok();
         let connector =
-            self.authorities.as_ref().and_then(anew).map_or_else(|| self.connector.clone(), |tls| tls.connector);
+            self.authorities.as_ref().and_then(reload).map_or_else(|| self.connector.clone(), |tls| tls.connector);
         let handshake = tokio::time::timeout(HANDSHAKE, connector.connect(self.name.clone(), server));
         let no_tls = |_| std::io::Error::other("the server did not respond to the TLS handshake");
         handshake.await.map_err(no_tls)?
@@ -128,7 +128,7 @@ fn name(host: &str) -> Result<ServerName<'static>, String> {
 
 fn authorities(file: &std::path::Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
-    let pem = std::fs::read(file).map(mtxfleet_wire::pem_of).map_err(|error| error.to_string())?;
+    let pem = std::fs::read(file).map(mtxfleet_wire::decode_pem).map_err(|error| error.to_string())?;
     for certificate in CertificateDer::pem_slice_iter(&pem) {
         let certificate = certificate.map_err(|error| error.to_string())?;
         roots.add(certificate).map_err(|error| error.to_string())?;
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fingerprints_are_taken_as_openssl_prints_them_and_nothing_else_is() {
+    fn only_openssl_style_fingerprints_are_accepted() {
         let plain = "00ff".repeat(16);
         let colons: Vec<String> = plain.as_bytes().chunks(2).map(|p| String::from_utf8_lossy(p).into_owned()).collect();
         assert_eq!(sha256(&plain), sha256(&colons.join(":")));

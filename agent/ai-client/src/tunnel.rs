@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 /// A tunnel closes if no client connects within this time.
-const OPEN: Duration = Duration::from_secs(10);
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens a tunnel to `server` and returns its local address.
 ///
@@ -19,7 +19,7 @@ pub async fn open(server: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) 
     let tunnel = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let address = tunnel.local_addr()?;
     tokio::spawn(async move {
-        let Ok(Ok((client, _))) = tokio::time::timeout(OPEN, tunnel.accept()).await else { return };
+        let Ok(Ok((client, _))) = tokio::time::timeout(ACCEPT_TIMEOUT, tunnel.accept()).await else { return };
         drop(tunnel);
         let _ = client.set_nodelay(true);
         // If either side closes or fails, both are closed.
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_description_in_any_characters_becomes_readable_and_packets_pass_as_they_are() -> std::io::Result<()> {
+    async fn sdp_becomes_ascii_and_packets_pass_unchanged() -> std::io::Result<()> {
         let (server, mut far) = tokio::io::duplex(1 << 10);
         let mut client = TcpStream::connect(open(server).await?).await?;
         let mut read = [0; 9];

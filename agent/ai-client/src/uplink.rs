@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mtxfleet_wire::{StreamName, ToldRecords, UnixMillis, WorkerId, WorkerRecord, WorkerReport, worker_field};
+use mtxfleet_wire::{ReportedRecords, StreamName, UnixMillis, WorkerId, WorkerRecord, WorkerReport, worker_field};
 use tokio::sync::{mpsc, watch};
 use url::Url;
 
@@ -18,16 +18,16 @@ const QUEUE: usize = 64;
 /// The approximate maximum length of the report stream in Redis.
 const REPORTS_KEPT: usize = 10_000;
 
-const RECORD_EVERY: Duration = Duration::from_secs(3);
+const RECORD_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The number of records per request. A record is at most 750 bytes, and agents accept 64 KiB.
-const RECORDS_AT_ONCE: usize = 64;
+const RECORD_BATCH: usize = 64;
 
-const ANSWER: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The initial retry delay. It doubles after each failure, up to `MAX_RETRY`.
 const RETRY: Duration = Duration::from_millis(300);
-const LONGEST_RETRY: Duration = Duration::from_secs(3);
+const MAX_RETRY: Duration = Duration::from_secs(3);
 
 /// Sends one stream's reports. When the sender is dropped, it tries each queued report once more and returns.
 pub(crate) async fn run(settings: CheckedConfig, http: reqwest::Client, mut reports: mpsc::Receiver<WorkerReport>) {
@@ -40,7 +40,7 @@ pub(crate) async fn run(settings: CheckedConfig, http: reqwest::Client, mut repo
                 queue.pop_front();
                 wait = RETRY;
             } else {
-                wait = (wait * 2).min(LONGEST_RETRY);
+                wait = (wait * 2).min(MAX_RETRY);
                 break;
             }
         }
@@ -58,28 +58,26 @@ pub(crate) async fn run(settings: CheckedConfig, http: reqwest::Client, mut repo
             () = retry, if !queue.is_empty() => {}
         }
         while queue.len() > QUEUE {
-            tracing::warn!(
-                "dropping a report: neither Redis nor an agent is reachable; check their URLs"
-            );
+            tracing::warn!("dropping a report: neither Redis nor an agent is reachable; check their URLs");
             queue.pop_front();
         }
     }
 }
 
 /// Periodically sends the status records of all streams that share a feed. Runs until it is dropped.
-pub(crate) async fn tell_records(
+pub(crate) async fn send_records(
     settings: CheckedConfig,
     http: reqwest::Client,
     records: impl Fn() -> Vec<WorkerRecord>,
 ) {
     let mut uplink = Uplink::new(settings, http);
-    let mut due = tokio::time::interval(RECORD_EVERY);
+    let mut due = tokio::time::interval(RECORD_INTERVAL);
     due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         due.tick().await;
         // Fetch the records again for each batch, so that a stream closed meanwhile does not get its record back.
         for nth in 0.. {
-            let Some(some) = records().chunks(RECORDS_AT_ONCE).nth(nth).map(<[_]>::to_vec) else { break };
+            let Some(some) = records().chunks(RECORD_BATCH).nth(nth).map(<[_]>::to_vec) else { break };
             if !uplink.records(&some).await {
                 break;
             }
@@ -89,12 +87,12 @@ pub(crate) async fn tell_records(
 
 /// The channels from which a stream's status record is built.
 #[derive(Debug, Clone)]
-pub(crate) struct Figures {
+pub(crate) struct StatusSource {
     pub status: watch::Receiver<Status>,
     pub lag: watch::Receiver<Lag>,
 }
 
-impl Figures {
+impl StatusSource {
     pub(crate) fn record(&self, worker: &WorkerId, stream: &StreamName) -> WorkerRecord {
         let (status, lag) = (self.status.borrow(), *self.lag.borrow());
         WorkerRecord {
@@ -161,10 +159,10 @@ impl Uplink {
         if is_kept && self.agents_read_there().await {
             return true;
         }
-        let told = json(&ToldRecords { records: records.to_vec(), balancer: None });
+        let payload = json(&ReportedRecords { records: records.to_vec(), balancer: None });
         // Older agents do not have this endpoint.
         let failed = |error: reqwest::Error| tracing::debug!(%error, "cannot send records to an agent");
-        self.by_agents("worker-records", &told, failed).await || is_kept
+        self.by_agents("worker-records", &payload, failed).await || is_kept
     }
 
     async fn by_redis(&self, command: &redis::Cmd) -> bool {
@@ -176,7 +174,7 @@ impl Uplink {
     /// Posts to each agent in turn until one accepts. `failed` is called for each failure.
     async fn by_agents(&mut self, what: &str, json: &str, mut failed: impl FnMut(reqwest::Error)) -> bool {
         for _ in 0..self.agents.len() {
-            let request = self.http.post(agent::url(&self.agents[0], what)).timeout(ANSWER);
+            let request = self.http.post(agent::url(&self.agents[0], what)).timeout(REQUEST_TIMEOUT);
             let mut request = request.header("content-type", "application/json").body(json.to_owned());
             if let Some(token) = self.settings.token() {
                 request = request.bearer_auth(token);
@@ -198,6 +196,6 @@ impl Uplink {
 }
 
 /// Serializes a value to JSON. This cannot fail for reports and records.
-fn json(told: &impl serde::Serialize) -> String {
-    serde_json::to_string(told).unwrap_or_default()
+fn json(payload: &impl serde::Serialize) -> String {
+    serde_json::to_string(payload).unwrap_or_default()
 }

@@ -27,13 +27,13 @@ pub(crate) struct WallClock<Leg> {
 
 /// Provides the capture time of a frame that arrived before the first report, once that report arrives.
 #[derive(Debug, Clone)]
-pub(crate) struct Later {
+pub(crate) struct DeferredTime {
     clock_rate: u32,
     rtp_time: i64,
     first: Arc<OnceLock<(i64, SystemTime)>>,
 }
 
-impl Later {
+impl DeferredTime {
     pub(crate) fn wall(&self) -> Option<SystemTime> {
         at(*self.first.get()?, self.rtp_time, self.clock_rate)
     }
@@ -74,8 +74,8 @@ impl<Leg: Eq + Hash> WallClock<Leg> {
     }
 
     /// Returns a handle that resolves a frame's capture time once the first report arrives.
-    pub(crate) fn later(&self, rtp_time: i64) -> Later {
-        Later { clock_rate: self.clock_rate, rtp_time, first: Arc::clone(&self.first) }
+    pub(crate) fn later(&self, rtp_time: i64) -> DeferredTime {
+        DeferredTime { clock_rate: self.clock_rate, rtp_time, first: Arc::clone(&self.first) }
     }
 
     pub(crate) fn forget(&mut self, leg: &Leg) {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_has_the_time_its_report_implies_even_across_a_wrap() {
+    fn capture_time_follows_the_report_across_a_wrap() {
         let mut clock = WallClock::new(90_000);
         assert_eq!(clock.of_frame(1, u32::MAX - 89_999, 0), None);
         clock.report(1, ntp(1000), u32::MAX - 89_999);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_came_before_the_first_report_has_its_time_as_soon_as_that_comes() {
+    fn early_frame_gets_its_time_from_the_first_report() {
         let mut clock = WallClock::new(90_000);
         assert_eq!(clock.of_frame("a", 500, 0), None);
         let frame = clock.later(0);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_move_the_old_time_holds_until_the_new_leg_reports() {
+    fn old_report_applies_until_the_new_leg_reports() {
         let mut clock = WallClock::new(90_000);
         clock.report("a", ntp(1000), 500);
         assert_eq!(seconds(clock.of_frame("a", 500, 500)), Some(1000.0));
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_a_clock_gives_no_time() {
+    fn server_without_a_clock_gives_no_time() {
         let mut clock = WallClock::new(90_000);
         clock.report(1, 5 << 32, 0);
         assert_eq!(clock.of_frame(1, 0, 0), None);

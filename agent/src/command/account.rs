@@ -12,7 +12,7 @@ use std::path::Path;
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-pub(super) const FOLDER: &str = "/etc/mtxfleet";
+pub(super) const CONFIG_DIR: &str = "/etc/mtxfleet";
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Owner {
@@ -25,17 +25,17 @@ impl Owner {
     /// Returns the account to switch to before accessing `path`. Returns `None` unless the process runs as root and
     /// `path` is inside a configuration directory that another account owns.
     pub(super) fn of(path: &Path) -> Option<Self> {
-        Self::within(Path::new(FOLDER), path)
+        Self::within(Path::new(CONFIG_DIR), path)
     }
 
-    fn within(folder: &Path, path: &Path) -> Option<Self> {
-        let is_inside = geteuid().is_root() && std::path::absolute(path).ok()?.starts_with(folder);
-        let folder = std::fs::metadata(folder).ok().filter(|folder| is_inside && folder.uid() != 0)?;
-        Some(Self { user: folder.uid(), group: folder.gid() })
+    fn within(dir: &Path, path: &Path) -> Option<Self> {
+        let is_inside = geteuid().is_root() && std::path::absolute(path).ok()?.starts_with(dir);
+        let dir = std::fs::metadata(dir).ok().filter(|dir| is_inside && dir.uid() != 0)?;
+        Some(Self { user: dir.uid(), group: dir.gid() })
     }
 
     /// Permanently switches the current thread to this account. Call this before the thread spawns other threads.
-    pub(super) fn take_on(self) -> std::io::Result<()> {
+    pub(super) fn switch_to(self) -> std::io::Result<()> {
         let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
         let own_group = users.lines().find_map(|line| {
             let mut ids = line.split(':').skip(2).map(str::parse::<u32>);
@@ -47,8 +47,8 @@ impl Owner {
         Ok(set_thread_res_uid(user, user, user)?)
     }
 
-    fn does<T: Send>(self, work: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
-        let work = || self.take_on().map_err(anyhow::Error::from).and_then(|()| work());
+    fn run_as<T: Send>(self, work: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
+        let work = || self.switch_to().map_err(anyhow::Error::from).and_then(|()| work());
         std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
@@ -56,14 +56,14 @@ impl Owner {
 /// Runs `work` as the owner of `path`. Use this for any access to `path`, or to a file that its contents name.
 pub(super) fn as_owner_of<T: Send>(path: &Path, work: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
     match Owner::of(path) {
-        Some(owner) => owner.does(work),
+        Some(owner) => owner.run_as(work),
         None => work(),
     }
 }
 
 /// Like [`as_owner_of`], but the switch lasts for the rest of the command.
 pub(super) fn become_owner_of(path: &Path) -> std::io::Result<()> {
-    Owner::of(path).map_or(Ok(()), Owner::take_on)
+    Owner::of(path).map_or(Ok(()), Owner::switch_to)
 }
 
 #[cfg(test)]
@@ -73,27 +73,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_in_the_agents_folder_leads_root_nowhere_that_the_agent_cannot_go() {
-        let around = tempfile::tempdir().expect("create a temporary directory");
-        let (folder, roots) = (around.path().join("mtxfleet"), around.path().join("shadow"));
-        let link = folder.join("http.token");
-        std::fs::set_permissions(around.path(), PermissionsExt::from_mode(0o755)).expect("set permissions");
-        std::fs::create_dir(&folder).expect("create the directory");
-        assert!(Owner::within(&folder, &link).is_none(), "no switch is needed for the caller's own directory");
+    fn root_follows_symlinks_in_config_dir_with_agent_permissions() {
+        let parent = tempfile::tempdir().expect("create a temporary directory");
+        let (dir, root_file) = (parent.path().join("mtxfleet"), parent.path().join("shadow"));
+        let link = dir.join("http.token");
+        std::fs::set_permissions(parent.path(), PermissionsExt::from_mode(0o755)).expect("set permissions");
+        std::fs::create_dir(&dir).expect("create the directory");
+        assert!(Owner::within(&dir, &link).is_none(), "no switch is needed for the caller's own directory");
         if !geteuid().is_root() {
             return eprintln!("skipped: testing the privilege drop requires root");
         }
-        std::fs::write(&roots, "secret").expect("written");
-        std::fs::set_permissions(&roots, PermissionsExt::from_mode(0o640)).expect("set permissions");
-        symlink(&roots, &link).expect("linked");
-        chown(&folder, Some(60_001), Some(60_002)).expect("root can change the owner");
-        assert!(Owner::within(&folder, &roots).is_none());
-        let owner = Owner::within(&folder, &link).expect("another account owns the directory");
+        std::fs::write(&root_file, "secret").expect("written");
+        std::fs::set_permissions(&root_file, PermissionsExt::from_mode(0o640)).expect("set permissions");
+        symlink(&root_file, &link).expect("linked");
+        chown(&dir, Some(60_001), Some(60_002)).expect("root can change the owner");
+        assert!(Owner::within(&dir, &root_file).is_none());
+        let owner = Owner::within(&dir, &link).expect("another account owns the directory");
         assert!(
-            owner.does(|| Ok(std::fs::read(&link)?)).is_err() && owner.does(|| Ok(std::fs::write(&link, "")?)).is_err()
+            owner.run_as(|| Ok(std::fs::read(&link)?)).is_err()
+                && owner.run_as(|| Ok(std::fs::write(&link, "")?)).is_err()
         );
-        owner.does(|| Ok(std::fs::write(folder.join("new"), "")?)).expect("the owner can write to its directory");
-        let new = std::fs::metadata(folder.join("new")).expect("the file exists");
+        owner.run_as(|| Ok(std::fs::write(dir.join("new"), "")?)).expect("the owner can write to its directory");
+        let new = std::fs::metadata(dir.join("new")).expect("the file exists");
         assert_eq!((new.uid(), new.gid()), (60_001, 60_002));
         assert_eq!(std::fs::read(&link).expect("this thread is still root"), b"secret");
     }

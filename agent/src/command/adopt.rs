@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use mtxfleet_wire::{SettingsView, text_of};
+use mtxfleet_wire::{SettingsView, decode_text};
 use toml_edit::{DocumentMut, Item, Table};
 
 use super::api::{AgentAccess, Api};
-use super::changing::{change, place};
-use super::output::say;
-use crate::config::{Config, FLEETS, Secret};
-use crate::edge::server_file::{SECRET, replace};
+use super::output::print_text;
+use super::settings_change::{change, item_at};
+use crate::adapter::server_file::{SECRET_MODE, replace};
+use crate::config::{Config, FLEET_KEYS, Secret};
 
 #[derive(Debug, clap::Args)]
 pub struct Adopt {
@@ -23,21 +23,21 @@ pub struct Adopt {
 
 impl Adopt {
     pub async fn run(self) -> anyhow::Result<()> {
-        let shown = self.config.display().to_string();
+        let file_name = self.config.display().to_string();
         // Read the token before dropping privileges, because only root may be able to read its file.
         let api = Api::new(&self.access)?;
         super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
-        let text = std::fs::read(&self.config).and_then(text_of).with_context(|| shown.clone())?;
-        let mut own = text.parse::<DocumentMut>().with_context(|| shown.clone())?;
+        let text = std::fs::read(&self.config).and_then(decode_text).with_context(|| file_name.clone())?;
+        let mut own = text.parse::<DocumentMut>().with_context(|| file_name.clone())?;
         let taken = take(&mut own, &config);
         ensure!(
             own.get("access").is_none(),
-            "{shown}: cannot move [access] to the fleet settings, because access.doorman is a per-node key \
+            "{file_name}: cannot move [access] to the fleet settings, because access.doorman is a per-node key \
              and the section cannot be split. Remove access.doorman and try again"
         );
         if taken.is_empty() {
-            return say(format!("{shown} contains no fleet-wide settings.\n"));
+            return print_text(format!("{file_name} contains no fleet-wide settings.\n"));
         }
         let keys = taken.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>().join(", ");
         let put = |_: &SettingsView, document: &mut DocumentMut| {
@@ -51,26 +51,26 @@ impl Adopt {
                 differing.push("access.open".to_owned());
             }
             for (key, item) in &taken {
-                let there = place(document, key)?;
-                match there.is_none() {
-                    true => *there = item.clone(),
-                    false if same(there, item) => {}
+                let existing = item_at(document, key)?;
+                match existing.is_none() {
+                    true => *existing = item.clone(),
+                    false if same(existing, item) => {}
                     false => differing.push(key.clone()),
                 }
             }
             ensure!(
                 differing.is_empty(),
-                "the fleet settings have different values for: {}. Remove these keys from {shown}, or \
+                "the fleet settings have different values for: {}. Remove these keys from {file_name}, or \
                  change the fleet settings with `mtxfleet settings edit`",
                 differing.join(", ")
             );
             Ok(())
         };
-        let ((), who) = change(&api, &format!("{keys} of {}", config.node.id), put).await?;
-        replace(&self.config, &own.to_string(), SECRET).with_context(|| format!("cannot write {shown}"))?;
-        api.of_node(Some(&config.node.id)).await?.order_reload().await?;
-        say(format!(
-            "Moved to the fleet settings: {keys}\nRemoved these keys from {shown}. {who}\nRun this command \
+        let ((), rollout) = change(&api, &format!("{keys} of {}", config.node.id), put).await?;
+        replace(&self.config, &own.to_string(), SECRET_MODE).with_context(|| format!("cannot write {file_name}"))?;
+        api.for_node(Some(&config.node.id)).await?.request_reload().await?;
+        print_text(format!(
+            "Moved to the fleet settings: {keys}\nRemoved these keys from {file_name}. {rollout}\nRun this command \
              on the other nodes too.\n"
         ))
     }
@@ -80,7 +80,7 @@ impl Adopt {
 /// value.
 fn take(own: &mut DocumentMut, config: &Config) -> Vec<(String, Item)> {
     let mut taken = Vec::new();
-    for key in FLEETS {
+    for key in FLEET_KEYS {
         let (sections, name) = key.rsplit_once('.').unwrap_or(("", key));
         let mut table: Option<&mut Table> = Some(own.as_table_mut());
         for section in sections.split('.').filter(|section| !section.is_empty()) {
@@ -110,33 +110,33 @@ fn is_empty(item: &Item) -> bool {
 
 /// Compares two items by value, including nested tables. Formatting, comments and key order are ignored.
 fn same(a: &Item, b: &Item) -> bool {
-    let said = |item: &Item| {
+    let value_of = |item: &Item| {
         let mut document = DocumentMut::new();
         document["item"] = item.clone();
         document.to_string().parse::<toml::Table>().ok()
     };
-    said(a).is_some_and(|a| Some(a) == said(b))
+    value_of(a).is_some_and(|a| Some(a) == value_of(b))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn are_alike(a: &str, b: &str) -> bool {
+    fn are_equal(a: &str, b: &str) -> bool {
         let [a, b] = [a, b].map(|text| text.parse::<DocumentMut>().expect("TOML"));
         same(&a["distribution"], &b["distribution"])
     }
 
     #[test]
-    fn another_schedule_is_another_setting() {
+    fn different_schedules_are_not_equal() {
         let with = |min: u32| format!("[distribution]\nmax = 9\n[[distribution.schedule]]\nmin = {min}\n");
-        assert!(are_alike(&with(3), &with(3)));
-        assert!(!are_alike(&with(3), &with(4)));
-        assert!(!are_alike(&with(3), "[distribution]\nmax = 9\n"));
+        assert!(are_equal(&with(3), &with(3)));
+        assert!(!are_equal(&with(3), &with(4)));
+        assert!(!are_equal(&with(3), "[distribution]\nmax = 9\n"));
     }
 
     #[test]
-    fn comments_and_the_order_of_keys_make_no_other_setting() {
-        assert!(are_alike("[distribution]\nmin = 2\nmax = 9\n", "[distribution]\nmax = 9 # the budget\nmin = 2\n"));
+    fn comparison_ignores_comments_and_key_order() {
+        assert!(are_equal("[distribution]\nmin = 2\nmax = 9\n", "[distribution]\nmax = 9 # the budget\nmin = 2\n"));
     }
 }

@@ -16,13 +16,13 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use self::configuration::Configuration;
 use self::settings::node_settings;
 use self::wiring::Wiring;
-use super::process::{LogLevel, log_by, stop_signal};
+use super::process::{LogLevel, init_logging, stop_signal};
+use crate::adapter::availability_file::AvailabilityFile;
+use crate::adapter::systemd::Systemd;
+use crate::adapter::{cloud, state_file};
 use crate::config::Config;
-use crate::edge::availability_file::AvailabilityFile;
-use crate::edge::systemd::Systemd;
-use crate::edge::{cloud, state_file};
 use crate::event_loop::EventLoop;
-use crate::event_loop::edges::{Api, Edges, Files, Fleet, Server};
+use crate::event_loop::adapters::{Adapters, Api, Files, Fleet, Server};
 use crate::node::{Node, Now};
 
 #[derive(Debug, clap::Args)]
@@ -38,60 +38,64 @@ impl Agent {
         let hangup = signal(SignalKind::hangup())?;
         super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
-        let log = log_by(&config.log);
+        let log = init_logging(&config.log);
         for warning in config.warnings() {
             tracing::warn!("{warning}");
         }
-        let asked = on_this_machine(config, &self.config);
-        let config = match Systemd::of_environment() {
-            Some(systemd) => systemd.while_waiting(asked).await?,
-            None => asked.await?,
+        let resolving = with_instance_metadata(config, &self.config);
+        let config = match Systemd::from_env() {
+            Some(systemd) => systemd.while_waiting(resolving).await?,
+            None => resolving.await?,
         };
         run(config, self.config, log, hangup).await
     }
 }
 
 /// Fills in the keys that the file at `path` leaves unset with the cloud's metadata for this instance.
-async fn on_this_machine(config: Config, path: &Path) -> anyhow::Result<Config> {
+async fn with_instance_metadata(config: Config, path: &Path) -> anyhow::Result<Config> {
     let Some(cloud) = &config.cloud else { return Ok(config) };
     match cloud::this_machine(&cloud.driver, &config.cluster.name, config.node.role).await? {
-        Some(machine) => Ok(Config::load_on(path, Some(machine))?),
+        Some(machine) => Ok(Config::load_with_machine(path, Some(machine))?),
         None => Ok(config),
     }
 }
 
 async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> anyhow::Result<()> {
     let mut wiring = Wiring::open(config, path)?;
-    wiring.follow(move |config| log(&config.log.level));
+    wiring.on_reload(move |config| log(&config.log.level));
     let (drain, drained) = wiring.file("drain.json")?;
     let (terms, known_terms) = wiring.file("terms.json")?;
-    let (controls, ordered) = wiring.file("controls.json")?;
+    let (controls, saved_controls) = wiring.file("controls.json")?;
     let files = Files { drain, terms, controls, availability: AvailabilityFile::new(&wiring.state) };
 
     let configuration = Configuration::open(&wiring)?;
     let fleet = Fleet::start(&mut wiring, configuration.report()).await?;
     let server = Server::start(&mut wiring)?;
-    let (api, http, logins) = Api::start(&mut wiring, &configuration, &fleet, &server, &files.availability).await?;
-    let (mut reloading, orders) = configuration.start(&mut wiring, &fleet, &api, logins);
+    let (api, http, auth) = Api::start(&mut wiring, &configuration, &fleet, &server, &files.availability).await?;
+    let (mut reloading, reload_requests) = configuration.start(&mut wiring, &fleet, &api, auth);
     let diagnostics = fleet.diagnostics(&mut wiring);
 
     let Wiring { config, clock, started, snapshot, pace, events, .. } = wiring;
     let now = Now { mono: clock.mono(), wall: started };
-    let settings =
-        node_settings(&config, fleet.facts.clone(), known_terms.unwrap_or_default(), ordered.unwrap_or_default());
+    let settings = node_settings(
+        &config,
+        fleet.facts.clone(),
+        known_terms.unwrap_or_default(),
+        saved_controls.unwrap_or_default(),
+    );
     let (node, first) = Node::start(settings, drained, now);
     let node = node.with_availability(files.availability.load(), now);
-    let (gossip, moves) = (fleet.gossip.counters(), diagnostics.moves());
-    let edges = Edges { fleet, server, api, files, diagnostics, snapshot, events };
+    let (gossip, moves) = (fleet.gossip.counters(), diagnostics.address_changed());
+    let edges = Adapters { fleet, server, api, files, diagnostics, snapshot, events };
     tracing::info!(
         node = %config.node.id, role = %config.node.role, cluster = %config.cluster.name, http = %http.address(), "agent started"
     );
 
-    let (stop_signal, mut anew) = (stop_signal()?, None);
+    let (stop_signal, mut restart_after) = (stop_signal()?, None);
     let stop = async {
         tokio::select! {
             () = stop_signal => {}
-            () = reloading.run(hangup, orders) => anew = Some(0),
+            () = reloading.run(hangup, reload_requests) => restart_after = Some(0),
         }
     };
     tokio::select! {
@@ -99,16 +103,17 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
         last = gossip.later_start.wait() => {
             tracing::warn!("peers have seen a later start time for this node, so its clock was ahead then or is behind \
              now; restarting the agent");
-            anew = Some(*last);
+            restart_after = Some(*last);
         }
         address = moves => {
             tracing::warn!(%address, "this machine's address differs from the one advertised to peers; restarting the agent");
-            anew = Some(0);
+            restart_after = Some(0);
         }
     }
-    reloading.logins.leave().await;
-    if let Some(after) = anew {
-        return Err(state_file::start_anew(after)).context("the agent failed to restart itself; start it manually");
+    reloading.auth.shutdown().await;
+    if let Some(after) = restart_after {
+        return Err(state_file::restart_process(after))
+            .context("the agent failed to restart itself; start it manually");
     }
     tracing::info!("agent stopped");
     Ok(())

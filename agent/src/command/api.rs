@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use futures::future::join_all;
 use mtxfleet_wire::{
-    DrainOrder, DrainRefusal, DrainView, FleetView, HealthView, Liveness, LoadReport, MemberView, NodeId, OrderedBy,
-    ReloadView, SettingsOrder, SettingsVersion, SettingsView, WorkersView, text_of,
+    DrainCommand, DrainRefusal, DrainView, FleetView, HealthView, Liveness, LoadReport, MemberView, NodeId, ReloadView,
+    RequestedBy, SettingsCommand, SettingsVersion, SettingsView, WorkersView, decode_text,
 };
 use reqwest::header::{AUTHORIZATION, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode};
@@ -19,10 +19,10 @@ use super::exit::Exit;
 use super::init::local;
 
 /// How often a command polls while it waits for a condition.
-pub const LOOK_EVERY: Duration = Duration::from_millis(250);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a command waits for a restarting agent.
-pub const AGENT_AWAY: Duration = Duration::from_secs(30);
+pub const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Flags that select an agent and authenticate to it.
 #[derive(Debug, Clone, clap::Args)]
@@ -48,7 +48,7 @@ pub struct Listing {
 
 /// Flags of a command that acts on one node.
 #[derive(Debug, clap::Args)]
-pub struct OfNode {
+pub struct NodeArgs {
     /// The node to act on [default: the node of the agent that is contacted].
     pub node: Option<NodeId>,
     /// Print the API's JSON response instead of text.
@@ -58,10 +58,10 @@ pub struct OfNode {
     pub access: AgentAccess,
 }
 
-impl OfNode {
+impl NodeArgs {
     /// Returns a client for the selected node's agent.
     pub async fn agent(&self) -> anyhow::Result<Api> {
-        Api::new(&self.access)?.of_node(self.node.as_ref()).await
+        Api::new(&self.access)?.for_node(self.node.as_ref()).await
     }
 }
 
@@ -78,7 +78,7 @@ impl Api {
     /// # Errors
     /// Fails if the token file cannot be read.
     pub fn new(access: &AgentAccess) -> anyhow::Result<Self> {
-        crate::edge::tls::install_crypto();
+        crate::adapter::tls::install_crypto();
         let (agent, local_token) = match &access.agent {
             Some(agent) if agent.contains("://") => (agent.clone(), None),
             Some(address) => (format!("http://{address}"), None),
@@ -86,7 +86,7 @@ impl Api {
         };
         let token = match &access.token_file {
             Some(file) => {
-                let text = super::account::as_owner_of(file, || Ok(std::fs::read(file).and_then(text_of)?));
+                let text = super::account::as_owner_of(file, || Ok(std::fs::read(file).and_then(decode_text)?));
                 Some(text.with_context(|| format!("cannot read the token from {}", file.display()))?.trim().to_owned())
             }
             None => std::env::var("MTXFLEET_TOKEN").ok().or(local_token),
@@ -94,7 +94,7 @@ impl Api {
         // A token file may list several valid tokens. Send the first.
         let token = token.map(|text| text.lines().next().unwrap_or_default().trim().to_owned());
         let client = client(None)?;
-        let needs_tls = is_through_tls(&agent);
+        let needs_tls = is_https(&agent);
         Ok(Self { client, agent: agent.trim_end_matches('/').to_owned(), token, needs_tls })
     }
 
@@ -138,25 +138,25 @@ impl Api {
     }
 
     /// Requests a drain. The inner error is the node's reason for refusing.
-    pub async fn order_drain(&self, order: &DrainOrder) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
-        let ask = |order: &DrainOrder| self.authorised(self.client.post(self.url("/v1/drain")).json(order));
-        let mut response = ask(order).await?;
+    pub async fn request_drain(&self, order: &DrainCommand) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
+        let post_drain = |order: &DrainCommand| self.authorised(self.client.post(self.url("/v1/drain")).json(order));
+        let mut response = post_drain(order).await?;
         // Agents of the previous release reject the unknown `ordered_by` field, so retry without it.
         if response.status() == StatusCode::BAD_REQUEST && !order.ordered_by.is_operator() {
-            response = ask(&DrainOrder { ordered_by: OrderedBy::Operator, ..order.clone() }).await?;
+            response = post_drain(&DrainCommand { ordered_by: RequestedBy::Operator, ..order.clone() }).await?;
         }
-        changed(response).await
+        read_drain_response(response).await
     }
 
-    pub async fn order_undrain(&self) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
-        changed(self.authorised(self.client.delete(self.url("/v1/drain"))).await?).await
+    pub async fn request_undrain(&self) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
+        read_drain_response(self.authorised(self.client.delete(self.url("/v1/drain"))).await?).await
     }
 
     /// Makes the agent reload its configuration.
     ///
     /// # Errors
     /// Fails with every error in the file. The running configuration is then unchanged.
-    pub async fn order_reload(&self) -> anyhow::Result<ReloadView> {
+    pub async fn request_reload(&self) -> anyhow::Result<ReloadView> {
         self.with_token(Method::POST, "/v1/reload").await
     }
 
@@ -164,16 +164,16 @@ impl Api {
     ///
     /// # Errors
     /// Fails if the node, or the address of its agent, is unknown.
-    pub async fn of_node(&self, node: Option<&NodeId>) -> anyhow::Result<Self> {
+    pub async fn for_node(&self, node: Option<&NodeId>) -> anyhow::Result<Self> {
         let fleet = self.fleet().await?;
-        self.within(&fleet, node.unwrap_or(&fleet.seen_by))
+        self.for_member(&fleet, node.unwrap_or(&fleet.seen_by))
     }
 
     /// Like [`Self::for_node`], but uses a fleet view that was already fetched.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::for_node`].
-    pub fn within(&self, fleet: &FleetView, node: &NodeId) -> anyhow::Result<Self> {
+    pub fn for_member(&self, fleet: &FleetView, node: &NodeId) -> anyhow::Result<Self> {
         let Some(member) = fleet.members.iter().find(|member| member.node == *node) else {
             let known: Vec<&str> = fleet.members.iter().map(|member| member.node.as_str()).collect();
             bail!("there is no node {node} in fleet {}; known nodes: {}", fleet.cluster, known.join(", "));
@@ -187,13 +187,13 @@ impl Api {
     }
 
     /// Calls the agents of all live nodes concurrently and returns each node's result.
-    pub async fn ask_all<T>(
+    pub async fn call_all<T>(
         &self,
-        ask: impl AsyncFn(Self) -> anyhow::Result<T>,
+        call: impl AsyncFn(Self) -> anyhow::Result<T>,
     ) -> anyhow::Result<Vec<(NodeId, anyhow::Result<T>)>> {
         let fleet = self.fleet().await?;
-        let of = async |node: &NodeId| ask(self.within(&fleet, node)?).await;
-        Ok(join_all(living(&fleet).map(async |member| (member.node.clone(), of(&member.node).await))).await)
+        let of = async |node: &NodeId| call(self.for_member(&fleet, node)?).await;
+        Ok(join_all(live_members(&fleet).map(async |member| (member.node.clone(), of(&member.node).await))).await)
     }
 
     /// Returns the given version of the fleet settings, or the latest version.
@@ -214,7 +214,7 @@ impl Api {
     ///
     /// # Errors
     /// Fails with every validation error. The settings are then unchanged.
-    pub async fn order_settings(&self, order: &SettingsOrder) -> anyhow::Result<Option<SettingsVersion>> {
+    pub async fn update_settings(&self, order: &SettingsCommand) -> anyhow::Result<Option<SettingsVersion>> {
         let response = self.authorised(self.client.post(self.url("/v1/settings")).json(order)).await?;
         match response.status() {
             StatusCode::CONFLICT => Ok(None),
@@ -237,8 +237,8 @@ impl Api {
     }
 
     /// Sends an authenticated POST request with a JSON body and parses the response.
-    pub async fn order<T: DeserializeOwned>(&self, path: &str, order: &impl Serialize) -> anyhow::Result<T> {
-        read(self.authorised(self.client.post(self.url(path)).json(order)).await?).await
+    pub async fn post<T: DeserializeOwned>(&self, path: &str, post: &impl Serialize) -> anyhow::Result<T> {
+        read(self.authorised(self.client.post(self.url(path)).json(post)).await?).await
     }
 
     async fn authorised(&self, request: reqwest::RequestBuilder) -> anyhow::Result<Response> {
@@ -247,7 +247,7 @@ impl Api {
             if let Some(certificate) = self.certificate(request.url()).await {
                 _ = request.url_mut().set_scheme("https");
                 client = self::client(Some(certificate))?;
-            } else if self.needs_tls && !is_through_tls(&self.agent) {
+            } else if self.needs_tls && !is_https(&self.agent) {
                 bail!(
                     "refusing to send the token unencrypted to {}, the address that this agent advertises; \
                      connect to the node's http.tls_listen address with --agent https://HOST:PORT",
@@ -259,7 +259,8 @@ impl Api {
         }
         let response = self.send(reqwest::RequestBuilder::from_parts(client, request)).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
-            let what = if self.token.is_some() { "the agent rejected the token" } else { "this command requires a token" };
+            let what =
+                if self.token.is_some() { "the agent rejected the token" } else { "this command requires a token" };
             bail!("{what}; pass the value of http.token with --token-file or in MTXFLEET_TOKEN");
         }
         Ok(response)
@@ -275,7 +276,8 @@ impl Api {
     }
 
     async fn send(&self, request: reqwest::RequestBuilder) -> anyhow::Result<Response> {
-        let hint = || format!("cannot reach an agent at {}; set its address with --agent or MTXFLEET_AGENT", self.agent);
+        let hint =
+            || format!("cannot reach an agent at {}; set its address with --agent or MTXFLEET_AGENT", self.agent);
         request.send().await.with_context(hint)
     }
 
@@ -284,36 +286,39 @@ impl Api {
     }
 }
 
-pub fn living(fleet: &FleetView) -> impl Iterator<Item = &MemberView> {
+pub fn live_members(fleet: &FleetView) -> impl Iterator<Item = &MemberView> {
     fleet.members.iter().filter(|member| member.liveness == Liveness::Alive)
 }
 
 /// Polls until `poll` returns a value or `timeout` elapses.
-pub async fn wait_for<T>(within: Duration, look: impl AsyncFn() -> Option<T>) -> Result<T, Elapsed> {
-    let looks = async {
+pub async fn wait_for<T>(timeout: Duration, poll: impl AsyncFn() -> Option<T>) -> Result<T, Elapsed> {
+    let polling = async {
         loop {
-            match look().await {
+            match poll().await {
                 Some(found) => return found,
-                None => tokio::time::sleep(LOOK_EVERY).await,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     };
-    tokio::time::timeout(within, looks).await
+    tokio::time::timeout(timeout, polling).await
 }
 
 /// Builds an HTTP client. `certificate` is the fingerprint to pin, as the agent advertises it in gossip.
 fn client(certificate: Option<String>) -> reqwest::Result<reqwest::Client> {
     // A drain request can take as long as admission by the registry.
-    crate::edge::agent_login::direct_to(Vec::from_iter(certificate)).timeout(Duration::from_secs(10)).build()
+    crate::adapter::agent_credentials::direct_to(Vec::from_iter(certificate)).timeout(Duration::from_secs(10)).build()
 }
 
-fn is_through_tls(agent: &str) -> bool {
+fn is_https(agent: &str) -> bool {
     agent.get(..8).is_some_and(|scheme| scheme.eq_ignore_ascii_case("https://"))
 }
 
-async fn changed(response: Response) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
+async fn read_drain_response(response: Response) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
     if response.status() == StatusCode::CONFLICT {
-        return Ok(Err(response.json().await.context("the agent refused the request, and its reason cannot be parsed")?));
+        return Ok(Err(response
+            .json()
+            .await
+            .context("the agent refused the request, and its reason cannot be parsed")?));
     }
     Ok(Ok(read(response).await?))
 }
@@ -322,15 +327,18 @@ async fn changed(response: Response) -> anyhow::Result<Result<DrainView, DrainRe
 /// exit code.
 async fn read<T: DeserializeOwned>(response: Response) -> anyhow::Result<T> {
     let status = response.status();
-    let passes = status == StatusCode::SERVICE_UNAVAILABLE && response.headers().contains_key(RETRY_AFTER);
+    let is_temporary = status == StatusCode::SERVICE_UNAVAILABLE && response.headers().contains_key(RETRY_AFTER);
     if status.is_success() {
-        return response.json().await.context("cannot parse the agent's response; check that the agent runs the same version as this command");
+        return response
+            .json()
+            .await
+            .context("cannot parse the agent's response; check that the agent runs the same version as this command");
     }
     let text = response.text().await.unwrap_or_default();
     let error = serde_json::from_str::<serde_json::Value>(&text).ok();
     match error.as_ref().and_then(|error| error["error"].as_str()) {
         Some(refusal) if status == StatusCode::CONFLICT => Err(Exit::Refused.with(refusal)),
-        Some(busy) if passes => Err(Exit::Busy.with(busy)),
+        Some(busy) if is_temporary => Err(Exit::Busy.with(busy)),
         Some(error) => bail!("the agent returned {status}: {error}"),
         None => bail!("the agent returned {status}"),
     }
@@ -343,20 +351,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_has_a_wrong_token_hears_that_and_who_has_none_that_it_needs_one() {
+    async fn wrong_and_missing_tokens_give_different_errors() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let access = AgentAccess { agent: Some(listener.local_addr().expect("bound").to_string()), token_file: None };
         let refuses = axum::Router::new().fallback(async || StatusCode::UNAUTHORIZED);
         tokio::spawn(async move { axum::serve(listener, refuses).await });
-        for (token, said) in [(Some("wrong"), "the agent rejected the token"), (None, "this command requires a token")] {
+        for (token, expected) in
+            [(Some("wrong"), "the agent rejected the token"), (None, "this command requires a token")]
+        {
             let api = Api { token: token.map(str::to_owned), ..Api::new(&access).expect("create the client") };
-            let refused = api.order_undrain().await.expect_err("the request is rejected").to_string();
-            assert!(refused.contains(said) && refused.contains("http.token with --token-file"), "{refused}");
+            let refused = api.request_undrain().await.expect_err("the request is rejected").to_string();
+            assert!(refused.contains(expected) && refused.contains("http.token with --token-file"), "{refused}");
         }
     }
 
     #[tokio::test]
-    async fn a_token_that_came_through_tls_goes_to_no_other_agent_in_clear() {
+    async fn token_is_never_sent_unencrypted_after_https() {
         let agent = |agent: &str| AgentAccess { agent: Some(agent.to_owned()), token_file: None };
         let member = |name: &str| MemberView {
             node: name.parse().expect("valid"),
@@ -370,15 +380,15 @@ mod tests {
         };
         let members = ["d1", "d2"].map(member).to_vec();
         let fleet = FleetView { cluster: "a".to_owned(), seen_by: members[0].node.clone(), at: UnixMillis(1), members };
-        let told = async |given: &str, node: &str| {
+        let error_of = async |given: &str, node: &str| {
             let api = Api { token: Some("secret".to_owned()), ..Api::new(&agent(given)).expect("made") };
-            let of_node = api.within(&fleet, &node.parse().expect("valid")).expect("known");
-            format!("{:#}", of_node.order_undrain().await.expect_err("the port is closed"))
+            let for_node = api.for_member(&fleet, &node.parse().expect("valid")).expect("known");
+            format!("{:#}", for_node.request_undrain().await.expect_err("the port is closed"))
         };
-        let refused = told("https://127.0.0.1:1", "d2").await;
+        let refused = error_of("https://127.0.0.1:1", "d2").await;
         assert!(refused.contains("refusing to send the token unencrypted"), "{refused}");
         for (given, node) in [("https://127.0.0.1:1", "d1"), ("http://127.0.0.1:1", "d2")] {
-            let tried = told(given, node).await;
+            let tried = error_of(given, node).await;
             assert!(tried.contains("cannot reach an agent"), "{tried}");
         }
     }

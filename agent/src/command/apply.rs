@@ -10,23 +10,23 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_wire::{
-    DrainOrder, DrainOutcome, DrainRecord, DrainRefusal, LoadReport, MemberView, NodeId, NodeState, OrderedBy,
+    DrainCommand, DrainOutcome, DrainRecord, DrainRefusal, LoadReport, MemberView, NodeId, NodeState, RequestedBy,
     ServerHealth,
 };
 
-use super::api::{AGENT_AWAY, AgentAccess, Api, LOOK_EVERY, living, wait_for};
+use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, live_members, wait_for};
 use super::drain::{join, refused, watch};
-use super::output::say;
-use super::undrain::wait_back;
+use super::output::print_text;
+use super::undrain::wait_until_serving;
 
 const REASON: &str = "mtxfleet apply";
 
 /// How long a drained node may take to apply its settings. The agent checks every 2 s whether it can write the file,
 /// and first validates the file with a second MediaMTX process.
-const DONE_WITHIN: Duration = Duration::from_secs(60);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How many times to poll for pending settings. An agent takes up to 3 s to notice a change.
-const LOOKS: u32 = 20;
+const MAX_IDLE_POLLS: u32 = 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Apply {
@@ -39,7 +39,7 @@ pub struct Apply {
     #[arg(long)]
     json: bool,
     // After this many polls without a match, the command concludes that no more settings are pending.
-    #[arg(skip = LOOKS)]
+    #[arg(skip = MAX_IDLE_POLLS)]
     looks: u32,
     #[command(flatten)]
     access: AgentAccess,
@@ -52,11 +52,11 @@ impl Apply {
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
         let fleet = api.fleet().await?;
-        self.nodes.iter().try_for_each(|node| api.within(&fleet, node).map(drop))?;
+        self.nodes.iter().try_for_each(|node| api.for_member(&fleet, node).map(drop))?;
         let (mut seen, mut any) = (BTreeSet::new(), false);
         loop {
             // A restarted agent must rediscover its peers, so the poll count starts again after an error.
-            let next = match wait_for(AGENT_AWAY, async || self.next(&api, &seen).await.ok()).await {
+            let next = match wait_for(AGENT_RESTART_TIMEOUT, async || self.next(&api, &seen).await.ok()).await {
                 Ok(next) => next,
                 Err(_) => self.next(&api, &seen).await?,
             };
@@ -64,24 +64,25 @@ impl Apply {
             any |= self.apply(&agent, &node, &load).await?;
             seen.insert(node);
         }
-        if any { Ok(()) } else { self.say("No settings are pending.") }
+        if any { Ok(()) } else { self.print_progress("No settings are pending.") }
     }
 
     /// Finds the next node that needs attention, and confirms this with the node's own agent. Returns the node, a
     /// client for its agent and its load report.
     async fn next(&self, api: &Api, seen: &BTreeSet<NodeId>) -> anyhow::Result<Option<(NodeId, Api, LoadReport)>> {
-        let is_meant = |node: &NodeId| (self.nodes.is_empty() || self.nodes.contains(node)) && !seen.contains(node);
-        let is_next = |member: &&MemberView| member.load.as_ref().is_some_and(is_concerned) && is_meant(&member.node);
+        let is_selected = |node: &NodeId| (self.nodes.is_empty() || self.nodes.contains(node)) && !seen.contains(node);
+        let is_next =
+            |member: &&MemberView| member.load.as_ref().is_some_and(needs_attention) && is_selected(&member.node);
         for _ in 0..self.looks {
             let fleet = api.fleet().await?;
-            for member in living(&fleet).filter(is_next) {
-                let agent = api.within(&fleet, &member.node)?;
+            for member in live_members(&fleet).filter(is_next) {
+                let agent = api.for_member(&fleet, &member.node)?;
                 let load = agent.load().await?;
-                if is_concerned(&load) {
+                if needs_attention(&load) {
                     return Ok(Some((member.node.clone(), agent, load)));
                 }
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(None)
     }
@@ -90,10 +91,13 @@ impl Apply {
     async fn apply(&self, agent: &Api, node: &NodeId, load: &LoadReport) -> anyhow::Result<bool> {
         if load.waiting_settings > 0 {
             let plural = if load.waiting_settings == 1 { "" } else { "s" };
-            self.say(format!("{node}: draining to apply {} pending setting{plural}", load.waiting_settings))?;
-            let (force, reason, ordered_by) = (self.force, REASON.to_owned(), OrderedBy::Apply);
-            let order = DrainOrder { force, keep: true, reason, ordered_by, ..DrainOrder::default() };
-            match agent.order_drain(&order).await? {
+            self.print_progress(format!(
+                "{node}: draining to apply {} pending setting{plural}",
+                load.waiting_settings
+            ))?;
+            let (force, reason, ordered_by) = (self.force, REASON.to_owned(), RequestedBy::Apply);
+            let order = DrainCommand { force, keep: true, reason, ordered_by, ..DrainCommand::default() };
+            match agent.request_drain(&order).await? {
                 Ok(view) => watch(agent, view, self.json).await?,
                 Err(DrainRefusal::AlreadyDraining { drain }) => {
                     watch(agent, join(agent, &drain).await?, self.json).await?;
@@ -106,8 +110,8 @@ impl Apply {
         }
         let mut drain = agent.drain().await?;
         // Only the record of a finished drain names its requester, so wait for the drain to end.
-        if let Some(under_way) = drain.take_if(|drain| drain.record.is_none()) {
-            drain = match watch(agent, under_way, self.json).await {
+        if let Some(in_progress) = drain.take_if(|drain| drain.record.is_none()) {
+            drain = match watch(agent, in_progress, self.json).await {
                 Ok(()) => agent.drain().await?,
                 // The agent may exit after a drain, and its instance may be terminated.
                 Err(_) => None,
@@ -115,52 +119,56 @@ impl Apply {
         }
         let record = drain.and_then(|drain| drain.record);
         if record.is_none_or(|record| record.outcome != DrainOutcome::Completed || !is_own(&record)) {
-            self.say(left_alone(agent, node).await)?;
+            self.print_progress(skip_reason(agent, node).await)?;
             return Ok(load.waiting_settings > 0);
         }
         let is_done = |load: &LoadReport| load.waiting_settings == 0 && load.server == ServerHealth::Up;
-        let done = wait_for(DONE_WITHIN, async || agent.load().await.ok().filter(is_done)).await;
-        done.with_context(|| format!("timed out after {DONE_WITHIN:?}")).with_context(|| {
-            format!("{node} remains drained because its MediaMTX has not applied the settings; run `mtxfleet \
-             status` for the reason")
+        let done = wait_for(APPLY_TIMEOUT, async || agent.load().await.ok().filter(is_done)).await;
+        done.with_context(|| format!("timed out after {APPLY_TIMEOUT:?}")).with_context(|| {
+            format!(
+                "{node} remains drained because its MediaMTX has not applied the settings; run `mtxfleet \
+             status` for the reason"
+            )
         })?;
-        if let Err(refusal) = agent.order_undrain().await? {
+        if let Err(refusal) = agent.request_undrain().await? {
             return refused(&format!("{node} remains drained"), &refusal, self.json).map(|()| false);
         }
-        wait_back(agent, node).await?;
-        self.say(format!("{node} applied its settings and is back in service"))?;
+        wait_until_serving(agent, node).await?;
+        self.print_progress(format!("{node} applied its settings and is back in service"))?;
         Ok(true)
     }
 
     /// Prints a progress line. With `--json` the line goes to standard error, so that standard output contains only
     /// JSON.
-    fn say(&self, line: impl std::fmt::Display) -> anyhow::Result<()> {
+    fn print_progress(&self, line: impl std::fmt::Display) -> anyhow::Result<()> {
         if self.json {
             eprintln!("{line}");
             return Ok(());
         }
-        say(format!("{line}\n"))
+        print_text(format!("{line}\n"))
     }
 }
 
 /// Returns true if the node has pending settings, or if an earlier run of this command may have left it drained.
-fn is_concerned(load: &LoadReport) -> bool {
+fn needs_attention(load: &LoadReport) -> bool {
     load.waiting_settings > 0 || load.state != NodeState::Active
 }
 
 /// Explains why this command does not undrain the node.
-async fn left_alone(agent: &Api, node: &NodeId) -> String {
+async fn skip_reason(agent: &Api, node: &NodeId) -> String {
     if agent.load().await.is_ok_and(|load| load.state == NodeState::Active) {
         return format!("{node} is back in service: its drain was ended by another request");
     }
-    format!("{node} remains drained because this command did not start its drain; run `mtxfleet undrain {node}` to \
-     return it to service")
+    format!(
+        "{node} remains drained because this command did not start its drain; run `mtxfleet undrain {node}` to \
+     return it to service"
+    )
 }
 
 /// Returns true if `mtxfleet apply` requested the drain. Older agents do not record the requester, so the reason text
 /// is the fallback.
 fn is_own(record: &DrainRecord) -> bool {
-    record.ordered_by.map_or(record.reason == REASON, |by| by == OrderedBy::Apply)
+    record.ordered_by.map_or(record.reason == REASON, |by| by == RequestedBy::Apply)
 }
 
 #[cfg(test)]

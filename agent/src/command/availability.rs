@@ -1,35 +1,35 @@
 //! `mtxfleet availability` prints the uptime of clusters, nodes and streams, as observed by one agent.
 
-use mtxfleet_wire::{Availability as Seconds, AvailabilityView, Subject};
+use mtxfleet_wire::{Availability as Seconds, AvailabilitySubject, AvailabilityView};
 
 use super::api::{Api, Listing};
-use super::output::{say, say_json};
+use super::output::{print_json, print_text};
 use super::table::Table;
 
 pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     let view: AvailabilityView = Api::new(&access)?.get("/v1/availability").await?;
     if json {
-        return say_json(&view);
+        return print_json(&view);
     }
-    let down = |month: Seconds| span(month.watched_seconds.saturating_sub(month.available_seconds));
-    let up_for = |since| span(view.at.since(since).as_secs());
+    let down = |month: Seconds| format_duration(month.watched_seconds.saturating_sub(month.available_seconds));
+    let up_for = |since| format_duration(view.at.since(since).as_secs());
     let shown = Table::of(&view.lines)
-        .column("WHAT", |line| named(&line.of).0)
-        .column("NAME", |line| named(&line.of).1)
+        .column("WHAT", |line| kind_and_name(&line.of).0)
+        .column("NAME", |line| kind_and_name(&line.of).1)
         .column("DAY", |line| percent(line.day))
         .column("WEEK", |line| percent(line.week))
         .column("MONTH", |line| percent(line.month))
         .column("DOWN (MONTH)", |line| down(line.month))
         .column("UP FOR", |line| line.up_since.map_or_else(|| "down".to_owned(), up_for));
-    say(shown.table)
+    print_text(shown.table)
 }
 
 /// Returns the subject's kind and name.
-fn named(subject: &Subject) -> (&str, &str) {
+fn kind_and_name(subject: &AvailabilitySubject) -> (&str, &str) {
     match subject {
-        Subject::Cluster(role) => ("cluster", role.as_str()),
-        Subject::Node(name) => ("node", name),
-        Subject::Stream(name) => ("stream", name),
+        AvailabilitySubject::Cluster(role) => ("cluster", role.as_str()),
+        AvailabilitySubject::Node(name) => ("node", name),
+        AvailabilitySubject::Stream(name) => ("stream", name),
     }
 }
 
@@ -38,7 +38,7 @@ fn percent(seconds: Seconds) -> String {
     seconds.ratio().map_or_else(|| "-".to_owned(), |ratio| format!("{:.3} %", (ratio * 100_000.0).floor() / 1_000.0))
 }
 
-fn span(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds} s"),
         60..3_600 => format!("{} min", seconds / 60),
@@ -52,11 +52,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_away_is_never_shown_as_none() {
+    fn one_second_of_downtime_is_not_rounded_up_to_100_percent() {
         let of = |available_seconds, watched_seconds| Seconds { available_seconds, watched_seconds };
         assert_eq!(percent(of(2_591_999, 2_592_000)), "99.999 %");
         assert_eq!(percent(of(100, 100)), "100.000 %");
         assert_eq!(percent(of(0, 0)), "-");
-        assert_eq!([span(59), span(61), span(7_260), span(200_000)], ["59 s", "1 min", "2 h 1 min", "2 d 7 h"]);
+        assert_eq!(
+            [format_duration(59), format_duration(61), format_duration(7_260), format_duration(200_000)],
+            ["59 s", "1 min", "2 h 1 min", "2 d 7 h"]
+        );
     }
 }

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use mediamtx_config::Tls;
 use mtxfleet_haproxy::{Config, Frontends};
-use mtxfleet_wire::text_of;
+use mtxfleet_wire::decode_text;
 
 use super::player_ports::PlayerPorts;
-use super::process::{log, stop_signal};
-use crate::edge::certificates;
+use super::process::{init_default_logging, stop_signal};
+use crate::adapter::certificates;
 
 #[derive(Debug, clap::Args)]
 pub struct Balancer {
@@ -86,22 +86,23 @@ pub struct BalancerRtsp {
 
 impl BalancerRtsp {
     pub async fn run(self) -> anyhow::Result<()> {
-        log();
+        init_default_logging();
         let settings = std::io::read_to_string(std::io::stdin())?;
-        let settings = serde_json::from_str(&settings).context("cannot parse the settings on standard input; this command is internal to `mtxfleet balancer`")?;
+        let settings = serde_json::from_str(&settings)
+            .context("cannot parse the settings on standard input; this command is internal to `mtxfleet balancer`")?;
         Ok(mtxfleet_proxy::server::run(settings, &self.dir).await?)
     }
 }
 
 /// Returns the first readable default token file: the balancer's own copy, then the copy that every node has.
-fn token_of_node() -> Option<PathBuf> {
+fn default_worker_token_file() -> Option<PathBuf> {
     let files = ["/etc/mtxfleet-lb/worker.token", "/etc/mtxfleet/worker.token"].map(PathBuf::from);
     files.into_iter().find(|file| std::fs::read(file).is_ok())
 }
 
 impl Balancer {
     pub async fn run(self) -> anyhow::Result<()> {
-        log();
+        init_default_logging();
         let stopped = stop_signal()?;
         let certificate = self.certificate.clone();
         let balancer = mtxfleet_haproxy::Balancer::new(self.config()?)?;
@@ -117,18 +118,19 @@ impl Balancer {
 
     fn config(self) -> anyhow::Result<Config> {
         let read = |file: &PathBuf| {
-            let text = std::fs::read(file).and_then(text_of);
+            let text = std::fs::read(file).and_then(decode_text);
             text.with_context(|| format!("cannot read the token from {}", file.display()))
         };
         let token = self.token_file.as_ref().map(read).transpose()?.map(|text| text.trim().to_owned());
         self.worker_token_file.as_ref().map(read).transpose()?;
         let name = match self.name {
             Some(name) => name,
-            None => std::fs::read_to_string("/proc/sys/kernel/hostname").context("cannot read the host name; set the balancer's name with --name")?,
+            None => std::fs::read_to_string("/proc/sys/kernel/hostname")
+                .context("cannot read the host name; set the balancer's name with --name")?,
         };
         // Use absolute paths, because HAProxy re-executes itself on each reload, possibly in another working directory.
-        let whole = |file: PathBuf| std::path::absolute(&file).with_context(|| file.display().to_string());
-        let tls = self.certificate.map(whole).transpose()?.map(|certificate| Tls {
+        let absolute = |file: PathBuf| std::path::absolute(&file).with_context(|| file.display().to_string());
+        let tls = self.certificate.map(absolute).transpose()?.map(|certificate| Tls {
             certificate: certificate.display().to_string(),
             ingestion: self.ingestion_rtsps_bind,
             distribution: self.rtsps_bind,
@@ -155,7 +157,7 @@ impl Balancer {
             dir: self.dir,
             haproxy: self.haproxy,
             rtsp: self.rtsp_program.map_or_else(std::env::current_exe, Ok)?,
-            worker_token_file: self.worker_token_file.or_else(token_of_node).map(whole).transpose()?,
+            worker_token_file: self.worker_token_file.or_else(default_worker_token_file).map(absolute).transpose()?,
             metrics: self.metrics,
         })
     }
@@ -174,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_template_for_aws_starts_balancers_at_the_ports_that_cameras_and_readers_are_sent_to() {
+    fn aws_template_balancer_ports_match_its_listeners() {
         let template = include_str!("../../../packaging/aws/fleet.yaml");
         let served = |options: &str| {
             let options = options.replace("${AgentBalancer.DNSName}", "agents.example");

@@ -7,11 +7,11 @@ use toml_edit::{DocumentMut, Table, value};
 use url::Url;
 
 use super::api::{AgentAccess, Api};
-use super::changing::{change, document, has, is_named, tables, text};
-use super::output::say;
+use super::output::print_text;
+use super::settings_change::{change, document, has, is_named, tables, text};
 use super::{input, table};
+use crate::adapter::mediamtx::camera;
 use crate::config::{ClusterKey, Inventory};
-use crate::edge::mediamtx::camera;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Camera {
@@ -55,11 +55,11 @@ impl Add {
     async fn run(self) -> anyhow::Result<()> {
         let name = self.name.clone();
         let entry = self.entry()?;
-        let answer = ask(&entry).await?;
+        let answer = probe(&entry).await?;
         let api = Api::new(&self.access)?;
-        let add = |now: &SettingsView, document: &mut DocumentMut| {
+        let add = |current: &SettingsView, document: &mut DocumentMut| {
             ensure!(
-                !now.own.iter().any(|key| key.starts_with("cameras.file") || key.starts_with("cameras.redis")),
+                !current.own.iter().any(|key| key.starts_with("cameras.file") || key.starts_with("cameras.redis")),
                 "this fleet reads its cameras from a separate inventory; add the camera to the source named \
                  in [cameras] of agent.toml"
             );
@@ -68,8 +68,8 @@ impl Add {
             cameras.push(entry.clone());
             Ok(())
         };
-        let ((), who) = change(&api, &format!("camera {name} added"), add).await?;
-        say(format!("{answer}\nAdded camera {name}. {who}\n"))
+        let ((), rollout) = change(&api, &format!("camera {name} added"), add).await?;
+        print_text(format!("{answer}\nAdded camera {name}. {rollout}\n"))
     }
 
     /// Builds the `[[camera]]` table. Takes the user from the URL, and prompts for the password if the URL has none.
@@ -78,7 +78,7 @@ impl Add {
             .with_context(|| "invalid camera URL; use a form such as rtsp://viewer@10.1.1.20:554/stream1")?;
         // `Url` does not distinguish an empty password from a missing one.
         let empty = self.url.contains(&format!("//{}:@", url.username())).then(String::new);
-        let (user, given) = (decoded(url.username()), url.password().map(decoded).or(empty));
+        let (user, given) = (percent_decode(url.username()), url.password().map(percent_decode).or(empty));
         _ = (url.set_username(""), url.set_password(None));
         let mut entry = Table::new();
         entry["name"] = value(&self.name);
@@ -86,7 +86,7 @@ impl Add {
         if !user.is_empty() {
             let password = match given {
                 Some(password) => password,
-                None => asked_for(&format!("Password for {user} on {}: ", self.name))?,
+                None => prompt_password(&format!("Password for {user} on {}: ", self.name))?,
             };
             entry["user"] = value(user);
             entry["password"] = value(password);
@@ -99,29 +99,30 @@ impl Add {
 }
 
 /// Connects to the camera from this machine and describes the result.
-async fn ask(entry: &Table) -> anyhow::Result<String> {
+async fn probe(entry: &Table) -> anyhow::Result<String> {
     let mut document = DocumentMut::new();
     tables(&mut document, "camera")?.push(entry.clone());
     // A dummy key is enough, because the hashes that it produces are discarded.
-    let inventory = Inventory::of_settings(&document.to_string(), &ClusterKey::new([0; 32]))?;
+    let inventory = Inventory::from_settings(&document.to_string(), &ClusterKey::new([0; 32]))?;
     ensure!(inventory.problems.is_empty(), "{}", inventory.problems);
     let Some(found) = inventory.cameras.into_values().next() else { return Ok(String::new()) };
-    Ok(match camera::ask(&found).await {
+    Ok(match camera::probe(&found).await {
         Ok(()) => "The camera is reachable.".to_owned(),
         Err(fault) => format!("Cannot read the camera from this machine: {fault}. The fleet will keep retrying."),
     })
 }
 
 /// Prompts for a password with terminal echo disabled.
-fn asked_for(question: &str) -> anyhow::Result<String> {
+fn prompt_password(question: &str) -> anyhow::Result<String> {
     let stdin = std::io::stdin();
     // This fails if standard input is not a terminal.
     let before = tcgetattr(&stdin).ok();
-    if let Some(mut silent) = before.clone() {
-        silent.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&stdin, OptionalActions::Now, &silent)?;
+    if let Some(mut no_echo) = before.clone() {
+        no_echo.local_modes.remove(LocalModes::ECHO);
+        tcsetattr(&stdin, OptionalActions::Now, &no_echo)?;
     }
-    let password = input::password(question, "pass it on standard input, or put USER:@ in the URL for an empty password");
+    let password =
+        input::password(question, "pass it on standard input, or put USER:@ in the URL for an empty password");
     if let Some(before) = &before {
         tcsetattr(&stdin, OptionalActions::Now, before)?;
         eprintln!();
@@ -130,7 +131,7 @@ fn asked_for(question: &str) -> anyhow::Result<String> {
 }
 
 /// Percent-decodes one component of a URL.
-fn decoded(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     // Reuse the form decoder, after escaping the characters that are special only in forms.
     let field = text.replace('+', "%2B").replace('&', "%26").replace('=', "%3D");
     url::form_urlencoded::parse(field.as_bytes()).next().map(|(text, _)| text.into_owned()).unwrap_or_default()
@@ -142,7 +143,7 @@ async fn list(api: &Api) -> anyhow::Result<()> {
     for camera in tables(&mut document, "camera")?.iter() {
         shown.row(["name", "url", "user"].map(|key| text(camera, key).unwrap_or_default().to_owned()).to_vec());
     }
-    say(shown)
+    print_text(shown)
 }
 
 async fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
@@ -152,8 +153,8 @@ async fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
         cameras.retain(|camera| !is_named(camera, name));
         Ok(())
     };
-    let ((), who) = change(api, &format!("camera {name} removed"), remove).await?;
-    say(format!("Removed camera {name}. {who}\n"))
+    let ((), rollout) = change(api, &format!("camera {name} removed"), remove).await?;
+    print_text(format!("Removed camera {name}. {rollout}\n"))
 }
 
 #[cfg(test)]
@@ -161,12 +162,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_in_the_url_is_not_asked_for_nor_is_an_empty_one() {
-        for (login, password) in [("admin:a%23+b@c", "a#+b@c"), ("admin:", "")] {
-            let (url, access) = (format!("rtsp://{login}@10.1.1.20/a"), AgentAccess { agent: None, token_file: None });
-            let entry = Add { name: "yard".to_owned(), url, single_connection: false, access }.entry().expect("valid entry");
-            let said = ["url", "user", "password"].map(|key| text(&entry, key));
-            assert_eq!(said, ["rtsp://10.1.1.20/a", "admin", password].map(Some));
+    fn password_in_url_skips_the_prompt_even_if_empty() {
+        for (credentials, password) in [("admin:a%23+b@c", "a#+b@c"), ("admin:", "")] {
+            let (url, access) =
+                (format!("rtsp://{credentials}@10.1.1.20/a"), AgentAccess { agent: None, token_file: None });
+            let entry =
+                Add { name: "yard".to_owned(), url, single_connection: false, access }.entry().expect("valid entry");
+            let fields = ["url", "user", "password"].map(|key| text(&entry, key));
+            assert_eq!(fields, ["rtsp://10.1.1.20/a", "admin", password].map(Some));
         }
     }
 }

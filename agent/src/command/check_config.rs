@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use mtxfleet_wire::text_of;
+use mtxfleet_wire::decode_text;
 
-use super::output::say;
+use super::output::print_text;
+use crate::adapter::server_file::compose;
 use crate::config::{Config, Inventory, InventorySource};
-use crate::edge::server_file::compose;
 
 #[derive(Debug, clap::Args)]
 pub struct CheckConfig {
@@ -25,32 +25,32 @@ impl CheckConfig {
         if let Some(InventorySource::File(file)) = config.cameras.as_ref().map(|cameras| &cameras.inventory) {
             let shown = file.display().to_string();
             let text = std::fs::read(file)
-                .and_then(text_of)
+                .and_then(decode_text)
                 .with_context(|| format!("cannot read {shown} (cameras.file)"))?;
             let inventory = Inventory::parse(&text, &shown, &config.cluster.key)?;
             if !inventory.problems.is_empty() {
                 return Err(inventory.problems.into());
             }
             for note in inventory.notes() {
-                say(format!("note: {note}\n"))?;
+                print_text(format!("note: {note}\n"))?;
             }
             let cameras = super::output::counted(inventory.cameras.len(), "camera");
-            say(format!("{shown} is valid: {cameras}, inventory {}\n", inventory.hash))?;
+            print_text(format!("{shown} is valid: {cameras}, inventory {}\n", inventory.hash))?;
         }
         if config.mediamtx.rendered.own_settings.is_some() {
-            for line in compose(&config)?.told {
-                say(format!("note: {line}\n"))?;
+            for line in compose(&config)?.warnings {
+                print_text(format!("note: {line}\n"))?;
             }
         }
         for warning in config.warnings() {
-            say(format!("note: {warning}\n"))?;
+            print_text(format!("note: {warning}\n"))?;
         }
-        say(format!("{} {}\n", self.file.display(), judged(&config)))
+        print_text(format!("{} {}\n", self.file.display(), conclusion(&config)))
     }
 }
 
 /// Returns the overall result, which is printed as the last line.
-fn judged(config: &Config) -> String {
+fn conclusion(config: &Config) -> String {
     let node = format!("{} node {} of fleet {}", config.node.role, config.node.id, config.cluster.name);
     if !config.mixed_families(None).is_empty() {
         return format!("parses, but {node} and its peers cannot reach each other; correct the addresses noted above");
@@ -68,16 +68,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_others_do_not_reach_has_no_good_configuration() {
-        let judged = |advertise: &str| {
+    fn unreachable_node_is_not_reported_as_valid() {
+        let conclusion = |advertise: &str| {
             let text = format!(
                 "node.id = \"a\"\nnode.role = \"ingestion\"\nnode.advertise = \"{advertise}\"\ncluster.name = \"a\"\n\
                  cluster.key = \"{}\"\ngossip.listen = \"0.0.0.0:7946\"\n",
                 "0f".repeat(32)
             );
-            super::judged(&Config::parse(&text, "agent.toml").expect("the file parses"))
+            super::conclusion(&Config::parse(&text, "agent.toml").expect("the file parses"))
         };
-        assert_eq!(judged("10.0.0.7"), "is valid: ingestion node a of fleet a, which does not take part in autoscaling");
-        assert!(judged("2001:db8::7").starts_with("parses, but ingestion node a"));
+        assert_eq!(
+            conclusion("10.0.0.7"),
+            "is valid: ingestion node a of fleet a, which does not take part in autoscaling"
+        );
+        assert!(conclusion("2001:db8::7").starts_with("parses, but ingestion node a"));
     }
 }

@@ -3,15 +3,15 @@
 
 use std::io::IsTerminal as _;
 
-use mtxfleet_wire::{SettingsView, StrangerView};
+use mtxfleet_wire::{SettingsView, UnauthenticatedClientView};
 use reqwest::Method;
 use toml_edit::{DocumentMut, value};
 
 use super::api::{AgentAccess, Api};
-use super::changing::{change, document};
 use super::exit::Exit;
 use super::input;
-use super::output::say;
+use super::output::print_text;
+use super::settings_change::{change, document};
 use super::table::Table;
 use super::user::is_open;
 
@@ -28,51 +28,55 @@ pub struct Close {
 impl Close {
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
-        let now = api.settings(None).await?;
-        let was_open = is_open(&now, &document(&now)?)?;
-        let left = strangers(&api).await?;
-        let shown = if left.is_empty() { "All connected clients are authenticated.\n" } else { &left };
+        let current = api.settings(None).await?;
+        let was_open = is_open(&current, &document(&current)?)?;
+        let report = unauthenticated_clients(&api).await?;
+        let shown = if report.is_empty() { "All connected clients are authenticated.\n" } else { &report };
         if !was_open {
-            return say(format!("The fleet already requires authentication.\n{shown}"));
+            return print_text(format!("The fleet already requires authentication.\n{shown}"));
         }
-        say(shown)?;
-        if !self.yes && !left.is_empty() && !confirmed()? {
+        print_text(shown)?;
+        if !self.yes && !report.is_empty() && !confirmed()? {
             return Err(Exit::Refused.with(
                 "nothing was changed; create credentials with `mtxfleet user add`, or pass --yes to require \
                  authentication anyway",
             ));
         }
-        let close = |now: &SettingsView, document: &mut DocumentMut| {
-            is_open(now, document)?;
+        let close = |current: &SettingsView, document: &mut DocumentMut| {
+            is_open(current, document)?;
             if !document.contains_key("access") {
                 document["access"] = toml_edit::table();
             }
             document["access"]["open"] = value(false);
             Ok(())
         };
-        let ((), who) = change(&api, "authentication required", close).await?;
-        let until =
-            if left.is_empty() { "" } else { " `mtxfleet status` lists the unauthenticated clients until they have all disconnected." };
-        say(format!("New connections now require authentication. {who}{until}\n"))
+        let ((), rollout) = change(&api, "authentication required", close).await?;
+        let until = if report.is_empty() {
+            ""
+        } else {
+            " `mtxfleet status` lists the unauthenticated clients until they have all disconnected."
+        };
+        print_text(format!("New connections now require authentication. {rollout}{until}\n"))
     }
 }
 
 /// Returns a table of the unauthenticated clients on all nodes, followed by the nodes that could not be queried. The
 /// text is empty if there are neither.
-async fn strangers(api: &Api) -> anyhow::Result<String> {
+async fn unauthenticated_clients(api: &Api) -> anyhow::Result<String> {
     let mut table = Table::new(&["STREAM", "ACTION", "ADDRESS", "PROTOCOL", "NODE", "USER"]);
-    let (mut heading, mut silent) = (None, String::new());
-    let ask = async |agent: Api| agent.with_token::<Vec<StrangerView>>(Method::GET, "/v1/strangers").await;
-    for (node, answer) in api.ask_all(ask).await? {
-        let here = answer.inspect_err(|error| silent += &format!("cannot list the clients of {node}: {error:#}\n"));
-        for StrangerView { stream, publishes, address, protocol, user } in here.unwrap_or_default() {
+    let (mut heading, mut failures) = (None, String::new());
+    let ask = async |agent: Api| agent.with_token::<Vec<UnauthenticatedClientView>>(Method::GET, "/v1/strangers").await;
+    for (node, answer) in api.call_all(ask).await? {
+        let clients =
+            answer.inspect_err(|error| failures += &format!("cannot list the clients of {node}: {error:#}\n"));
+        for UnauthenticatedClientView { stream, publishes, address, protocol, user } in clients.unwrap_or_default() {
             let does = if publishes { "publishes" } else { "watches" };
-            let login = if user.is_empty() { "none".to_owned() } else { user };
-            table.row(vec![stream, does.to_owned(), address, protocol, node.to_string(), login]);
+            let user_name = if user.is_empty() { "none".to_owned() } else { user };
+            table.row(vec![stream, does.to_owned(), address, protocol, node.to_string(), user_name]);
             heading = Some("These clients are connected now, but cannot reconnect once authentication is required:");
         }
     }
-    Ok(heading.map(|heading| format!("{heading}\n\n{table}\n")).unwrap_or_default() + &silent)
+    Ok(heading.map(|heading| format!("{heading}\n\n{table}\n")).unwrap_or_default() + &failures)
 }
 
 fn confirmed() -> anyhow::Result<bool> {
@@ -83,13 +87,13 @@ fn confirmed() -> anyhow::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::changing::tests::agent;
+    use crate::command::settings_change::tests::agent;
 
     #[tokio::test]
-    async fn a_node_that_does_not_say_who_is_connected_keeps_no_fleet_open() {
+    async fn unresponsive_node_does_not_block_close() {
         let (access, text) = agent("").await;
-        let said = strangers(&Api::new(&access).expect("made")).await.expect("the fleet is listed");
-        assert!(said.starts_with("cannot list the clients of d1: "), "{said}");
+        let output = unauthenticated_clients(&Api::new(&access).expect("made")).await.expect("the fleet is listed");
+        assert!(output.starts_with("cannot list the clients of d1: "), "{output}");
         Close { yes: true, access }.run().await.expect("closed");
         assert_eq!(*text.lock().expect("not poisoned"), "[access]\nopen = false\n");
     }

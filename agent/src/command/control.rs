@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use clap::builder::PossibleValuesParser;
-use mtxfleet_wire::{Control, ControlOrder, FleetView, ImageId, MemberView, Renewal, RenewalOrder, RenewalStep, Role};
+use mtxfleet_wire::{
+    Control, ControlCommand, FleetView, ImageId, MemberView, Renewal, RenewalCommand, RenewalStep, Role,
+};
 use reqwest::Method;
 
-use super::api::{AgentAccess, Api, OfNode};
-use super::output::{say, say_json, tell};
+use super::api::{AgentAccess, Api, NodeArgs};
+use super::output::{print_json, print_result, print_text};
 
 /// Parses a role argument: `ingestion` or `distribution`.
 pub(super) fn role() -> impl clap::builder::TypedValueParser<Value = Role> {
@@ -22,7 +24,7 @@ pub(super) fn role() -> impl clap::builder::TypedValueParser<Value = Role> {
 
 /// Flags of a command that acts on one role.
 #[derive(Debug, clap::Args)]
-pub struct OfRole {
+pub struct RoleArgs {
     /// The role whose orchestrator to control.
     #[arg(value_parser = role())]
     role: Role,
@@ -36,20 +38,24 @@ pub struct OfRole {
     access: AgentAccess,
 }
 
-pub async fn pause(flags: OfRole) -> anyhow::Result<()> {
+pub async fn pause(flags: RoleArgs) -> anyhow::Result<()> {
     let ends = format!("Run `mtxfleet resume {}` to resume.", flags.role);
-    let words = format!("autoscaling is paused. No new actions start, and drains in progress continue. {ends}");
-    order_of_role(flags, "/v1/pause", &words).await
+    let message = format!("autoscaling is paused. No new actions start, and drains in progress continue. {ends}");
+    control_role(flags, "/v1/pause", &message).await
 }
 
-pub async fn resume(flags: OfRole) -> anyhow::Result<()> {
-    order_of_role(flags, "/v1/resume", "autoscaling has resumed.").await
+pub async fn resume(flags: RoleArgs) -> anyhow::Result<()> {
+    control_role(flags, "/v1/resume", "autoscaling has resumed.").await
 }
 
 /// Sends the request, then prints the role followed by `message`.
-async fn order_of_role(OfRole { role, reason, json, access }: OfRole, path: &str, words: &str) -> anyhow::Result<()> {
-    let control: Control = Api::new(&access)?.order(path, &ControlOrder { role, why: reason }).await?;
-    tell(json, &control, format!("{role} {words}\n"))
+async fn control_role(
+    RoleArgs { role, reason, json, access }: RoleArgs,
+    path: &str,
+    message: &str,
+) -> anyhow::Result<()> {
+    let control: Control = Api::new(&access)?.post(path, &ControlCommand { role, why: reason }).await?;
+    print_result(json, &control, format!("{role} {message}\n"))
 }
 
 #[derive(Debug, clap::Args)]
@@ -87,24 +93,24 @@ impl Renew {
         let api = Api::new(&self.access)?;
         let roles = match self.role {
             Some(role) => BTreeSet::from([role]),
-            None => launched(&api.fleet().await?),
+            None => cloud_roles(&api.fleet().await?),
         };
         ensure!(!roles.is_empty(), "no node in this fleet is a cloud instance, so there is nothing to replace");
-        let mut orders = BTreeMap::new();
+        let mut renewals = BTreeMap::new();
         for role in roles {
-            let order = RenewalOrder { role, step, image: self.image.clone(), why: self.reason.clone() };
-            orders.insert(role, api.order::<Renewal>("/v1/renew", &order).await?);
+            let request = RenewalCommand { role, step, image: self.image.clone(), why: self.reason.clone() };
+            renewals.insert(role, api.post::<Renewal>("/v1/renew", &request).await?);
         }
         if self.json {
             return match self.role {
-                Some(role) => say_json(&orders[&role]),
-                None => say_json(&orders),
+                Some(role) => print_json(&renewals[&role]),
+                None => print_json(&renewals),
             };
         }
-        let roles = orders.keys().map(|role| role.as_str()).collect::<Vec<_>>().join(" and ");
+        let roles = renewals.keys().map(|role| role.as_str()).collect::<Vec<_>>().join(" and ");
         let role = self.role.map(|role| format!(" {role}")).unwrap_or_default();
         let which = self.image.map(|image| format!(" that do not run {image}")).unwrap_or_default();
-        say(match step {
+        print_text(match step {
             RenewalStep::Stop => {
                 format!("Stopped replacing {roles} instances. Run `mtxfleet renew{role} --continue` to resume.\n")
             }
@@ -117,20 +123,20 @@ impl Renew {
 }
 
 /// Returns the roles that have at least one cloud instance.
-fn launched(fleet: &FleetView) -> BTreeSet<Role> {
+fn cloud_roles(fleet: &FleetView) -> BTreeSet<Role> {
     let facts = fleet.members.iter().filter_map(|member| member.facts.as_ref());
     facts.filter(|facts| facts.instance.is_some()).map(|facts| facts.role).collect()
 }
 
-pub async fn protect(flags: OfNode) -> anyhow::Result<()> {
-    order_protection(flags, Method::POST, "is protected: autoscaling will not drain it, but an operator still can").await
+pub async fn protect(flags: NodeArgs) -> anyhow::Result<()> {
+    set_protection(flags, Method::POST, "is protected: autoscaling will not drain it, but an operator still can").await
 }
 
-pub async fn unprotect(flags: OfNode) -> anyhow::Result<()> {
-    order_protection(flags, Method::DELETE, "is no longer protected").await
+pub async fn unprotect(flags: NodeArgs) -> anyhow::Result<()> {
+    set_protection(flags, Method::DELETE, "is no longer protected").await
 }
 
-async fn order_protection(flags: OfNode, method: Method, words: &str) -> anyhow::Result<()> {
+async fn set_protection(flags: NodeArgs, method: Method, message: &str) -> anyhow::Result<()> {
     let view: MemberView = flags.agent().await?.with_token(method, "/v1/protect").await?;
-    tell(flags.json, &view, format!("{} {words}\n", view.node))
+    print_result(flags.json, &view, format!("{} {message}\n", view.node))
 }

@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mtxfleet_wire::{
-    DecisionEffect, DecisionView, NodeId, OrchestratorView, OutcomeView, PlannedDrain, Role, StandingView, UnixMillis,
+    DecisionEffect, DecisionView, ElectionStatusView, NodeId, OrchestratorView, OutcomeView, PlannedDrain, Role,
+    UnixMillis,
 };
 
 use super::api::{AgentAccess, Api};
-use super::output::{say, say_json};
+use super::output::{print_json, print_text};
 use super::table::Table;
 
 /// How often `--follow` polls for new decisions.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub struct Decisions {
@@ -42,32 +43,32 @@ fn key(view: &DecisionView) -> Key {
 impl Decisions {
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
-        let (orchestrators, all) = self.look(&api).await?;
+        let (orchestrators, all) = self.fetch(&api).await?;
         let newest = |of_role: &'_ Vec<DecisionView>| of_role[of_role.len().saturating_sub(self.last)..].to_vec();
         let shown = by_time(all.iter().flat_map(newest));
         if self.json && !self.follow {
-            return say_json(&shown);
+            return print_json(&shown);
         }
-        say(if self.json { lines(&shown)? } else { render(&orchestrators, &shown) })?;
-        if self.follow { self.go_on(&api, all.iter().flatten().map(key).collect()).await } else { Ok(()) }
+        print_text(if self.json { lines(&shown)? } else { render(&orchestrators, &shown) })?;
+        if self.follow { self.follow_new(&api, all.iter().flatten().map(key).collect()).await } else { Ok(()) }
     }
 
     /// Prints new decisions until the command is interrupted.
-    async fn go_on(&self, api: &Api, mut known: BTreeSet<Key>) -> anyhow::Result<()> {
+    async fn follow_new(&self, api: &Api, mut known: BTreeSet<Key>) -> anyhow::Result<()> {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             // Ignore errors, because the agent may be restarting.
-            let Ok((_, all)) = self.look(api).await else { continue };
+            let Ok((_, all)) = self.fetch(api).await else { continue };
             let new = by_time(all.into_iter().flatten().filter(|view| known.insert(key(view))));
             if !new.is_empty() {
-                say(if self.json { lines(&new)? } else { table(&new, false) })?;
+                print_text(if self.json { lines(&new)? } else { table(&new, false) })?;
             }
         }
     }
 
     /// Returns each orchestrator and its decisions. Queries the leader directly if it is reachable, because it keeps a
     /// longer history than it gossips.
-    async fn look(&self, api: &Api) -> anyhow::Result<(Vec<OrchestratorView>, Vec<Vec<DecisionView>>)> {
+    async fn fetch(&self, api: &Api) -> anyhow::Result<(Vec<OrchestratorView>, Vec<Vec<DecisionView>>)> {
         let mut orchestrators: Vec<OrchestratorView> = api.get("/v1/orchestrators").await?;
         orchestrators.retain(|view| self.role.is_none_or(|role| role == view.role));
         let mut all = Vec::new();
@@ -75,8 +76,8 @@ impl Decisions {
             // The API returns decisions oldest first.
             let path = format!("/v1/decisions?role={}", view.role);
             let of_leader = async {
-                let leader = view.leader.as_ref().filter(|_| view.standing != StandingView::Acting)?;
-                api.of_node(Some(leader)).await.ok()?.get(&path).await.ok()
+                let leader = view.leader.as_ref().filter(|_| view.standing != ElectionStatusView::Acting)?;
+                api.for_node(Some(leader)).await.ok()?.get(&path).await.ok()
             };
             all.push(match of_leader.await {
                 Some(decisions) => decisions,
@@ -106,7 +107,7 @@ fn render(orchestrators: &[OrchestratorView], decisions: &[DecisionView]) -> Str
 
 /// Returns one line that names the orchestrator, its mode and its current plan.
 fn heading(view: &OrchestratorView) -> String {
-    let who = match (&view.leader, view.epoch) {
+    let status = match (&view.leader, view.epoch) {
         (Some(leader), Some(epoch)) => format!("{leader} is the orchestrator (term {epoch})"),
         (Some(leader), None) => format!("{leader} can only add nodes while Redis is unreachable"),
         (None, _) if view.off => "autoscaling is off".to_owned(),
@@ -119,10 +120,11 @@ fn heading(view: &OrchestratorView) -> String {
         format!("; paused via {}{why}", control.by)
     });
     let plan = view.plan.as_ref().map(|plan| {
-        let drains = if plan.drains.is_empty() { String::new() } else { format!(", drains {}", named(&plan.drains)) };
+        let drains =
+            if plan.drains.is_empty() { String::new() } else { format!(", drains {}", describe_drains(&plan.drains)) };
         format!("; plan {}: {}{drains}", plan.id, super::output::counted(plan.size, "node"))
     });
-    format!("{}: {who}{dry}{}{}\n", view.role, paused.unwrap_or_default(), plan.unwrap_or_default())
+    format!("{}: {status}{dry}{}{}\n", view.role, paused.unwrap_or_default(), plan.unwrap_or_default())
 }
 
 fn table(decisions: &[DecisionView], with_heading: bool) -> String {
@@ -147,18 +149,19 @@ fn row(view: &DecisionView) -> Vec<String> {
         }
         OutcomeView::Shrink { drain } => format!("drain {drain}"),
     };
-    let only = match view.effect {
+    let mode = match view.effect {
         DecisionEffect::Live => "",
         DecisionEffect::DryRun => " (dry run)",
         DecisionEffect::Paused => " (paused)",
         DecisionEffect::GrowOnly => " (no Redis)",
     };
     let seen = &view.inputs;
-    let apart = [("launching", seen.launching), ("draining", seen.draining), ("unhealthy", seen.unhealthy)];
-    let apart = apart.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!(", {count} {what}"));
+    let other_states = [("launching", seen.launching), ("draining", seen.draining), ("unhealthy", seen.unhealthy)];
+    let other_states =
+        other_states.iter().filter(|(_, count)| *count > 0).map(|(what, count)| format!(", {count} {what}"));
     let mut why = view.reasons.join("; ");
     if !view.victims.is_empty() {
-        why = format!("{}; {why}", named(&view.victims));
+        why = format!("{}; {why}", describe_drains(&view.victims));
     }
     if view.count > 1 {
         why = format!("{why} [{} times since {}]", view.count, clock(view.first));
@@ -166,15 +169,15 @@ fn row(view: &DecisionView) -> Vec<String> {
     vec![
         clock(view.last),
         view.role.to_string(),
-        format!("{outcome}{only}"),
+        format!("{outcome}{mode}"),
         view.rule.clone(),
-        format!("{} serving{}", seen.serving, apart.collect::<String>()),
+        format!("{} serving{}", seen.serving, other_states.collect::<String>()),
         view.wanted.to_string(),
         why,
     ]
 }
 
-fn named(drains: &[PlannedDrain]) -> String {
+fn describe_drains(drains: &[PlannedDrain]) -> String {
     drains.iter().map(|drain| format!("{} ({})", drain.node, drain.why)).collect::<Vec<_>>().join(", ")
 }
 
@@ -210,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_says_why_nothing_is_done_and_for_how_long_already() {
+    fn table_shows_reasons_and_repeat_counts() {
         let victims = vec![PlannedDrain { node: decision().by, why: "fewest clients to move: 2".into() }];
         let shrink = DecisionView {
             outcome: OutcomeView::Shrink { drain: 1 },
@@ -230,12 +233,12 @@ TIME (UTC)  ROLE          OUTCOME            RULE    NODES                  WANT
     }
 
     #[test]
-    fn a_heading_names_who_decides_what_it_wants_and_what_holds_it_up() {
+    fn heading_shows_leader_plan_and_pause() {
         let mut view = OrchestratorView {
             role: Role::Distribution,
             leader: Some(decision().by),
             epoch: Some(7),
-            standing: StandingView::Following,
+            standing: ElectionStatusView::Following,
             why: String::new(),
             off: false,
             dry_run: false,
@@ -250,8 +253,7 @@ TIME (UTC)  ROLE          OUTCOME            RULE    NODES                  WANT
             }),
             decisions: Vec::new(),
         };
-        let text =
-            "distribution: dist-2 is the orchestrator (term 7); plan 7.3: 3 nodes, drains dist-2 (it is not \
+        let text = "distribution: dist-2 is the orchestrator (term 7); plan 7.3: 3 nodes, drains dist-2 (it is not \
              healthy)\n";
         assert_eq!(heading(&view), text);
         view.plan = None;

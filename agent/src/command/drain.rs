@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_wire::{
-    CameraEnd, CameraOutcome, CameraSource, DrainId, DrainOrder, DrainOutcome, DrainOutlook, DrainRecord, DrainRefusal,
-    DrainView, LegEnd, MoveReason, NodeId, Phase,
+    CameraEnd, CameraOutcome, CameraSource, DrainCommand, DrainId, DrainOutcome, DrainPreview, DrainRecord,
+    DrainRefusal, DrainView, LegEnd, MoveReason, NodeId, Phase,
 };
 
-use super::api::{AGENT_AWAY, AgentAccess, Api, LOOK_EVERY, wait_for};
+use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, wait_for};
 use super::exit::Exit;
-use super::output::{counted, say, say_json, tell};
+use super::output::{counted, print_json, print_result, print_text};
 use crate::config::units;
 
 /// A progress line in which only numbers changed is printed again after this many polls (5 s).
-const FIGURES_EVERY: u32 = 20;
+const POLLS_PER_REPEAT: u32 = 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Drain {
@@ -49,12 +49,12 @@ pub struct Drain {
 
 impl Drain {
     pub async fn run(self) -> anyhow::Result<()> {
-        let node = Api::new(&self.access)?.of_node(self.node.as_ref()).await?;
+        let node = Api::new(&self.access)?.for_node(self.node.as_ref()).await?;
         let (force, keep, dry_run, reason) = (self.force, self.keep, self.dry_run, self.reason);
         let within_seconds = self.within.map(|within| within.as_secs().try_into().unwrap_or(u32::MAX));
         let mut what = "has started";
-        let order = DrainOrder { force, keep, reason, dry_run, within_seconds, ..DrainOrder::default() };
-        let view = match node.order_drain(&order).await? {
+        let request = DrainCommand { force, keep, reason, dry_run, within_seconds, ..DrainCommand::default() };
+        let view = match node.request_drain(&request).await? {
             Ok(view) => view,
             // The agent has applied the new deadline and `keep` flag to the drain in progress.
             Err(DrainRefusal::AlreadyDraining { drain })
@@ -67,10 +67,14 @@ impl Drain {
         };
         let begun = format!("drain {} of {} {what}\n", view.drain, view.node);
         if !self.wait {
-            return tell(self.json, &view, view.outlook.as_ref().map_or(begun, |outlook| foretell(&view, outlook)));
+            return print_result(
+                self.json,
+                &view,
+                view.outlook.as_ref().map_or(begun, |preview| describe_preview(&view, preview)),
+            );
         }
         if !self.json {
-            say(begun)?;
+            print_text(begun)?;
         }
         watch(&node, view, self.json).await
     }
@@ -78,22 +82,22 @@ impl Drain {
 
 /// Returns the state of the drain that is already in progress.
 pub(super) async fn join(node: &Api, drain: &DrainId) -> anyhow::Result<DrainView> {
-    let under_way = node.drain().await?.filter(|view| view.drain == *drain);
-    under_way.ok_or_else(|| Exit::Busy.with(format!("drain {drain} is still waiting for admission; try again")))
+    let in_progress = node.drain().await?.filter(|view| view.drain == *drain);
+    in_progress.ok_or_else(|| Exit::Busy.with(format!("drain {drain} is still waiting for admission; try again")))
 }
 
 /// Reports a refused request. Always returns an error with the exit code [`Exit::Refused`].
 pub fn refused(what: &str, refusal: &DrainRefusal, json: bool) -> anyhow::Result<()> {
     if json {
-        say_json(refusal)?;
+        print_json(refusal)?;
     }
     Err(Exit::Refused.with(format!("{what}: {refusal}")))
 }
 
 /// Describes what a drain would do if it started now.
-fn foretell(view: &DrainView, outlook: &DrainOutlook) -> String {
+fn describe_preview(view: &DrainView, preview: &DrainPreview) -> String {
     let mut text = format!("{} can be drained now:\n", view.node);
-    for leg in &outlook.legs {
+    for leg in &preview.legs {
         let to: Vec<&str> = leg.candidates.iter().map(|candidate| candidate.node.as_str()).collect();
         let how = match (leg.reason, to.is_empty()) {
             (MoveReason::CameraLeaves, _) => "would be disconnected with its camera, then reconnect".to_owned(),
@@ -109,16 +113,16 @@ fn foretell(view: &DrainView, outlook: &DrainOutlook) -> String {
         };
         text += &format!("  camera {} {how}\n", camera.stream);
     }
-    if outlook.readers > 0 {
-        let readers = counted(outlook.readers, "other RTSP reader");
+    if preview.readers > 0 {
+        let readers = counted(preview.readers, "other RTSP reader");
         text += &format!("  {readers} would be disconnected after the workers have moved\n");
     }
-    if outlook.readers_elsewhere > 0 {
-        let readers = counted(outlook.readers_elsewhere, "reader");
+    if preview.readers_elsewhere > 0 {
+        let readers = counted(preview.readers_elsewhere, "reader");
         text += &format!("  {readers} of these cameras on distribution nodes would have to reconnect\n");
     }
     if view.viewers > 0 {
-        let (viewers, seconds) = (counted(view.viewers, "viewer"), outlook.viewer_window);
+        let (viewers, seconds) = (counted(view.viewers, "viewer"), preview.viewer_window);
         text += &format!("  {viewers} would have {seconds:.0} s to leave before being disconnected\n");
     }
     if text.lines().count() == 1 {
@@ -132,46 +136,51 @@ fn foretell(view: &DrainView, outlook: &DrainOutlook) -> String {
 /// # Errors
 /// Fails if the drain is cancelled or the agent stays unreachable.
 pub(super) async fn watch(node: &Api, mut view: DrainView, json: bool) -> anyhow::Result<()> {
-    let mut shown = Shown::default();
+    let mut progress = Progress::default();
     let id = view.drain.clone();
     loop {
         if !json {
-            shown.show(&view)?;
+            progress.show(&view)?;
         }
         if let Some(record) = &view.record {
-            tell(json, record, summary(record))?;
+            print_result(json, record, summary(record))?;
             let is_drained = record.outcome == DrainOutcome::Completed;
             return if is_drained { Ok(()) } else { Err(Exit::Refused.with("the drain was cancelled")) };
         }
-        tokio::time::sleep(LOOK_EVERY).await;
-        let look_again = async || node.drain().await.ok()?.filter(|next| next.drain == id);
-        view = wait_for(AGENT_AWAY, look_again).await.ok().with_context(|| {
-            format!("the agent has not reported on drain {id} for {AGENT_AWAY:?}; check the node with `mtxfleet status`")
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let poll = async || node.drain().await.ok()?.filter(|next| next.drain == id);
+        view = wait_for(AGENT_RESTART_TIMEOUT, poll).await.ok().with_context(|| {
+            format!("the agent has not reported on drain {id} for {AGENT_RESTART_TIMEOUT:?}; check the node with `mtxfleet status`")
         })?;
     }
 }
 
 /// Tracks what has been printed, so that only changes are printed.
 #[derive(Default)]
-struct Shown {
+struct Progress {
     ended: usize,
     phase: Option<Phase>,
     waiting_for: String,
-    looks_since: u32,
+    polls_since_print: u32,
 }
 
-impl Shown {
+impl Progress {
     fn show(&mut self, view: &DrainView) -> anyhow::Result<()> {
         for phase in view.phases.iter().skip(self.ended) {
             let how = if phase.timed_out { "timed out" } else { "done" };
-            say(format!("  {}/5 {:<17} {how} after {:.1} s\n", phase.phase.number(), phase.phase, phase.seconds))?;
+            print_text(format!(
+                "  {}/5 {:<17} {how} after {:.1} s\n",
+                phase.phase.number(),
+                phase.phase,
+                phase.seconds
+            ))?;
             for reason in &phase.waiting_for {
-                say(format!("        still waiting: {reason}\n"))?;
+                print_text(format!("        still waiting: {reason}\n"))?;
             }
         }
         self.ended = view.phases.len();
         if let Some(phase) = view.phase.filter(|phase| self.phase != Some(*phase)) {
-            say(format!("  {}/5 {phase:<17} ...\n", phase.number()))?;
+            print_text(format!("  {}/5 {phase:<17} ...\n", phase.number()))?;
             self.waiting_for.clear();
         }
         self.phase = view.phase;
@@ -182,15 +191,15 @@ impl Shown {
         };
         let line = format!("{first}{more}");
         // Limit how often a line is repeated when only its numbers change, as in a countdown.
-        let figures = |c: char| c.is_ascii_digit() || c == '.';
-        let same = self.waiting_for.replace(figures, "") == line.replace(figures, "");
-        self.looks_since += 1;
-        if line == self.waiting_for || (same && self.looks_since < FIGURES_EVERY) {
+        let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+        let same = self.waiting_for.replace(is_numeric, "") == line.replace(is_numeric, "");
+        self.polls_since_print += 1;
+        if line == self.waiting_for || (same && self.polls_since_print < POLLS_PER_REPEAT) {
             return Ok(());
         }
-        say(format!("        {line}\n"))?;
+        print_text(format!("        {line}\n"))?;
         self.waiting_for = line;
-        self.looks_since = 0;
+        self.polls_since_print = 0;
         Ok(())
     }
 }
@@ -222,8 +231,8 @@ fn summary(record: &DrainRecord) -> String {
             }
         }
     };
-    let asked = record.phases.iter().find(|phase| phase.phase == Phase::LoadBalancer);
-    let balancers = match (record.out_of_balancer_seconds, asked) {
+    let balancer_phase = record.phases.iter().find(|phase| phase.phase == Phase::LoadBalancer);
+    let balancers = match (record.out_of_balancer_seconds, balancer_phase) {
         (Some(seconds), _) => format!("Load balancers removed the node after {seconds:.1} s."),
         (None, Some(phase)) if !phase.timed_out => "No load balancer polls this node.".to_owned(),
         (None, _) => "Load balancers did not confirm that they removed the node.".to_owned(),
@@ -252,17 +261,21 @@ fn camera_line(camera: &CameraOutcome) -> String {
     match (&camera.how, camera.source) {
         (CameraEnd::At(_), CameraSource::Pulled) => String::new(),
         (CameraEnd::At(node), CameraSource::Pushed) => {
-            let away = camera.away_ms.map_or_else(String::new, |ms| format!(" after {:.1} s", ms as f64 / 1e3));
+            let downtime = camera.away_ms.map_or_else(String::new, |ms| format!(" after {:.1} s", ms as f64 / 1e3));
             let frames = match (camera.frames_not_sent, camera.frames_missed) {
                 (Some(not_sent), Some(missed)) => {
                     let (not_sent, missed) = (counted(not_sent, "frame"), counted(missed, "frame"));
-                    format!("; the camera did not send {not_sent} while disconnected, and workers missed {missed} before resuming")
+                    format!(
+                        "; the camera did not send {not_sent} while disconnected, and workers missed {missed} before resuming"
+                    )
                 }
                 _ => String::new(),
             };
-            format!("  {stream} now publishes to {node}{away}{frames}\n")
+            format!("  {stream} now publishes to {node}{downtime}{frames}\n")
         }
-        (CameraEnd::NotSeenElsewhere, _) => format!("  {stream} was disconnected and has not reconnected to another node\n"),
+        (CameraEnd::NotSeenElsewhere, _) => {
+            format!("  {stream} was disconnected and has not reconnected to another node\n")
+        }
         (CameraEnd::Here, _) => format!("  {stream} was not handed over\n"),
     }
 }

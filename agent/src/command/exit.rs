@@ -19,7 +19,7 @@ pub enum Exit {
 /// An error that carries a specific exit code. It reports an expected outcome rather than a fault in the program.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
-pub struct Ended {
+pub struct ExitError {
     pub exit: Exit,
     /// The message for standard error. It is empty if the command has already printed its result.
     pub text: String,
@@ -27,12 +27,12 @@ pub struct Ended {
 
 /// Returns the error's specific exit code, if it has one.
 pub fn of(error: &anyhow::Error) -> Option<Exit> {
-    error.downcast_ref::<Ended>().map(|ended| ended.exit)
+    error.downcast_ref::<ExitError>().map(|ended| ended.exit)
 }
 
 impl Exit {
     /// Wraps the exit code in an error, so that `?` can propagate it.
     pub fn with(self, text: impl Into<String>) -> anyhow::Error {
-        Ended { exit: self, text: text.into() }.into()
+        ExitError { exit: self, text: text.into() }.into()
     }
 }

@@ -1,11 +1,11 @@
 //! `mtxfleet forget` tells all agents to stop reporting a decommissioned camera or load balancer as missing.
 
 use anyhow::ensure;
-use mtxfleet_wire::{ForgetOrder, Forgotten, StreamName};
+use mtxfleet_wire::{ForgetCommand, Forgotten, StreamName};
 
 use super::api::{AgentAccess, Api};
 use super::exit::{self, Exit};
-use super::output::tell;
+use super::output::print_result;
 
 /// Each agent tracks missing cameras separately, so this command contacts all of them. An agent that is down learns of
 /// the change from its peers when it starts.
@@ -24,10 +24,10 @@ pub struct Forget {
 
 impl Forget {
     pub async fn run(self) -> anyhow::Result<()> {
-        let order = ForgetOrder { stream: self.name };
-        let ask = async |agent: Api| agent.order::<Forgotten>("/v1/forget", &order).await;
+        let request = ForgetCommand { stream: self.name };
+        let ask = async |agent: Api| agent.post::<Forgotten>("/v1/forget", &request).await;
         let (mut answered, mut failed) = (Vec::new(), Vec::new());
-        for (node, answer) in Api::new(&self.access)?.ask_all(ask).await? {
+        for (node, answer) in Api::new(&self.access)?.call_all(ask).await? {
             match answer {
                 Ok(answer) => answered.push(answer),
                 // The camera is still online, so every agent would refuse.
@@ -35,10 +35,14 @@ impl Forget {
                 Err(error) => failed.push(format!("{node}: {error:#}")),
             }
         }
-        let (name, knew) = (&order.stream, answered.iter().filter(|agent| agent.was_known).count());
+        let (name, knew) = (&request.stream, answered.iter().filter(|agent| agent.was_known).count());
         let done = format!("{name} was forgotten by {}\n", super::output::counted(knew, "agent"));
-        tell(self.json, &answered, if knew > 0 { done } else { String::new() })?;
-        ensure!(failed.is_empty(), "these agents may still report {name} as missing; run the command again:\n{}", failed.join("\n"));
+        print_result(self.json, &answered, if knew > 0 { done } else { String::new() })?;
+        ensure!(
+            failed.is_empty(),
+            "these agents may still report {name} as missing; run the command again:\n{}",
+            failed.join("\n")
+        );
         ensure!(
             knew > 0,
             "no agent knows {name}; `mtxfleet status` lists what is missing, and `mtxfleet availability` \

@@ -1,19 +1,21 @@
 //! Formats the health summary that `mtxfleet status` prints first.
 
-use mtxfleet_wire::{Concerned, HealthView, Problem};
+use mtxfleet_wire::{HealthView, Problem, Subject};
 
 /// Returns the summary line, followed by each problem with its meaning and remedy.
 pub fn render(view: &HealthView) -> String {
     let mut text = format!("{}\n", view.summary);
     for problem in &view.problems {
-        let who: Vec<String> = problem.concerns.iter().map(Concerned::to_string).collect();
+        let subjects: Vec<String> = problem.concerns.iter().map(Subject::to_string).collect();
         let more = match problem.more {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        let Problem { severity, problem, means, helps, .. } = problem;
-        text +=
-            &format!("\n{severity:<8}  {problem}: {}{more}\n          {means}\n          -> {helps}\n", who.join(", "));
+        let Problem { severity, problem, explanation: means, remedy: helps, .. } = problem;
+        text += &format!(
+            "\n{severity:<8}  {problem}: {}{more}\n          {means}\n          -> {helps}\n",
+            subjects.join(", ")
+        );
     }
     text
 }
@@ -30,23 +32,23 @@ mod tests {
             cluster: "main".to_owned(),
             seen_by: NodeId::new("d1").expect("valid"),
             at: UnixMillis(1),
-            well: problems.is_empty(),
+            healthy: problems.is_empty(),
             summary: if problems.is_empty() { "All well." } else { "Not well: 1 critical." }.to_owned(),
             problems,
         }
     }
 
     #[test]
-    fn all_well_is_one_line_and_a_problem_says_who_what_and_what_helps() {
+    fn healthy_is_one_line_and_problems_show_subject_meaning_and_remedy() {
         assert_eq!(render(&view(Vec::new())), "All well.\n");
-        let concerns = (1..=7).map(|n| Concerned { name: format!("cam{n}"), why: String::new() }).collect();
+        let concerns = (1..=7).map(|n| Subject { name: format!("cam{n}"), why: String::new() }).collect();
         let problem = Problem {
             problem: "camera_gone".to_owned(),
             severity: Severity::Critical,
             concerns,
             more: 3,
-            means: "No node has the camera.".to_owned(),
-            helps: "mtxfleet streams".to_owned(),
+            explanation: "No node has the camera.".to_owned(),
+            remedy: "mtxfleet streams".to_owned(),
             since: UnixMillis(1),
         };
         let expected = "Not well: 1 critical.\n\n\

@@ -11,19 +11,19 @@ use anyhow::{Context as _, bail, ensure};
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::Role;
 
-use self::first::First;
-use self::folder::{File, Readers};
+use self::config_dir::{File, Readers};
+use self::initial_settings::InitialSettings;
 use self::settings::InitKeys;
-use super::account::{FOLDER, Owner, become_owner_of};
+use super::account::{CONFIG_DIR, Owner, become_owner_of};
 use super::input;
-use super::output::say;
-use super::render::mediamtx_of;
+use super::output::print_text;
+use super::render::render_mediamtx;
+use crate::adapter::mediamtx::settings::FLEET_PEM;
+use crate::adapter::settings::disk::INITIAL_FILE;
 use crate::config::{Cloud, CloudDriver, ClusterTls, Config};
-use crate::edge::mediamtx::settings::FLEET_PEM;
-use crate::edge::settings::disk::FIRST;
 
-mod first;
-mod folder;
+mod config_dir;
+mod initial_settings;
 mod invite;
 pub mod local;
 mod machine;
@@ -40,8 +40,8 @@ const SECRETS: [(&str, &str); 3] =
     [("cluster.key", "cluster.key"), ("http.token", "http.token"), ("http.worker_token", "worker.token")];
 
 /// A second node on the same machine adds this offset to the default ports.
-const SHIFT_BESIDE: u16 = 1000;
-const PORTS_BESIDE: [(&str, &str); 5] = [
+const SECOND_NODE_PORT_OFFSET: u16 = 1000;
+const SECOND_NODE_ADDRESSES: [(&str, &str); 5] = [
     ("mediamtx.api", "http://127.0.0.1:10997"),
     ("mediamtx.metrics", "http://127.0.0.1:10998"),
     ("mediamtx.playback", "http://127.0.0.1:10996"),
@@ -50,7 +50,7 @@ const PORTS_BESIDE: [(&str, &str); 5] = [
 ];
 
 /// Size limit for the `--from` file. It exceeds what any cloud accepts as user data.
-const LARGEST_FILE: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Init {
@@ -84,13 +84,13 @@ pub struct Init {
 
 /// The validated files that `init` will write.
 struct Plan {
-    folder: PathBuf,
+    dir: PathBuf,
     files: Vec<File>,
     config: Config,
     /// A description of the node: its role, and its name if the file sets one.
     node: String,
     /// The initial fleet settings, if this node starts a new fleet.
-    first: Option<First>,
+    first: Option<InitialSettings>,
 }
 
 impl Init {
@@ -98,49 +98,50 @@ impl Init {
     /// Fails without writing anything if the configuration is invalid or a file already exists.
     pub fn run(self) -> anyhow::Result<()> {
         let plan = self.plan(machine::has_units())?;
-        let new = folder::write(&plan.folder, &plan.files)?;
-        say(plan.told(&new, machine::has_units()))
+        let new = config_dir::write(&plan.dir, &plan.files)?;
+        print_text(plan.summary(&new, machine::has_units()))
     }
 
     fn plan(mut self, has_units: bool) -> anyhow::Result<Plan> {
         // Use an absolute path, because the printed commands may be run from another directory.
         self.directory = std::path::absolute(&self.directory).context("--directory")?;
         let role = self.role.clone();
-        let folder = match &role {
+        let dir = match &role {
             Some(role) if self.beside => self.directory.join(role),
             _ => self.directory.clone(),
         };
-        let agent_toml = folder.join(AGENT_TOML);
+        let agent_toml = dir.join(AGENT_TOML);
         if agent_toml.exists() {
             bail!(
                 "{} already exists, so nothing was written; move it or choose another --directory",
                 agent_toml.display()
             );
         }
-        let beside = role.filter(|_| self.beside);
+        let second_role = role.filter(|_| self.beside);
         let open = self.open;
-        let mut settings = self.asked()?;
-        complete(&mut settings, beside.as_deref(), has_units)?;
-        let begins = settings.seeds().is_empty() && settings.get("cloud").is_none() && settings.get("access").is_none();
-        let secrets = secrets(&mut settings, &folder, begins)?;
-        if begins && !open {
+        let mut settings = self.requested_keys()?;
+        complete(&mut settings, second_role.as_deref(), has_units)?;
+        let is_new_fleet =
+            settings.seeds().is_empty() && settings.get("cloud").is_none() && settings.get("access").is_none();
+        let secrets = secrets(&mut settings, &dir, is_new_fleet)?;
+        if is_new_fleet && !open {
             // Invited nodes get this key before they receive the fleet settings, so that their MediaMTX starts in
             // strict mode.
-            settings.fill("cluster.starts_strict", true)?;
+            settings.set_default("cluster.starts_strict", true)?;
         }
-        let first = begins.then(|| First::new(&folder, &settings, open)).transpose()?;
+        let first = is_new_fleet.then(|| InitialSettings::new(&dir, &settings, open)).transpose()?;
         ensure!(
             first.is_some() || !open,
             "--open only applies to a new fleet; use `mtxfleet settings` to change an existing fleet"
         );
 
-        let config = check(&settings, &folder, first.as_ref())?;
+        let config = check(&settings, &dir, first.as_ref())?;
         for (key, file) in SECRETS {
             if settings.remove(key).is_some() {
                 settings.set(&format!("{key}_file"), file)?;
             }
         }
-        let mediamtx = mediamtx_of(config.clone())?;
+        let mediamtx = render_mediamtx(config.clone())?;
         let id = settings.text("node.id").map(|id| format!(" {id}")).unwrap_or_default();
         let node = format!("{} node{id}", config.node.role);
         let pages = if has_units { "/usr/share/doc/mtxfleet" } else { "docs/ref" };
@@ -154,7 +155,7 @@ impl Init {
         // Write `agent.toml` last, because its presence marks the setup as complete.
         let mut files = secrets;
         if let Some(first) = &first {
-            files.push(File { name: FIRST, text: first.text.clone(), readers: Readers::Owner });
+            files.push(File { name: INITIAL_FILE, text: first.text.clone(), readers: Readers::Owner });
         }
         if config.cluster.tls != ClusterTls::Off {
             let text = Identity::of(&config.cluster.key.server_seed()).secret_pem();
@@ -162,19 +163,22 @@ impl Init {
         }
         files.push(File { name: MEDIAMTX_YML, text: mediamtx, readers: Readers::Group });
         files.push(File { name: AGENT_TOML, text, readers: Readers::Owner });
-        Ok(Plan { folder, files, config, node, first })
+        Ok(Plan { dir, files, config, node, first })
     }
 
     /// Collects the requested keys from the `--from` file, then overrides them with the flags.
-    fn asked(self) -> anyhow::Result<InitKeys> {
-        let from = self.from.as_ref().map(|file| given(file, &input::text(file, LARGEST_FILE)?)).transpose()?;
-        if Owner::of(&self.directory).is_some() && self.directory == Path::new(FOLDER) {
-            folder::hand_over(&self.directory, SECRETS.map(|(_, name)| name).into_iter().chain([FIRST]))?;
+    fn requested_keys(self) -> anyhow::Result<InitKeys> {
+        let from = self.from.as_ref().map(|file| parse_input(file, &input::text(file, MAX_FILE_BYTES)?)).transpose()?;
+        if Owner::of(&self.directory).is_some() && self.directory == Path::new(CONFIG_DIR) {
+            config_dir::chown_secrets(
+                &self.directory,
+                SECRETS.map(|(_, name)| name).into_iter().chain([INITIAL_FILE]),
+            )?;
         }
         become_owner_of(&self.directory)?;
         let mut settings = match from {
             Some(given) => given,
-            None if self.beside => neighbour(&self.directory)?,
+            None if self.beside => second_node_keys(&self.directory)?,
             None => InitKeys::default(),
         };
         let flags = [("node.role", self.role), ("node.advertise", self.advertise)];
@@ -195,72 +199,75 @@ impl Init {
 }
 
 /// Derives a second node's fleet, address, name and RTSP listener from the existing node in `directory`.
-fn neighbour(directory: &Path) -> anyhow::Result<InitKeys> {
+fn second_node_keys(directory: &Path) -> anyhow::Result<InitKeys> {
     let (mut settings, config) = invite::invitation(&directory.join(AGENT_TOML))
         .context("--beside adds a second node, so this machine must already have one")?;
-    ensure!(!asks_who_it_is(&settings), "--beside is not supported on AWS, where each instance belongs to one role's group; launch another \
-     instance for this role");
+    ensure!(
+        !uses_instance_metadata(&settings),
+        "--beside is not supported on AWS, where each instance belongs to one role's group; launch another \
+     instance for this role"
+    );
     settings.set("node.advertise", config.node.advertise)?;
     settings.set("node.id", config.node.id.as_str())?;
-    if let Some(file) = config.registry.authority {
+    if let Some(file) = config.registry.ca_file {
         settings.set("registry.authority", file.display().to_string())?;
     }
     if let Some(listen) = config.mediamtx.rendered.rtsp_listen {
-        let listen = SocketAddr::new(listen.ip(), listen.port().saturating_add(SHIFT_BESIDE));
+        let listen = SocketAddr::new(listen.ip(), listen.port().saturating_add(SECOND_NODE_PORT_OFFSET));
         settings.set("mediamtx.rtsp_listen", listen.to_string())?;
-        settings.set("mediamtx.rtsp", local::near(listen).to_string())?;
+        settings.set("mediamtx.rtsp", local::local_address(listen).to_string())?;
     }
     Ok(settings)
 }
 
 /// Fills in defaults for unset keys. `second_role` is set when this is the second node on the machine.
-fn complete(settings: &mut InitKeys, beside: Option<&str>, has_units: bool) -> anyhow::Result<()> {
+fn complete(settings: &mut InitKeys, second_role: Option<&str>, has_units: bool) -> anyhow::Result<()> {
     if settings.get("node.role").is_none() {
         bail!("the node has no role; pass --role ingestion or --role distribution");
     }
     if settings.text("node.role") == Some(Role::Distribution.as_str()) {
         // Only ingestion nodes pull cameras.
-        settings.take_away("cameras");
+        settings.remove_section("cameras");
     }
-    settings.fill("cluster.name", "fleet")?;
+    settings.set_default("cluster.name", "fleet")?;
     if settings.get("access").is_none() {
-        settings.fill("cluster.starts_closed", true)?;
+        settings.set_default("cluster.starts_closed", true)?;
     }
-    let listen = match asks_who_it_is(settings) && beside.is_none() {
-        true => settings.text("node.advertise").map_or_else(machine::everywhere, machine::listen_at),
+    let listen = match uses_instance_metadata(settings) && second_role.is_none() {
+        true => settings.text("node.advertise").map_or_else(machine::wildcard_address, machine::listen_at),
         false => identify(settings)?,
     };
 
-    let shift = if beside.is_some() { SHIFT_BESIDE } else { 0 };
+    let shift = if second_role.is_some() { SECOND_NODE_PORT_OFFSET } else { 0 };
     for (key, port) in [("gossip.listen", 7946), ("http.listen", 8780), ("balancer.haproxy.agent_check", 8790)] {
-        settings.fill(key, SocketAddr::new(listen, port + shift).to_string())?;
+        settings.set_default(key, SocketAddr::new(listen, port + shift).to_string())?;
     }
     let (mut unit, mut recordings) = ("mediamtx".to_owned(), "/var/lib/mediamtx/recordings".to_owned());
-    if let Some(role) = beside {
+    if let Some(role) = second_role {
         let id = settings.text("node.id").unwrap_or_default().to_owned();
         settings.set("node.id", format!("{id}-{role}"))?;
-        settings.fill("node.state_dir", format!("/var/lib/mtxfleet/{role}"))?;
-        for (key, value) in PORTS_BESIDE {
-            settings.fill(key, value)?;
+        settings.set_default("node.state_dir", format!("/var/lib/mtxfleet/{role}"))?;
+        for (key, value) in SECOND_NODE_ADDRESSES {
+            settings.set_default(key, value)?;
         }
         (unit, recordings) = (format!("mediamtx@{role}"), format!("/var/lib/mediamtx/{role}/recordings"));
     }
     // Let the agent manage this file, so that changes do not disconnect clients and pulled cameras can be added in
     // bulk.
-    settings.fill("mediamtx.file", MEDIAMTX_YML)?;
+    settings.set_default("mediamtx.file", MEDIAMTX_YML)?;
     if settings.text("node.role") == Some(Role::Ingestion.as_str()) {
-        settings.fill("mediamtx.recording_dir", recordings)?;
+        settings.set_default("mediamtx.recording_dir", recordings)?;
     }
     if has_units {
         let restart = vec!["touch".to_owned(), format!("/run/mtxfleet/{unit}.restart")];
-        settings.fill("mediamtx.restart_command", restart)?;
+        settings.set_default("mediamtx.restart_command", restart)?;
     }
     Ok(())
 }
 
 /// Returns true on AWS, where the agent reads its identity from instance metadata at each start. An identity in the
 /// file would fit only one instance, and AWS may reassign its address.
-fn asks_who_it_is(settings: &InitKeys) -> bool {
+fn uses_instance_metadata(settings: &InitKeys) -> bool {
     settings.text("cloud.driver") == Some("aws")
 }
 
@@ -272,44 +279,44 @@ fn identify(settings: &mut InitKeys) -> anyhow::Result<IpAddr> {
     }
     // Validation reports a value that is not a string.
     let advertise = settings.text("node.advertise").unwrap_or_default().to_owned();
-    settings.fill("node.id", machine::node_id(&advertise))?;
-    for (key, value) in machine::of_cloud(Path::new(machine::INSTANCE_DATA)) {
-        settings.fill(key, value)?;
+    settings.set_default("node.id", machine::node_id(&advertise))?;
+    for (key, value) in machine::cloud_keys(Path::new(machine::INSTANCE_DATA)) {
+        settings.set_default(key, value)?;
     }
     Ok(machine::listen_at(&advertise))
 }
 
 /// Returns the secret files to write. Each secret is taken from the input, reused from the directory, or generated. A
 /// new fleet and the nodes that join it keep their tokens in the fleet settings instead.
-fn secrets(settings: &mut InitKeys, folder: &Path, begins: bool) -> anyhow::Result<Vec<File>> {
+fn secrets(settings: &mut InitKeys, dir: &Path, is_new_fleet: bool) -> anyhow::Result<Vec<File>> {
     let mut files = Vec::new();
     for (key, name) in SECRETS {
         let file_key = format!("{key}_file");
         if settings.get(&file_key).is_some() {
             continue;
         }
-        let asked = settings.lines(key);
-        if let Some(here) = folder::secret(folder, name)? {
+        let requested = settings.lines(key);
+        if let Some(existing) = config_dir::secret(dir, name)? {
             ensure!(
-                asked.is_none_or(|asked| lines(&here).starts_with(&lines(&asked))),
+                requested.is_none_or(|requested| lines(&existing).starts_with(&lines(&requested))),
                 "{} already exists and differs from the secret that was given; remove whichever does not \
                  belong to this fleet",
-                folder.join(name).display()
+                dir.join(name).display()
             );
             // Refer to the file, so that validation reads the secret as the agent will.
             settings.remove(key);
             settings.set(&file_key, name)?;
-            files.push(File { name, text: here, readers: Readers::Owner });
+            files.push(File { name, text: existing, readers: Readers::Owner });
             continue;
         }
-        let secret = match asked {
-            Some(asked) => asked,
-            None if key != "cluster.key" && (begins || !settings.seeds().is_empty()) => continue,
+        let secret = match requested {
+            Some(requested) => requested,
+            None if key != "cluster.key" && (is_new_fleet || !settings.seeds().is_empty()) => continue,
             None if !settings.seeds().is_empty() => bail!(
                 "joining {} requires the cluster key; run `mtxfleet invite` on that node and pass the \
                  output to --from, or copy its cluster.key to {}",
                 settings.seeds()[0],
-                folder.display()
+                dir.display()
             ),
             None => random()?,
         };
@@ -334,11 +341,11 @@ fn random() -> anyhow::Result<String> {
 }
 
 /// Validates the configuration. Errors name the key but no line number, because the file does not exist yet.
-fn check(settings: &InitKeys, folder: &Path, first: Option<&First>) -> anyhow::Result<Config> {
-    let file = folder.join(AGENT_TOML).display().to_string();
+fn check(settings: &InitKeys, dir: &Path, first: Option<&InitialSettings>) -> anyhow::Result<Config> {
+    let file = dir.join(AGENT_TOML).display().to_string();
     let text = settings.write()?;
     let config = match first {
-        Some(first) => Config::parse_over(&text, &file, &first.text),
+        Some(first) => Config::parse_with_settings(&text, &file, &first.text),
         None => Config::parse(&text, &file),
     };
     config.map_err(|errors| {
@@ -349,7 +356,7 @@ fn check(settings: &InitKeys, folder: &Path, first: Option<&First>) -> anyhow::R
 }
 
 /// Parses the contents of the `--from` file. `file` is only used in error messages.
-fn given(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
+fn parse_input(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
     let (shown, hint) = if file == Path::new("-") {
         let hint = "; run the command before the `|` separately to check whether SSH or sudo fails";
         ("standard input".to_owned(), hint)
@@ -362,16 +369,16 @@ fn given(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
 
 impl Plan {
     /// Returns the command's output: the files written and the next steps.
-    fn told(&self, new: &[PathBuf], has_units: bool) -> String {
+    fn summary(&self, new: &[PathBuf], has_units: bool) -> String {
         let mut text = format!("{} of fleet {} is set up", self.node, self.config.cluster.name);
         for file in &self.files {
-            let path = self.folder.join(file.name);
+            let path = self.dir.join(file.name);
             let how = if new.contains(&path) { "" } else { "  (already existed)" };
             let _ = write!(text, "\n  {}{how}", path.display());
         }
-        let shown = |name| self.folder.join(name).display().to_string();
-        let default = self.folder == Path::new("/etc/mtxfleet");
-        let next = match self.folder.strip_prefix("/etc/mtxfleet").ok().and_then(Path::to_str) {
+        let shown = |name| self.dir.join(name).display().to_string();
+        let default = self.dir == Path::new("/etc/mtxfleet");
+        let next = match self.dir.strip_prefix("/etc/mtxfleet").ok().and_then(Path::to_str) {
             Some("") if has_units => "systemctl enable --now mediamtx mtxfleet".to_owned(),
             Some(name) if has_units && !name.contains('/') => {
                 format!("systemctl enable --now mediamtx@{name} mtxfleet@{name}")
@@ -382,7 +389,7 @@ impl Plan {
             }
         };
         let _ = writeln!(text, "\n\nStart the node:\n  {next}");
-        text.extend(self.first.as_ref().map(|first| first.told(&self.config)));
+        text.extend(self.first.as_ref().map(|first| first.instructions(&self.config)));
         if !matches!(&self.config.cloud, Some(Cloud { driver: CloudDriver::Aws(_), .. })) {
             let config = if default { String::new() } else { format!(" --config {}", shown(AGENT_TOML)) };
             let address = &self.config.node.advertise;

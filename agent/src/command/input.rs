@@ -4,16 +4,16 @@ use std::io::{self, IsTerminal as _, Read as _};
 use std::path::Path;
 
 use anyhow::Context as _;
-use mtxfleet_wire::text_of;
+use mtxfleet_wire::decode_text;
 
 /// Reads up to `max_bytes` of text from `file`. The path `-` means standard input.
-pub(super) fn text(file: &Path, most: u64) -> anyhow::Result<String> {
+pub(super) fn text(file: &Path, max_bytes: u64) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     let read = match file == Path::new("-") {
-        true => io::stdin().take(most).read_to_end(&mut bytes),
-        false => std::fs::File::open(file).and_then(|file| file.take(most).read_to_end(&mut bytes)),
+        true => io::stdin().take(max_bytes).read_to_end(&mut bytes),
+        false => std::fs::File::open(file).and_then(|file| file.take(max_bytes).read_to_end(&mut bytes)),
     };
-    read.and_then(|_| text_of(bytes)).with_context(|| format!("cannot read {}", file.display()))
+    read.and_then(|_| decode_text(bytes)).with_context(|| format!("cannot read {}", file.display()))
 }
 
 /// Reads one line without its line ending, or returns `None` at the end of input. The prompt is printed only on a

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use mtxfleet_local_cloud::{self as local_cloud, LocalCloudSettings};
 
-use super::process::{log, stop_signal};
+use super::process::{init_default_logging, stop_signal};
 
 #[derive(Debug, clap::Args)]
 pub struct LocalCloud {
@@ -16,7 +16,7 @@ pub struct LocalCloud {
 impl LocalCloud {
     pub async fn run(self) -> anyhow::Result<()> {
         let settings = LocalCloudSettings::load(&self.config)?;
-        log();
+        init_default_logging();
         local_cloud::run(settings, stop_signal()?).await
     }
 }
@@ -32,7 +32,7 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn the_manuals_files_make_agents_that_start() {
+    fn documented_example_produces_a_valid_agent_config() {
         let file = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/ref/local-cloud.toml"));
         let group = LocalCloudSettings::load(file).unwrap_or_else(|errors| panic!("{errors}")).groups.swap_remove(0);
         let (instance, node) = (InstanceId::new("i-7").expect("valid"), NodeId::new("dist-7").expect("valid"));

@@ -10,14 +10,14 @@ use crate::config::{Log, LogFormat};
 pub(super) type LogLevel = Box<dyn Fn(&str) + Send + Sync>;
 
 /// Sets up default logging, for commands that have no `agent.toml`.
-pub(super) fn log() {
-    _ = log_by(&Log { level: "info".to_owned(), format: LogFormat::Text });
+pub(super) fn init_default_logging() {
+    _ = init_logging(&Log { level: "info".to_owned(), format: LogFormat::Text });
 }
 
-pub(super) fn log_by(settings: &Log) -> LogLevel {
-    let of_environment = EnvFilter::try_from_default_env().ok();
-    let is_fixed = of_environment.is_some();
-    let (filter, handle) = reload::Layer::new(of_environment.unwrap_or_else(|| EnvFilter::new(&settings.level)));
+pub(super) fn init_logging(settings: &Log) -> LogLevel {
+    let from_env = EnvFilter::try_from_default_env().ok();
+    let is_fixed = from_env.is_some();
+    let (filter, handle) = reload::Layer::new(from_env.unwrap_or_else(|| EnvFilter::new(&settings.level)));
     let log = tracing_subscriber::registry().with(filter);
     let lines = fmt::layer().with_writer(std::io::stderr);
     match settings.format {

@@ -8,10 +8,10 @@ use anyhow::Context as _;
 use mtxfleet_ai_client::{StreamConfig, Trust, Via};
 use mtxfleet_fanout::{RelayConfig, StreamStatus};
 
-use super::process::{log, stop_signal};
+use super::process::{init_default_logging, stop_signal};
 
 /// How often the reader count and dropped frames of each open stream are logged.
-const TELL_EVERY: Duration = Duration::from_secs(60);
+const STATUS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub struct Relay {
@@ -77,18 +77,18 @@ pub struct Relay {
 
 impl Relay {
     pub async fn run(self) -> anyhow::Result<()> {
-        log();
+        init_default_logging();
         let mut stopped = std::pin::pin!(stop_signal()?);
         let relay = mtxfleet_fanout::Relay::start(self.config()).await.context("cannot start the relay")?;
         tracing::info!("serving streams at rtsp://{}/STREAM", relay.address());
         if let Some(address) = relay.metrics_address() {
             tracing::info!("serving Prometheus metrics at http://{address}/metrics");
         }
-        let mut tell = tokio::time::interval(TELL_EVERY);
+        let mut status_timer = tokio::time::interval(STATUS_LOG_INTERVAL);
         loop {
             tokio::select! {
                 () = &mut stopped => break,
-                _ = tell.tick() => tell_readers(&relay.status()),
+                _ = status_timer.tick() => log_status(&relay.status()),
             }
         }
         tracing::info!("stopping");
@@ -127,10 +127,12 @@ impl Relay {
 /// Parses `--latest`. With less than 0.1 s, almost every frame would be dropped.
 fn latest(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    seconds.filter(|latest| *latest >= Duration::from_millis(100)).ok_or("expected a number of seconds, at least 0.1".to_owned())
+    seconds
+        .filter(|latest| *latest >= Duration::from_millis(100))
+        .ok_or("expected a number of seconds, at least 0.1".to_owned())
 }
 
-fn tell_readers(streams: &[StreamStatus]) {
+fn log_status(streams: &[StreamStatus]) {
     for status in streams {
         let discarded: u64 = status.readers.iter().map(|(_, discarded)| discarded).sum();
         tracing::info!(stream = %status.stream, readers = status.readers.len(), discarded, "relay status");

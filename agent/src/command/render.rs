@@ -8,15 +8,15 @@ use anyhow::{Context, bail};
 use mediamtx_config::{DistributionFrontends, Document, Frontend, Haproxy, RtmpFrontends, Server, Tls, WebRtc};
 
 use super::account::{Owner, as_owner_of, become_owner_of};
-use super::output::say;
+use super::output::print_text;
 use super::player_ports::PlayerPorts;
+use crate::adapter::server_file::{Composed, Refusal, SECRET_MODE, accepts, check_resources, compose, replace};
 use crate::config::Config;
-use crate::edge::server_file::{Composed, Refusal, SECRET, accepts, compose, finds_all, replace};
 
 #[derive(Debug, clap::Args)]
 pub struct Render {
     #[command(subcommand)]
-    what: What,
+    what: Target,
     /// Write to this file atomically instead of to standard output. An unchanged file is not touched, because MediaMTX
     /// closes streams whenever its file changes. If MediaMTX is installed, it validates the new file first.
     #[arg(long, global = true, value_name = "FILE")]
@@ -24,7 +24,7 @@ pub struct Render {
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
+enum Target {
     /// Generate mediamtx.yml from an agent's configuration.
     Mediamtx(Box<Mediamtx>),
     /// Generate haproxy.cfg for the ingestion and distribution nodes.
@@ -121,7 +121,7 @@ struct HaproxyFlags {
 impl Render {
     pub async fn run(self) -> anyhow::Result<()> {
         let (text, config) = match self.what {
-            What::Mediamtx(mediamtx) => {
+            Target::Mediamtx(mediamtx) => {
                 let path = mediamtx.config.clone();
                 let (text, mut config) = as_owner_of(&path, || mediamtx.load_and_render())?;
                 // Root must not run a program that the agent's account could have chosen.
@@ -130,48 +130,48 @@ impl Render {
                 }
                 (text, Some(config))
             }
-            What::Haproxy(haproxy) => (haproxy.render()?, None),
+            Target::Haproxy(haproxy) => (haproxy.render()?, None),
         };
-        let Some(file) = self.output else { return say(text) };
+        let Some(file) = self.output else { return print_text(text) };
         become_owner_of(&file)?;
         let shown = file.display();
         let mut mode = 0o666;
         if let Some(config) = config {
             let rendered = &config.mediamtx.rendered;
-            if rendered.file.as_ref().is_some_and(|agents| same(&file, agents)) {
+            if rendered.file.as_ref().is_some_and(|agents| is_same_file(&file, agents)) {
                 // Only the agent knows which cameras this node pulls, so do not overwrite its file.
-                return say(format!(
+                return print_text(format!(
                     "{shown} is managed by the agent (mediamtx.file); restart the agent after you change \
                      agent.toml\n"
                 ));
             }
-            let stays = || format!("{shown} was not changed");
+            let unchanged = || format!("{shown} was not changed");
             match accepts(&rendered.program, &text).await {
-                Err(Refusal::Untried(why)) => eprintln!("note: the new file was not validated by MediaMTX: {why}"),
-                said => said.with_context(stays)?,
+                Err(Refusal::NotValidated(why)) => eprintln!("note: the new file was not validated by MediaMTX: {why}"),
+                result => result.with_context(unchanged)?,
             }
             if let Some(old) = std::fs::read_to_string(&file).ok().and_then(|old| Document::parse(&old).ok()) {
                 let new = Document::parse(&text).map_err(anyhow::Error::msg)?;
-                finds_all(&new, &old, &file).with_context(stays)?;
+                check_resources(&new, &old, &file).with_context(unchanged)?;
             }
-            mode = SECRET;
+            mode = SECRET_MODE;
         }
         let changed =
             replace(&file, &text, mode).with_context(|| format!("cannot write {shown}, so it was not changed"))?;
-        say(if changed { format!("wrote {shown}\n") } else { format!("{shown} is already up to date\n") })
+        print_text(if changed { format!("wrote {shown}\n") } else { format!("{shown} is already up to date\n") })
     }
 }
 
-fn same(one: &Path, other: &Path) -> bool {
-    let whole = |file: &Path| std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-    whole(one) == whole(other)
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    let canonical = |file: &Path| std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
+    canonical(one) == canonical(other)
 }
 
 /// Returns the same text as `mtxfleet render mediamtx` without options.
 ///
 /// # Errors
 /// Fails if the configuration has a setting that MediaMTX would reject.
-pub(super) fn mediamtx_of(config: Config) -> anyhow::Result<String> {
+pub(super) fn render_mediamtx(config: Config) -> anyhow::Result<String> {
     Mediamtx::default().render(config)
 }
 
@@ -186,7 +186,7 @@ impl Mediamtx {
     }
 
     fn render(self, mut config: Config) -> anyhow::Result<String> {
-        if let Some(warning) = config.open_to_all() {
+        if let Some(warning) = config.open_access_warning() {
             eprintln!("note: {warning}");
         }
         let mediamtx = &mut config.mediamtx;
@@ -199,7 +199,7 @@ impl Mediamtx {
         }
         rendered.record &= !self.no_recordings;
         mediamtx.recording_dir = self.recordings.or(mediamtx.recording_dir.take());
-        let Composed { document, told } = compose(&config)?;
+        let Composed { document, warnings: told } = compose(&config)?;
         told.iter().for_each(|line| eprintln!("note: {line}"));
         Ok(document.to_string())
     }
@@ -217,8 +217,8 @@ impl HaproxyFlags {
             ingestion: at(self.players.ingestion_rtmp_bind, &ingestion),
             distribution: at(self.players.rtmp_bind, &distribution),
         };
-        let everybody = [&ingestion[..], &distribution].concat();
-        let agents = self.agents_bind.map(|bind| frontend(bind, at_port(&everybody, self.agents_port)));
+        let all_nodes = [&ingestion[..], &distribution].concat();
+        let agents = self.agents_bind.map(|bind| frontend(bind, at_port(&all_nodes, self.agents_port)));
         let for_players = |(bind, port)| frontend(bind, at_port(&distribution, port));
         let (hls, whep) = (self.players.hls().map(for_players), self.players.whep().map(for_players));
         let rtsp = self.distribution_bind.map(|bind| frontend(bind, distribution));
@@ -282,20 +282,20 @@ mod tests {
     }
 
     #[derive(clap::Parser)]
-    struct Whole {
+    struct RenderCommandLine {
         #[command(flatten)]
         render: Render,
     }
 
     #[tokio::test]
-    async fn a_wrong_configuration_leaves_the_file_that_is_there() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let (config, output) = (folder.path().join("agent.toml"), folder.path().join("rendered.yml"));
+    async fn invalid_configuration_leaves_the_existing_file_unchanged() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (config, output) = (dir.path().join("agent.toml"), dir.path().join("rendered.yml"));
         let good = include_str!("../../../docs/ref/agent.toml").to_owned() + "[mediamtx]\nfile = \"mediamtx.yml\"\n";
         let render = async |text: &str, output: &Path| {
             std::fs::write(&config, text).expect("written");
-            let words = ["render", "mediamtx", "--config", config.to_str().expect("text"), "--output"];
-            let line = Whole::try_parse_from(words.into_iter().chain([output.to_str().expect("text")]));
+            let args = ["render", "mediamtx", "--config", config.to_str().expect("text"), "--output"];
+            let line = RenderCommandLine::try_parse_from(args.into_iter().chain([output.to_str().expect("text")]));
             line.unwrap_or_else(|error| panic!("{error}")).render.run().await
         };
         render(&good, &output).await.expect("rendered");
@@ -305,29 +305,30 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&output).expect("there"), before);
 
         if find("mediamtx", "own settings that MediaMTX refuses").is_some() {
-            std::fs::write(folder.path().join("own.yml"), "hlsVariant: none\n").expect("written");
+            std::fs::write(dir.path().join("own.yml"), "hlsVariant: none\n").expect("written");
             let own = good.clone() + "own_settings = \"own.yml\"\n";
-            let refused = format!("{:#}", render(&own, &output).await.expect_err("MediaMTX would exit on this setting"));
+            let refused =
+                format!("{:#}", render(&own, &output).await.expect_err("MediaMTX would exit on this setting"));
             assert!(refused.contains("rendered.yml was not changed: MediaMTX"), "{refused}");
             assert_eq!(std::fs::read_to_string(&output).expect("there"), before);
         }
 
-        let agents = folder.path().join("mediamtx.yml");
+        let agents = dir.path().join("mediamtx.yml");
         render(&good, &agents).await.expect("the command succeeds without writing");
         assert!(!agents.exists(), "only the agent may write this file");
     }
 
     #[test]
-    fn programs_of_the_machine_read_what_mediamtx_says_until_access_says_who_may() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let file = folder.path().join("agent.toml");
+    fn anonymous_users_are_rendered_only_without_an_access_section() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("agent.toml");
         let anyone = |access: &str| {
             let key = "0f".repeat(32);
             let text = format!(
                 "node.role = \"ingestion\"\nnode.advertise = \"10.0.0.7\"\ncluster = {{ name = \"a\", key = \"{key}\" }}\n{access}"
             );
             std::fs::write(&file, text).expect("written");
-            let text = super::mediamtx_of(Config::load(&file).expect("good")).expect("rendered");
+            let text = super::render_mediamtx(Config::load(&file).expect("good")).expect("rendered");
             text.matches("user: \"any\"").count()
         };
         let user = "[[access.user]]\nname = \"a\"\npassword = \"sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=\"\npublish = [\"*\"]\n";
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn every_protocol_has_its_frontend_over_the_same_nodes() {
+    fn every_protocol_gets_a_frontend_with_the_same_nodes() {
         let flags = "render --name lb-1 --distribution-bind 0.0.0.0:9554 --hls-bind 0.0.0.0:9888 --whep-bind 0.0.0.0:9889 \
                      --whep-port 8890 --rtmp-bind 0.0.0.0:2935 --agents-bind 0.0.0.0:9780 --max-connections 5000 --distribution dist-1=10.0.0.7:8554=10.0.0.7:8790 \
                      --distribution dist-2=[fd00::8]:8554=10.0.0.8:8790";

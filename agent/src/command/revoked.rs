@@ -33,7 +33,7 @@ impl Ended {
             Ok(view)
         };
         loop {
-            let Ok(views) = api.ask_all(ask).await else {
+            let Ok(views) = api.call_all(ask).await else {
                 return Self { count: 0, unconfirmed: vec!["any node".to_owned()] };
             };
             if Instant::now() < deadline

@@ -9,25 +9,25 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{bail, ensure};
-use mtxfleet_wire::{SettingsId, SettingsOrder, SettingsVersion, SettingsView};
+use mtxfleet_wire::{SettingsCommand, SettingsId, SettingsVersion, SettingsView};
 use tokio::time::Instant;
 
 use self::file::SettingsFile;
 use super::api::{AgentAccess, Api, Listing};
-use super::changing::{heard, me};
 use super::exit::{self, Exit};
 use super::input;
-use super::output::{say, say_json};
+use super::output::{print_json, print_text};
 use super::revoked::Ended;
+use super::settings_change::{author, wait_for_rollout};
 use super::table::Table;
-use crate::edge::settings::closed;
+use crate::adapter::settings::closed;
 
 /// One byte more than agents accept, so that an oversized file is rejected instead of truncated.
-const LARGEST: u64 = (1 << 20) + 1;
+const MAX_READ_BYTES: u64 = (1 << 20) + 1;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Settings {
-/// Print the settings or an earlier version, with secrets hidden. `settings edit --from` accepts the output.
+    /// Print the settings or an earlier version, with secrets hidden. `settings edit --from` accepts the output.
     Show {
         /// A version from `mtxfleet settings history` [default: the latest].
         version: Option<String>,
@@ -42,10 +42,10 @@ pub enum Settings {
         /// Replace the settings with this file instead of opening an editor. Use `-` for standard input.
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
-/// Apply the file even if the settings have changed since `settings show` printed it.
+        /// Apply the file even if the settings have changed since `settings show` printed it.
         #[arg(long, requires = "from")]
         force: bool,
-/// Reason to record in the history.
+        /// Reason to record in the history.
         #[arg(long, default_value = "")]
         why: String,
         #[command(flatten)]
@@ -70,7 +70,7 @@ impl Settings {
     pub async fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Show { version, secrets, access } => {
-                say(file::render(&Api::new(&access)?.settings(version.as_deref()).await?, secrets))
+                print_text(file::render(&Api::new(&access)?.settings(version.as_deref()).await?, secrets))
             }
             Self::Edit { from, force, why, access } => edit(&Api::new(&access)?, from, force, why).await,
             Self::History(Listing { json, access }) => history(&Api::new(&access)?, json).await,
@@ -81,12 +81,10 @@ impl Settings {
     }
 }
 
-
-
 async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> anyhow::Result<()> {
-// The input is read first, because it may come from a slow pipe.
+    // The input is read first, because it may come from a slow pipe.
 
-    let given = file.map(|file| input::text(&file, LARGEST)).transpose()?;
+    let given = file.map(|file| input::text(&file, MAX_READ_BYTES)).transpose()?;
     let current = api.settings(None).await?;
     let SettingsView { version, text, own } = current.clone();
     let from = version.map(|version| version.version);
@@ -100,24 +98,29 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         };
         let new = file.resolve(&current, base.as_deref(), force)?;
         note_kept_access(&text, &new);
-        return order(api, order_of(from, new, why, Vec::new())).await;
+        return submit(api, new_request(from, new, why, Vec::new())).await;
     }
-    ensure!(std::io::stdin().is_terminal(), "cannot open an editor without a terminal; pass the new settings with --from FILE");
-    let file = Edited::new(&text)?;
+    ensure!(
+        std::io::stdin().is_terminal(),
+        "cannot open an editor without a terminal; pass the new settings with --from FILE"
+    );
+    let file = EditorFile::new(&text)?;
     loop {
         let new = file.edit()?;
         if new == text {
-            return say("No changes.\n");
+            return print_text("No changes.\n");
         }
         note_kept_access(&text, &new);
         let began = Instant::now();
-        let order = order_of(from.clone(), new, why.clone(), Vec::new());
-        let error = match api.order_settings(&order).await {
-            Ok(Some(made)) => return told(api, &made.version, began).await,
-            Ok(None) => return Err(Exit::Refused.with(format!("{MEANWHILE}; your edits are saved in {}", file.keep()))),
+        let request = new_request(from.clone(), new, why.clone(), Vec::new());
+        let error = match api.update_settings(&request).await {
+            Ok(Some(made)) => return report_rollout(api, &made.version, began).await,
+            Ok(None) => {
+                return Err(Exit::Refused.with(format!("{CONFLICT_MESSAGE}; your edits are saved in {}", file.keep())));
+            }
             Err(error) => error,
         };
-        if exit::of(&error) != Some(Exit::Refused) || !again(&error)? {
+        if exit::of(&error) != Some(Exit::Refused) || !confirm_retry(&error)? {
             return Err(error.context(format!("your edits are saved in {}", file.keep())));
         }
     }
@@ -130,33 +133,34 @@ fn note_kept_access(current: &str, new: &str) {
             "note: the new settings have no [access] section, so the current one is kept; to open the fleet, set access.open = true"
         );
     }
-}const MEANWHILE: &str = "the settings changed while you were editing, and saving would undo that change; start again from the \
+}
+const CONFLICT_MESSAGE: &str = "the settings changed while you were editing, and saving would undo that change; start again from the \
  latest version";
 
 /// Prints the error and asks whether to reopen the editor.
-fn again(error: &anyhow::Error) -> anyhow::Result<bool> {
+fn confirm_retry(error: &anyhow::Error) -> anyhow::Result<bool> {
     let answer = input::answer(&format!("{error}\nEdit again? [Y/n] "))?;
     Ok(answer.is_some_and(|line| !line.trim().starts_with(['n', 'N'])))
 }
 
-fn order_of(from: Option<SettingsId>, text: String, why: String, settles: Vec<SettingsId>) -> SettingsOrder {
-    SettingsOrder { from, text, by: me(), why, settles }
+fn new_request(from: Option<SettingsId>, text: String, why: String, settles: Vec<SettingsId>) -> SettingsCommand {
+    SettingsCommand { from, text, by: author(), why, settles }
 }
 
-async fn order(api: &Api, order: SettingsOrder) -> anyhow::Result<()> {
+async fn submit(api: &Api, submit: SettingsCommand) -> anyhow::Result<()> {
     let began = Instant::now();
-    match api.order_settings(&order).await? {
-        Some(made) => told(api, &made.version, began).await,
-        None => Err(Exit::Refused.with(MEANWHILE)),
+    match api.update_settings(&submit).await? {
+        Some(made) => report_rollout(api, &made.version, began).await,
+        None => Err(Exit::Refused.with(CONFLICT_MESSAGE)),
     }
 }
 
-async fn told(api: &Api, version: &SettingsId, began: Instant) -> anyhow::Result<()> {
-    match heard(api, version).await? {
-        Some(who) => {
-            say(format!("Version {version}. {who}\n"))?;
+async fn report_rollout(api: &Api, version: &SettingsId, began: Instant) -> anyhow::Result<()> {
+    match wait_for_rollout(api, version).await? {
+        Some(rollout) => {
+            print_text(format!("Version {version}. {rollout}\n"))?;
             let ended = Ended::wait(api, began, None).await;
-            if ended.count > 0 { say(format!("{ended}\n")) } else { Ok(()) }
+            if ended.count > 0 { print_text(format!("{ended}\n")) } else { Ok(()) }
         }
         None => Err(Exit::Refused.with(format!(
             "a concurrent change took precedence; run `mtxfleet settings restore {version}` to apply yours \
@@ -168,45 +172,46 @@ async fn told(api: &Api, version: &SettingsId, began: Instant) -> anyhow::Result
 async fn history(api: &Api, json: bool) -> anyhow::Result<()> {
     let all = api.settings_history().await?;
     if json {
-        return say_json(&all);
+        return print_json(&all);
     }
     let mut table = Table::new(&["VERSION", "TIME", "AUTHOR", "REASON"]);
     for SettingsVersion { version, at, by, why, lost, .. } in all {
         let why = if lost { format!("{why} (LOST to a concurrent change)") } else { why };
         table.row(vec![version.to_string(), at.to_rfc3339(), by, why]);
     }
-    say(table)
+    print_text(table)
 }
 
 async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
     let old = api.settings(Some(name)).await?;
     let current = api.settings(None).await?;
     note_kept_access(&current.text, &old.text);
-    let now = current.version.map(|version| version.version);
+    let current = current.version.map(|version| version.version);
     let Some(SettingsVersion { version, lost, .. }) = old.version else { bail!("there is no version {name}") };
     let why = format!("restored version {version}");
-    order(api, order_of(now, old.text, why, if lost { vec![version] } else { Vec::new() })).await
+    submit(api, new_request(current, old.text, why, if lost { vec![version] } else { Vec::new() })).await
 }
 
 async fn settle(api: &Api) -> anyhow::Result<()> {
     let all = api.settings_history().await?;
     let lost: Vec<SettingsId> = all.into_iter().filter(|version| version.lost).map(|lost| lost.version).collect();
     if lost.is_empty() {
-        return say("There are no lost changes.\n");
+        return print_text("There are no lost changes.\n");
     }
     let SettingsView { version, text, .. } = api.settings(None).await?;
     let named: Vec<&str> = lost.iter().map(SettingsId::as_str).collect();
     let why = format!("discarded {}", named.join(", "));
-    order(api, order_of(version.map(|version| version.version), text, why, lost)).await
+    submit(api, new_request(version.map(|version| version.version), text, why, lost)).await
 }
 
 /// A temporary file that only the current user can read. It is deleted on drop.
-struct Edited(tempfile::TempPath);
+struct EditorFile(tempfile::TempPath);
 
-impl Edited {
+impl EditorFile {
     fn new(text: &str) -> anyhow::Result<Self> {
         let mut file = tempfile::Builder::new().prefix("mtxfleet-settings-").suffix(".toml").tempfile()?;
-        let help = "# Fleet settings apply to all nodes. They use the same keys as agent.toml; see docs/ref/config.md.\n";
+        let help =
+            "# Fleet settings apply to all nodes. They use the same keys as agent.toml; see docs/ref/config.md.\n";
         file.write_all(if text.is_empty() { help } else { text }.as_bytes())?;
         Ok(Self(file.into_temp_path()))
     }

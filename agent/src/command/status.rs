@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::{FleetView, HealthView, Liveness, LoadReport, MemberView, ServerHealth, Severity, Through};
+use mtxfleet_wire::{BalancerClients, FleetView, HealthView, Liveness, LoadReport, MemberView, ServerHealth, Severity};
 
 use super::api::{Api, Listing};
 use super::exit::Exit;
 use super::health;
-use super::output::{again, say, say_json, tell};
-use super::table::{Table, known};
+use super::output::{print_json, print_result, print_text, redraw};
+use super::table::{Table, or_dash};
 
 /// How often `--watch` refreshes the output.
-const EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub struct Status {
@@ -32,46 +32,48 @@ impl Status {
             return check(&api.health().await?, self.listing.json);
         }
         if self.listing.json {
-            return say_json(&api.fleet().await?);
+            return print_json(&api.fleet().await?);
         }
         if !self.watch {
-            return say(look(&api).await?);
+            return print_text(fetch_status(&api).await?);
         }
-        watch(&api, EVERY).await
+        watch(&api, REFRESH_INTERVAL).await
     }
 }
 
 /// Refreshes the status until standard output is closed.
-async fn watch(api: &Api, every: Duration) -> anyhow::Result<()> {
+async fn watch(api: &Api, interval: Duration) -> anyhow::Result<()> {
     loop {
         // Show the error and continue, because the agent may be restarting.
-        again(look(api).await.unwrap_or_else(|error| format!("{error:#}\n")))?;
-        tokio::time::sleep(every).await;
+        redraw(fetch_status(api).await.unwrap_or_else(|error| format!("{error:#}\n")))?;
+        tokio::time::sleep(interval).await;
     }
 }
 
 fn check(health: &HealthView, json: bool) -> anyhow::Result<()> {
-    tell(json, health, health::render(health))?;
+    print_result(json, health, health::render(health))?;
     match health.severity() {
         Severity::Critical => Err(Exit::Critical.with("")),
         Severity::Warning => Err(Exit::Warning.with("")),
         // An agent that has just started cannot assess the fleet's health yet.
-        Severity::Note if !health.well => Err(Exit::Warning.with("")),
+        Severity::Note if !health.healthy => Err(Exit::Warning.with("")),
         Severity::Note => Ok(()),
     }
 }
 
-async fn look(api: &Api) -> anyhow::Result<String> {
+async fn fetch_status(api: &Api) -> anyhow::Result<String> {
     let (fleet, health, balancers) = tokio::join!(api.fleet(), api.health(), api.balancers());
-    let verdict =
-        health.map_or_else(|error| format!("health summary unavailable: {error:#}\n\n"), |health| health::render(&health) + "\n");
-    Ok(verdict + &render(&fleet?) + &served(&Through::of(&balancers, None)))
+    let summary = health.map_or_else(
+        |error| format!("health summary unavailable: {error:#}\n\n"),
+        |health| health::render(&health) + "\n",
+    );
+    Ok(summary + &render(&fleet?) + &balancer_table(&BalancerClients::of(&balancers, None)))
 }
 
-fn served(through: &Through<'_>) -> String {
+fn balancer_table(through: &BalancerClients<'_>) -> String {
     let mut table = Table::new(&["BALANCER", "CAMERAS", "RTSP VIEWERS"]);
     for (balancer, viewers) in &through.viewers {
-        table.row(vec![(*balancer).to_owned(), known(through.cameras.get(balancer)), viewers.to_string()]);
+        table.row(vec![(*balancer).to_owned(), or_dash(through.cameras.get(balancer)), viewers.to_string()]);
     }
     if through.viewers.is_empty() { String::new() } else { format!("\n{table}") }
 }
@@ -79,24 +81,24 @@ fn served(through: &Through<'_>) -> String {
 fn render(fleet: &FleetView) -> String {
     let shown = Table::of(&fleet.members)
         .column("NODE", |member| &member.node)
-        .column("ROLE", |member| known(member.facts.as_ref().map(|facts| facts.role)))
+        .column("ROLE", |member| or_dash(member.facts.as_ref().map(|facts| facts.role)))
         .column("STATE", state)
-        .column("MEDIAMTX", |member| figure(member, |load| Some(server(&load.server))))
-        .column("CAMERAS", |member| figure(member, |load| load.cameras))
-        .column("WORKERS", |member| figure(member, |load| load.workers))
-        .column("VIEWERS", |member| figure(member, |load| load.viewers))
-        .column("IN", |member| figure(member, |load| load.inbound))
-        .column("OUT", |member| figure(member, |load| load.outbound))
-        .column("CPU", |member| figure(member, |load| Some(format!("{:.0} %", load.cpu? * 100.0))))
-        .column("REDIS", |member| figure(member, |load| Some(if load.redis? { "yes" } else { "no" })))
-        .column("DRAIN", |member| known(drain(member)));
+        .column("MEDIAMTX", |member| metric(member, |load| Some(server(&load.server))))
+        .column("CAMERAS", |member| metric(member, |load| load.cameras))
+        .column("WORKERS", |member| metric(member, |load| load.workers))
+        .column("VIEWERS", |member| metric(member, |load| load.viewers))
+        .column("IN", |member| metric(member, |load| load.inbound))
+        .column("OUT", |member| metric(member, |load| load.outbound))
+        .column("CPU", |member| metric(member, |load| Some(format!("{:.0} %", load.cpu? * 100.0))))
+        .column("REDIS", |member| metric(member, |load| Some(if load.redis? { "yes" } else { "no" })))
+        .column("DRAIN", |member| or_dash(drain(member)));
     let nodes = super::output::counted(fleet.members.len(), "node");
     format!("fleet {} as seen by {}, {nodes}\n\n{}", fleet.cluster, fleet.seen_by, shown.table)
 }
 
 /// Formats one metric of a node. A dead node's last report is stale, so its metrics are shown as unknown.
-fn figure<T: std::fmt::Display>(member: &MemberView, of: fn(&LoadReport) -> Option<T>) -> String {
-    known(member.load.as_ref().filter(|_| member.liveness != Liveness::Dead).and_then(of))
+fn metric<T: std::fmt::Display>(member: &MemberView, of: fn(&LoadReport) -> Option<T>) -> String {
+    or_dash(member.load.as_ref().filter(|_| member.liveness != Liveness::Dead).and_then(of))
 }
 
 fn state(member: &MemberView) -> String {
@@ -112,8 +114,8 @@ const fn server(health: &ServerHealth) -> &'static str {
     match health {
         ServerHealth::Unknown => "unknown",
         ServerHealth::Up => "up",
-        ServerHealth::Away(_) => "down",
-        ServerHealth::Odd(_) => "error",
+        ServerHealth::Unreachable(_) => "down",
+        ServerHealth::UnexpectedResponse(_) => "error",
     }
 }
 
@@ -142,14 +144,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_fleet_is_shown_without_its_verdict_and_why() {
+    async fn fleet_is_shown_when_the_health_summary_is_unavailable() {
         let fleet = async || Json(json!({ "cluster": "a", "seen_by": "d1", "at": 1, "members": [] }));
-        let shown = look(&agent(Router::new().route("/v1/fleet", get(fleet))).await).await.expect("it answers");
-        assert!(shown.starts_with("health summary unavailable: the agent returned 404") && shown.contains("fleet a as seen by d1"), "{shown}");
+        let shown = fetch_status(&agent(Router::new().route("/v1/fleet", get(fleet))).await).await.expect("it answers");
+        assert!(
+            shown.starts_with("health summary unavailable: the agent returned 404")
+                && shown.contains("fleet a as seen by d1"),
+            "{shown}"
+        );
     }
 
     #[tokio::test]
-    async fn watching_goes_on_while_the_agent_fails() {
+    async fn watch_continues_while_the_agent_fails() {
         let (asked, mut asks) = mpsc::unbounded_channel();
         let fails = async |State(asked): State<mpsc::UnboundedSender<()>>| {
             let _ = asked.send(());
@@ -157,14 +163,14 @@ mod tests {
         };
         let api = agent(Router::new().fallback(fails).with_state(asked)).await;
         // Each refresh makes three requests.
-        let three_looks = async {
+        let three_refreshes = async {
             for _ in 0..9 {
                 asks.recv().await.expect("the agent is there");
             }
         };
         tokio::select! {
             ended = watch(&api, Duration::ZERO) => panic!("{ended:?}"),
-            () = three_looks => {}
+            () = three_refreshes => {}
         }
     }
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use mtxfleet_tls::Identity;
 
+use crate::adapter::server_file::{SECRET_MODE, replace};
 use crate::config::{ClusterTls, Config, Secret};
-use crate::edge::server_file::{SECRET, replace};
 
 /// Writes the certificate and token files. Skips a token that the node's own configuration sets, directly or as a file.
-pub(super) fn write_down(agent_toml: &Path, config: &Config) {
+pub(super) fn write_secret_files(agent_toml: &Path, config: &Config) {
     if let Err(error) = write_certificate(config) {
         tracing::warn!(file = %config.mediamtx.rendered.fleet_pem.display(), %error, "cannot write MediaMTX's certificate");
     }
@@ -35,7 +35,7 @@ pub(super) fn write_certificate(config: &Config) -> std::io::Result<()> {
         replace(
             &config.mediamtx.rendered.fleet_pem,
             &Identity::of(&config.cluster.key.server_seed()).secret_pem(),
-            SECRET,
+            SECRET_MODE,
         )?;
     }
     Ok(())

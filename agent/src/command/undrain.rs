@@ -6,19 +6,19 @@ use anyhow::Context as _;
 use futures::future::join_all;
 use mtxfleet_wire::{Liveness, MemberView, NodeId, NodeState};
 
-use super::api::{Api, OfNode, wait_for};
+use super::api::{Api, NodeArgs, wait_for};
 use super::drain::refused;
-use super::output::tell;
+use super::output::print_result;
 
 /// How long to wait for the node to serve again. Peers notice within a second, but its MediaMTX may still be starting.
-const BACK_WITHIN: Duration = Duration::from_secs(30);
+const RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub async fn run(flags: OfNode) -> anyhow::Result<()> {
+pub async fn run(flags: NodeArgs) -> anyhow::Result<()> {
     let node = flags.agent().await?;
-    match node.order_undrain().await? {
+    match node.request_undrain().await? {
         Ok(view) => {
-            wait_back(&node, &view.node).await?;
-            tell(flags.json, &view, format!("{} is back in service\n", view.node))
+            wait_until_serving(&node, &view.node).await?;
+            print_result(flags.json, &view, format!("{} is back in service\n", view.node))
         }
         Err(refusal) => refused("cannot undrain", &refusal, flags.json),
     }
@@ -29,23 +29,24 @@ pub async fn run(flags: OfNode) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails if the node is not serving within the timeout.
-pub(super) async fn wait_back(agent: &Api, node: &NodeId) -> anyhow::Result<()> {
+pub(super) async fn wait_until_serving(agent: &Api, node: &NodeId) -> anyhow::Result<()> {
     let serves = |member: &MemberView| {
-        let is_well = |load: &mtxfleet_wire::LoadReport| load.state == NodeState::Active && load.is_well();
-        member.node == *node && member.load.as_ref().is_some_and(is_well)
+        let is_healthy = |load: &mtxfleet_wire::LoadReport| load.state == NodeState::Active && load.is_healthy();
+        member.node == *node && member.load.as_ref().is_some_and(is_healthy)
     };
     let role = |member: &MemberView| member.facts.as_ref().map(|facts| facts.role);
     let is_back = async || {
         let fleet = agent.fleet().await.ok()?;
         let back = fleet.members.iter().find(|member| serves(member))?;
         let of_role = |member: &&MemberView| member.liveness == Liveness::Alive && role(member) == role(back);
-        let ask = async |member: &MemberView| agent.within(&fleet, &member.node).ok()?.fleet().await.ok();
+        let ask = async |member: &MemberView| agent.for_member(&fleet, &member.node).ok()?.fleet().await.ok();
         // Skip nodes that this machine cannot reach.
         let seen = join_all(fleet.members.iter().filter(of_role).map(ask)).await;
         seen.iter().flatten().all(|fleet| fleet.members.iter().any(serves)).then_some(())
     };
-    let is_late = || format!("{node} is no longer drained but is not serving yet; run `mtxfleet status` for the reason");
-    wait_for(BACK_WITHIN, is_back).await.with_context(is_late)
+    let is_late =
+        || format!("{node} is no longer drained but is not serving yet; run `mtxfleet status` for the reason");
+    wait_for(RETURN_TIMEOUT, is_back).await.with_context(is_late)
 }
 
 #[cfg(test)]
@@ -64,7 +65,7 @@ mod tests {
     const LATE: usize = 3;
 
     #[tokio::test]
-    async fn a_node_is_back_once_all_of_its_role_count_it() {
+    async fn undrain_waits_until_all_peers_see_the_node_serving() {
         let bind = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let listeners = [bind().await, bind().await];
         let urls = listeners.each_ref().map(|listener| format!("http://{}", listener.local_addr().expect("bound")));
@@ -72,7 +73,7 @@ mod tests {
         let asked = Arc::<AtomicUsize>::default();
         for (at, listener) in listeners.into_iter().enumerate() {
             let (urls, ids, asked) = (urls.clone(), ids.clone(), Arc::clone(&asked));
-            let view = DrainView::in_no_phase(DrainId::new("d1.1").expect("valid"), ids[0].clone(), UnixMillis(1));
+            let view = DrainView::inactive(DrainId::new("d1.1").expect("valid"), ids[0].clone(), UnixMillis(1));
             let fleet = async move || {
                 let is_back = at == 0 || asked.fetch_add(1, Ordering::Relaxed) >= LATE;
                 let member = |number: usize| MemberView {
@@ -97,7 +98,7 @@ mod tests {
             tokio::spawn(async move { axum::serve(listener, routes).await });
         }
         let access = AgentAccess { agent: Some(urls[0].clone()), token_file: None };
-        run(OfNode { node: None, json: true, access }).await.expect("the node returns to service");
+        run(NodeArgs { node: None, json: true, access }).await.expect("the node returns to service");
         assert_eq!(asked.load(Ordering::Relaxed), LATE + 1);
     }
 }

@@ -8,13 +8,13 @@ use tokio::time::Instant;
 use toml_edit::{Array, DocumentMut, Table, value};
 use url::Url;
 
-use super::api::{AgentAccess, Api, living};
-use super::changing::{change, document, has, is_named, tables, text};
-use super::output::say;
+use super::api::{AgentAccess, Api, live_members};
+use super::output::print_text;
 use super::revoked::Ended;
+use super::settings_change::{change, document, has, is_named, tables, text};
 use super::{input, table};
+use crate::adapter::clock::Clock;
 use crate::config::{password, units};
-use crate::edge::clock::Clock;
 
 /// The alphabet of generated passwords. It omits look-alike characters, and is safe in URLs and camera forms.
 const LETTERS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
@@ -22,7 +22,7 @@ const LETTERS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 const LENGTH: usize = 16;
 
 /// The permission keys of a user. Each key lists the streams that it applies to.
-const RIGHTS: [&str; 3] = ["publish", "watch", "recordings"];
+const PERMISSIONS: [&str; 3] = ["publish", "watch", "recordings"];
 
 #[derive(Debug, clap::Subcommand)]
 pub enum User {
@@ -44,18 +44,18 @@ pub enum User {
     },
     /// List users and their permissions.
     List(AgentAccess),
-/// Remove a user, and disconnect its cameras and viewers.
+    /// Remove a user, and disconnect its cameras and viewers.
     Remove {
         /// Name of the user.
         name: String,
         #[command(flatten)]
         access: AgentAccess,
     },
-/// Give a user a new password, and disconnect the sessions that use the old one.
+    /// Give a user a new password, and disconnect the sessions that use the old one.
     Password {
         /// Name of the user.
         name: String,
-/// Keep the old password and its sessions for this long, such as 2h or 7d.
+        /// Keep the old password and its sessions for this long, such as 2h or 7d.
         #[arg(long, value_name = "TIME", default_value = "0s")]
         keep: String,
         #[command(flatten)]
@@ -71,14 +71,14 @@ impl User {
             }
             Self::List(access) => list(&access).await,
             Self::Remove { name, access } => remove(&access, &name).await,
-            Self::Password { name, keep, access } => renew(&access, &name, &keep).await,
+            Self::Password { name, keep, access } => rotate_password(&access, &name, &keep).await,
         }
     }
 }
 
-async fn add(access: &AgentAccess, name: &str, rights: [Vec<String>; 3]) -> anyhow::Result<()> {
+async fn add(access: &AgentAccess, name: &str, permissions: [Vec<String>; 3]) -> anyhow::Result<()> {
     ensure!(
-        rights.iter().any(|streams| !streams.is_empty()),
+        permissions.iter().any(|streams| !streams.is_empty()),
         "user {name} needs at least one permission; pass for example --publish '{name}/*' or --watch '*'"
     );
     let api = Api::new(access)?;
@@ -89,47 +89,51 @@ async fn add(access: &AgentAccess, name: &str, rights: [Vec<String>; 3]) -> anyh
     let report =
         fleet.members.iter().find(|member| member.node == fleet.seen_by).and_then(|member| member.settings.as_ref());
     let is_waiting = report.is_none_or(|report| report.waits);
-    let add = |now: &SettingsView, document: &mut DocumentMut| {
-        let was_open = is_open(now, document)? && !(is_waiting && now.version.is_none());
+    let add = |current: &SettingsView, document: &mut DocumentMut| {
+        let was_open = is_open(current, document)? && !(is_waiting && current.version.is_none());
         let users = tables(document, "access.user")?;
-        ensure!(!has(users, name), "user {name} already exists; run `mtxfleet user password {name}` to give it a new password");
-        users.push(entry(name, &hash, &rights));
+        ensure!(
+            !has(users, name),
+            "user {name} already exists; run `mtxfleet user password {name}` to give it a new password"
+        );
+        users.push(entry(name, &hash, &permissions));
         if was_open {
             // Keep the fleet open, so that adding the first user does not lock out clients without credentials.
             document["access"]["open"] = value(true);
         }
         Ok(was_open)
     };
-    let (was_open, who) = change(&api, &format!("user {name} added"), add).await?;
+    let (was_open, rollout) = change(&api, &format!("user {name} added"), add).await?;
     let fleet = api.fleet().await?;
-    let mut text = format!("{name} may {}. The password is shown only once:\n", may(&rights));
-    text += &to_type_in(&fleet, name, &secret, &rights[0], &rights[1]);
-    text += &format!("{who}\n");
+    let mut text = format!("{name} may {}. The password is shown only once:\n", describe_permissions(&permissions));
+    text += &connection_details(&fleet, name, &secret, &permissions[0], &permissions[1]);
+    text += &format!("{rollout}\n");
     if was_open {
-        text += "The fleet still accepts clients without credentials. Run `mtxfleet close` to require authentication.\n";
+        text +=
+            "The fleet still accepts clients without credentials. Run `mtxfleet close` to require authentication.\n";
     }
-    say(text)
+    print_text(text)
 }
 
 async fn list(access: &AgentAccess) -> anyhow::Result<()> {
-    let now = Api::new(access)?.settings(None).await?;
+    let current = Api::new(access)?.settings(None).await?;
     let mut shown = table::Table::new(&["USER", "PUBLISHES", "WATCHES", "RECORDINGS", "PASSWORD"]);
-    for user in tables(&mut document(&now)?, "access.user")?.iter() {
+    for user in tables(&mut document(&current)?, "access.user")?.iter() {
         let name = text(user, "name").unwrap_or("(anonymous, by network)").to_owned();
-        let [publishes, watches, recordings] = rights(user).map(|streams| streams.join(", "));
+        let [publishes, watches, recordings] = permissions_of(user).map(|streams| streams.join(", "));
         let until = text(user, "until").map(|until| format!("until {until}"));
         shown.row(vec![name, publishes, watches, recordings, until.unwrap_or_default()]);
     }
-    if now.own.iter().any(|key| key == "access") {
+    if current.own.iter().any(|key| key == "access") {
         eprintln!("note: this node defines its own users in agent.toml, so the users listed here do not apply to it");
     }
-    say(shown)
+    print_text(shown)
 }
 
 async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
     let api = Api::new(access)?;
-    let remove = |now: &SettingsView, document: &mut DocumentMut| {
-        let is_open = is_open(now, document)?;
+    let remove = |current: &SettingsView, document: &mut DocumentMut| {
+        let is_open = is_open(current, document)?;
         let users = tables(document, "access.user")?;
         ensure!(has(users, name), "there is no user {name}; run `mtxfleet user list` to see all users");
         users.retain(|user| !is_named(user, name));
@@ -139,65 +143,71 @@ async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
         }
         Ok(is_open)
     };
-    let began = Instant::now();    let (is_open, who) = change(&api, &format!("user {name} removed"), remove).await?;
+    let began = Instant::now();
+    let (is_open, rollout) = change(&api, &format!("user {name} removed"), remove).await?;
     let ended = Ended::wait(&api, began, Some(name)).await;
     let warning =
         if is_open { "The fleet is open, so every client still has access. Run `mtxfleet close`.\n" } else { "" };
-    say(format!("Removed user {name}. {who} {ended}\n{warning}"))
+    print_text(format!("Removed user {name}. {rollout} {ended}\n{warning}"))
 }
 
-async fn renew(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<()> {
+async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<()> {
     let api = Api::new(access)?;
     let keep = units::duration(keep).map_err(anyhow::Error::msg).context("--keep")?;
     let secret = new_password()?;
     let hash = password::hash(&secret)?;
     let end = UnixMillis(Clock::wall().0 + keep.as_millis() as u64);
     let until = end.to_rfc3339();
-    let renew = |now: &SettingsView, document: &mut DocumentMut| {
-        is_open(now, document)?;
+    let renew = |current: &SettingsView, document: &mut DocumentMut| {
+        is_open(current, document)?;
         let users = tables(document, "access.user")?;
         // A user can have several passwords. The newest is in an entry without an expiry, or else in the last entry.
         let newest = users.iter().filter(|user| is_named(user, name)).max_by_key(|user| !user.contains_key("until"));
-        let newest = newest.with_context(|| format!("there is no user {name}; run `mtxfleet user list` to see all users"))?.clone();
+        let newest = newest
+            .with_context(|| format!("there is no user {name}; run `mtxfleet user list` to see all users"))?
+            .clone();
         let is_replaced =
             |user: &Table| !user.contains_key("until") || text(user, "password") == text(&newest, "password");
         let mut new = Vec::new();
         for old in users.iter_mut().filter(|user| is_named(user, name) && is_replaced(user)) {
             new.push(old.clone());
-            if text(old, "until").and_then(rfc3339::parse).is_none_or(|its| its > end) {
+            if text(old, "until").and_then(rfc3339::parse).is_none_or(|expiry| expiry > end) {
                 old["until"] = value(&until);
             }
         }
         users.retain(|user| !keep.is_zero() || !is_named(user, name));
         new.iter_mut().for_each(|new| new["password"] = value(&hash));
         users.extend(new);
-        Ok(rights(&newest))
+        Ok(permissions_of(&newest))
     };
-    let began = Instant::now();    let ([publishes, watches, _], who) = change(&api, &format!("password of {name} changed"), renew).await?;
+    let began = Instant::now();
+    let ([publishes, watches, _], rollout) = change(&api, &format!("password of {name} changed"), renew).await?;
     let fleet = api.fleet().await?;
     let mut text = format!("{name} has a new password. It is shown only once:\n");
-    text += &to_type_in(&fleet, name, &secret, &publishes, &watches);
+    text += &connection_details(&fleet, name, &secret, &publishes, &watches);
     if !keep.is_zero() {
-        return say(format!("{text}The old password is valid until {until}. Its sessions end then.\n{who}\n"));
+        return print_text(format!(
+            "{text}The old password is valid until {until}. Its sessions end then.\n{rollout}\n"
+        ));
     }
     // The password is printed first, so that it is not lost if the wait is interrupted.
-    say(format!("{text}{who}\n"))?;
-    say(format!("{}\n", Ended::wait(&api, began, Some(name)).await))
+    print_text(format!("{text}{rollout}\n"))?;
+    print_text(format!("{}\n", Ended::wait(&api, began, Some(name)).await))
 }
 
 /// `mtxfleet hash-password` reads a password and prints the hash to use in `[[access.user]]`.
 pub fn hash_password() -> anyhow::Result<()> {
     let given = input::password("Password (input is visible): ", "run: echo PASSWORD | mtxfleet hash-password")?;
-    say(format!("{}\n", password::hash(&given)?))
+    print_text(format!("{}\n", password::hash(&given)?))
 }
 
 /// Returns true if the fleet accepts clients without credentials.
 ///
 /// # Errors
 /// Fails if the node's own file has an `[access]` section, which overrides the fleet settings.
-pub fn is_open(now: &SettingsView, document: &DocumentMut) -> anyhow::Result<bool> {
+pub fn is_open(current: &SettingsView, document: &DocumentMut) -> anyhow::Result<bool> {
     ensure!(
-        !now.own.iter().any(|key| key == "access"),
+        !current.own.iter().any(|key| key == "access"),
         "users are defined in [access] of each node's agent.toml; run `mtxfleet settings adopt` to move \
          them to the fleet settings"
     );
@@ -206,11 +216,11 @@ pub fn is_open(now: &SettingsView, document: &DocumentMut) -> anyhow::Result<boo
     Ok(open.unwrap_or(access.is_none()))
 }
 
-pub fn entry(name: &str, hash: &str, rights: &[Vec<String>; 3]) -> Table {
+pub fn entry(name: &str, hash: &str, permissions: &[Vec<String>; 3]) -> Table {
     let mut user = Table::new();
     user["name"] = value(name);
     user["password"] = value(hash);
-    for (right, streams) in RIGHTS.iter().zip(rights) {
+    for (right, streams) in PERMISSIONS.iter().zip(permissions) {
         if !streams.is_empty() {
             user[*right] = value(streams.iter().collect::<Array>());
         }
@@ -219,18 +229,18 @@ pub fn entry(name: &str, hash: &str, rights: &[Vec<String>; 3]) -> Table {
 }
 
 /// Returns the user's streams for each of [`PERMISSIONS`].
-fn rights(user: &Table) -> [Vec<String>; 3] {
-    RIGHTS.map(|right| {
+fn permissions_of(user: &Table) -> [Vec<String>; 3] {
+    PERMISSIONS.map(|right| {
         let streams = user.get(right).and_then(|streams| streams.as_array()).into_iter().flatten();
         streams.filter_map(|streams| Some(streams.as_str()?.to_owned())).collect()
     })
 }
 
-fn may(rights: &[Vec<String>; 3]) -> String {
+fn describe_permissions(permissions: &[Vec<String>; 3]) -> String {
     let of =
         |(what, streams): (&str, &Vec<String>)| (!streams.is_empty()).then(|| format!("{what} {}", streams.join(", ")));
-    let words = ["publish", "watch", "play recordings of"];
-    words.into_iter().zip(rights).filter_map(of).collect::<Vec<_>>().join(", and ")
+    let verbs = ["publish", "watch", "play recordings of"];
+    verbs.into_iter().zip(permissions).filter_map(of).collect::<Vec<_>>().join(", and ")
 }
 
 /// # Errors
@@ -242,7 +252,7 @@ pub fn new_password() -> anyhow::Result<String> {
 }
 
 /// Returns a URL with credentials for each stream, or only the password if the user can only play recordings.
-fn to_type_in(fleet: &FleetView, name: &str, secret: &str, publishes: &[String], watches: &[String]) -> String {
+fn connection_details(fleet: &FleetView, name: &str, secret: &str, publishes: &[String], watches: &[String]) -> String {
     let mut text = String::new();
     for (role, streams) in [(Role::Ingestion, publishes), (Role::Distribution, watches)] {
         text.extend(streams.iter().map(|streams| format!("  {}\n", url(fleet, role, name, secret, streams))));
@@ -253,7 +263,7 @@ fn to_type_in(fleet: &FleetView, name: &str, secret: &str, publishes: &[String],
 /// Builds an example URL that points at the first live node of `role`.
 fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -> String {
     let has_role = |member: &&MemberView| member.facts.as_ref().is_some_and(|facts| facts.role == role);
-    let first = living(fleet).filter(has_role).min_by_key(|member| &member.node);
+    let first = live_members(fleet).filter(has_role).min_by_key(|member| &member.node);
     let at = first.and_then(|member| member.facts.as_ref()).map_or("HOST:8554", |facts| &facts.rtsp);
     let plain = format!("rtsp://{at}/{}", streams.replace('*', "cam1"));
     let Ok(mut url) = Url::parse(&plain) else { return plain };
@@ -265,14 +275,14 @@ fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::changing::tests::{agent, agent_reporting};
+    use crate::command::settings_change::tests::{agent, agent_reporting};
 
     #[tokio::test]
     async fn first_user_leaves_an_open_fleet_open_and_a_waiting_fleet_closed() {
         for waits in [false, true] {
             let (access, settings) = agent_reporting("", waits).await;
             add(&access, "gate", [vec!["gate".to_owned()], Vec::new(), Vec::new()]).await.expect("added");
-            assert_eq!(crate::edge::settings::closed::is_closed(&settings.lock().expect("not poisoned")), waits);
+            assert_eq!(crate::adapter::settings::closed::is_closed(&settings.lock().expect("not poisoned")), waits);
         }
     }
 
@@ -286,12 +296,12 @@ mod tests {
             format!("[[access.user]]\nname = \"anna\"\npassword = {password:?}\nwatch = [{stream:?}]\n{until}")
         };
         let (access, settings) = agent(&entries.iter().map(entry).collect::<String>()).await;
-        renew(&access, "anna", keep).await.expect("renewed");
+        rotate_password(&access, "anna", keep).await.expect("renewed");
         let mut document: DocumentMut = settings.lock().expect("not poisoned").parse().expect("TOML");
         let shown = |user: &Table| {
             let password = text(user, "password").filter(|hash| !hash.contains(':')).unwrap_or("new");
             let until = text(user, "until").map(|until| if [SOON, LATE].contains(&until) { until } else { "kept" });
-            format!("{} {password} {}", rights(user)[1][0], until.unwrap_or("permanent"))
+            format!("{} {password} {}", permissions_of(user)[1][0], until.unwrap_or("permanent"))
         };
         let mut all: Vec<_> = tables(&mut document, "access.user").expect("tables").iter().map(shown).collect();
         all.sort();
@@ -299,7 +309,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_password_has_the_rights_of_all_entries_and_none_of_a_password_before() {
+    async fn new_password_inherits_current_permissions_only() {
         let entries = [("a", "gate", None), ("b", "hall", None), ("b", "roof", Some(LATE)), ("c", "yard", Some(LATE))];
         let new = ["gate new permanent".to_owned(), "hall new permanent".to_owned(), format!("roof new {LATE}")];
         assert_eq!(renewed(&entries, "0s").await, new);
@@ -310,16 +320,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_user_with_an_end_gets_a_new_password_and_no_more_time() {
+    async fn new_password_does_not_extend_a_users_expiry() {
         let renewed = renewed(&[("a", "gate", Some(SOON))], "1h").await;
         assert_eq!(renewed, [format!("gate a {SOON}"), format!("gate new {SOON}")]);
     }
 
     #[test]
-    fn a_new_password_is_shown_also_to_who_only_plays_recordings() {
+    fn password_is_shown_for_a_recordings_only_user() {
         let seen_by = mtxfleet_wire::NodeId::new("d1").expect("valid");
         let fleet = FleetView { cluster: "a".to_owned(), seen_by, at: UnixMillis(1), members: Vec::new() };
-        let shown = |watches: &[String]| to_type_in(&fleet, "anna", "s3cret", &[], watches);
+        let shown = |watches: &[String]| connection_details(&fleet, "anna", "s3cret", &[], watches);
         assert_eq!(shown(&["gate/*".to_owned()]), "  rtsp://anna:s3cret@HOST:8554/gate/cam1\n");
         assert_eq!(shown(&[]), "  s3cret\n");
     }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use mtxfleet_wire::WorkersView;
 
 use super::api::{Api, Listing};
-use super::output::{say, say_json};
-use super::table::{Table, age, known};
+use super::output::{print_json, print_text};
+use super::table::{Table, age, or_dash};
 
 pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     let view: WorkersView = Api::new(&access)?.get("/v1/workers").await?;
     if json {
-        return say_json(&view);
+        return print_json(&view);
     }
     let seconds = |ms: u64| format!("{:.3}s", Duration::from_millis(ms).as_secs_f64());
     let shown = Table::of(&view.workers)
@@ -21,13 +21,13 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         .column("FRAMES", |record| record.counters.frames)
         .column("HANDOVERS", |record| record.counters.handovers)
         .column("UNPROVEN", |record| record.counters.unproven_handovers)
-        .column("PAUSE", |record| known(record.last_pause_ms.map(seconds)))
+        .column("PAUSE", |record| or_dash(record.last_pause_ms.map(seconds)))
         .column("LOST", |record| record.counters.lost_packets)
         .column("MISSED", |record| record.counters.missed_frames)
         .column("DUPLICATES", |record| record.counters.duplicates_dropped)
         .column("REPLAYED", |record| record.counters.replayed)
-        .column("BEHIND", |record| known(record.backlog_ms.map(seconds)))
+        .column("BEHIND", |record| or_dash(record.backlog_ms.map(seconds)))
         .column("REPORTED", |record| format!("{} ago", age(view.at.since(record.updated))));
     let more = if view.left_out > 0 { format!("and {} more\n", view.left_out) } else { String::new() };
-    say(format!("{}{more}", shown.table))
+    print_text(format!("{}{more}", shown.table))
 }

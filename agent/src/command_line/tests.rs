@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::node::verdict::kinds;
+use crate::node::problems::kinds;
 use axum::http::{Method, StatusCode, Uri};
 use axum::{Json, Router};
 use clap::error::ErrorKind;
@@ -20,35 +20,35 @@ fn root() -> &'static Path {
 }
 
 #[test]
-fn commands_of_the_manual_are_found_in_blocks_in_indented_lines_and_in_running_text() {
-    let folder = tempfile::tempdir().expect("a directory");
-    std::fs::create_dir(folder.path().join("docs")).expect("made");
+fn manual_commands_are_found_in_blocks_and_inline() {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::create_dir(dir.path().join("docs")).expect("made");
     let page = "```sh\nmtxfleet a   # why\n```\nIt is `mtxfleet b`:\n\n    mtxfleet c\n";
-    std::fs::write(folder.path().join("README.md"), page).expect("written");
+    std::fs::write(dir.path().join("README.md"), page).expect("written");
     let texts = |found: Vec<manual::Line>| found.into_iter().map(|line| line.text).collect::<Vec<_>>();
-    assert_eq!(texts(manual::commands(folder.path())), ["mtxfleet a", "mtxfleet c"]);
-    assert_eq!(texts(manual::mentioned(folder.path())), ["mtxfleet b"]);
+    assert_eq!(texts(manual::commands(dir.path())), ["mtxfleet a", "mtxfleet c"]);
+    assert_eq!(texts(manual::mentioned(dir.path())), ["mtxfleet b"]);
 }
 
 /// Splits a line into commands and arguments, as a shell would. Command substitutions (`$(...)`) are dropped.
-fn apart(line: &str) -> Vec<Vec<String>> {
+fn split_shell(line: &str) -> Vec<Vec<String>> {
     let mut all = vec![vec![String::new()]];
     let (mut quote, mut inner) = (None, 0);
     for character in line.chars() {
         let command = all.last_mut().expect("one at least");
-        let word = command.last_mut().expect("one at least");
+        let mode = command.last_mut().expect("one at least");
         match character {
-            '(' if inner > 0 || word.ends_with('$') => inner += 1,
+            '(' if inner > 0 || mode.ends_with('$') => inner += 1,
             ')' if inner > 0 => inner -= 1,
             _ if inner > 0 => {}
             _ if quote == Some(character) => quote = None,
             '\'' | '"' if quote.is_none() => quote = Some(character),
             '|' | '&' | ';' | '>' if quote.is_none() => all.push(vec![String::new()]),
             _ if quote.is_none() && character.is_whitespace() => command.push(String::new()),
-            _ => word.push(character),
+            _ => mode.push(character),
         }
     }
-    all.iter_mut().for_each(|command| command.retain(|word| !word.is_empty() && word != "$"));
+    all.iter_mut().for_each(|command| command.retain(|mode| !mode.is_empty() && mode != "$"));
     all
 }
 
@@ -57,16 +57,16 @@ fn apart(line: &str) -> Vec<Vec<String>> {
 fn refused(line: &str, mentioned: bool) -> Vec<String> {
     let may_lack = mentioned || line.contains("$(");
     let mut refused = Vec::new();
-    for command in apart(line) {
-        let words: Vec<&str> = command.iter().map(String::as_str).collect();
-        let words = match &words[..] {
+    for command in split_shell(line) {
+        let args: Vec<&str> = command.iter().map(String::as_str).collect();
+        let args = match &args[..] {
             ["ssh", _, rest @ ..] | ["sudo", rest @ ..] => rest,
             all => all,
         };
-        if words.first().is_none_or(|program| program.rsplit('/').next() != Some("mtxfleet")) {
+        if args.first().is_none_or(|program| program.rsplit('/').next() != Some("mtxfleet")) {
             continue;
         }
-        let Err(error) = Command::try_parse_from(words) else { continue };
+        let Err(error) = Command::try_parse_from(args) else { continue };
         let lacks = [ErrorKind::MissingRequiredArgument, ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand];
         if error.kind() != ErrorKind::DisplayHelp && !(may_lack && lacks.contains(&error.kind())) {
             refused.push(format!("{line}: {error}"));
@@ -76,7 +76,7 @@ fn refused(line: &str, mentioned: bool) -> Vec<String> {
 }
 
 #[test]
-fn every_command_of_the_manual_is_understood() {
+fn every_command_in_the_manual_parses() {
     let commands = manual::commands(root());
     let count = commands.iter().filter(|line| line.text.contains("mtxfleet ")).count();
     assert!(count > 50, "{count} are found");
@@ -88,12 +88,12 @@ fn every_command_of_the_manual_is_understood() {
 }
 
 #[test]
-fn every_problem_has_a_command_that_is_understood_and_that_the_status_page_can_copy() {
+fn every_remedy_has_a_valid_command_that_the_status_page_can_copy() {
     let (_, known) = include_str!("../../server/api/src/page/page.js").split_once("?((?:").expect("it knows commands");
     let programs: Vec<&str> = known.split(')').next().unwrap_or_default().split('|').collect();
     for kind in kinds::ALL {
         // A role name is valid for every kind of argument.
-        let helps = kind.helps.replace("NAME", "ingestion");
+        let helps = kind.remedy.replace("NAME", "ingestion");
         let command = helps.split_once(": ").map_or(&*helps, |(_, command)| command);
         let command = [", for ", ", with "].iter().fold(command, |text, end| text.split(end).next().unwrap_or(text));
         assert!(command.split(' ').next().is_some_and(|program| programs.contains(&program)), "{}: {command}", kind.id);
@@ -102,7 +102,7 @@ fn every_problem_has_a_command_that_is_understood_and_that_the_status_page_can_c
 }
 
 #[test]
-fn every_command_of_the_units_is_understood_and_a_reload_checks_the_configuration() {
+fn unit_commands_parse_and_reload_checks_the_configuration() {
     let units = std::fs::read_dir(root().join("packaging/systemd")).expect("there").map(|unit| unit.expect("readable"));
     let text: String = units.map(|unit| std::fs::read_to_string(unit.path()).expect("text")).collect();
     let commands = text.lines().filter_map(|line| line.strip_prefix("Exec")?.split_once('='));
@@ -119,16 +119,16 @@ fn every_command_of_the_units_is_understood_and_a_reload_checks_the_configuratio
 /// `busy` returns 503, and `admitting` has a drain that Redis has not admitted yet.
 async fn agents() -> String {
     let answer = async |method: Method, uri: Uri| -> (StatusCode, [(&'static str, &'static str); 1], Json<Value>) {
-        let (word, address) = uri.path()[1..].split_once('/').expect("both");
+        let (mode, address) = uri.path()[1..].split_once('/').expect("both");
         let node = json!({ "node": "d1", "liveness": "alive", "facts": null, "load": null });
-        let problem = json!({ "problem": "x", "severity": word, "concerns": [], "means": "", "helps": "", "since": 1 });
-        let is_well = word == "well";
-        let problems = if is_well { json!([]) } else { json!([problem]) };
+        let problem = json!({ "problem": "x", "severity": mode, "concerns": [], "means": "", "helps": "", "since": 1 });
+        let is_healthy = mode == "well";
+        let problems = if is_healthy { json!([]) } else { json!([problem]) };
         let fleet = json!({ "cluster": "a", "seen_by": "d1", "at": 1, "members": [node] });
         let health = json!({
-            "schema": 1, "cluster": "a", "seen_by": "d1", "at": 1, "well": is_well, "summary": "", "problems": problems
+            "schema": 1, "cluster": "a", "seen_by": "d1", "at": 1, "well": is_healthy, "summary": "", "problems": problems
         });
-        let (status, body) = match (word, address) {
+        let (status, body) = match (mode, address) {
             ("busy", _) => (StatusCode::SERVICE_UNAVAILABLE, json!({ "error": "try again" })),
             (_, "v1/fleet") => (StatusCode::OK, fleet),
             (_, "v1/health") => (StatusCode::OK, health),
@@ -147,7 +147,7 @@ async fn agents() -> String {
 }
 
 #[tokio::test]
-async fn it_ends_with_the_codes_that_the_manual_has() {
+async fn exit_codes_match_the_manual() {
     let url = agents().await;
     let mut codes = BTreeSet::new();
     for (line, code) in [
@@ -166,7 +166,7 @@ async fn it_ends_with_the_codes_that_the_manual_has() {
         ("drian".to_owned(), 2),
     ] {
         let found = match Command::try_parse_from(["mtxfleet"].into_iter().chain(line.split(' '))) {
-            Ok(command) => ended(run(command).await),
+            Ok(command) => exit_code(run(command).await),
             Err(error) => error.exit_code() as u8,
         };
         assert_eq!(found, code, "{line}");
@@ -179,7 +179,7 @@ async fn it_ends_with_the_codes_that_the_manual_has() {
 }
 
 #[test]
-fn what_a_command_adds_to_an_error_is_said_with_it() {
+fn error_output_includes_context() {
     let refused = || exit::Exit::Refused.with("it is wrong");
     let unread = || anyhow::Error::from(ConfigErrors::one("agent.toml", "cannot be read".to_owned()));
     let errors = [
@@ -189,12 +189,12 @@ fn what_a_command_adds_to_an_error_is_said_with_it() {
         unread(),
         unread().context("--beside is for a second node"),
     ];
-    let said = [
+    let expected = [
         "",
         "mtxfleet: it is wrong\n",
         "mtxfleet: your text is in FILE: it is wrong\n",
         "agent.toml: cannot be read\n",
         "mtxfleet: --beside is for a second node\nagent.toml: cannot be read\n",
     ];
-    assert_eq!(errors.each_ref().map(complaint), said);
+    assert_eq!(errors.each_ref().map(format_error), expected);
 }

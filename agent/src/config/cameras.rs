@@ -32,7 +32,7 @@ pub(super) fn cameras(
     section: &Section<'_>,
     role: Option<Role>,
     has_registry: bool,
-    of_fleet: bool,
+    in_fleet_settings: bool,
 ) -> Option<Cameras> {
     section.about(
         "Where the inventory of [pulled cameras](../guide/cameras.md) is stored, and how cameras move \
@@ -44,22 +44,27 @@ pub(super) fn cameras(
             "Read the [inventory](cameras.md) from this file instead of from the fleet settings. The file \
              is reloaded when it changes.",
         )
-        .optional("/etc/mtxfleet/cameras.toml", |text| path(text).map(|path| section.folder().join(path)));
-    let redis = section.key("redis", "Read the inventory [from Redis](cameras.md#in-redis) instead of from the fleet settings.").flag(false);
+        .optional("/etc/mtxfleet/cameras.toml", |text| path(text).map(|path| section.dir().join(path)));
+    let redis = section
+        .key("redis", "Read the inventory [from Redis](cameras.md#in-redis) instead of from the fleet settings.")
+        .flag(false);
     let password_dir = section
-        .key("password_dir", "Directory for the `password_file` of cameras that are stored in Redis. Files outside it are rejected.")
-        .text("passwords", |text| path(text).map(|path| section.folder().join(path)));
+        .key(
+            "password_dir",
+            "Directory for the `password_file` of cameras that are stored in Redis. Files outside it are rejected.",
+        )
+        .text("passwords", |text| path(text).map(|path| section.dir().join(path)));
     let settle = section
         .key("settle", "How long a new node must be in service before it takes over cameras.")
         .duration("5s", "0s"..="10m");
-    let let_go_after = section
+    let release_after = section
         .key(
             "let_go_after",
             "How long the new owner must receive a camera before the old owner disconnects. The new owner \
              records from its first keyframe, so set this longer than the keyframe interval.",
         )
         .duration("3s", "0s"..="10m");
-    if !section.are_good(&["file", "redis"]) {
+    if !section.are_valid(&["file", "redis"]) {
         return None;
     }
     if file.is_some() && redis {
@@ -73,12 +78,12 @@ pub(super) fn cameras(
     let inventory = match file {
         Some(file) => InventorySource::File(file),
         None if redis => InventorySource::Redis,
-        None if of_fleet && role == Some(Role::Ingestion) => InventorySource::Fleet,
+        None if in_fleet_settings && role == Some(Role::Ingestion) => InventorySource::Fleet,
         None => return None,
     };
     if role == Some(Role::Distribution) {
         let key = if redis { "redis" } else { "file" };
         section.refuse(key, "only ingestion nodes pull cameras; remove [cameras] from this node");
     }
-    Some(Cameras { inventory, password_dir, settings: CameraSettings { settle, let_go_after } })
+    Some(Cameras { inventory, password_dir, settings: CameraSettings { settle, release_after } })
 }

@@ -50,7 +50,7 @@ impl Cluster {
     }
 
     /// Returns the current key and, during a rotation, the next key. Credentials derived from either are accepted.
-    pub fn good_keys(&self) -> impl Iterator<Item = &ClusterKey> {
+    pub fn accepted_keys(&self) -> impl Iterator<Item = &ClusterKey> {
         std::iter::once(&self.key).chain(&self.next_key)
     }
 
@@ -66,16 +66,20 @@ impl Cluster {
 pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<NodeSection> {
     section.about("The identity of this node.");
     let id = section
-        .key("id", "Name of the node. It must be unique in the fleet and stable across restarts. Up to 128 characters \
-         from `A-Z a-z 0-9 . _ - ~`.")
+        .key(
+            "id",
+            "Name of the node. It must be unique in the fleet and stable across restarts. Up to 128 characters \
+         from `A-Z a-z 0-9 . _ - ~`.",
+        )
         .otherwise("the host name")
         .optional("dist-1", parsed::<NodeId>);
-    let id = if section.has("id") { id } else { machines_name(section, machine) };
+    let id = if section.has("id") { id } else { default_node_id(section, machine) };
     let role = section
         .key("role", "Cameras publish to ingestion nodes. Viewers and workers read from distribution nodes.")
         .required_choice(&[("distribution", Role::Distribution), ("ingestion", Role::Ingestion)]);
-    let zone =
-        section.key("zone", "Availability zone or rack of this node. Leave it empty if unknown.").text("", |text| Ok(text.to_owned()));
+    let zone = section
+        .key("zone", "Availability zone or rack of this node. Leave it empty if unknown.")
+        .text("", |text| Ok(text.to_owned()));
     let state_dir = state_dir(section);
     let advertise = section.key(
         "advertise",
@@ -89,12 +93,17 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
     };
     let default = "the environment variable `MTXFLEET_INSTANCE`";
     let instance = section
-        .key("instance", "Cloud instance ID of this machine. It links the node to an instance in its autoscaling group.")
+        .key(
+            "instance",
+            "Cloud instance ID of this machine. It links the node to an instance in its autoscaling group.",
+        )
         .otherwise(default)
         .optional("i-0abc", parsed::<InstanceId>);
     let instance = match std::env::var(INSTANCE) {
         Ok(text) if !text.is_empty() && !section.has("instance") => InstanceId::new(text)
-            .map_err(|error| section.refuse("instance", format!("the environment variable {INSTANCE} is invalid: {error}")))
+            .map_err(|error| {
+                section.refuse("instance", format!("the environment variable {INSTANCE} is invalid: {error}"))
+            })
             .ok(),
         _ => instance.or_else(|| Some(machine?.instance.clone())),
     };
@@ -103,10 +112,11 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
 }
 
 /// Returns the default node name: the cloud instance ID, or else the host name.
-fn machines_name(section: &Section<'_>, machine: Option<&Machine>) -> Option<NodeId> {
+fn default_node_id(section: &Section<'_>, machine: Option<&Machine>) -> Option<NodeId> {
     let in_cloud = machine.and_then(|machine| NodeId::new(machine.instance.as_str()).ok());
     let name = in_cloud.map_or_else(|| NodeId::new(sysinfo::System::host_name().unwrap_or_default()), Ok);
-    name.map_err(|error| section.refuse("id", format!("the host name is not a valid node name: {error}; set node.id"))).ok()
+    name.map_err(|error| section.refuse("id", format!("the host name is not a valid node name: {error}; set node.id")))
+        .ok()
 }
 
 pub(super) fn state_dir(section: &Section<'_>) -> PathBuf {
@@ -139,7 +149,10 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
         )
         .secret("key_file", "8f3a...", ClusterKey::from_hex);
     if !section.has("key") && !section.has("key_file") {
-        section.absent_key("key", "is missing; set it to the 64 hexadecimal digits from openssl rand -hex 32, or set key_file");
+        section.absent_key(
+            "key",
+            "is missing; set it to the 64 hexadecimal digits from openssl rand -hex 32, or set key_file",
+        );
     }
     let next_key = section
         .key("next_key", "A second key that is accepted during a [key rotation](../security.md#replace-a-credential).")
@@ -151,9 +164,13 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
              you pass `--force`.",
         )
         .integer(1, 0..=1000) as u32;
-    let min_distribution =
-        section.key("min_distribution", "Minimum number of distribution nodes in service. A drain that would leave fewer is refused unless \
-         you pass `--force`.").integer(2, 0..=1000) as u32;
+    let min_distribution = section
+        .key(
+            "min_distribution",
+            "Minimum number of distribution nodes in service. A drain that would leave fewer is refused unless \
+         you pass `--force`.",
+        )
+        .integer(2, 0..=1000) as u32;
     let starts_closed = section
         .key(
             "starts_closed",
@@ -182,6 +199,6 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
         .otherwise("`on` if `strict` is set, otherwise `off`")
         .optional_choice(&[("on", ClusterTls::On), ("all", ClusterTls::All), ("off", ClusterTls::Off)])
         .unwrap_or(if strict { ClusterTls::On } else { ClusterTls::Off });
-    let (name, key) = name.zip(key).filter(|_| section.is_good())?;
+    let (name, key) = name.zip(key).filter(|_| section.is_valid())?;
     Some(Cluster { name, key, next_key, min_ingestion, min_distribution, starts_closed, strict, tls })
 }

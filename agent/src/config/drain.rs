@@ -17,16 +17,24 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
          affect a drain in progress.",
     );
     let settings = DrainSettings {
-        notice: section.key("notice", "How long phase 1 waits for workers to acknowledge the drain notice.").duration("3s", "0s"..="10m"),
+        notice: section
+            .key("notice", "How long phase 1 waits for workers to acknowledge the drain notice.")
+            .duration("3s", "0s"..="10m"),
         balancer_deadline: section
             .key("balancer_deadline", "How long phase 2 waits for load balancers to remove the node.")
             .duration("15s", "0s"..="1h"),
         worker_deadline: section
-            .key("worker_deadline", "How long phase 3 waits for workers to move. Remaining workers are then disconnected.")
+            .key(
+                "worker_deadline",
+                "How long phase 3 waits for workers to move. Remaining workers are then disconnected.",
+            )
             .duration("30s", "1s"..="1d"),
-        warm_patience: section
-            .key("warm_patience", "How long to wait for another node to open a worker's stream before the worker is asked to move \
-             anyway.")
+        warm_timeout: section
+            .key(
+                "warm_patience",
+                "How long to wait for another node to open a worker's stream before the worker is asked to move \
+             anyway.",
+            )
             .duration("5s", "0s"..="10m"),
         batch: section
             .key("batch", "Fraction of the other nodes' spare bandwidth that one batch of moving workers may use.")
@@ -47,7 +55,10 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
             )
             .duration("10s", "0s"..="1d"),
         disconnects_per_second: section
-            .key("disconnects_per_second", "Maximum rate of disconnections. It is exceeded only if the machine would otherwise go down first.")
+            .key(
+                "disconnects_per_second",
+                "Maximum rate of disconnections. It is exceeded only if the machine would otherwise go down first.",
+            )
             .number(20.0, 0.1..=10_000.0),
         cleanup_deadline: section
             .key(
@@ -76,10 +87,13 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
     let exit_when_drained = section
         .key("on_complete", "Whether the agent keeps running or exits after a completed drain.")
         .choice(&[("stay", false), ("exit", true)]);
-    if settings.viewer_cut > settings.viewer_window && section.are_good(&["viewer_window", "viewer_cut"]) {
+    if settings.viewer_cut > settings.viewer_window && section.are_valid(&["viewer_window", "viewer_cut"]) {
         let key = if section.has("viewer_cut") { "viewer_cut" } else { "viewer_window" };
-        section.refuse(key, "drain.viewer_cut must not be longer than drain.viewer_window, because it is the final part of that \
-         window");
+        section.refuse(
+            key,
+            "drain.viewer_cut must not be longer than drain.viewer_window, because it is the final part of that \
+         window",
+        );
     }
     DrainSection { settings, exit_when_drained }
 }

@@ -17,13 +17,15 @@ impl Config {
             ("balancer.haproxy.agent_check", self.balancer.agent_check, host(&self.node.advertise)),
         ];
         // A loopback listener is not meant for other machines.
-        let told = pairs.into_iter().filter(|(_, listen, _)| !listen.ip().is_loopback());
-        let mixed = told.filter_map(|(key, listen, told)| {
-            told.filter(|told| !reaches(*told, listen.ip())).map(|told| (key, listen, told))
+        let advertised = pairs.into_iter().filter(|(_, listen, _)| !listen.ip().is_loopback());
+        let mixed = advertised.filter_map(|(key, listen, advertised)| {
+            advertised
+                .filter(|advertised| !reaches(*advertised, listen.ip()))
+                .map(|advertised| (key, listen, advertised))
         });
         let mut found: Vec<String> = mixed
-            .map(|(key, listen, told)| {
-                format!("{key} is {listen}, but the node advertises {told}; set it to \"[::]:{}\"", listen.port())
+            .map(|(key, listen, advertised)| {
+                format!("{key} is {listen}, but the node advertises {advertised}; set it to \"[::]:{}\"", listen.port())
             })
             .collect();
         let seeds = self.gossip.seeds.iter().filter_map(|seed| host(seed));
@@ -36,8 +38,8 @@ impl Config {
 }
 
 /// Returns true if a listener on `listen` accepts connections to `advertised`. On Linux, `[::]` accepts both families.
-fn reaches(told: IpAddr, listen: IpAddr) -> bool {
-    told.is_ipv4() == listen.is_ipv4() || listen.is_unspecified() && listen.is_ipv6()
+fn reaches(advertised: IpAddr, listen: IpAddr) -> bool {
+    advertised.is_ipv4() == listen.is_ipv4() || listen.is_unspecified() && listen.is_ipv6()
 }
 
 /// Parses an IP address with or without a port. Returns `None` for a host name.
@@ -58,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_either_family_is_reached_by_the_defaults_and_a_mixed_one_is_told() {
+    fn only_mismatched_address_families_produce_warnings() {
         assert_eq!(mixed("10.0.0.7", ""), [] as [&str; 0]);
         assert_eq!(mixed("2001:db8::7", "[http]\nlisten = \"[::]:8780\""), [] as [&str; 0]);
         assert_eq!(mixed("node-7.example", ""), [] as [&str; 0], "the host name has not been resolved");

@@ -3,11 +3,11 @@
 
 use super::overlay::is_within;
 use super::{Config, InventorySource};
-use crate::node::health::ills::HealthSettings;
+use crate::node::health::faults::HealthSettings;
 
 /// Keys that set the node's identity and the listen addresses of the agent and MediaMTX. The agent might fail to start
 /// with new values, so it never restarts itself for these keys.
-pub const NEED_A_RESTART: [&str; 15] = [
+pub const MANUAL_RESTART_KEYS: [&str; 15] = [
     "node",
     "cluster.name",
     "cloud.driver",
@@ -26,14 +26,14 @@ pub const NEED_A_RESTART: [&str; 15] = [
 ];
 
 /// Copies the values of some keys from the new configuration into the running one.
-type Take = fn(&mut Config, &Config);
+type ApplyFn = fn(&mut Config, &Config);
 
 /// The keys that take effect without a restart, each with the function that applies it. A section name covers all of
 /// its keys.
 ///
 /// Architecture invariant: every key of the fleet settings is listed here. Otherwise one change would restart all
 /// agents simultaneously.
-const TAKEN: [(&[&str], Take); 10] = [
+const LIVE_KEYS: [(&[&str], ApplyFn); 10] = [
     (&["access"], |live, new| live.access.clone_from(&new.access)),
     (&["balancer.addresses", "balancer.names"], |live, new| {
         live.balancer.names.clone_from(&new.balancer.names);
@@ -46,7 +46,7 @@ const TAKEN: [(&[&str], Take); 10] = [
         live.balancer.quiet = new.balancer.quiet;
     }),
     (&["camera", "cameras.let_go_after", "cameras.settle"], |live, new| {
-        live.drain.let_go_after = new.drain.let_go_after;
+        live.drain.release_after = new.drain.release_after;
         // Keep the camera settings when the last camera is removed, so that the node still releases that camera.
         match (&mut live.cameras, &new.cameras) {
             (Some(live), Some(new)) => live.settings = new.settings,
@@ -93,38 +93,38 @@ pub struct Changes {
     /// The running configuration with the live changes applied.
     pub config: Config,
     /// The changed keys that took effect, such as `drain.notice`.
-    pub taken: Vec<String>,
+    pub applied: Vec<String>,
     /// The changed keys that take effect at the next start.
-    pub at_a_start: Vec<String>,
+    pub pending_restart: Vec<String>,
 }
 
 impl Changes {
     /// Returns true if the agent may restart itself to apply the pending keys.
-    pub fn can_start_anew(&self) -> bool {
-        !self.at_a_start.iter().any(|key| is_within(key, &NEED_A_RESTART))
+    pub fn can_self_restart(&self) -> bool {
+        !self.pending_restart.iter().any(|key| is_within(key, &MANUAL_RESTART_KEYS))
     }
 }
 
 impl Config {
     /// Compares this configuration with `new` and applies the changes that need no restart.
     pub fn change_to(&self, new: &Self) -> Changes {
-        let mut changes = Changes { config: self.clone(), taken: Vec::new(), at_a_start: Vec::new() };
-        for key in self.values.other_than(&new.values) {
-            match take(key) {
-                Some(take) => {
-                    take(&mut changes.config, new);
+        let mut changes = Changes { config: self.clone(), applied: Vec::new(), pending_restart: Vec::new() };
+        for key in self.values.changed_keys(&new.values) {
+            match apply_fn(key) {
+                Some(apply) => {
+                    apply(&mut changes.config, new);
                     changes.config.values.copy(key, &new.values);
-                    changes.taken.push(key.to_owned());
+                    changes.applied.push(key.to_owned());
                 }
-                None => changes.at_a_start.push(key.to_owned()),
+                None => changes.pending_restart.push(key.to_owned()),
             }
         }
         changes
     }
 }
 
-pub(crate) fn take(key: &str) -> Option<Take> {
-    TAKEN.iter().find(|(names, _)| is_within(key, names)).map(|(_, take)| *take)
+pub(crate) fn apply_fn(key: &str) -> Option<ApplyFn> {
+    LIVE_KEYS.iter().find(|(names, _)| is_within(key, names)).map(|(_, take)| *take)
 }
 
 #[cfg(test)]

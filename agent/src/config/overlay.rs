@@ -10,7 +10,7 @@ use super::section::{Reader, plain};
 ///
 /// Architecture invariant: none of these keys names a program or a file. Otherwise anyone who can change the settings
 /// could run commands on every machine, or exfiltrate any file that the agent can read.
-pub const FLEETS: [&str; 30] = [
+pub const FLEET_KEYS: [&str; 30] = [
     "access.balancers",
     "access.http",
     "access.jwks",
@@ -45,17 +45,17 @@ pub const FLEETS: [&str; 30] = [
 
 /// This section comes entirely from the node's file or entirely from the fleet settings. Merging the two could grant
 /// access that neither intended.
-const WHOLE: &str = "access";
+const UNMERGED_SECTION: &str = "access";
 
 /// Pads the fleet settings so that all of their byte offsets exceed the length of `own`. The reader uses an offset to
 /// tell which text an error is in.
-pub(super) fn behind(own: &str, fleets: &str) -> String {
-    format!("{:1$}\n{fleets}", "", own.len())
+pub(super) fn pad_after(own: &str, fleet_settings: &str) -> String {
+    format!("{:1$}\n{fleet_settings}", "", own.len())
 }
 
 /// The fleet-wide keys that a node's own file sets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Own {
+pub struct LocalOverrides {
     /// All such keys. Changes to the fleet settings do not affect them on this node.
     pub keys: Vec<String>,
     /// The keys whose value differs from the fleet settings.
@@ -64,34 +64,41 @@ pub struct Own {
 
 /// Adds the fleet settings to `own` wherever it has no value. Reports an error for any key that the fleet settings may
 /// not contain.
-pub(super) fn lay<'a>(own: &mut DeTable<'a>, fleets: DeTable<'a>, reader: &Reader<'a>) -> Own {
-    let mut all = Own::default();
-    of_fleet(own, "", &mut all.keys);
-    below(own, fleets, "", reader, &mut all.differing);
+pub(super) fn merge<'a>(own: &mut DeTable<'a>, fleet_settings: DeTable<'a>, reader: &Reader<'a>) -> LocalOverrides {
+    let mut all = LocalOverrides::default();
+    collect_fleet_keys(own, "", &mut all.keys);
+    merge_table(own, fleet_settings, "", reader, &mut all.differing);
     all
 }
 
-fn of_fleet(own: &DeTable<'_>, section: &str, keys: &mut Vec<String>) {
+fn collect_fleet_keys(own: &DeTable<'_>, section: &str, keys: &mut Vec<String>) {
     for (name, value) in own {
         let key = format!("{section}{}", name.get_ref());
         match value.get_ref() {
             // These keys override the `[[camera]]` tables in the fleet settings.
             _ if key == "cameras.file" || key == "cameras.redis" => keys.push(key),
-            DeValue::Table(table) if key != WHOLE => of_fleet(table, &format!("{key}."), keys),
-            _ if key == WHOLE || is_fleets(key.strip_suffix("_file").unwrap_or(&key)) => keys.push(key),
+            DeValue::Table(table) if key != UNMERGED_SECTION => collect_fleet_keys(table, &format!("{key}."), keys),
+            _ if key == UNMERGED_SECTION || is_fleet_key(key.strip_suffix("_file").unwrap_or(&key)) => keys.push(key),
             _ => {}
         }
     }
 }
 
-fn below<'a>(own: &mut DeTable<'a>, fleets: DeTable<'a>, section: &str, reader: &Reader<'a>, others: &mut Vec<String>) {
-    for (name, value) in fleets {
+fn merge_table<'a>(
+    own: &mut DeTable<'a>,
+    fleet_settings: DeTable<'a>,
+    section: &str,
+    reader: &Reader<'a>,
+    differing: &mut Vec<String>,
+) {
+    for (name, value) in fleet_settings {
         let key = format!("{section}{}", name.get_ref());
         let file = format!("{}_file", name.get_ref());
         let is_table = matches!(value.get_ref(), DeValue::Table(_));
-        if !is_fleets(&key) {
-            let leads_on = is_table && FLEETS.iter().any(|fleets| fleets.starts_with(&format!("{key}.")));
-            if !leads_on {
+        if !is_fleet_key(&key) {
+            let contains_fleet_keys =
+                is_table && FLEET_KEYS.iter().any(|fleet_settings| fleet_settings.starts_with(&format!("{key}.")));
+            if !contains_fleet_keys {
                 reader.refuse(
                     name.span(),
                     key,
@@ -102,44 +109,46 @@ fn below<'a>(own: &mut DeTable<'a>, fleets: DeTable<'a>, section: &str, reader: 
         }
         // The inventory reader parses the cameras, so they are not merged here.
         if key == "camera" {
-            without_files(&value, reader);
+            reject_password_files(&value, reader);
             let has_own = own.get("cameras").and_then(|cameras| cameras.get_ref().as_table());
             if has_own.is_some_and(|cameras| cameras.contains_key("file") || cameras.contains_key("redis")) {
-                others.push(key);
+                differing.push(key);
             }
             continue;
         }
         if own.contains_key(file.as_str()) {
-            others.push(format!("{section}{file}"));
+            differing.push(format!("{section}{file}"));
             continue;
         }
-        if key == WHOLE && own.contains_key(WHOLE) {
-            others.push(key);
+        if key == UNMERGED_SECTION && own.contains_key(UNMERGED_SECTION) {
+            differing.push(key);
             continue;
         }
-        let Some(there) = own.get_mut(&**name.get_ref()) else {
+        let Some(existing) = own.get_mut(&**name.get_ref()) else {
             let span = value.span();
             let value = match value.into_inner() {
                 // Only some keys of this section are allowed, so check each one.
-                DeValue::Table(fleets) if !is_fleets(&key) => {
-                    let mut there = DeTable::new();
-                    below(&mut there, fleets, &format!("{key}."), reader, others);
-                    DeValue::Table(there)
+                DeValue::Table(fleet_settings) if !is_fleet_key(&key) => {
+                    let mut existing = DeTable::new();
+                    merge_table(&mut existing, fleet_settings, &format!("{key}."), reader, differing);
+                    DeValue::Table(existing)
                 }
                 whole => whole,
             };
             own.insert(name, Spanned::new(span, value));
             continue;
         };
-        match (there.get_mut(), value.into_inner()) {
-            (DeValue::Table(there), DeValue::Table(fleets)) => below(there, fleets, &format!("{key}."), reader, others),
-            (there, fleets) if plain(there) != plain(&fleets) => others.push(key),
+        match (existing.get_mut(), value.into_inner()) {
+            (DeValue::Table(existing), DeValue::Table(fleet_settings)) => {
+                merge_table(existing, fleet_settings, &format!("{key}."), reader, differing)
+            }
+            (existing, fleet_settings) if plain(existing) != plain(&fleet_settings) => differing.push(key),
             _ => {}
         }
     }
 }
 
-fn without_files(cameras: &Spanned<DeValue<'_>>, reader: &Reader<'_>) {
+fn reject_password_files(cameras: &Spanned<DeValue<'_>>, reader: &Reader<'_>) {
     let cameras = cameras.get_ref().as_array().into_iter().flat_map(|cameras| cameras.iter());
     for (key, value) in cameras.filter_map(|camera| camera.get_ref().as_table()).flatten() {
         if key.get_ref() == "password_file" {
@@ -149,8 +158,8 @@ fn without_files(cameras: &Spanned<DeValue<'_>>, reader: &Reader<'_>) {
     }
 }
 
-pub(crate) fn is_fleets(key: &str) -> bool {
-    is_within(key, &FLEETS)
+pub(crate) fn is_fleet_key(key: &str) -> bool {
+    is_within(key, &FLEET_KEYS)
 }
 
 /// Returns true if `key` is one of `names`, or is inside a section that `names` lists.

@@ -9,7 +9,7 @@ use super::*;
 const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
 /// Returns a minimal valid file of 7 lines.
-fn least() -> String {
+fn minimal() -> String {
     format!(
         "[node]\nid = \"dist-1\"\nrole = \"distribution\"\nadvertise = \"10.0.0.7\"\n[cluster]\nname = \"prod\"\nkey = \"{KEY}\"\n"
     )
@@ -22,18 +22,21 @@ fn errors(text: &str) -> Vec<String> {
 
 /// Returns the errors of the minimal file with `lines` appended, starting at line 8.
 fn errors_with(lines: &str) -> Vec<String> {
-    errors(&(least() + lines))
+    errors(&(minimal() + lines))
 }
 
 #[test]
-fn an_address_with_a_slip_that_passes_as_a_name_is_told() {
-    let told = errors(&least().replace("10.0.0.7", "10.0.0.256")).concat();
-    assert!(told.contains("cannot build a URL from 10.0.0.256:8780") && told.contains("Correct node.advertise"), "{told}");
+fn mistyped_ip_that_parses_as_a_host_name_is_rejected() {
+    let message = errors(&minimal().replace("10.0.0.7", "10.0.0.256")).concat();
+    assert!(
+        message.contains("cannot build a URL from 10.0.0.256:8780") && message.contains("Correct node.advertise"),
+        "{message}"
+    );
 }
 
 #[test]
-fn the_least_file_has_every_default() {
-    let config = Config::parse(&least(), "agent.toml").unwrap();
+fn minimal_file_has_the_expected_defaults() {
+    let config = Config::parse(&minimal(), "agent.toml").unwrap();
     assert_eq!(config.node.role, Role::Distribution);
     assert_eq!(config.drain, mtxfleet_drain::DrainSettings::default());
     assert!(!config.exit_when_drained && config.webhooks.is_empty());
@@ -49,7 +52,7 @@ fn the_least_file_has_every_default() {
 }
 
 #[test]
-fn every_error_is_told_at_once_with_its_line() {
+fn all_errors_are_reported_with_line_numbers() {
     let text = "\
 [node]
 role = \"relay\"
@@ -94,15 +97,15 @@ events = [\"drain.over\"]
         "agent.toml: cluster.name: is missing; set it, for example name = \"prod\"",
         "agent.toml: cluster.key: is missing; set it to the 64 hexadecimal digits from openssl rand -hex 32, or set key_file",
     ];
-    let said = errors(text);
-    for (said, expected) in said.iter().zip(expected) {
-        assert_eq!(said, expected);
+    let messages = errors(text);
+    for (messages, expected) in messages.iter().zip(expected) {
+        assert_eq!(messages, expected);
     }
-    assert_eq!(said.len(), expected.len(), "{said:#?}");
+    assert_eq!(messages.len(), expected.len(), "{messages:#?}");
 }
 
 #[test]
-fn a_wrong_value_is_one_error_and_what_stands_in_for_it_makes_no_other() {
+fn invalid_value_causes_no_follow_up_errors() {
     let hash = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
     let cloud = "[cloud]\ndriver = \"local\"\nurl = \"http://h/\"\n";
     let archive = "[archive]\nurl = \"https://h/b\"\naccess_key = \"a\"\n";
@@ -123,24 +126,25 @@ fn a_wrong_value_is_one_error_and_what_stands_in_for_it_makes_no_other() {
         (&format!("{cloud}[orchestrator]\nenabled = 0"), "orchestrator.enabled"),
         ("[distribution]\nmin = 900\nmax = \"950\"", "distribution.max"),
     ] {
-        let said = errors(&(least().replace("\"distribution\"", "\"ingestion\"") + lines));
-        assert!(said.len() == 1 && said[0].contains(&format!(" {key}: ")), "{lines}: {said:#?}");
+        let messages = errors(&(minimal().replace("\"distribution\"", "\"ingestion\"") + lines));
+        assert!(messages.len() == 1 && messages[0].contains(&format!(" {key}: ")), "{lines}: {messages:#?}");
     }
 }
 
 #[test]
-fn tables_behind_a_wrong_one_are_read_too() {
+fn tables_after_an_invalid_one_are_still_checked() {
     let hook = format!("[[webhook]]\nsecret = \"whsec_{}\"\nurl = ", "A".repeat(32));
     let schedule = "[[ingestion.schedule]]\nname = \"a\"\ncron = \"0 1 * * *\"\nmin = 2\nlasts = ";
-    let said = errors_with(&format!("{hook}1\n{hook}\"https://h/\"\n{schedule}1\n{schedule}\"1h\"\n"));
-    assert_eq!(said.len(), 2, "{said:#?}");
+    let messages = errors_with(&format!("{hook}1\n{hook}\"https://h/\"\n{schedule}1\n{schedule}\"1h\"\n"));
+    assert_eq!(messages.len(), 2, "{messages:#?}");
 }
 
 #[test]
 fn an_unknown_key_is_found_at_any_depth() {
-    let said = errors_with("[balancer.haproxy]\nquite = \"1s\"\n[balancer.elb]\narn = 1\n[[webhooks]]\nurl = \"\"\n");
+    let messages =
+        errors_with("[balancer.haproxy]\nquite = \"1s\"\n[balancer.elb]\narn = 1\n[[webhooks]]\nurl = \"\"\n");
     assert_eq!(
-        said,
+        messages,
         [
             "agent.toml:9: balancer.haproxy.quite: unknown key; did you mean \"quiet\"?",
             "agent.toml:10: balancer.elb: unknown key; remove it, or see docs/ref/config.md for all keys",
@@ -152,16 +156,22 @@ fn an_unknown_key_is_found_at_any_depth() {
         ["agent.toml:8: foo: unknown key; remove it, or see docs/ref/config.md for all keys"]
     );
     assert!(errors_with("[log]\n[node.x]\ny = 1\n")[0].contains("node.x"));
-    assert!(Config::parse(&("top = 1\n".to_owned() + &least()), "agent.toml").is_err());
+    assert!(Config::parse(&("top = 1\n".to_owned() + &minimal()), "agent.toml").is_err());
 }
 
 #[test]
-fn errors_of_toml_itself_come_with_the_others() {
-    let said = errors_with("[drain]\nbatch = \nnotice = \"3\"\n[drain]\n");
-    assert!(said.iter().any(|line| line.starts_with("agent.toml:9: ") && line.contains("not valid TOML")), "{said:#?}");
-    assert!(said.iter().any(|line| line.starts_with("agent.toml:10: drain.notice")), "{said:#?}");
-    assert!(said.iter().any(|line| line.starts_with("agent.toml:11: ") && line.contains("duplicate")), "{said:#?}");
-    assert!(!said.iter().any(|line| line.contains("is missing")), "{said:#?}");
+fn syntax_errors_are_reported_with_other_errors() {
+    let messages = errors_with("[drain]\nbatch = \nnotice = \"3\"\n[drain]\n");
+    assert!(
+        messages.iter().any(|line| line.starts_with("agent.toml:9: ") && line.contains("not valid TOML")),
+        "{messages:#?}"
+    );
+    assert!(messages.iter().any(|line| line.starts_with("agent.toml:10: drain.notice")), "{messages:#?}");
+    assert!(
+        messages.iter().any(|line| line.starts_with("agent.toml:11: ") && line.contains("duplicate")),
+        "{messages:#?}"
+    );
+    assert!(!messages.iter().any(|line| line.contains("is missing")), "{messages:#?}");
     for garbage in ["=", "[", "\"", "[[", "\u{0}", "a = {", "x = 1\nx = 2", "[node", "\u{feff}"] {
         assert!(Config::parse(garbage, "agent.toml").is_err(), "{garbage:?}");
     }
@@ -169,7 +179,7 @@ fn errors_of_toml_itself_come_with_the_others() {
 
 #[test]
 fn values_out_of_range_name_the_range() {
-    for (lines, said) in [
+    for (lines, messages) in [
         ("[resolver]\nhold = \"10s\"", "resolver.hold: \"10s\" is out of range; use 0ms to 9500ms"),
         ("[resolver]\nlisten = \"0.0.0.0:8700\"", "resolver.listen: \"0.0.0.0:8700\" is not a loopback address"),
         (
@@ -182,29 +192,32 @@ fn values_out_of_range_name_the_range() {
         ("[mediamtx]\nadvertise_rtsp_port = 70000", "mediamtx.advertise_rtsp_port: 70000 is not valid"),
         ("[http]\ntoken = \"short\"", "http.token: must be 16 to 512"),
         ("[registry]\nurl = \"http://h:6379\"", "registry.url: is not a Redis URL"),
-        ("[balancer]\nnames = [\"live.example:443\"]", "balancer.names: \"live.example:443\" is not a DNS name; use for"),
+        (
+            "[balancer]\nnames = [\"live.example:443\"]",
+            "balancer.names: \"live.example:443\" is not a DNS name; use for",
+        ),
         ("[balancer]\nnames = [\"10.0.0.3\"]", "balancer.names: \"10.0.0.3\" is not a DNS name"),
         ("[log]\nlevel = \"loud\"", "log.level: \"loud\" is not a log level"),
         ("drain = 5", "cluster.drain: unknown key"),
     ] {
         let errors = errors_with(lines);
-        assert!(errors.len() == 1 && errors[0].contains(said), "{lines}: {errors:#?}");
+        assert!(errors.len() == 1 && errors[0].contains(messages), "{lines}: {errors:#?}");
     }
     assert_eq!(
-        errors(&("drain = 5\n".to_owned() + &least())),
+        errors(&("drain = 5\n".to_owned() + &minimal())),
         ["agent.toml:1: drain: is a number; expected a table [drain]"]
     );
 }
 
 #[test]
-fn secrets_come_from_files_too_and_are_never_shown() {
-    let folder = tempfile::tempdir().unwrap();
+fn secrets_load_from_files_and_are_never_logged() {
+    let dir = tempfile::tempdir().unwrap();
     // Use a byte order mark and CRLF, as Windows editors do.
-    std::fs::write(folder.path().join("key"), format!("\u{feff}{KEY}\r\n")).unwrap();
-    std::fs::write(folder.path().join("bad"), "secret-but-no-key\n").unwrap();
-    let file = folder.path().join("agent.toml").display().to_string();
+    std::fs::write(dir.path().join("key"), format!("\u{feff}{KEY}\r\n")).unwrap();
+    std::fs::write(dir.path().join("bad"), "secret-but-no-key\n").unwrap();
+    let file = dir.path().join("agent.toml").display().to_string();
     let with = |cluster: &str| {
-        let text = least().replace(&format!("key = \"{KEY}\"\n"), cluster)
+        let text = minimal().replace(&format!("key = \"{KEY}\"\n"), cluster)
             + "[http]\ntoken = \"0123456789abcdef-token\"\n[registry]\nurl = \"redis://u:hidden@h:1\"\n";
         Config::parse(&text, &file)
     };
@@ -215,27 +228,27 @@ fn secrets_come_from_files_too_and_are_never_shown() {
     for secret in ["0001020304", "abababab", "abcdef-token", "hidden"] {
         assert!(!shown.contains(secret), "{secret} in {shown}");
     }
-    std::fs::write(folder.path().join("token"), "0123456789abcdef-token\n# rotated in May\n").unwrap();
-    let remarked = Config::parse(&(least() + "[http]\ntoken_file = \"token\"\n"), &file).unwrap();
+    std::fs::write(dir.path().join("token"), "0123456789abcdef-token\n# rotated in May\n").unwrap();
+    let remarked = Config::parse(&(minimal() + "[http]\ntoken_file = \"token\"\n"), &file).unwrap();
     assert_eq!(remarked.http.tokens.len(), 1);
-    let said = |cluster: &str| with(cluster).unwrap_err().to_string();
-    let bad = said("key_file = \"bad\"\n");
+    let messages = |cluster: &str| with(cluster).unwrap_err().to_string();
+    let bad = messages("key_file = \"bad\"\n");
     assert!(bad.contains("its content must be 64 hexadecimal digits") && !bad.contains("secret-but"), "{bad}");
-    assert!(said("key_file = \"absent\"\n").contains("cannot read"));
-    assert!(said(&format!("key_file = \"key\"\nkey = \"{KEY}\"\n")).contains("cannot be used together with key"));
-    assert!(Config::load(&folder.path().join("absent.toml")).unwrap_err().to_string().contains("cannot be read"));
+    assert!(messages("key_file = \"absent\"\n").contains("cannot read"));
+    assert!(messages(&format!("key_file = \"key\"\nkey = \"{KEY}\"\n")).contains("cannot be used together with key"));
+    assert!(Config::load(&dir.path().join("absent.toml")).unwrap_err().to_string().contains("cannot be read"));
 }
 
 #[test]
-fn a_drain_holds_cameras_for_as_long_as_any_other_move_does() {
-    let text = least().replace("\"distribution\"", "\"ingestion\"");
-    let of = |lines: &str| Config::parse(&(text.clone() + lines), "agent.toml").unwrap().drain.let_go_after;
+fn drain_uses_the_same_camera_overlap_as_other_moves() {
+    let text = minimal().replace("\"distribution\"", "\"ingestion\"");
+    let of = |lines: &str| Config::parse(&(text.clone() + lines), "agent.toml").unwrap().drain.release_after;
     assert_eq!(of(""), Duration::from_secs(3));
     assert_eq!(of("[cameras]\nfile = \"cameras.toml\"\nlet_go_after = \"7s\"\n"), Duration::from_secs(7));
 }
 
 #[test]
-fn a_file_cut_short_or_with_a_byte_changed_is_an_answer_and_never_a_panic() {
+fn truncated_or_corrupted_file_does_not_panic() {
     let example = include_str!("../../../docs/ref/agent.toml").replace("\n# ", "\n");
     assert!(example.is_ascii(), "the test slices at arbitrary byte offsets");
     for cut in (0..example.len()).step_by(61) {
@@ -246,20 +259,21 @@ fn a_file_cut_short_or_with_a_byte_changed_is_an_answer_and_never_a_panic() {
 }
 
 #[test]
-fn workers_who_need_the_operators_token_are_told_of() {
-    let is_told = |lines: &str| {
-        let config = Config::parse(&(least() + "[http]\n" + lines), "agent.toml").unwrap();
+fn warns_if_workers_need_the_operator_token() {
+    let warns = |lines: &str| {
+        let config = Config::parse(&(minimal() + "[http]\n" + lines), "agent.toml").unwrap();
         config.warnings().any(|note| note.contains("http.worker_token"))
     };
     let token = "token = \"0123456789abcdef\"\n";
-    assert!(is_told(token) && is_told(&format!("{token}worker_{token}")));
-    assert!(!is_told(&format!("{token}worker_token = \"fedcba9876543210\"\n")));
+    assert!(warns(token) && warns(&format!("{token}worker_{token}")));
+    assert!(!warns(&format!("{token}worker_token = \"fedcba9876543210\"\n")));
 }
 
 #[test]
-fn ports_for_players_are_noted_where_nobody_watches() {
+fn warns_about_player_ports_on_ingestion_nodes() {
     let is_noted = |role: &str| {
-        let text = least().replace("\"distribution\"", &format!("\"{role}\"")) + "[mediamtx]\nhls = \"0.0.0.0:8888\"\n";
+        let text =
+            minimal().replace("\"distribution\"", &format!("\"{role}\"")) + "[mediamtx]\nhls = \"0.0.0.0:8888\"\n";
         let config = Config::parse(&text, "agent.toml").unwrap();
         config.warnings().any(|note| note.contains("mediamtx.hls"))
     };
@@ -267,11 +281,11 @@ fn ports_for_players_are_noted_where_nobody_watches() {
 }
 
 #[test]
-fn a_webhook_may_choose_all_events_that_begin_alike() {
+fn webhook_events_accept_a_prefix_wildcard() {
     let hook = |events| {
         let secret = format!("whsec_{}", "A".repeat(32));
         let text =
-            least() + &format!("[[webhook]]\nurl = \"https://h/\"\nsecret = \"{secret}\"\nevents = [\"{events}\"]\n");
+            minimal() + &format!("[[webhook]]\nurl = \"https://h/\"\nsecret = \"{secret}\"\nevents = [\"{events}\"]\n");
         Config::parse(&text, "agent.toml").is_ok()
     };
     assert!(hook("drain.*") && hook("drain.ended"));
@@ -279,10 +293,10 @@ fn a_webhook_may_choose_all_events_that_begin_alike() {
 }
 
 #[test]
-fn a_cloud_needs_what_its_driver_needs_and_nothing_else() {
+fn cloud_keys_must_match_the_driver() {
     let redis = "[registry]\nurl = \"redis://h:1\"\n";
     let cloud = |lines: &str| {
-        let text = format!("{}[cloud]\n{lines}\n{redis}", least());
+        let text = format!("{}[cloud]\n{lines}\n{redis}", minimal());
         Config::parse(&text, "agent.toml").map(|config| config.cloud)
     };
     assert_eq!(cloud("").unwrap(), None);
@@ -291,7 +305,7 @@ fn a_cloud_needs_what_its_driver_needs_and_nothing_else() {
     let exec = "driver = \"exec\"\nlist = [\"ls\", \"-x\"]\ngrow = [\"g\"]\nend = [\"e\"]\n";
     let CloudDriver::Exec { list, .. } = cloud(exec).unwrap().unwrap().driver else { panic!("another driver") };
     assert_eq!(list, ["ls", "-x"]);
-    for (lines, said) in [
+    for (lines, messages) in [
         ("url = \"http://h/\"", "agent.toml:9: cloud.url: has no effect without driver = \"local\""),
         ("driver = \"local\"", "cloud.url: is missing; set it, for example url = \"http://127.0.0.1:8770\""),
         ("driver = \"exec\"\nlist = [\"l\"]\nend = [\"e\"]", "cloud.grow: is missing"),
@@ -299,15 +313,18 @@ fn a_cloud_needs_what_its_driver_needs_and_nothing_else() {
         ("driver = \"own\"", "cloud.driver: \"own\" is not valid; use \"local\" or \"exec\" or \"aws\""),
         ("driver = \"local\"\nurl = \"http://h/\"\n[cloud.aws]", "cloud.aws: has no effect without driver = \"aws\""),
         ("driver = \"aws\"\nurl = \"http://h/\"", "cloud.url: has no effect without driver = \"local\""),
-        ("driver = \"aws\"\n[cloud.aws]\ntarget_groups = [\"rtsp\"]", "cloud.aws.target_groups: \"rtsp\" is not an ARN"),
+        (
+            "driver = \"aws\"\n[cloud.aws]\ntarget_groups = [\"rtsp\"]",
+            "cloud.aws.target_groups: \"rtsp\" is not an ARN",
+        ),
     ] {
         let errors = cloud(lines).unwrap_err().to_string();
-        assert!(errors.contains(said), "{lines}: {errors}");
+        assert!(errors.contains(messages), "{lines}: {errors}");
     }
 }
 
 #[test]
-fn on_aws_a_file_names_neither_address_nor_zone_nor_instance() {
+fn aws_metadata_supplies_address_zone_and_instance() {
     let text = format!(
         "[node]\nrole = \"distribution\"\n[cluster]\nname = \"prod\"\nkey = \"{KEY}\"\n[cloud]\ndriver = \"aws\"\n\
          [registry]\nurl = \"redis://h:1\"\n"
@@ -322,13 +339,13 @@ fn on_aws_a_file_names_neither_address_nor_zone_nor_instance() {
         group: None,
         image: None,
     };
-    let on = |text: &str| read(text, "agent.toml", Some(machine.clone()), Fleets::Unknown).unwrap();
+    let on = |text: &str| read(text, "agent.toml", Some(machine.clone()), SavedSettings::Unknown).unwrap();
     let config = on(&text);
     assert_eq!((config.node.id.as_str(), config.node.zone.as_str()), ("i-0abc", "eu-central-1a"));
     assert_eq!((config.node.instance.as_ref(), config.node.advertise.as_str()), (Some(&machine.instance), "10.1.2.3"));
     assert_eq!(config.gossip.advertise, "10.1.2.3:7946");
     let cloud = config.cloud.unwrap();
-    assert_eq!(cloud.growing.poll_every, Duration::from_secs(15), "AWS rate limits apply to the whole account");
+    assert_eq!(cloud.growing.poll_interval, Duration::from_secs(15), "AWS rate limits apply to the whole account");
     let CloudDriver::Aws(aws) = cloud.driver else { panic!("another driver") };
     assert_eq!(aws.machine, machine);
     let serves =
@@ -345,25 +362,30 @@ fn on_aws_a_file_names_neither_address_nor_zone_nor_instance() {
 }
 
 #[test]
-fn a_lease_that_a_call_to_the_cloud_would_outlast_is_refused_where_there_is_a_cloud() {
-    let short = least() + "[registry]\nurl = \"redis://h:1\"\nlease_ttl = \"4s\"\n";
+fn lease_shorter_than_a_cloud_call_is_rejected() {
+    let short = minimal() + "[registry]\nurl = \"redis://h:1\"\nlease_ttl = \"4s\"\n";
     assert!(Config::parse(&short, "agent.toml").is_ok());
-    let said = errors(&(short + "[cloud]\ndriver = \"local\"\nurl = \"http://127.0.0.1:8770\"\n"));
+    let messages = errors(&(short + "[cloud]\ndriver = \"local\"\nurl = \"http://127.0.0.1:8770\"\n"));
     assert_eq!(
-        said,
-        ["agent.toml:10: registry.lease_ttl: must be 5s or longer with a [cloud] section, because each cloud call must finish within the lease"]
+        messages,
+        [
+            "agent.toml:10: registry.lease_ttl: must be 5s or longer with a [cloud] section, because each cloud call must finish within the lease"
+        ]
     );
 }
 
 #[test]
-fn policies_come_with_every_error_and_say_what_to_write() {
+fn policy_errors_say_how_to_fix_them() {
     let redis = "[registry]\nurl = \"redis://h:1\"\n";
-    for (lines, said) in [
+    for (lines, messages) in [
         (
             "[distribution]\nmin = 5\nmax = 3\n",
             "agent.toml:9: distribution.min: 5 is greater than max (3); lower min or raise max",
         ),
-        ("[distribution]\nmax = 1\n", "agent.toml:9: distribution.max: 2 is greater than max (1); lower min or raise max"),
+        (
+            "[distribution]\nmax = 1\n",
+            "agent.toml:9: distribution.max: 2 is greater than max (1); lower min or raise max",
+        ),
         (
             "[distribution]\nmin = 1\n",
             "distribution.min: 1 is below cluster.min_distribution (2), which no drain may go under; raise it",
@@ -374,7 +396,10 @@ fn policies_come_with_every_error_and_say_what_to_write() {
         ),
         ("[distribution]\ncameras_per_node = 5\n", "distribution.cameras_per_node: unknown key"),
         ("[ingestion]\nup_window = 5\n", "ingestion.up_window: is a number; expected a quoted string"),
-        ("[orchestrator]\nenabled = \"yes\"\n", "orchestrator.enabled: is a string; expected true or false, without quotes"),
+        (
+            "[orchestrator]\nenabled = \"yes\"\n",
+            "orchestrator.enabled: is a string; expected true or false, without quotes",
+        ),
         (
             "[orchestrator]\nenabled = true\n",
             "orchestrator.enabled: the orchestrator is elected through Redis; set registry.url",
@@ -389,9 +414,9 @@ fn policies_come_with_every_error_and_say_what_to_write() {
         ),
     ] {
         let errors = errors_with(lines);
-        assert!(errors.len() == 1 && errors[0].contains(said), "{lines}: {errors:#?}");
+        assert!(errors.len() == 1 && errors[0].contains(messages), "{lines}: {errors:#?}");
     }
-    let text = least()
+    let text = minimal()
         + redis
         + "[orchestrator]\nenabled = true\ndry_run = true\n[distribution]\ngrow_step = 2\ncpu_limit = 0\n\
            outbound_per_node = \"1Gbit/s\"\n[[distribution.schedule]]\nname = \"s\"\ncron = \"0 14 * * 6\"\n\
@@ -401,8 +426,8 @@ fn policies_come_with_every_error_and_say_what_to_write() {
     assert!(policy.dry_run && config.policies.ingestion.dry_run);
     assert_eq!((policy.grow_step, policy.cpu_limit, policy.metrics[1].per_node), (Some(2), None, 1e9));
     assert_eq!((policy.schedules[0].min, policy.schedules[0].time_zone.as_str()), (Some(4), "UTC"));
-    let least = Config::parse(&least(), "agent.toml").unwrap();
-    assert!(!least.orchestrator.enabled && least.orchestrator().is_none());
-    assert_eq!(least.policies.distribution, mtxfleet_leader::distribution_orchestrator::policy());
-    assert_eq!(least.policies.ingestion, mtxfleet_leader::ingestion_orchestrator::policy());
+    let minimal = Config::parse(&minimal(), "agent.toml").unwrap();
+    assert!(!minimal.orchestrator.enabled && minimal.orchestrator().is_none());
+    assert_eq!(minimal.policies.distribution, mtxfleet_leader::distribution_orchestrator::policy());
+    assert_eq!(minimal.policies.ingestion, mtxfleet_leader::ingestion_orchestrator::policy());
 }

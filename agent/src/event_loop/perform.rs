@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::cloud::CloudError;
-use mtxfleet_leader::election::LeaseAnswer;
-use mtxfleet_leader::term_check::FencedAnswer;
+use mtxfleet_leader::election::LeaseResponse;
+use mtxfleet_leader::term_check::FencedResponse;
 use mtxfleet_wire::{FleetEvent, NodeId};
 
-use super::{Edges, EventLoop, lines};
-use crate::edge::checks;
-use crate::edge::registry::AdmitRequest;
+use super::{Adapters, EventLoop, log_lines};
+use crate::adapter::checks;
+use crate::adapter::registry::AdmitRequest;
 use crate::node::effect::Effect;
 use crate::node::event::Event;
 
@@ -32,14 +32,14 @@ impl EventLoop {
 
     pub(super) async fn save(&mut self) {
         if let Some(saved) = self.unsaved.take()
-            && let Err(error) = self.edges.files.drain.save(saved).await
+            && let Err(error) = self.adapters.files.drain.save(saved).await
         {
             tracing::error!(%error, "cannot save the drain state; check the free space in node.state_dir");
         }
     }
 
     async fn perform_one(&mut self, effect: Effect) {
-        let Edges { fleet, server, api, files, .. } = &mut self.edges;
+        let Adapters { fleet, server, api, files, .. } = &mut self.adapters;
         match effect {
             Effect::Publish(report) => {
                 // Gossip these immediately. Workers learn of a drain from any agent, and peers with older settings need
@@ -49,7 +49,7 @@ impl EventLoop {
                     tracing::warn!(%error, "cannot gossip a report; peers keep the previous one");
                 }
                 if is_urgent {
-                    fleet.gossip.tell().await;
+                    fleet.gossip.push().await;
                 }
             }
             Effect::PersistControls(saved) => {
@@ -60,7 +60,7 @@ impl EventLoop {
             Effect::Project(projection) => {
                 fleet.registry.as_ref().inspect(|registry| registry.project(*projection));
             }
-            Effect::Announce(event) => announce(&self.edges, self.node.id(), &event),
+            Effect::Announce(event) => announce(&self.adapters, self.node.id(), &event),
             Effect::Echo(event) => api.feed.publish(&event),
             Effect::Admit { drain, node, role, serving, minimum, plan } => {
                 let request = AdmitRequest { drain, node, role, serving, minimum, plan };
@@ -73,22 +73,26 @@ impl EventLoop {
             Effect::Lease(order) => match &fleet.registry {
                 Some(registry) => registry.lease(order),
                 None => {
-                    let answer = LeaseAnswer::Unreachable("no registry is configured".to_owned());
-                    self.happened.push_back(Event::LeaseAnswered { role: order.role, number: order.number, answer });
+                    let answer = LeaseResponse::Unreachable("no registry is configured".to_owned());
+                    self.follow_up_events.push_back(Event::LeaseAnswered {
+                        role: order.role,
+                        number: order.number,
+                        answer,
+                    });
                 }
             },
             Effect::WriteFenced(writes) => match &fleet.registry {
                 Some(registry) => registry.write_fenced(writes),
                 None => {
-                    let answer = FencedAnswer::Unreachable("no registry is configured".to_owned());
-                    self.happened.push_back(Event::FencedWritten { number: writes.number, answer });
+                    let answer = FencedResponse::Unreachable("no registry is configured".to_owned());
+                    self.follow_up_events.push_back(Event::FencedWritten { number: writes.number, answer });
                 }
             },
             Effect::Cloud(ask) => match &fleet.cloud {
                 Some(cloud) => cloud.ask(ask),
                 None => {
                     let answer = Err(CloudError::Failed("no cloud is configured".to_owned()));
-                    self.happened.push_back(Event::CloudAnswered { number: ask.number, answer });
+                    self.follow_up_events.push_back(Event::CloudAnswered { number: ask.number, answer });
                 }
             },
             Effect::AnswerHook(ask) => {
@@ -99,9 +103,9 @@ impl EventLoop {
                 if let Err(error) = &saved {
                     tracing::error!(%error, "cannot save the election terms; check the free space in node.state_dir");
                 }
-                self.happened.push_back(Event::TermsSaved { terms, done: saved.is_ok() });
+                self.follow_up_events.push_back(Event::TermsSaved { terms, done: saved.is_ok() });
             }
-            Effect::BalancerWord(word) => fleet.balancers.iter().for_each(|balancer| balancer.set_word(word)),
+            Effect::BackendState(word) => fleet.balancers.iter().for_each(|balancer| balancer.set_state(word)),
             Effect::ServedZones(zones) => {
                 fleet.balancers.iter().for_each(|balancer| balancer.set_served(zones.clone()))
             }
@@ -112,13 +116,13 @@ impl EventLoop {
             Effect::RemovePaths(streams) => server.removed_paths.set(streams),
             Effect::CheckRemovedPaths => server.removed_paths.check(),
             Effect::Pull(orders) => {
-                server.pulls.as_ref().inspect(|pulls| pulls.order(orders));
+                server.pulls.as_ref().inspect(|pulls| pulls.set_desired(orders));
             }
             Effect::CheckPulls => {
                 server.pulls.as_ref().inspect(|pulls| pulls.check());
             }
-            Effect::AskCamera { camera, after } => {
-                server.pulls.as_ref().inspect(|pulls| pulls.ask(camera, after));
+            Effect::ProbeCamera { camera, after } => {
+                server.pulls.as_ref().inspect(|pulls| pulls.probe(camera, after));
             }
             Effect::Disconnect { protocol, session, publishes } => {
                 let mediamtx = Arc::clone(&server.mediamtx);
@@ -142,7 +146,7 @@ impl EventLoop {
             Effect::RestartServer => {
                 tokio::spawn(checks::restart_server(server.restart_command.clone()));
             }
-            Effect::KeepAvailability => files.availability.save(self.node.availability_record()),
+            Effect::SaveAvailability => files.availability.save(self.node.availability_record()),
             Effect::ForwardReport { http, knows_agents, report } => {
                 api.forwarder.forward(http, knows_agents, report);
             }
@@ -160,8 +164,8 @@ impl EventLoop {
     }
 }
 
-fn announce(Edges { fleet, api, .. }: &Edges, own: &NodeId, event: &FleetEvent) {
-    if let Some(line) = lines::line(&event.node, own, &event.what) {
+fn announce(Adapters { fleet, api, .. }: &Adapters, own: &NodeId, event: &FleetEvent) {
+    if let Some(line) = log_lines::line(&event.node, own, &event.what) {
         tracing::info!(node = %event.node, event = event.what.name(), "{line}");
     }
     api.feed.publish(event);

@@ -5,28 +5,28 @@ use std::path::Path;
 use mtxfleet_leader::OwnReport;
 use mtxfleet_wire::{Role, UnixMillis};
 
-use super::edges::{Api, Events, Files, Fleet, Server};
+use super::adapters::{Api, Events, Files, Fleet, Server};
 use super::*;
+use crate::adapter::agent_credentials::AgentCredentials;
+use crate::adapter::availability_file::AvailabilityFile;
+use crate::adapter::diagnostics::{self, Diagnostics};
+use crate::adapter::forwarder::Forwarder;
+use crate::adapter::gossip::{Gossip, GossipSettings};
+use crate::adapter::http::EventFeed;
+use crate::adapter::inventory;
+use crate::adapter::mediamtx::{MediaMtx, MediaMtxSettings, RemovedPaths, Warmer, WarmerSettings};
+use crate::adapter::stable_names::{self, NameMonitor};
+use crate::adapter::state_dir::{StateDir, Writer};
+use crate::adapter::state_file::StateFile;
+use crate::adapter::system::MachineSampler;
+use crate::adapter::webhook::Webhooks;
 use crate::config::ClusterKey;
-use crate::edge::agent_login::AgentLogin;
-use crate::edge::availability_file::AvailabilityFile;
-use crate::edge::diagnostics::{self, Diagnostics};
-use crate::edge::forwarder::Forwarder;
-use crate::edge::gossip::{Gossip, GossipSettings};
-use crate::edge::http::EventFeed;
-use crate::edge::inventory;
-use crate::edge::mediamtx::{MediaMtx, MediaMtxSettings, RemovedPaths, Warmer, WarmerSettings};
-use crate::edge::names::{self, Names};
-use crate::edge::state_dir::{StateDir, Writer};
-use crate::edge::state_file::StateFile;
-use crate::edge::system::MachineSampler;
-use crate::edge::webhook::Webhooks;
-use crate::node::driven::settings;
+use crate::node::test_harness::settings;
 
 /// Builds an event loop that keeps its state in `dir`. Its peer channel is closed, as it would be after the gossip task
 /// panicked.
-async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>) {
-    crate::edge::tls::install_crypto();
+async fn test_event_loop(dir: &Path) -> (EventLoop, Vec<Effect>) {
+    crate::adapter::tls::install_crypto();
     let clock = Clock::start();
     let node_settings = settings(Role::Ingestion);
     let id = node_settings.id.clone();
@@ -50,10 +50,17 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>) {
     let mediamtx = Arc::new(MediaMtx::new(mediamtx).expect("valid"));
     let state_dir = StateDir::open(dir, Writer { node: id.clone(), instance: None }).expect("made");
     let starting = Snapshot::starting("lab", &id, UnixMillis(1));
-    let (counters, told) = (gossip.counters(), gossip.advertised());
+    let (counters, advertised) = (gossip.counters(), gossip.advertised());
     let nothing = std::iter::empty();
-    let diagnostics =
-        Diagnostics::watch(id.clone(), counters, here.to_string(), told, nothing, Vec::new(), diagnostics::look_up);
+    let diagnostics = Diagnostics::watch(
+        id.clone(),
+        counters,
+        here.to_string(),
+        advertised,
+        nothing,
+        Vec::new(),
+        diagnostics::lookup,
+    );
     let fleet = Fleet {
         facts: node_settings.facts.clone(),
         gossip,
@@ -64,7 +71,7 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>) {
         resolver: None,
         balancers: Vec::new(),
         polls: mpsc::channel(1).1,
-        names: Names::follow(watch::channel(Default::default()).1, here.ip(), names::system_resolver),
+        names: NameMonitor::follow(watch::channel(Default::default()).1, here.ip(), stable_names::system_resolver),
     };
     let server = Server {
         removed_paths: RemovedPaths::start(
@@ -81,7 +88,7 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>) {
             max: 1,
         }),
         pulls: None,
-        inventory: inventory::Reading::of_registry("/nowhere".into(), ClusterKey::new([1; 32])),
+        inventory: inventory::InventoryReader::for_registry("/nowhere".into(), ClusterKey::new([1; 32])),
         machine: MachineSampler::new(None),
         restart_command: Vec::new(),
         checked: mpsc::channel(1).0,
@@ -93,9 +100,9 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>) {
         recordings_fetched: Arc::default(),
         forwarder: Forwarder {
             client: reqwest::Client::new(),
-            agent_login: AgentLogin {
+            agent_credentials: AgentCredentials {
                 token: String::new(),
-                before: watch::Sender::new(None),
+                legacy_token: watch::Sender::new(None),
                 certificates: Vec::new(),
             },
         },
@@ -107,25 +114,25 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>) {
         availability: AvailabilityFile::new(&state_dir),
     };
     let snapshot = watch::channel(Arc::new(starting)).0;
-    let edges = Edges { fleet, server, api, files, diagnostics, snapshot, events: Events::new() };
+    let adapters = Adapters { fleet, server, api, files, diagnostics, snapshot, events: Events::new() };
     let now = Now { mono: clock.mono(), wall: Clock::wall() };
     let (node, first) = Node::start(node_settings, None, now);
-    (EventLoop::new(clock, "lab".to_owned(), node, edges, watch::channel(Pace::Calm).0), first)
+    (EventLoop::new(clock, "lab".to_owned(), node, adapters, watch::channel(Pace::Normal).0), first)
 }
 
 #[tokio::test]
-async fn an_agent_whose_gossip_has_ended_ends_with_an_error() {
+async fn agent_exits_with_an_error_when_gossip_stops() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (agent, first) = an_agent(dir.path()).await;
+    let (agent, first) = test_event_loop(dir.path()).await;
     let run = agent.run(first, std::future::pending());
     let ended = tokio::time::timeout(Duration::from_secs(20), run).await.expect("it ends");
     assert_eq!(ended, Err(GossipEnded));
 }
 
 #[tokio::test]
-async fn what_hundreds_of_workers_report_is_one_write_and_on_disk_before_anything_is_done() {
+async fn worker_reports_are_batched_and_saved_before_other_effects() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (mut agent, ..) = an_agent(dir.path()).await;
+    let (mut agent, ..) = test_event_loop(dir.path()).await;
     // Persisting "no drain" removes the file, which makes the write observable.
     let file = dir.path().join("drain.json");
     let reported = || [Effect::Persist(None), Effect::Publish(OwnReport::Drain(None))];
@@ -138,6 +145,6 @@ async fn what_hundreds_of_workers_report_is_one_write_and_on_disk_before_anythin
     assert!(!file.exists());
 
     std::fs::write(&file, "").expect("written");
-    agent.perform(reported().into_iter().chain([Effect::SetPace(Pace::Calm)]).collect()).await;
+    agent.perform(reported().into_iter().chain([Effect::SetPace(Pace::Normal)]).collect()).await;
     assert!(!file.exists());
 }

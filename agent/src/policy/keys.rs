@@ -19,16 +19,16 @@ pub(crate) struct Key {
 enum Field {
     Nodes(fn(&mut Policy) -> &mut u32),
     /// A node count, where 0 means no limit.
-    MostNodes(fn(&mut Policy) -> &mut Option<u32>),
+    NodeLimit(fn(&mut Policy) -> &mut Option<u32>),
     Number(fn(&mut Policy) -> &mut f64, RangeInclusive<f64>),
     /// A fraction from 0 to 1, where 0 disables the rule.
     Share(fn(&mut Policy) -> &mut Option<f64>),
     /// A duration of up to one day.
     Time(fn(&mut Policy) -> &mut Duration),
     /// The capacity of one node, if the policy uses this metric.
-    Carries(Metric, RangeInclusive<f64>),
+    Capacity(Metric, RangeInclusive<f64>),
     /// The capacity of one node in bits per second, if the policy uses this metric.
-    CarriesBits(Metric),
+    BitrateCapacity(Metric),
 }
 
 const fn key(name: &'static str, field: Field, meaning: &'static str) -> Key {
@@ -39,10 +39,10 @@ const fn key(name: &'static str, field: Field, meaning: &'static str) -> Key {
 pub(crate) static KEYS: [Key; 19] = [
     key("min", Field::Nodes(|p| &mut p.min), "Minimum number of nodes in service."),
     key("max", Field::Nodes(|p| &mut p.max), "Maximum number of nodes in service."),
-    key("cameras_per_node", Field::Carries(Metric::Cameras, 1.0..=100_000.0), "Number of cameras that one node can handle."),
-    key("readers_per_node", Field::Carries(Metric::Readers, 1.0..=1_000_000.0), "Number of viewers and workers that one node can handle."),
-    key("inbound_per_node", Field::CarriesBits(Metric::Inbound), "Bandwidth that one node can receive. The metric that requires the most nodes determines the size."),
-    key("outbound_per_node", Field::CarriesBits(Metric::Outbound), "Bandwidth that one node can send. The metric that requires the most nodes determines the size."),
+    key("cameras_per_node", Field::Capacity(Metric::Cameras, 1.0..=100_000.0), "Number of cameras that one node can handle."),
+    key("readers_per_node", Field::Capacity(Metric::Readers, 1.0..=1_000_000.0), "Number of viewers and workers that one node can handle."),
+    key("inbound_per_node", Field::BitrateCapacity(Metric::Inbound), "Bandwidth that one node can receive. The metric that requires the most nodes determines the size."),
+    key("outbound_per_node", Field::BitrateCapacity(Metric::Outbound), "Bandwidth that one node can send. The metric that requires the most nodes determines the size."),
     key("headroom", Field::Number(|p| &mut p.headroom, -0.5..=10.0), "Extra capacity to keep free, as a fraction of the load."),
     key("tolerance", Field::Number(|p| &mut p.tolerance, 0.0..=0.5), "Fraction by which the desired size must differ from the current size before the orchestrator acts."),
     key("up_window", Field::Time(|p| &mut p.up_window), "How long more nodes must be needed before they are launched. For cameras it is at least 4 s, because a \
@@ -52,7 +52,7 @@ pub(crate) static KEYS: [Key; 19] = [
     key("lag", Field::Time(|p| &mut p.lead.lag), "Assumed age of the metrics when a decision is made."),
     key("slope_window", Field::Time(|p| &mut p.lead.window), "Period over which load growth is measured. Growth is not detected with less than 20 s."),
     key("shrink_step", Field::Nodes(|p| &mut p.shrink_step), "Maximum number of nodes that drain concurrently."),
-    key("grow_step", Field::MostNodes(|p| &mut p.grow_step), "Maximum number of nodes that one decision launches. 0 means no limit."),
+    key("grow_step", Field::NodeLimit(|p| &mut p.grow_step), "Maximum number of nodes that one decision launches. 0 means no limit."),
     key("spare", Field::Number(|p| &mut p.spare, 0.0..=1000.0), "Additional capacity to keep free, in nodes. Fractions are allowed."),
     key("gain", Field::Number(|p| &mut p.lead.gain, 0.0..=10.0), "Multiplier for the load growth that is expected while a new node starts."),
     key("noise", Field::Number(|p| &mut p.lead.noise, 0.0..=100.0), "Growth below this many standard errors is ignored as noise."),
@@ -64,7 +64,7 @@ pub(crate) static KEYS: [Key; 19] = [
 /// default of `min` as the documentation shows it.
 pub(super) fn read(section: &Section<'_>, policy: &mut Policy, shown_min: &str) -> bool {
     KEYS.iter().for_each(|key| key.read(section, policy, shown_min));
-    section.are_good(&KEYS.each_ref().map(|key| key.name))
+    section.are_valid(&KEYS.each_ref().map(|key| key.name))
 }
 
 impl Key {
@@ -75,7 +75,7 @@ impl Key {
                 let key = if self.name == "min" { key.otherwise(shown_min) } else { key };
                 *at(policy) = key.integer(u64::from(*at(policy)), 1..=1000) as u32;
             }
-            Field::MostNodes(at) => {
+            Field::NodeLimit(at) => {
                 let step = key.integer(at(policy).unwrap_or(0).into(), 0..=1000) as u32;
                 *at(policy) = Some(step).filter(|step| *step > 0);
             }
@@ -85,13 +85,13 @@ impl Key {
                 *at(policy) = Some(share).filter(|share| *share > 0.0);
             }
             Field::Time(at) => *at(policy) = key.duration(&units::show_duration(*at(policy)), "0s"..="1d"),
-            Field::Carries(metric, range) => {
-                if let Some(per_node) = carried(policy, *metric) {
+            Field::Capacity(metric, range) => {
+                if let Some(per_node) = capacity_mut(policy, *metric) {
                     *per_node = key.number(*per_node, range.clone());
                 }
             }
-            Field::CarriesBits(metric) => {
-                if let Some(per_node) = carried(policy, *metric) {
+            Field::BitrateCapacity(metric) => {
+                if let Some(per_node) = capacity_mut(policy, *metric) {
                     *per_node = key.bitrate(&show_bits(*per_node)).0 as f64;
                 }
             }
@@ -103,17 +103,17 @@ impl Key {
     /// # Errors
     /// Fails if the value is invalid. The policy is then unchanged.
     pub(crate) fn set(&self, policy: &mut Policy, text: &str) -> Result<(), String> {
-        let elsewhere = || "this key only exists in the other role's policy".to_owned();
+        let wrong_role = || "this key only exists in the other role's policy".to_owned();
         match &self.field {
             Field::Nodes(at) => *at(policy) = number(text)?,
-            Field::MostNodes(at) => *at(policy) = unless_none(text)?.filter(|step| *step > 0),
+            Field::NodeLimit(at) => *at(policy) = unless_none(text)?.filter(|step| *step > 0),
             Field::Number(at, _) => *at(policy) = number(text)?,
             Field::Share(at) => *at(policy) = unless_none(text)?.filter(|share| *share != 0.0),
             Field::Time(at) => *at(policy) = units::duration(text)?,
-            Field::Carries(metric, _) => *carried(policy, *metric).ok_or_else(elsewhere)? = number(text)?,
-            Field::CarriesBits(metric) => {
+            Field::Capacity(metric, _) => *capacity_mut(policy, *metric).ok_or_else(wrong_role)? = number(text)?,
+            Field::BitrateCapacity(metric) => {
                 let bits = number(text).or_else(|_| units::bitrate(text).map(|rate| rate.0 as f64))?;
-                *carried(policy, *metric).ok_or_else(elsewhere)? = bits;
+                *capacity_mut(policy, *metric).ok_or_else(wrong_role)? = bits;
             }
         }
         Ok(())
@@ -124,17 +124,17 @@ impl Key {
         let policy = &mut policy.clone();
         Some(match &self.field {
             Field::Nodes(at) => at(policy).to_string(),
-            Field::MostNodes(at) => at(policy).unwrap_or(0).to_string(),
+            Field::NodeLimit(at) => at(policy).unwrap_or(0).to_string(),
             Field::Number(at, _) => at(policy).to_string(),
             Field::Share(at) => at(policy).unwrap_or(0.0).to_string(),
             Field::Time(at) => units::show_duration(*at(policy)),
-            Field::Carries(metric, _) => carried(policy, *metric)?.to_string(),
-            Field::CarriesBits(metric) => show_bits(*carried(policy, *metric)?),
+            Field::Capacity(metric, _) => capacity_mut(policy, *metric)?.to_string(),
+            Field::BitrateCapacity(metric) => show_bits(*capacity_mut(policy, *metric)?),
         })
     }
 }
 
-fn carried(policy: &mut Policy, metric: Metric) -> Option<&mut f64> {
+fn capacity_mut(policy: &mut Policy, metric: Metric) -> Option<&mut f64> {
     policy.metrics.iter_mut().find(|rule| rule.metric == metric).map(|rule| &mut rule.per_node)
 }
 
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_is_read_back_as_it_is_shown() {
+    fn every_key_round_trips() {
         for policy in [distribution_orchestrator::policy(), ingestion_orchestrator::policy()] {
             for key in &KEYS {
                 let mut read = policy.clone();

@@ -14,13 +14,13 @@ use mtxfleet_config_reader::units;
 use mtxfleet_leader::engine::{Engine, Metric, Policy};
 use mtxfleet_leader::simulation::frontier::{Frontier, RESERVES, TARGETS, sweep, with_reserve};
 use mtxfleet_leader::simulation::rules::{Fixed, Hpa, Own, TargetTracking};
-use mtxfleet_leader::simulation::{Comparison, Outcome, Trace, World, clairvoyant, picture, run, run_from};
+use mtxfleet_leader::simulation::{Comparison, Outcome, Trace, World, chart, clairvoyant, run, run_from};
 use mtxfleet_leader::{distribution_orchestrator, ingestion_orchestrator};
-use mtxfleet_wire::{Role, text_of};
+use mtxfleet_wire::{Role, decode_text};
 use report::Report;
 
 use crate::policy::{policy_of, schedules};
-use crate::terminal::output::say;
+use crate::terminal::output::print_text;
 
 #[derive(Debug, clap::Args)]
 pub struct Simulate {
@@ -76,7 +76,7 @@ pub struct Simulate {
 impl Simulate {
     pub fn run(self) -> anyhow::Result<()> {
         if self.set.iter().any(|set| set == "help") {
-            return say(keys::help(&self.base_policy()));
+            return print_text(keys::help(&self.base_policy()));
         }
         let seeds = range("--seed", &self.seed, 1_000_000)?;
         if seeds.clone().count() > 1 {
@@ -101,15 +101,15 @@ impl Simulate {
         let comparison = Comparison { trace, world, rows: &rows, frontiers: &frontiers, what: &what, unit };
         let report = Report { of: &comparison, price: self.price };
         if self.json {
-            say(report.json()? + "\n")?;
+            print_text(report.json()? + "\n")?;
         } else {
-            say(report.text())?;
+            print_text(report.text())?;
         }
         if let Some(file) = &self.svg {
-            std::fs::write(file, picture::draw(&comparison))
+            std::fs::write(file, chart::draw(&comparison))
                 .with_context(|| format!("cannot write {}", file.display()))?;
             if !self.json {
-                say(format!("\nwrote {}\n", file.display()))?;
+                print_text(format!("\nwrote {}\n", file.display()))?;
             }
         }
         Ok(())
@@ -117,8 +117,14 @@ impl Simulate {
 
     /// Compares mtxfleet's cost frontier with HPA's. Prints one line per seed and one for the mean.
     fn seeds(&self, seeds: std::ops::RangeInclusive<u64>) -> anyhow::Result<()> {
-        anyhow::ensure!(self.csv.is_none(), "a --seed range generates its own load, so it cannot be combined with --csv");
-        anyhow::ensure!(self.svg.is_none() && !self.json, "--svg and --json support only one seed; pass a single number to --seed");
+        anyhow::ensure!(
+            self.csv.is_none(),
+            "a --seed range generates its own load, so it cannot be combined with --csv"
+        );
+        anyhow::ensure!(
+            self.svg.is_none() && !self.json,
+            "--svg and --json support only one seed; pass a single number to --seed"
+        );
         let mut table = report::seeds();
         let (mut all, mut all_hpas) = (Vec::new(), Vec::new());
         for seed in seeds {
@@ -134,7 +140,7 @@ impl Simulate {
         if let Some((own, hpa)) = Frontier::mean(&all).zip(Frontier::mean(&all_hpas)) {
             report::seed(&mut table, "mean", &own, &hpa);
         }
-        say(table)
+        print_text(table)
     }
 
     fn world(&self, policy: &Policy) -> World {
@@ -163,7 +169,8 @@ impl Simulate {
     fn trace(&self, seed: u64) -> anyhow::Result<(Trace, String)> {
         if let Some(file) = &self.csv {
             let bytes = std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
-            let trace = Trace::from_csv_file(&bytes).with_context(|| format!("{} is not a valid load trace", file.display()))?;
+            let trace = Trace::from_csv_file(&bytes)
+                .with_context(|| format!("{} is not a valid load trace", file.display()))?;
             return Ok((trace, file.display().to_string()));
         }
         let weeks = range("--weeks", &self.weeks, 52)?;
@@ -196,7 +203,7 @@ impl Simulate {
         let mut errors = Vec::new();
         if let Some(file) = &self.policy {
             let text =
-                std::fs::read(file).and_then(text_of).with_context(|| format!("cannot read {}", file.display()))?;
+                std::fs::read(file).and_then(decode_text).with_context(|| format!("cannot read {}", file.display()))?;
             let table: toml::Table = text.parse().with_context(|| format!("{} is not valid TOML", file.display()))?;
             let has_sections = table.values().any(toml::Value::is_table);
             if has_sections {
@@ -262,24 +269,24 @@ fn hpas(trace: &Trace, world: &World) -> Frontier {
 }
 
 fn frontiers(policy: &Policy, trace: &Trace, world: &World) -> Vec<Frontier> {
-    let mut blind = policy.clone();
-    blind.lead.gain = 0.0;
+    let mut no_prediction = policy.clone();
+    no_prediction.lead.gain = 0.0;
     let aws = |at: f64| Box::new(TargetTracking::new(at, world.min, world.max)) as _;
     vec![
         reserves("mtxfleet", policy, trace, world),
-        reserves("mtxfleet without slope", &blind, trace, world),
+        reserves("mtxfleet without slope", &no_prediction, trace, world),
         hpas(trace, world),
         sweep(("AWS target tracking", "target"), &TARGETS, trace, world, aws),
     ]
 }
 
 /// Parses a range such as `4-6`, or a single number such as `4`.
-fn range(flag: &str, text: &str, most: u64) -> anyhow::Result<std::ops::RangeInclusive<u64>> {
+fn range(flag: &str, text: &str, max: u64) -> anyhow::Result<std::ops::RangeInclusive<u64>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let numbers = first.trim().parse::<u64>().ok().zip(last.trim().parse::<u64>().ok());
-    match numbers.filter(|(first, last)| 1 <= *first && first <= last && *last <= most) {
+    match numbers.filter(|(first, last)| 1 <= *first && first <= last && *last <= max) {
         Some((first, last)) => Ok(first..=last),
-        None => anyhow::bail!("{flag} {text}: expected a number or range from 1 to {most}, for example 4 or 4-6"),
+        None => anyhow::bail!("{flag} {text}: expected a number or range from 1 to {max}, for example 4 or 4-6"),
     }
 }
 

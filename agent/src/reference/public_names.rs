@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::serialized_names;
+use crate::adapter::http;
 use crate::config::{self, Inventory};
-use crate::edge::http;
-use crate::node::verdict::kinds;
+use crate::node::problems::kinds;
 
 /// Directories whose serde types are sent to other processes or stored.
 const SOURCE_DIRECTORIES: [&str; 2] = ["agent", "leader"];

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 ///
 /// # Errors
 /// Fails on any other write error.
-pub fn say(text: impl std::fmt::Display) -> anyhow::Result<()> {
+pub fn print_text(text: impl std::fmt::Display) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match write!(out, "{text}").and_then(|()| out.flush()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
@@ -18,16 +18,16 @@ pub fn say(text: impl std::fmt::Display) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails in the same cases as [`print_text`].
-pub fn tell(json: bool, value: &impl serde::Serialize, words: String) -> anyhow::Result<()> {
-    if json { say_json(value) } else { say(words) }
+pub fn print_result(json: bool, value: &impl serde::Serialize, message: String) -> anyhow::Result<()> {
+    if json { print_json(value) } else { print_text(message) }
 }
 
 /// Prints the value as pretty JSON.
 ///
 /// # Errors
 /// Fails in the same cases as [`print_text`].
-pub fn say_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
-    say(serde_json::to_string_pretty(value)? + "\n")
+pub fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
+    print_text(serde_json::to_string_pretty(value)? + "\n")
 }
 
 /// Clears the terminal and prints as much of the text as fits. If standard output is not a terminal, appends the whole
@@ -35,14 +35,14 @@ pub fn say_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails in the same cases as [`print_text`].
-pub fn again(text: impl std::fmt::Display) -> anyhow::Result<()> {
+pub fn redraw(text: impl std::fmt::Display) -> anyhow::Result<()> {
     if !io::stdout().is_terminal() {
-        return say(format!("{text}\n"));
+        return print_text(format!("{text}\n"));
     }
     let size = rustix::termios::tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
     let size = size.map_or((usize::MAX, 80), |size| (size.ws_row.into(), size.ws_col.into()));
     // Move the cursor to the top left and erase the display (ECMA-48 CUP and ED).
-    say(format!("\x1b[H\x1b[J{}", top(&text.to_string(), size)))
+    print_text(format!("\x1b[H\x1b[J{}", lines_that_fit(&text.to_string(), size)))
 }
 
 /// Formats a count with its noun, such as `1 node` or `3 nodes`. The noun must have a regular plural.
@@ -53,7 +53,7 @@ pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
 }
 
 /// Returns the leading lines that fit the terminal, leaving one row for the cursor.
-fn top(text: &str, (rows, columns): (usize, usize)) -> String {
+fn lines_that_fit(text: &str, (rows, columns): (usize, usize)) -> String {
     let mut taken = 1;
     let fits = |line: &&str| {
         taken += line.trim_end().chars().count().div_ceil(columns).max(1);
@@ -64,11 +64,11 @@ fn top(text: &str, (rows, columns): (usize, usize)) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::top;
+    use super::lines_that_fit;
 
     #[test]
-    fn what_is_watched_begins_with_its_first_line_however_much_there_is() {
-        assert_eq!(top("a\nb\nc\n", (3, 80)), "a\nb\n");
-        assert_eq!(top("abcdef\nb\n", (3, 3)), "abcdef\n");
+    fn long_output_keeps_its_first_lines() {
+        assert_eq!(lines_that_fit("a\nb\nc\n", (3, 80)), "a\nb\n");
+        assert_eq!(lines_that_fit("abcdef\nb\n", (3, 3)), "abcdef\n");
     }
 }

@@ -59,8 +59,8 @@ impl std::fmt::Display for Table {
 }
 
 /// Formats a value, or `-` if it is unknown. An unknown value must never be shown as zero.
-pub fn known<T: std::fmt::Display>(figure: Option<T>) -> String {
-    figure.map_or_else(|| "-".to_owned(), |figure| figure.to_string())
+pub fn or_dash<T: std::fmt::Display>(value: Option<T>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 /// Formats an age coarsely, such as `4s`, `12m`, `3h` or `2d`, because it is computed from the clocks of two machines.
@@ -78,15 +78,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_stand_under_each_other_and_the_unknown_is_a_dash() {
+    fn columns_are_aligned_and_unknown_values_are_dashes() {
         let mut table = Table::new(&["NODE", "CPU"]);
-        table.row(vec!["dist-1".into(), known(Some(3))]);
-        table.row(vec!["d".into(), known::<u32>(None)]);
+        table.row(vec!["dist-1".into(), or_dash(Some(3))]);
+        table.row(vec!["d".into(), or_dash::<u32>(None)]);
         assert_eq!(table.to_string(), "NODE    CPU\ndist-1  3\nd       -\n");
     }
 
     #[test]
-    fn a_table_that_is_filled_by_columns_has_its_heading_also_without_rows() {
+    fn column_builder_prints_the_heading_without_rows() {
         let shown = |nodes: &[(&str, u32)]| {
             Table::of(nodes).column("NODE", |node| node.0).column("CPU", |node| node.1).table.to_string()
         };
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn an_age_has_the_unit_that_fits() {
+    fn age_uses_the_largest_unit() {
         let shown = [0, 59, 60, 3_599, 3_600, 90_000].map(|seconds| age(Duration::from_secs(seconds)));
         assert_eq!(shown, ["0s", "59s", "1m", "59m", "1h", "1d"]);
     }

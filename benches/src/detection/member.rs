@@ -45,30 +45,30 @@ async fn live(name: &str, lose_in_1000: u32, seeds: &[String]) -> Result<()> {
     gossip.set(OwnReport::Facts(Box::new(facts()))).await?;
     println!("up {}", gossip.advertised());
     let mut fleet = Fleet::new(NodeId::new(name)?, DEAD_AFTER);
-    let mut said: BTreeMap<NodeId, Liveness> = BTreeMap::new();
+    let mut reported: BTreeMap<NodeId, Liveness> = BTreeMap::new();
     let mut tick = tokio::time::interval(Duration::from_secs(1));
     loop {
         tokio::select! {
             _ = tick.tick() => {
-                fleet.pass_time(clock.mono());
-                gossip.set(OwnReport::Load(load(fleet.silent().cloned().collect()))).await?;
+                fleet.tick(clock.mono());
+                gossip.set(OwnReport::Load(load(fleet.suspects().cloned().collect()))).await?;
             }
             now = peers.recv() => {
                 fleet.update(clock.mono(), now.context("gossip has ended")?);
             }
         }
         for member in fleet.others() {
-            let before = said.insert(member.peer.node.clone(), member.liveness);
+            let before = reported.insert(member.peer.node.clone(), member.liveness);
             // A node known only from other members starts as suspect. That is not a real suspicion.
             if before == Some(member.liveness) || (before.is_none() && member.liveness == Liveness::Suspect) {
                 continue;
             }
-            let word = match member.liveness {
+            let state = match member.liveness {
                 Liveness::Alive => "alive",
                 Liveness::Suspect => "silent",
                 Liveness::Dead => "dead",
             };
-            println!("{word} {} {}", member.peer.node, micros());
+            println!("{state} {} {}", member.peer.node, micros());
         }
     }
 }

@@ -31,7 +31,7 @@ pub enum Crash {
 
 /// The numbers of false positives about live nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Wrong {
+pub struct FalsePositives {
     pub suspected: usize,
     pub dead: usize,
 }
@@ -43,16 +43,16 @@ pub struct Outcome(Vec<(String, f64)>);
 
 impl Outcome {
     /// Returns the sorted times at which nodes reported `state`.
-    pub fn verdicts(&self, word: &str) -> Vec<f64> {
-        let mut times: Vec<f64> = self.0.iter().filter(|(said, _)| said == word).map(|(_, at)| *at).collect();
+    pub fn times(&self, state: &str) -> Vec<f64> {
+        let mut times: Vec<f64> = self.0.iter().filter(|(reported, _)| reported == state).map(|(_, at)| *at).collect();
         times.sort_by(f64::total_cmp);
         times
     }
 }
 
-struct Said {
+struct LivenessReport {
     by: usize,
-    word: String,
+    state: String,
     about: String,
     at: u128,
 }
@@ -61,25 +61,25 @@ pub struct Swarm {
     kind: Kind,
     children: Vec<Child>,
     seeds: Vec<String>,
-    said: Receiver<Said>,
-    to_said: Sender<Said>,
+    reports: Receiver<LivenessReport>,
+    report_sender: Sender<LivenessReport>,
     /// For each member, the members that it considers alive.
     alive: Vec<BTreeSet<String>>,
-    wrong: Wrong,
+    wrong: FalsePositives,
     next_victim: usize,
 }
 
 impl Swarm {
     pub fn start(kind: Kind, nodes: usize) -> Result<Self> {
-        let (to_said, said) = mpsc::channel();
+        let (report_sender, reports) = mpsc::channel();
         let mut swarm = Self {
             kind,
             children: Vec::new(),
             seeds: Vec::new(),
-            said,
-            to_said,
+            reports,
+            report_sender,
             alive: vec![BTreeSet::new(); nodes],
-            wrong: Wrong::default(),
+            wrong: FalsePositives::default(),
             next_victim: 0,
         };
         for number in 0..nodes {
@@ -91,7 +91,7 @@ impl Swarm {
     }
 
     /// Crashes the next member, waits until all others have reported `state` and `dead`, and restarts it.
-    pub fn crash(&mut self, how: Crash, word: &str, within: Duration) -> Result<Outcome> {
+    pub fn crash(&mut self, how: Crash, state: &str, within: Duration) -> Result<Outcome> {
         self.rest(SETTLE);
         let victim = self.next_victim % self.children.len();
         self.next_victim += 1;
@@ -109,27 +109,27 @@ impl Swarm {
         }
         let others: Vec<usize> = others().collect();
         let end = Instant::now() + within;
-        let lack = |outcome: &BTreeMap<(String, usize), f64>, word: &str| -> Vec<usize> {
-            others.iter().copied().filter(|other| !outcome.contains_key(&(word.to_owned(), *other))).collect()
+        let lack = |outcome: &BTreeMap<(String, usize), f64>, state: &str| -> Vec<usize> {
+            others.iter().copied().filter(|other| !outcome.contains_key(&(state.to_owned(), *other))).collect()
         };
-        while !lack(&outcome, word).is_empty() || !lack(&outcome, "dead").is_empty() {
-            let Some(said) = self.hear(end, Some(victim))? else {
-                for word in [word, "dead"] {
-                    let lack = lack(&outcome, word);
-                    eprintln!("{} is not {word} to {lack:?} within {within:?}", name(victim));
-                    outcome.extend(lack.into_iter().map(|by| ((word.to_owned(), by), f64::INFINITY)));
+        while !lack(&outcome, state).is_empty() || !lack(&outcome, "dead").is_empty() {
+            let Some(report) = self.receive(end, Some(victim))? else {
+                for state in [state, "dead"] {
+                    let lack = lack(&outcome, state);
+                    eprintln!("{} is not {state} to {lack:?} within {within:?}", name(victim));
+                    outcome.extend(lack.into_iter().map(|by| ((state.to_owned(), by), f64::INFINITY)));
                 }
                 break;
             };
-            if said.about != name(victim) || said.by == victim {
+            if report.about != name(victim) || report.by == victim {
                 continue;
             }
-            let seconds = said.at.saturating_sub(at) as f64 / 1e6;
-            if said.word == "alive" {
+            let seconds = report.at.saturating_sub(at) as f64 / 1e6;
+            if report.state == "alive" {
                 // A delayed heartbeat from the victim cleared the suspicion.
-                outcome.remove(&("silent".to_owned(), said.by));
+                outcome.remove(&("silent".to_owned(), report.by));
             } else {
-                outcome.entry((said.word, said.by)).or_insert(seconds);
+                outcome.entry((report.state, report.by)).or_insert(seconds);
             }
         }
         self.children[victim].kill()?;
@@ -137,7 +137,7 @@ impl Swarm {
         self.alive[victim].clear();
         self.children[victim] = self.spawn(victim)?;
         self.until_all_see_all()?;
-        Ok(Outcome(outcome.into_iter().map(|((word, _), at)| (word, at)).collect()))
+        Ok(Outcome(outcome.into_iter().map(|((state, _), at)| (state, at)).collect()))
     }
 
     /// Freezes the next member for `time`.
@@ -158,10 +158,10 @@ impl Swarm {
     /// Processes reports for `time` without injecting faults.
     pub fn rest(&mut self, time: Duration) {
         let end = Instant::now() + time;
-        while let Ok(Some(_)) = self.hear(end, None) {}
+        while let Ok(Some(_)) = self.receive(end, None) {}
     }
 
-    pub const fn wrong(&self) -> Wrong {
+    pub const fn wrong(&self) -> FalsePositives {
         self.wrong
     }
 
@@ -170,32 +170,35 @@ impl Swarm {
         let end = Instant::now() + STARTED_WITHIN;
         while self.alive.iter().any(|alive| alive.len() < others) {
             let known: Vec<usize> = self.alive.iter().map(BTreeSet::len).collect();
-            ensure!(self.hear(end, None)?.is_some(), "the members did not all see each other within {STARTED_WITHIN:?}: {known:?}");
+            ensure!(
+                self.receive(end, None)?.is_some(),
+                "the members did not all see each other within {STARTED_WITHIN:?}: {known:?}"
+            );
         }
         Ok(())
     }
 
     /// Receives the next report, or returns `None` at `end`.
-    fn hear(&mut self, end: Instant, victim: Option<usize>) -> Result<Option<Said>> {
-        let said = match self.said.recv_timeout(end.saturating_duration_since(Instant::now())) {
-            Ok(said) => said,
+    fn receive(&mut self, end: Instant, victim: Option<usize>) -> Result<Option<LivenessReport>> {
+        let report = match self.reports.recv_timeout(end.saturating_duration_since(Instant::now())) {
+            Ok(report) => report,
             Err(RecvTimeoutError::Timeout) => return Ok(None),
             Err(RecvTimeoutError::Disconnected) => bail!("all members have ended"),
         };
-        let about_victim = victim.is_some_and(|victim| said.about == name(victim) || said.by == victim);
-        if said.word == "alive" {
-            if said.about != name(said.by) {
-                self.alive[said.by].insert(said.about.clone());
+        let about_victim = victim.is_some_and(|victim| report.about == name(victim) || report.by == victim);
+        if report.state == "alive" {
+            if report.about != name(report.by) {
+                self.alive[report.by].insert(report.about.clone());
             }
         } else {
-            self.alive[said.by].remove(&said.about);
+            self.alive[report.by].remove(&report.about);
             if !about_victim {
-                eprintln!("{} wrongly reports {} as {}", name(said.by), said.about, said.word);
-                self.wrong.suspected += usize::from(said.word == "silent");
-                self.wrong.dead += usize::from(said.word == "dead");
+                eprintln!("{} wrongly reports {} as {}", name(report.by), report.about, report.state);
+                self.wrong.suspected += usize::from(report.state == "silent");
+                self.wrong.dead += usize::from(report.state == "dead");
             }
         }
-        Ok(Some(said))
+        Ok(Some(report))
     }
 
     fn spawn(&mut self, number: usize) -> Result<Child> {
@@ -227,13 +230,16 @@ impl Swarm {
         } else {
             self.seeds.push(address);
         }
-        let to_said = self.to_said.clone();
+        let report_sender = self.report_sender.clone();
         std::thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
                 let mut words = line.split(' ');
-                let (Some(word), Some(about), Some(at)) = (words.next(), words.next(), words.next()) else { continue };
+                let (Some(state), Some(about), Some(at)) = (words.next(), words.next(), words.next()) else { continue };
                 let at = at.parse().unwrap_or_default();
-                if to_said.send(Said { by: number, word: word.into(), about: about.into(), at }).is_err() {
+                if report_sender
+                    .send(LivenessReport { by: number, state: state.into(), about: about.into(), at })
+                    .is_err()
+                {
                     break;
                 }
             }
@@ -269,8 +275,8 @@ pub fn memberlist() -> Result<PathBuf, String> {
     let folder = std::env::temp_dir().join(format!("mtxfleet-memberlist-{}", std::process::id()));
     let run = |command: &mut Command| -> Result<(), String> {
         let done = command.output().map_err(|error| format!("{command:?}: {error}; install Go"))?;
-        let said = String::from_utf8_lossy(&done.stderr);
-        if done.status.success() { Ok(()) } else { Err(format!("{command:?}: {}", said.trim())) }
+        let stderr = String::from_utf8_lossy(&done.stderr);
+        if done.status.success() { Ok(()) } else { Err(format!("{command:?}: {}", stderr.trim())) }
     };
     std::fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
     for file in ["go.mod", "main.go"] {

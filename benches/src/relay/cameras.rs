@@ -18,7 +18,7 @@ const GOP: usize = 50;
 const KEYFRAME_FACTOR: usize = 6;
 /// The payload size in bytes. It is small enough that no server splits the packets.
 const PAYLOAD: usize = 1400;
-const REPORT_EVERY: usize = 5 * FRAMES_A_SECOND as usize;
+const REPORT_INTERVAL_FRAMES: usize = 5 * FRAMES_A_SECOND as usize;
 
 const SDP: &str = "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=camera\r\nc=IN IP4 0.0.0.0\r\nt=0 0\r\nm=video 0 RTP/AVP 96\r\n\
     a=rtpmap:96 H264/90000\r\na=fmtp:96 packetization-mode=1; profile-level-id=64000C; \
@@ -106,16 +106,16 @@ async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
     let random = uuid::Uuid::new_v4().as_u128();
     let (ssrc, mut sequence, mut timestamp) = (random as u32, (random >> 32) as u16, (random >> 64) as u32);
     let mut tick = tokio::time::interval(Duration::from_secs(1) / FRAMES_A_SECOND);
-    let (mut out, mut heard) = (Vec::new(), [0; 4096]);
+    let (mut out, mut input) = (Vec::new(), [0; 4096]);
     for number in 0_usize.. {
         tokio::select! {
             _ = tick.tick() => {}
-            read = socket.read(&mut heard) => match read? {
+            read = socket.read(&mut input) => match read? {
                 0 => return Ok(()),
                 read => {
                     // The requests are interleaved with RTCP reports.
-                    let said = String::from_utf8_lossy(&heard[..read]);
-                    for sequence in said.lines().filter(|line| line.starts_with("CSeq: ")) {
+                    let text = String::from_utf8_lossy(&input[..read]);
+                    for sequence in text.lines().filter(|line| line.starts_with("CSeq: ")) {
                         let answer = format!("RTSP/1.0 200 OK\r\n{sequence}\r\nSession: 1\r\n\r\n");
                         socket.write_all(answer.as_bytes()).await?;
                     }
@@ -124,7 +124,7 @@ async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
             },
         }
         out.clear();
-        if number % REPORT_EVERY == 0 {
+        if number % REPORT_INTERVAL_FRAMES == 0 {
             report(&mut out, ssrc, timestamp);
         }
         let frame = &gop[number % gop.len()];

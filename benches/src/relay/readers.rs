@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use mtxfleet_ai_client::Tls;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -18,7 +18,7 @@ use super::cameras::{BITRATE, read_message};
 
 /// An empty RTCP receiver report on the second channel. MediaMTX closes sessions that are idle for a minute.
 const REPORT: &[u8] = b"$\x01\x00\x08\x80\xc9\x00\x01\x00\x00\x00\x01";
-const REPORT_EVERY: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A group of readers. Dropping it closes their connections.
 pub struct Readers {
@@ -36,8 +36,8 @@ impl Readers {
         let (mut counts, mut tasks) = (Vec::new(), JoinSet::new());
         for number in 1..=streams {
             let stream = format!("cam{number}");
-            let door = Door::default();
-            let opened = open(server, &stream, &door);
+            let access = Access::default();
+            let opened = open(server, &stream, &access);
             let opened = tokio::time::timeout(Duration::from_secs(15), opened).await.context("no answer");
             let (socket, _) = opened.flatten().with_context(|| format!("{stream} at {server}"))?;
             let count = Arc::<AtomicU64>::default();
@@ -46,7 +46,7 @@ impl Readers {
         }
         // The server answers PLAY before the next keyframe, so wait for data too.
         let flows = async || counts.iter().all(|count| count.load(Relaxed) > 0).then_some(()).ok_or("not yet");
-        wait_for("every reader's first packet", PATIENCE, flows).await?;
+        wait_for("every reader's first packet", TIMEOUT, flows).await?;
         Ok(Self { counts, _tasks: tasks })
     }
 
@@ -79,8 +79,8 @@ impl Watching {
     ///
     /// # Errors
     /// Fails if the reader is refused or disconnected.
-    pub async fn start(server: SocketAddr, stream: &str, door: &Door) -> Result<Self> {
-        let (mut socket, mut buffer) = open(server, stream, door).await?;
+    pub async fn start(server: SocketAddr, stream: &str, access: &Access) -> Result<Self> {
+        let (mut socket, mut buffer) = open(server, stream, access).await?;
         if buffer.is_empty() {
             ensure!(socket.read_buf(&mut buffer).await? > 0, "closed before the first packet");
         }
@@ -96,10 +96,10 @@ impl Watching {
 
 /// The TLS settings and credentials that a reader connects with.
 #[derive(Default)]
-pub struct Door {
+pub struct Access {
     pub tls: Option<Tls>,
     /// User and password.
-    pub login: Option<(&'static str, &'static str)>,
+    pub credentials: Option<(&'static str, &'static str)>,
 }
 
 trait Connection: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -107,20 +107,20 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
 type Socket = Box<dyn Connection>;
 
 /// Opens a stream. Returns the socket and any bytes received after the PLAY response.
-async fn open(server: SocketAddr, stream: &str, door: &Door) -> Result<(Socket, Vec<u8>)> {
+async fn open(server: SocketAddr, stream: &str, access: &Access) -> Result<(Socket, Vec<u8>)> {
     let plain = TcpStream::connect(server).await?;
-    let mut socket: Socket = match &door.tls {
+    let mut socket: Socket = match &access.tls {
         Some(tls) => Box::new(tls.wrap(plain).await?),
         None => Box::new(plain),
     };
-    let scheme = if door.tls.is_some() { "rtsps" } else { "rtsp" };
-    let login = door.login.map(|(user, password)| {
+    let scheme = if access.tls.is_some() { "rtsps" } else { "rtsp" };
+    let credentials = access.credentials.map(|(user, password)| {
         let both = BASE64_STANDARD.encode(format!("{user}:{password}"));
         format!("\r\nAuthorization: Basic {both}")
     });
-    let login = login.unwrap_or_default();
+    let credentials = credentials.unwrap_or_default();
     let (mut buffer, url) = (Vec::new(), format!("{scheme}://{server}/{stream}"));
-    let accept = format!("Accept: application/sdp{login}");
+    let accept = format!("Accept: application/sdp{credentials}");
     let described = ask(&mut socket, &mut buffer, 1, "DESCRIBE", &url, &accept).await?;
     let length = header(&described, "content-length").and_then(|text| text.parse().ok()).unwrap_or(0);
     while buffer.len() < length {
@@ -130,10 +130,10 @@ async fn open(server: SocketAddr, stream: &str, door: &Door) -> Result<(Socket, 
     let control = sdp.lines().rev().find_map(|line| line.strip_prefix("a=control:")).context("no control")?;
     let base = header(&described, "content-base").unwrap_or_else(|| format!("{url}/"));
     let track = if control.starts_with("rtsp") { control.to_owned() } else { format!("{base}{control}") };
-    let transport = format!("Transport: RTP/AVP/TCP;unicast;interleaved=0-1{login}");
+    let transport = format!("Transport: RTP/AVP/TCP;unicast;interleaved=0-1{credentials}");
     let set_up = ask(&mut socket, &mut buffer, 2, "SETUP", &track, &transport).await?;
     let session = header(&set_up, "session").context("no session")?;
-    let session = format!("Session: {}{login}", session.split(';').next().unwrap_or_default());
+    let session = format!("Session: {}{credentials}", session.split(';').next().unwrap_or_default());
     ask(&mut socket, &mut buffer, 3, "PLAY", &base, &session).await?;
     Ok((socket, buffer))
 }
@@ -170,9 +170,9 @@ async fn drain(socket: Socket, count: Arc<AtomicU64>) {
         }
     };
     let report = async {
-        tokio::time::sleep(REPORT_EVERY).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
         while to.write_all(REPORT).await.is_ok() && to.flush().await.is_ok() {
-            tokio::time::sleep(REPORT_EVERY).await;
+            tokio::time::sleep(REPORT_INTERVAL).await;
         }
     };
     tokio::select! { () = read => {}, () = report => {} }

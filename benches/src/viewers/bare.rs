@@ -28,18 +28,18 @@ pub async fn writes(viewers: usize, lasts: Duration) -> Result<f64> {
         sockets.push(socket);
     }
     let writing = move || {
-        let (began, spent) = (Instant::now(), of_this_thread()?);
+        let (began, spent) = (Instant::now(), thread_cpu_time()?);
         for number in 1..=lasts.div_duration_f64(INTERVAL) as u32 {
             sockets.iter_mut().try_for_each(|socket| socket.write_all(&FRAME))?;
             std::thread::sleep((INTERVAL * number).saturating_sub(began.elapsed()));
         }
-        Ok(of_this_thread()?.saturating_sub(spent).div_duration_f64(began.elapsed()) * 100.0)
+        Ok(thread_cpu_time()?.saturating_sub(spent).div_duration_f64(began.elapsed()) * 100.0)
     };
     tokio::task::spawn_blocking(writing).await?
 }
 
 /// Returns this thread's CPU time.
-fn of_this_thread() -> Result<Duration> {
-    let figures = std::fs::read_to_string("/proc/thread-self/schedstat")?;
-    Ok(Duration::from_nanos(figures.split(' ').next().context("schedstat is empty")?.parse()?))
+fn thread_cpu_time() -> Result<Duration> {
+    let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
+    Ok(Duration::from_nanos(schedstat.split(' ').next().context("schedstat is empty")?.parse()?))
 }

@@ -14,15 +14,15 @@ use super::Neighbour;
 
 /// Redis must be unreachable for this many TTLs. Until then, a lease that this node does not know about may still be
 /// valid.
-const SILENT_TTLS: u32 = 2;
+const UNREACHABLE_TTLS: u32 = 2;
 
 /// The maximum number of members remembered. It is far above any real fleet size, and only prevents unbounded growth
 /// from corrupt data.
-const MEMBERS: usize = 10_000;
+const MAX_MEMBERS: usize = 10_000;
 
 /// The reason why this node may not grow the cluster while Redis is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotGrowing {
+pub enum GrowOnlyBlocker {
     #[error("this agent has not read the registry since it started, so it does not know the size of the fleet")]
     NeverReachedRedis,
     #[error("its view of Redis and of the other nodes may be stale and is being refreshed")]
@@ -45,7 +45,7 @@ pub(super) struct Quorum {
     /// The times of the first and the latest failed request since Redis last responded.
     silent: Option<(Mono, Mono)>,
     /// When gossip was last sampled.
-    looked: Mono,
+    sampled_at: Mono,
     /// Since when every sample has found a majority. One sample is not enough, because other nodes can still relay old
     /// heartbeats of a dead node.
     majority_since: Option<Mono>,
@@ -82,14 +82,14 @@ impl Quorum {
 
     /// Records the members that the registry lists as in service.
     pub(super) fn registered(&mut self, me: &NodeId, members: impl Iterator<Item = NodeId>) {
-        self.registered = Some(members.filter(|member| member != me).take(MEMBERS).collect());
+        self.registered = Some(members.filter(|member| member != me).take(MAX_MEMBERS).collect());
     }
 
-    pub(super) fn see(&mut self, now: Mono, ttl: Duration, role: Role, me: &NodeId, neighbours: &[Neighbour<'_>]) {
+    pub(super) fn observe(&mut self, now: Mono, ttl: Duration, role: Role, me: &NodeId, neighbours: &[Neighbour<'_>]) {
         // While Redis is reachable, the member list is rebuilt from the registry. Without Redis, unresponsive members
         // stay in the list. Otherwise the minority side of a partition would eventually see itself as a majority.
-        let looks_went_on = now.since(self.looked) <= ttl / 4;
-        self.looked = now;
+        let sampled_recently = now.since(self.sampled_at) <= ttl / 4;
+        self.sampled_at = now;
         if self.redis_answers(now, ttl) {
             self.known = self.registered.clone().unwrap_or_default();
         }
@@ -99,7 +99,7 @@ impl Quorum {
                 self.known.remove(neighbour.node);
                 continue;
             }
-            if self.known.len() < MEMBERS && !self.known.contains(neighbour.node) {
+            if self.known.len() < MAX_MEMBERS && !self.known.contains(neighbour.node) {
                 self.known.insert(neighbour.node.clone());
             }
             if !neighbour.alive {
@@ -122,7 +122,7 @@ impl Quorum {
             }
         }
         let is_majority = (self.alive + 1) * 2 > self.known.len() + 1;
-        self.majority_since = is_majority.then(|| self.majority_since.filter(|_| looks_went_on).unwrap_or(now));
+        self.majority_since = is_majority.then(|| self.majority_since.filter(|_| sampled_recently).unwrap_or(now));
     }
 
     /// Whether the registry lists other members in service and none of them is reachable.
@@ -139,28 +139,28 @@ impl Quorum {
     ///
     /// # Errors
     /// Returns the first condition that is not met.
-    pub(super) fn may_grow(&self, now: Mono, ttl: Duration, lease_lives: bool) -> Result<(), NotGrowing> {
+    pub(super) fn may_grow(&self, now: Mono, ttl: Duration, lease_lives: bool) -> Result<(), GrowOnlyBlocker> {
         if !self.knows_the_fleet() {
-            return Err(NotGrowing::NeverReachedRedis);
+            return Err(GrowOnlyBlocker::NeverReachedRedis);
         }
-        let Some((since, last)) = self.silent else { return Err(NotGrowing::NotKnown) };
+        let Some((since, last)) = self.silent else { return Err(GrowOnlyBlocker::NotKnown) };
         let silent = now.since(since);
-        if lease_lives || silent < ttl * SILENT_TTLS {
-            return Err(NotGrowing::LeaseMayLive(silent));
+        if lease_lives || silent < ttl * UNREACHABLE_TTLS {
+            return Err(GrowOnlyBlocker::LeaseMayLive(silent));
         }
         if let Some(other) = &self.reaches_redis {
-            return Err(NotGrowing::AnotherReachesRedis(other.clone()));
+            return Err(GrowOnlyBlocker::AnotherReachesRedis(other.clone()));
         }
         let Some(majority_since) = self.majority_since else {
-            return Err(NotGrowing::NoMajority { alive: self.alive + 1, known: self.known.len() + 1 });
+            return Err(GrowOnlyBlocker::NoMajority { alive: self.alive + 1, known: self.known.len() + 1 });
         };
         // A process that was paused must take fresh samples before it trusts its earlier observations.
-        let asked_just_now = now.since(last) <= ttl / 2 && now.since(self.looked) <= ttl / 4;
+        let asked_just_now = now.since(last) <= ttl / 2 && now.since(self.sampled_at) <= ttl / 4;
         if !asked_just_now || now.since(majority_since) < ttl / 2 {
-            return Err(NotGrowing::NotKnown);
+            return Err(GrowOnlyBlocker::NotKnown);
         }
         match &self.before_me {
-            Some(first) => Err(NotGrowing::NotTheFirst(first.clone())),
+            Some(first) => Err(GrowOnlyBlocker::NotTheFirst(first.clone())),
             None => Ok(()),
         }
     }

@@ -19,18 +19,18 @@ struct Field {
     name: &'static str,
     low: u8,
     high: u8,
-    words: &'static [&'static str],
+    names: &'static [&'static str],
 }
 
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 const FIELDS: [Field; 5] = [
-    Field { name: "minute", low: 0, high: 59, words: &[] },
-    Field { name: "hour", low: 0, high: 23, words: &[] },
-    Field { name: "day of the month", low: 1, high: 31, words: &[] },
-    Field { name: "month", low: 1, high: 12, words: &MONTHS },
+    Field { name: "minute", low: 0, high: 59, names: &[] },
+    Field { name: "hour", low: 0, high: 23, names: &[] },
+    Field { name: "day of the month", low: 1, high: 31, names: &[] },
+    Field { name: "month", low: 1, high: 12, names: &MONTHS },
     // Both 0 and 7 mean Sunday.
-    Field { name: "day of the week", low: 0, high: 7, words: &WEEKDAYS },
+    Field { name: "day of the week", low: 0, high: 7, names: &WEEKDAYS },
 ];
 
 /// A parsed cron expression. Each field is a bit set of the values that it matches.
@@ -116,7 +116,7 @@ impl Field {
     }
 
     fn value(&self, text: &str) -> Option<u8> {
-        let word = self.words.iter().position(|word| word.eq_ignore_ascii_case(text));
+        let word = self.names.iter().position(|word| word.eq_ignore_ascii_case(text));
         let value = match word {
             Some(at) => u8::try_from(at).ok()? + self.low,
             None => text.parse().ok()?,
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_values_ranges_steps_and_lists() {
+    fn fields_accept_values_ranges_steps_and_lists() {
         assert_eq!(times("5 7 * * *"), [(7, 5)]);
         assert_eq!(times("*/20 7 * * *"), [(7, 0), (7, 20), (7, 40)]);
         assert_eq!(times("0 8-18/5,23 * * *"), [(8, 0), (13, 0), (18, 0), (23, 0)]);
@@ -145,17 +145,20 @@ mod tests {
     }
 
     #[test]
-    fn days_are_those_of_the_month_and_of_the_week_and_either_where_both_are_given() {
+    fn either_day_field_matches_when_both_are_restricted() {
         let on = |text: &str, month, day, weekday| Cron::read(text).expect(text).on_day(month, day, weekday);
         assert!(on("0 0 * * mon-fri", 3, 9, 1) && !on("0 0 * * mon-fri", 3, 8, 0));
         assert!(on("0 0 * * 7", 3, 8, 0) && on("0 0 * * SUN", 3, 8, 0) && on("0 0 * * 5-7", 3, 8, 0));
         assert!(on("0 0 1 jan,Dec *", 12, 1, 2) && !on("0 0 1 jan,dec *", 11, 1, 2));
         assert!(on("0 0 13 * fri", 3, 13, 1) && on("0 0 13 * fri", 3, 6, 5) && !on("0 0 13 * fri", 3, 7, 6));
-        assert!(!on("0 0 */2 * fri", 3, 13, 1), "a field that starts with a star is unrestricted, so both fields must match");
+        assert!(
+            !on("0 0 */2 * fri", 3, 13, 1),
+            "a field that starts with a star is unrestricted, so both fields must match"
+        );
     }
 
     #[test]
-    fn what_is_no_expression_is_refused() {
+    fn invalid_expressions_are_rejected() {
         for wrong in [
             "",
             "* * * *",

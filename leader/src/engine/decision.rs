@@ -133,5 +133,5 @@ pub struct Decision {
     /// The reasons for the decision. The deciding reason comes first.
     pub reasons: Vec<Reason>,
     /// The time until more nodes will be launched, if the load stays the same.
-    pub agrees_in: Option<Duration>,
+    pub grows_in: Option<Duration>,
 }

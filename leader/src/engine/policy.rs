@@ -126,7 +126,10 @@ impl Policy {
         }
         for rule in &self.metrics {
             if !(rule.per_node.is_finite() && rule.per_node > 0.0) {
-                refuse("per_node", format!("the capacity for {} must be greater than 0, but is {}", rule.metric, rule.per_node));
+                refuse(
+                    "per_node",
+                    format!("the capacity for {} must be greater than 0, but is {}", rule.metric, rule.per_node),
+                );
             }
         }
         for (key, value, range) in [

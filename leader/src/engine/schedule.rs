@@ -13,7 +13,7 @@ use super::cron::Cron;
 use super::{Policy, PolicyError};
 
 /// The maximum duration of one occurrence of a schedule.
-const LONGEST: Duration = Duration::from_secs(31 * 86_400);
+const MAX_DURATION: Duration = Duration::from_secs(31 * 86_400);
 
 /// A schedule as written in the configuration.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -38,7 +38,7 @@ pub struct Schedule {
 
 /// A policy's limits at one moment, after applying the active schedules.
 #[derive(Debug, Clone, PartialEq)]
-pub struct InForce {
+pub struct EffectiveLimits {
     pub min: u32,
     pub max: u32,
     pub spare: f64,
@@ -64,14 +64,18 @@ impl Timetable {
             let cron = Cron::read(&schedule.cron).map_err(|error| refuse(format!("cron: {error}")));
             let zone = TimeZoneDatabase::bundled().get(&schedule.time_zone).map_err(|_| {
                 let given = &schedule.time_zone;
-                refuse(format!("time_zone: {given:?} is unknown; use an IANA name such as \"Europe/Berlin\" or \"UTC\""));
+                refuse(format!(
+                    "time_zone: {given:?} is unknown; use an IANA name such as \"Europe/Berlin\" or \"UTC\""
+                ));
             });
-            if schedule.lasts < Duration::from_secs(60) || schedule.lasts > LONGEST {
+            if schedule.lasts < Duration::from_secs(60) || schedule.lasts > MAX_DURATION {
                 refuse("lasts: must be between 1m and 31d".to_owned());
             }
             let (min, max) = (schedule.min.unwrap_or(policy.min), schedule.max.unwrap_or(policy.max));
             if min == 0 || min > max {
-                refuse(format!("the range from {min} to {max} nodes is invalid; min must be at least 1 and no greater than max"));
+                refuse(format!(
+                    "the range from {min} to {max} nodes is invalid; min must be at least 1 and no greater than max"
+                ));
             }
             if schedule.spare.is_some_and(|spare| !super::policy::SPARE.contains(&spare)) {
                 refuse("spare: must be a number of nodes from -100 to 10000".to_owned());
@@ -91,21 +95,21 @@ impl Timetable {
     }
 
     /// Returns the policy's limits, overridden by the schedules that are active at `wall`.
-    pub(crate) fn in_force(&self, policy: &Policy, wall: UnixMillis) -> InForce {
-        let holding: Vec<&Schedule> = self
+    pub(crate) fn effective_limits(&self, policy: &Policy, wall: UnixMillis) -> EffectiveLimits {
+        let active: Vec<&Schedule> = self
             .0
             .iter()
-            .filter(|(rule, cron, zone)| holds(cron, zone, rule.lasts, wall))
+            .filter(|(rule, cron, zone)| is_active(cron, zone, rule.lasts, wall))
             .map(|(rule, ..)| rule)
             .collect();
-        let min = holding.iter().filter_map(|rule| rule.min).max().unwrap_or(policy.min);
-        InForce {
+        let min = active.iter().filter_map(|rule| rule.min).max().unwrap_or(policy.min);
+        EffectiveLimits {
             min,
             // One schedule's minimum takes precedence over another schedule's lower maximum.
-            max: holding.iter().filter_map(|rule| rule.max).max().unwrap_or(policy.max).max(min),
-            spare: holding.iter().filter_map(|rule| rule.spare).reduce(f64::max).unwrap_or(policy.spare),
-            inhibited_by: holding.iter().find(|rule| rule.inhibit_scale_down).map(|rule| rule.name.clone()),
-            schedules: holding.iter().map(|rule| rule.name.clone()).collect(),
+            max: active.iter().filter_map(|rule| rule.max).max().unwrap_or(policy.max).max(min),
+            spare: active.iter().filter_map(|rule| rule.spare).reduce(f64::max).unwrap_or(policy.spare),
+            inhibited_by: active.iter().find(|rule| rule.inhibit_scale_down).map(|rule| rule.name.clone()),
+            schedules: active.iter().map(|rule| rule.name.clone()).collect(),
         }
     }
 }
@@ -114,18 +118,18 @@ impl Timetable {
 ///
 /// If a daylight saving change skips the start time, the start is delayed by the length of the gap. If the start time
 /// occurs twice, only the first occurrence counts.
-fn holds(cron: &Cron, zone: &TimeZone, lasts: Duration, wall: UnixMillis) -> bool {
+fn is_active(cron: &Cron, zone: &TimeZone, lasts: Duration, wall: UnixMillis) -> bool {
     let Some(now) = i64::try_from(wall.0).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()) else {
         return false;
     };
     let days_back = std::iter::successors(Some(zone.to_datetime(now).date()), |day| day.yesterday().ok());
     let mut days = days_back.take(lasts.as_secs() as usize / 86_400 + 2);
-    let last = days.find_map(|day| last_beginning(cron, zone, day, now));
+    let last = days.find_map(|day| last_start(cron, zone, day, now));
     last.is_some_and(|last| now.duration_since(last).unsigned_abs() < lasts)
 }
 
 /// Returns the latest start on `date` that is not after `now`.
-fn last_beginning(cron: &Cron, zone: &TimeZone, date: Date, now: Timestamp) -> Option<Timestamp> {
+fn last_start(cron: &Cron, zone: &TimeZone, date: Date, now: Timestamp) -> Option<Timestamp> {
     let weekday = date.weekday().to_sunday_zero_offset();
     if !cron.on_day(date.month().unsigned_abs(), date.day().unsigned_abs(), weekday.unsigned_abs()) {
         return None;
@@ -159,13 +163,13 @@ mod tests {
         }
     }
 
-    fn in_force(schedules: &[Schedule], moment: &str) -> InForce {
+    fn effective_limits(schedules: &[Schedule], moment: &str) -> EffectiveLimits {
         let policy = Policy { schedules: schedules.to_vec(), ..distribution_orchestrator::policy() };
-        Timetable::new(&policy).expect("valid schedules").in_force(&policy, at(moment))
+        Timetable::new(&policy).expect("valid schedules").effective_limits(&policy, at(moment))
     }
 
     #[test]
-    fn a_schedule_holds_from_its_beginning_in_its_own_zone_across_midnight() {
+    fn schedule_uses_its_time_zone_and_spans_midnight() {
         // Berlin is an hour ahead of UTC in winter, two in summer. 2026-01-09 is a Friday.
         for (moment, min) in [
             ("2026-01-09T17:29:59Z", 2),
@@ -176,14 +180,14 @@ mod tests {
             ("2026-07-10T16:30:00Z", 8),
             ("2026-07-10T16:29:00Z", 2),
         ] {
-            let found = in_force(&[evening()], moment);
+            let found = effective_limits(&[evening()], moment);
             assert_eq!(found.min, min, "{moment}");
             assert_eq!(found.inhibited_by.as_deref(), (min == 8).then_some("evening"), "{moment}");
         }
     }
 
     #[test]
-    fn of_several_schedules_the_most_nodes_win_and_a_least_beats_a_most() {
+    fn largest_limits_win_and_min_overrides_max() {
         let always = |name: &str| Schedule {
             name: name.into(),
             cron: "0 0 * * *".into(),
@@ -193,16 +197,16 @@ mod tests {
         };
         let night = Schedule { min: Some(1), max: Some(4), ..always("night") };
         let event = Schedule { min: Some(9), spare: Some(3.0), ..always("event") };
-        let found = in_force(&[night.clone(), event], "2026-01-09T12:00:00Z");
+        let found = effective_limits(&[night.clone(), event], "2026-01-09T12:00:00Z");
         assert_eq!((found.min, found.max, found.spare), (9, 9, 3.0));
         assert_eq!(found.schedules, ["night", "event"]);
         assert_eq!(found.inhibited_by, None);
-        let found = in_force(&[night], "2026-01-09T12:00:00Z");
+        let found = effective_limits(&[night], "2026-01-09T12:00:00Z");
         assert_eq!((found.min, found.max), (1, 4));
     }
 
     #[test]
-    fn clocks_that_change_skip_no_beginning_and_double_none() {
+    fn daylight_saving_neither_skips_nor_repeats_a_start() {
         let night = |cron: &str, minutes: u64| Schedule {
             cron: cron.into(),
             lasts: Duration::from_secs(minutes * 60),
@@ -210,19 +214,19 @@ mod tests {
         };
         // 2026-03-29: 02:00 to 03:00 does not exist in Berlin; 02:30 is 03:30 summer time, 01:30 UTC.
         let spring = [night("30 2 * * *", 10)];
-        assert_eq!(in_force(&spring, "2026-03-29T01:35:00Z").min, 8);
-        assert_eq!(in_force(&spring, "2026-03-29T00:35:00Z").min, 2);
+        assert_eq!(effective_limits(&spring, "2026-03-29T01:35:00Z").min, 8);
+        assert_eq!(effective_limits(&spring, "2026-03-29T00:35:00Z").min, 2);
         // 2026-10-25: 02:30 comes at 00:30 and at 01:30 UTC; the first counts.
-        assert_eq!(in_force(&spring, "2026-10-25T00:35:00Z").min, 8);
-        assert_eq!(in_force(&spring, "2026-10-25T01:35:00Z").min, 2);
+        assert_eq!(effective_limits(&spring, "2026-10-25T00:35:00Z").min, 8);
+        assert_eq!(effective_limits(&spring, "2026-10-25T01:35:00Z").min, 2);
         // A schedule that starts rarely and lasts for many days.
         let monthly = [night("0 0 1 * *", 20 * 24 * 60)];
-        assert_eq!(in_force(&monthly, "2026-01-20T12:00:00Z").min, 8);
-        assert_eq!(in_force(&monthly, "2026-01-25T12:00:00Z").min, 2);
+        assert_eq!(effective_limits(&monthly, "2026-01-20T12:00:00Z").min, 8);
+        assert_eq!(effective_limits(&monthly, "2026-01-25T12:00:00Z").min, 2);
     }
 
     #[test]
-    fn wrong_schedules_are_refused_each_with_what_to_write() {
+    fn invalid_schedules_report_every_error() {
         let policy = Policy {
             schedules: vec![
                 Schedule { cron: "61 * * * *".into(), ..evening() },

@@ -48,12 +48,12 @@ pub struct NodeView {
 impl NodeView {
     /// Returns the node's value for `metric`. Negative and non-finite values count as missing.
     fn load(&self, metric: Metric) -> Option<f64> {
-        self.loads.get(&metric).copied().filter(|figure| figure.is_finite() && *figure >= 0.0)
+        self.loads.get(&metric).copied().filter(|value| value.is_finite() && *value >= 0.0)
     }
 
     /// Returns the number of readers or cameras that a drain would have to move.
     pub fn to_move(&self) -> Option<u32> {
-        [Metric::Readers, Metric::Cameras].into_iter().find_map(|metric| self.load(metric)).map(|figure| figure as u32)
+        [Metric::Readers, Metric::Cameras].into_iter().find_map(|metric| self.load(metric)).map(|value| value as u32)
     }
 }
 
@@ -67,7 +67,7 @@ pub struct Load {
     pub missing: u32,
     /// The part of `known` that unresponsive nodes last reported. Their readers may already be counted on other nodes,
     /// so this load does not cause growth. It does prevent shrinking.
-    pub doubtful: f64,
+    pub uncertain: f64,
     /// The part of `known` that is on draining nodes.
     pub draining: f64,
 }
@@ -83,7 +83,7 @@ pub struct Snapshot {
     pub unhealthy: u32,
     /// The number of nodes that became unhealthy only recently. They still count towards the size, and their load is
     /// unknown.
-    pub doubted: u32,
+    pub recently_unhealthy: u32,
     /// The total load for each metric of the policy. It includes the load of draining nodes, because other nodes must
     /// take it over.
     pub loads: BTreeMap<Metric, Load>,
@@ -116,11 +116,11 @@ impl Snapshot {
             }
             for (metric, load) in &mut counted.loads {
                 match node.load(*metric) {
-                    Some(figure) => {
-                        load.known += figure;
+                    Some(value) => {
+                        load.known += value;
                         match node.condition {
-                            _ if node.silent => load.doubtful += figure,
-                            Condition::Draining { .. } => load.draining += figure,
+                            _ if node.silent => load.uncertain += value,
+                            Condition::Draining { .. } => load.draining += value,
                             _ => {}
                         }
                     }
@@ -136,6 +136,6 @@ impl Snapshot {
 
     /// Returns the number of nodes that are serving, launching, or expected to recover shortly.
     pub fn size(&self) -> u32 {
-        self.serving + self.launching + self.doubted
+        self.serving + self.launching + self.recently_unhealthy
     }
 }

@@ -8,7 +8,7 @@ use mtxfleet_wire::{Mono, NodeId, Role, RunId, Token, UnixMillis};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{Manner, Orchestrator, Steered, distribution_orchestrator, ingestion_orchestrator};
+use crate::{Evaluation, Orchestrator, PlanMode, distribution_orchestrator, ingestion_orchestrator};
 
 const PACE: Duration = Duration::from_secs(5);
 
@@ -34,7 +34,7 @@ fn seen(serving: u32, readers: f64) -> Snapshot {
 }
 
 /// Passes `snapshot` to the engine `times` times and returns the last decision.
-fn look(engine: &mut Engine, from: &mut u32, times: u32, snapshot: &Snapshot) -> Decision {
+fn feed(engine: &mut Engine, from: &mut u32, times: u32, snapshot: &Snapshot) -> Decision {
     let mut decide = || {
         *from += 1;
         engine.decide(Mono(PACE * *from), snapshot)
@@ -66,14 +66,14 @@ fn script(policy: Policy, steps: &[(u32, Snapshot)]) -> String {
     let mut engine = Engine::new(policy).expect("good");
     let (mut at, mut out) = (0, String::from("\n"));
     for (times, snapshot) in steps {
-        let decision = look(&mut engine, &mut at, *times, snapshot);
+        let decision = feed(&mut engine, &mut at, *times, snapshot);
         writeln!(out, "{:>4} s  {decision}", (PACE * at).as_secs()).expect("text");
     }
     out
 }
 
 #[test]
-fn golden_growth_waits_for_its_short_window_and_shrinking_for_its_long_one() {
+fn golden_growth_and_shrinking_wait_for_their_windows() {
     let mut launching = seen(3, 450.0);
     launching.launching = 2;
     let mut draining = seen(4, 250.0);
@@ -107,7 +107,7 @@ fn golden_growth_waits_for_its_short_window_and_shrinking_for_its_long_one() {
 }
 
 #[test]
-fn golden_what_is_missing_holds_and_is_never_zero() {
+fn golden_missing_metrics_prevent_shrinking() {
     let silent = |serving, known, missing| Snapshot {
         loads: [(Metric::Readers, Load { known, missing, ..Load::default() })].into(),
         ..seen(serving, 0.0)
@@ -126,13 +126,13 @@ fn golden_what_is_missing_holds_and_is_never_zero() {
 }
 
 #[test]
-fn a_reason_of_a_later_version_spoils_no_plan() {
+fn unknown_reason_from_a_newer_version_is_accepted() {
     let read = serde_json::from_str(r#"{"is":"of_a_later_version","nodes":1}"#);
     assert_eq!(read.ok(), Some(Reason::Unknown));
 }
 
 #[test]
-fn one_look_that_fails_does_not_begin_the_window_anew() {
+fn one_missing_sample_does_not_restart_the_window() {
     let blink = Snapshot {
         loads: [(Metric::Readers, Load { known: 100.0, missing: 1, ..Load::default() })].into(),
         ..seen(4, 0.0)
@@ -147,7 +147,7 @@ fn one_look_that_fails_does_not_begin_the_window_anew() {
 }
 
 #[test]
-fn golden_cpu_grows_by_a_fifth_and_never_speaks_for_fewer() {
+fn golden_high_cpu_adds_20_percent_and_blocks_shrinking() {
     let policy = Policy { cpu_limit: Some(0.8), ..plain() };
     let with_cpu = |serving, readers, cpu| Snapshot { cpu, ..seen(serving, readers) };
     let mut launched = with_cpu(10, 1000.0, Some(0.9));
@@ -175,7 +175,7 @@ fn golden_cpu_grows_by_a_fifth_and_never_speaks_for_fewer() {
 }
 
 #[test]
-fn golden_a_schedule_keeps_what_is_there_and_raises_the_least_before_any_load() {
+fn golden_schedule_raises_the_minimum_and_blocks_shrinking() {
     let hour = |hours: u64| UnixMillis(hours * 3_600_000);
     let match_day = Schedule {
         name: "match day".into(),
@@ -210,7 +210,7 @@ fn golden_a_schedule_keeps_what_is_there_and_raises_the_least_before_any_load() 
 }
 
 #[test]
-fn growth_that_will_come_within_the_lead_is_provided_for() {
+fn forecast_covers_growth_within_the_lead_time() {
     let mut policy = plain();
     policy.lead.gain = 1.0;
     let mut engine = Engine::new(policy).expect("good");
@@ -233,7 +233,7 @@ fn seconds(engine: &mut Engine, from: u32, count: u32, readers: impl Fn(f64) -> 
 }
 
 #[test]
-fn readers_who_are_cut_and_come_back_are_no_growth() {
+fn reconnecting_readers_do_not_count_as_growth() {
     let mut policy = distribution_orchestrator::policy();
     policy.metrics.retain(|rule| rule.metric == Metric::Readers);
     policy.cpu_limit = None;
@@ -248,7 +248,7 @@ fn readers_who_are_cut_and_come_back_are_no_growth() {
 }
 
 #[test]
-fn workers_who_read_at_two_nodes_for_a_moment_are_no_growth_and_a_ramp_is() {
+fn ramp_counts_as_growth_but_a_handover_spike_does_not() {
     let mut policy = distribution_orchestrator::policy();
     policy.metrics.retain(|rule| rule.metric == Metric::Readers);
     policy.cpu_limit = None;
@@ -265,7 +265,7 @@ fn workers_who_read_at_two_nodes_for_a_moment_are_no_growth_and_a_ramp_is() {
 }
 
 #[test]
-fn players_who_move_from_a_draining_node_bring_it_not_back_and_newcomers_do() {
+fn new_viewers_cancel_a_drain_but_moving_viewers_do_not() {
     let wanted = |newcomers: f64| {
         let mut engine = Engine::new(Policy { up_window: Duration::from_secs(2), ..plain() }).expect("good");
         seconds(&mut engine, 0, 60, |_| 300.0);
@@ -286,7 +286,7 @@ fn players_who_move_from_a_draining_node_bring_it_not_back_and_newcomers_do() {
 }
 
 #[test]
-fn load_that_grew_before_a_drain_is_not_taken_to_have_moved() {
+fn load_added_before_a_drain_is_not_counted_as_moved() {
     let mut engine = Engine::new(plain()).expect("good");
     seconds(&mut engine, 0, 60, |at| 100.0 + 3.0 * at);
     let load = Load { known: 300.0, draining: 100.0, ..Load::default() };
@@ -295,47 +295,47 @@ fn load_that_grew_before_a_drain_is_not_taken_to_have_moved() {
 }
 
 #[test]
-fn what_a_silent_node_said_last_lets_nothing_grow_and_nothing_shrink() {
+fn last_load_of_an_unresponsive_node_causes_no_scaling() {
     let mut engine = Engine::new(plain()).expect("good");
     let mut at = 0;
     let doubt = |serving, known| {
-        let loads = [(Metric::Readers, Load { known, doubtful: 100.0, ..Load::default() })].into();
-        Snapshot { doubted: 1, loads, ..seen(serving, 0.0) }
+        let loads = [(Metric::Readers, Load { known, uncertain: 100.0, ..Load::default() })].into();
+        Snapshot { recently_unhealthy: 1, loads, ..seen(serving, 0.0) }
     };
     // The unresponsive node's 100 readers have reconnected to other nodes.
-    let crash = look(&mut engine, &mut at, 4, &doubt(3, 500.0));
+    let crash = feed(&mut engine, &mut at, 4, &doubt(3, 500.0));
     assert_eq!((crash.wanted, crash.outcome), (4, Outcome::Nothing), "{crash}");
     // The readers are still on the unresponsive node.
-    let silent = look(&mut engine, &mut at, 30, &doubt(4, 500.0));
+    let silent = feed(&mut engine, &mut at, 30, &doubt(4, 500.0));
     assert_eq!(silent.outcome, Outcome::Nothing, "{silent}");
 }
 
 #[test]
-fn a_dip_of_the_processors_takes_no_node_away() {
+fn brief_cpu_dip_does_not_remove_a_node() {
     let mut engine = Engine::new(Policy { cpu_limit: Some(0.8), ..plain() }).expect("good");
     let busy = |cpu| Snapshot { cpu: Some(cpu), ..seen(5, 100.0) };
     let mut at = 0;
-    let high = look(&mut engine, &mut at, 40, &busy(0.66));
+    let high = feed(&mut engine, &mut at, 40, &busy(0.66));
     assert!(matches!(high.reasons[0], Reason::CpuAfterShrink { .. }), "{high}");
-    let dip = look(&mut engine, &mut at, 1, &busy(0.5));
+    let dip = feed(&mut engine, &mut at, 1, &busy(0.5));
     assert_eq!(dip.outcome, Outcome::Nothing, "{dip}");
-    let idle = look(&mut engine, &mut at, 40, &busy(0.5));
+    let idle = feed(&mut engine, &mut at, 40, &busy(0.5));
     assert_eq!(idle.outcome, Outcome::Shrink { drain: 1 }, "{idle}");
 }
 
 #[test]
-fn a_frozen_orchestrator_begins_its_windows_anew() {
+fn paused_orchestrator_restarts_its_windows() {
     let (mut engine, mut at) = (Engine::new(plain()).expect("good"), 0);
-    let before = look(&mut engine, &mut at, 12, &seen(5, 100.0));
+    let before = feed(&mut engine, &mut at, 12, &seen(5, 100.0));
     assert_eq!(before.outcome, Outcome::Nothing);
     at += 6;
-    let after = look(&mut engine, &mut at, 12, &seen(5, 100.0));
+    let after = feed(&mut engine, &mut at, 12, &seen(5, 100.0));
     assert_eq!(after.outcome, Outcome::Nothing, "{after}");
-    assert_eq!(look(&mut engine, &mut at, 1, &seen(5, 100.0)).outcome, Outcome::Shrink { drain: 1 });
+    assert_eq!(feed(&mut engine, &mut at, 1, &seen(5, 100.0)).outcome, Outcome::Shrink { drain: 1 });
 }
 
 #[test]
-fn a_wrong_policy_is_refused_with_all_of_its_errors() {
+fn invalid_policy_reports_all_errors() {
     let mut policy = plain();
     (policy.min, policy.max, policy.headroom, policy.shrink_step) = (5, 4, f64::NAN, 0);
     let errors = Engine::new(policy).expect_err("refused");
@@ -344,12 +344,20 @@ fn a_wrong_policy_is_refused_with_all_of_its_errors() {
 }
 
 #[test]
-fn a_spare_below_zero_holds_on_the_way_down_as_on_the_way_up() {
+fn negative_spare_applies_to_growing_and_shrinking() {
     let (mut engine, mut at) = (Engine::new(Policy { spare: -0.5, ..plain() }).expect("good"), 0);
-    let grown = look(&mut engine, &mut at, 13, &seen(3, 340.0));
-    assert_eq!((grown.wanted, grown.outcome), (3, Outcome::Nothing), "a fourth node would be less than half busy: {grown}");
-    let shrunk = look(&mut engine, &mut at, 13, &seen(4, 340.0));
-    assert_eq!((shrunk.wanted, shrunk.outcome), (3, Outcome::Shrink { drain: 1 }), "the fourth node is less than half busy: {shrunk}");
+    let grown = feed(&mut engine, &mut at, 13, &seen(3, 340.0));
+    assert_eq!(
+        (grown.wanted, grown.outcome),
+        (3, Outcome::Nothing),
+        "a fourth node would be less than half busy: {grown}"
+    );
+    let shrunk = feed(&mut engine, &mut at, 13, &seen(4, 340.0));
+    assert_eq!(
+        (shrunk.wanted, shrunk.outcome),
+        (3, Outcome::Shrink { drain: 1 }),
+        "the fourth node is less than half busy: {shrunk}"
+    );
 }
 
 /// A simulated node that follows the plans after a delay.
@@ -381,8 +389,8 @@ fn simulated(number: u32, ready: bool) -> Simulated {
 enum Turn {
     Load(f64),
     Silent(usize),
-    Sick(usize),
-    Well,
+    Unhealthy(usize),
+    Recover,
     NewEpoch,
     Pass(u32),
 }
@@ -391,8 +399,8 @@ fn turns() -> impl Strategy<Value = Vec<Turn>> {
     let turn = prop_oneof![
         3 => (0.0..2500.0_f64).prop_map(Turn::Load),
         1 => (0..20_usize).prop_map(Turn::Silent),
-        1 => (0..20_usize).prop_map(Turn::Sick),
-        2 => Just(Turn::Well),
+        1 => (0..20_usize).prop_map(Turn::Unhealthy),
+        2 => Just(Turn::Recover),
         1 => Just(Turn::NewEpoch),
         4 => (1..60_u32).prop_map(Turn::Pass),
     ];
@@ -401,26 +409,26 @@ fn turns() -> impl Strategy<Value = Vec<Turn>> {
 
 /// Advances the cluster by one step of its plan, and launches the missing nodes as [`crate::scaler`] would. `next`
 /// numbers the new nodes.
-fn follow(nodes: &mut Vec<Simulated>, steering: &Orchestrator, next: &mut u32) {
-    let Some(plan) = steering.plan() else { return };
+fn follow(nodes: &mut Vec<Simulated>, orchestrator: &Orchestrator, next: &mut u32) {
+    let Some(plan) = orchestrator.plan() else { return };
     let mut coming = 0;
     for node in nodes.iter_mut() {
-        let told = plan.drains.contains_key(&node.view.node);
+        let planned = plan.drains.contains_key(&node.view.node);
         match node.view.condition {
             Condition::Launching if node.left == 0 => node.view.condition = Condition::Serving,
             Condition::Launching => node.left -= 1,
-            Condition::Serving if told => {
+            Condition::Serving if planned => {
                 (node.view.condition, node.left) = (Condition::Draining { cancellable: true }, 8);
             }
-            Condition::Draining { cancellable: true } if !told => node.view.condition = Condition::Serving,
+            Condition::Draining { cancellable: true } if !planned => node.view.condition = Condition::Serving,
             Condition::Draining { .. } => {
                 node.left = node.left.saturating_sub(1);
                 node.view.condition = Condition::Draining { cancellable: node.left > 2 };
             }
-            Condition::Unhealthy if told => node.left = node.left.saturating_sub(1),
+            Condition::Unhealthy if planned => node.left = node.left.saturating_sub(1),
             _ => {}
         }
-        coming += u32::from(!told && steering.counts(&node.view.node));
+        coming += u32::from(!planned && orchestrator.counts(&node.view.node));
     }
     nodes.retain(|node| {
         let over = plan.drains.contains_key(&node.view.node) && node.left == 0;
@@ -436,7 +444,7 @@ fn follow(nodes: &mut Vec<Simulated>, steering: &Orchestrator, next: &mut u32) {
 /// checker on every plan.
 fn play(turns: Vec<Turn>) -> Result<(), TestCaseError> {
     let policy = plain();
-    let mut steering = Orchestrator::new(Role::Distribution, policy.clone()).expect("good");
+    let mut orchestrator = Orchestrator::new(Role::Distribution, policy.clone()).expect("good");
     let mut nodes: Vec<Simulated> = (1..=4).map(|number| simulated(number, true)).collect();
     let (mut next, mut load, mut silent, mut epoch, mut at) = (4, 200.0, BTreeMap::new(), 1, 0_u32);
     for turn in turns {
@@ -446,13 +454,13 @@ fn play(turns: Vec<Turn>) -> Result<(), TestCaseError> {
             Turn::Silent(which) => {
                 silent.insert(which, ());
             }
-            Turn::Sick(which) => {
+            Turn::Unhealthy(which) => {
                 let serving = |node: &&mut Simulated| node.view.condition == Condition::Serving;
                 if let Some(node) = nodes.get_mut(which).filter(serving) {
                     (node.view.condition, node.left) = (Condition::Unhealthy, 8);
                 }
             }
-            Turn::Well => {
+            Turn::Recover => {
                 silent.clear();
                 for node in nodes.iter_mut().filter(|node| node.view.condition == Condition::Unhealthy) {
                     node.view.condition = Condition::Serving;
@@ -460,13 +468,13 @@ fn play(turns: Vec<Turn>) -> Result<(), TestCaseError> {
             }
             Turn::NewEpoch => {
                 epoch += 1;
-                let last = steering.plan().cloned();
-                steering = Orchestrator::new(Role::Distribution, policy.clone()).expect("good");
+                let last = orchestrator.plan().cloned();
+                orchestrator = Orchestrator::new(Role::Distribution, policy.clone()).expect("good");
                 if let Some(plan) = last {
-                    steering.adopt(plan);
+                    orchestrator.adopt(plan);
                 }
             }
-            Turn::Pass(looks) => passes = looks,
+            Turn::Pass(samples) => passes = samples,
         }
         for _ in 0..passes {
             at += 1;
@@ -478,16 +486,16 @@ fn play(turns: Vec<Turn>) -> Result<(), TestCaseError> {
             }
             let views: Vec<NodeView> = nodes.iter().map(|node| node.view.clone()).collect();
             // The orchestrator runs the plan checker on every plan.
-            let steered = steering.steer(
+            let evaluation = orchestrator.evaluate(
                 Mono(PACE * at),
                 UnixMillis(0),
                 Token { epoch, run: RunId(1) },
                 &views,
                 None,
-                Manner::Act,
+                PlanMode::Act,
             );
-            prop_assert!(!steered.decision.reasons.is_empty(), "a decision without a reason");
-            follow(&mut nodes, &steering, &mut next);
+            prop_assert!(!evaluation.decision.reasons.is_empty(), "a decision without a reason");
+            follow(&mut nodes, &orchestrator, &mut next);
         }
     }
     // Whatever happened before, a steady load must end up with exactly the nodes that it needs.
@@ -505,8 +513,15 @@ fn play(turns: Vec<Turn>) -> Result<(), TestCaseError> {
             node.view.loads = [(Metric::Readers, share)].into();
         }
         let views: Vec<NodeView> = nodes.iter().map(|node| node.view.clone()).collect();
-        steering.steer(Mono(PACE * at), UnixMillis(0), Token { epoch, run: RunId(1) }, &views, None, Manner::Act);
-        follow(&mut nodes, &steering, &mut next);
+        orchestrator.evaluate(
+            Mono(PACE * at),
+            UnixMillis(0),
+            Token { epoch, run: RunId(1) },
+            &views,
+            None,
+            PlanMode::Act,
+        );
+        follow(&mut nodes, &orchestrator, &mut next);
     }
     let serving = nodes.iter().filter(|node| node.view.condition == Condition::Serving).count();
     let kept = nodes.iter().filter(|node| node.view.protected).count();
@@ -523,12 +538,12 @@ proptest! {
     }
 
     #[test]
-    fn no_decision_leaves_the_range_or_shrinks_on_what_is_missing(
-        looks in proptest::collection::vec((0..25_u32, 0..5_u32, 0..5_u32, 0.0..5e3_f64, 0..2_u32), 1..200),
+    fn decisions_stay_in_range_and_never_shrink_on_missing_metrics(
+        samples in proptest::collection::vec((0..25_u32, 0..5_u32, 0..5_u32, 0.0..5e3_f64, 0..2_u32), 1..200),
     ) {
         let policy = plain();
         let mut engine = Engine::new(policy.clone()).expect("good");
-        for (at, (serving, launching, draining, known, missing)) in looks.into_iter().enumerate() {
+        for (at, (serving, launching, draining, known, missing)) in samples.into_iter().enumerate() {
             let snapshot = Snapshot {
                 serving, launching, draining, cancellable: draining,
                 loads: [(Metric::Readers, Load { known, missing, ..Load::default() })].into(), ..Snapshot::default()
@@ -551,41 +566,54 @@ proptest! {
 
 /// Regression cases that the property test found.
 #[test]
-fn nodes_that_fall_ill_cost_no_other_its_place_and_do_not_let_the_cluster_grow_for_ever() {
-    let story = vec![Turn::Sick(2), Turn::Load(1480.9), Turn::Load(0.0), Turn::Pass(45), Turn::Sick(5)];
+fn unhealthy_nodes_cause_neither_wrong_drains_nor_unbounded_growth() {
+    let story = vec![Turn::Unhealthy(2), Turn::Load(1480.9), Turn::Load(0.0), Turn::Pass(45), Turn::Unhealthy(5)];
     play(story).expect("the orchestrator's own node is recently unhealthy while the cluster shrinks");
     let (high, none) = (Turn::Load(2411.2), Turn::Load(0.0));
-    let story = [high, none.clone(), none, Turn::Sick(11), Turn::Sick(0), Turn::Sick(1), Turn::NewEpoch, Turn::Sick(2)];
-    play(story.into_iter().chain([Turn::NewEpoch]).collect()).expect("four nodes are recently unhealthy at the maximum size");
+    let story = [
+        high,
+        none.clone(),
+        none,
+        Turn::Unhealthy(11),
+        Turn::Unhealthy(0),
+        Turn::Unhealthy(1),
+        Turn::NewEpoch,
+        Turn::Unhealthy(2),
+    ];
+    play(story.into_iter().chain([Turn::NewEpoch]).collect())
+        .expect("four nodes are recently unhealthy at the maximum size");
 }
 
 #[test]
-fn nothing_shrinks_while_a_node_may_be_back_in_a_moment() {
+fn recently_unhealthy_node_prevents_shrinking() {
     let (mut engine, mut at) = (Engine::new(plain()).expect("good"), 0);
-    let doubted = Snapshot { unhealthy: 1, doubted: 1, ..seen(2, 50.0) };
-    let decision = look(&mut engine, &mut at, 20, &doubted);
+    let doubted = Snapshot { unhealthy: 1, recently_unhealthy: 1, ..seen(2, 50.0) };
+    let decision = feed(&mut engine, &mut at, 20, &doubted);
     assert_eq!(
         (decision.outcome, decision.rule),
         (Outcome::Nothing, Rule::Underway),
         "shrinking would drain one of the two healthy nodes: {decision}"
     );
-    assert_eq!(look(&mut engine, &mut at, 1, &seen(3, 50.0)).outcome, Outcome::Shrink { drain: 1 });
+    assert_eq!(feed(&mut engine, &mut at, 1, &seen(3, 50.0)).outcome, Outcome::Shrink { drain: 1 });
 }
 
 #[test]
-fn a_node_that_falls_ill_after_it_was_told_to_go_holds_no_place_and_counts_among_those_that_drain() {
-    let mut steering = Orchestrator::new(Role::Distribution, plain()).expect("good");
+fn victim_that_becomes_unhealthy_counts_as_draining() {
+    let mut orchestrator = Orchestrator::new(Role::Distribution, plain()).expect("good");
     let mut nodes: Vec<NodeView> = (1..=6).map(|number| simulated(number, true).view).collect();
     for node in &mut nodes {
         node.loads = [(Metric::Readers, 20.0)].into();
     }
     let token = Token { epoch: 1, run: RunId(1) };
-    let mut steer =
-        |at: u32, nodes: &[NodeView]| steering.steer(Mono(PACE * at), UnixMillis(0), token, nodes, None, Manner::Act);
-    let shrinks = |steered: &Steered| steered.decision.outcome == Outcome::Shrink { drain: 1 };
-    let (at, steered) =
-        (0..20).map(|at| (at, steer(at, &nodes))).find(|(_, steered)| shrinks(steered)).expect("six are too many");
-    let victim = nodes.iter_mut().find(|node| node.node == steered.victims[0].0).expect("one of them");
+    let mut steer = |at: u32, nodes: &[NodeView]| {
+        orchestrator.evaluate(Mono(PACE * at), UnixMillis(0), token, nodes, None, PlanMode::Act)
+    };
+    let shrinks = |evaluation: &Evaluation| evaluation.decision.outcome == Outcome::Shrink { drain: 1 };
+    let (at, evaluation) = (0..20)
+        .map(|at| (at, steer(at, &nodes)))
+        .find(|(_, evaluation)| shrinks(evaluation))
+        .expect("six are too many");
+    let victim = nodes.iter_mut().find(|node| node.node == evaluation.victims[0].0).expect("one of them");
     victim.condition = Condition::Unhealthy;
     let decision = steer(at + 1, &nodes).decision;
     assert_eq!((decision.inputs.size(), decision.inputs.draining), (5, 1), "{decision}");
@@ -593,7 +621,7 @@ fn a_node_that_falls_ill_after_it_was_told_to_go_holds_no_place_and_counts_among
 }
 
 #[test]
-fn the_defaults_are_those_of_the_design() {
+fn default_policies_match_the_design() {
     let (ingestion, distribution) = (ingestion_orchestrator::policy(), distribution_orchestrator::policy());
     assert!(ingestion.errors().is_empty() && distribution.errors().is_empty());
     assert_eq!((ingestion.min, ingestion.max, ingestion.down_window.as_secs()), (1, 10, 300));
@@ -603,7 +631,7 @@ fn the_defaults_are_those_of_the_design() {
 
 /// Simulates two days with a scheduled event on the first. The orchestrator runs the plan checker on every plan.
 #[test]
-fn every_plan_keeps_to_the_schedules_that_hold() {
+fn every_plan_respects_the_active_schedules() {
     let match_day = Schedule {
         name: "match day".into(),
         // 1 January 1970 was a Thursday.
@@ -616,11 +644,11 @@ fn every_plan_keeps_to_the_schedules_that_hold() {
         ..Schedule::default()
     };
     let policy = Policy { schedules: vec![match_day], ..plain() };
-    let mut steering = Orchestrator::new(Role::Distribution, policy).expect("good");
+    let mut orchestrator = Orchestrator::new(Role::Distribution, policy).expect("good");
     let mut nodes: Vec<Simulated> = (1..=4).map(|number| simulated(number, true)).collect();
     let (mut next, mut plans, mut sizes) = (4, 0, Vec::new());
-    for look in 0..2 * 24 * 720_u32 {
-        let hour = f64::from(look) / 720.0;
+    for sample in 0..2 * 24 * 720_u32 {
+        let hour = f64::from(sample) / 720.0;
         // The load is lowest when the match begins and highest when it ends.
         let load = 500.0 + 480.0 * (hour * 0.8 - 3.41).sin();
         let serving = nodes.iter().filter(|node| node.view.condition == Condition::Serving).count().max(1);
@@ -629,11 +657,11 @@ fn every_plan_keeps_to_the_schedules_that_hold() {
             node.view.loads = [(Metric::Readers, share)].into();
         }
         let views: Vec<NodeView> = nodes.iter().map(|node| node.view.clone()).collect();
-        let wall = UnixMillis(u64::from(look) * 5_000);
+        let wall = UnixMillis(u64::from(sample) * 5_000);
         let token = Token { epoch: 1, run: RunId(1) };
-        let steered = steering.steer(Mono(PACE * look), wall, token, &views, None, Manner::Act);
-        plans += u32::from(steered.plan.is_some());
-        follow(&mut nodes, &steering, &mut next);
+        let evaluation = orchestrator.evaluate(Mono(PACE * sample), wall, token, &views, None, PlanMode::Act);
+        plans += u32::from(evaluation.plan.is_some());
+        follow(&mut nodes, &orchestrator, &mut next);
         sizes.push(serving);
     }
     assert!(plans > 20, "{plans} plans");
@@ -645,11 +673,11 @@ fn every_plan_keeps_to_the_schedules_that_hold() {
 /// The target is a cloud call within 1 s of the end of the up window. The pure logic samples twice a second and may use
 /// at most two samples of that time.
 #[test]
-fn growth_is_decided_at_the_first_look_after_its_short_window() {
-    let look = Duration::from_millis(500);
+fn growth_is_decided_at_the_first_sample_after_the_up_window() {
+    let interval = Duration::from_millis(500);
     for (window, at) in [(0, 0), (1_000, 0), (2_000, 0), (2_000, 137), (10_000, 401)] {
         let window = Duration::from_millis(window);
-        let mut steering =
+        let mut orchestrator =
             Orchestrator::new(Role::Distribution, Policy { up_window: window, ..plain() }).expect("a good policy");
         let node = |number: u32, readers: f64| {
             let mut node = simulated(number, false).view;
@@ -660,58 +688,58 @@ fn growth_is_decided_at_the_first_look_after_its_short_window() {
         let busy: Vec<NodeView> = (1..=4).map(|number| node(number, 130.0)).collect();
         let step = Duration::from_secs(60) + Duration::from_millis(at);
         let token = Token { epoch: 1, run: RunId(1) };
-        let grown = (0..400).map(|count| look * count).find(|now| {
+        let grown = (0..400).map(|count| interval * count).find(|now| {
             let seen = if *now < step { &calm } else { &busy };
-            let plan = steering.steer(Mono(*now), UnixMillis(0), token, seen, None, Manner::Act).plan;
+            let plan = orchestrator.evaluate(Mono(*now), UnixMillis(0), token, seen, None, PlanMode::Act).plan;
             plan.is_some_and(|plan| plan.size > 4)
         });
         let late = grown.expect("it grows").saturating_sub(step + window);
         // Allow one interval to notice the load step, and one more if the window ends between two samples.
-        assert!(late <= 2 * look, "{late:?} after the window of {window:?}");
+        assert!(late <= 2 * interval, "{late:?} after the window of {window:?}");
     }
 }
 
 #[test]
-fn stale_metrics_are_no_metrics_and_hold_what_is_there() {
+fn stale_metrics_keep_the_current_size() {
     let (mut engine, mut at) = (Engine::new(plain()).expect("good"), 0);
     let stale = |serving, missing| Snapshot {
         loads: [(Metric::Readers, Load { missing, ..Load::default() })].into(),
         ..seen(serving, 0.0)
     };
-    look(&mut engine, &mut at, 12, &seen(6, 550.0));
+    feed(&mut engine, &mut at, 12, &seen(6, 550.0));
     for missing in [6, 1] {
-        let decision = look(&mut engine, &mut at, 500, &stale(6, missing));
+        let decision = feed(&mut engine, &mut at, 500, &stale(6, missing));
         assert_eq!((decision.outcome, decision.rule), (Outcome::Nothing, Rule::Hold), "{decision}");
     }
-    let known = look(&mut engine, &mut at, 11, &seen(6, 150.0));
+    let known = feed(&mut engine, &mut at, 11, &seen(6, 150.0));
     assert_eq!(known.outcome, Outcome::Nothing, "the down window restarts when all metrics are known again: {known}");
-    assert_eq!(look(&mut engine, &mut at, 2, &seen(6, 150.0)).outcome, Outcome::Shrink { drain: 1 });
+    assert_eq!(feed(&mut engine, &mut at, 2, &seen(6, 150.0)).outcome, Outcome::Shrink { drain: 1 });
 }
 
 #[test]
-fn figures_that_are_no_numbers_are_missing_and_never_zero() {
-    for figure in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1.0] {
+fn invalid_metric_values_count_as_missing() {
+    for value in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1.0] {
         let mut node = simulated(1, false).view;
-        (node.condition, node.loads) = (Condition::Serving, [(Metric::Readers, figure)].into());
+        (node.condition, node.loads) = (Condition::Serving, [(Metric::Readers, value)].into());
         let seen = Snapshot::of(&[node], &plain().metrics);
-        assert_eq!(seen.loads[&Metric::Readers], Load { missing: 1, ..Load::default() }, "{figure}");
+        assert_eq!(seen.loads[&Metric::Readers], Load { missing: 1, ..Load::default() }, "{value}");
     }
 }
 
 #[test]
-fn a_most_that_was_lowered_is_reached_also_while_the_load_asks_for_more() {
+fn lowered_maximum_applies_even_under_high_load() {
     let (mut engine, mut at) = (Engine::new(Policy { max: 4, ..plain() }).expect("good"), 0);
-    look(&mut engine, &mut at, 12, &seen(6, 550.0));
+    feed(&mut engine, &mut at, 12, &seen(6, 550.0));
     for serving in [6, 5] {
-        let decision = look(&mut engine, &mut at, 1, &seen(serving, 550.0));
+        let decision = feed(&mut engine, &mut at, 1, &seen(serving, 550.0));
         assert_eq!(decision.outcome, Outcome::Shrink { drain: 1 }, "{decision}");
         assert_eq!(decision.reasons[0], Reason::AtMax { max: 4, wanted: 6 });
     }
-    assert_eq!(look(&mut engine, &mut at, 3, &seen(4, 550.0)).outcome, Outcome::Nothing);
+    assert_eq!(feed(&mut engine, &mut at, 3, &seen(4, 550.0)).outcome, Outcome::Nothing);
 }
 
 #[test]
-fn a_least_above_the_most_is_refused_and_named() {
+fn min_above_max_is_rejected() {
     let policy = Policy { min: 5, max: 4, ..plain() };
     let errors = Engine::new(policy).expect_err("the range is invalid");
     assert_eq!(errors.len(), 1);

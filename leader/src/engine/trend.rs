@@ -8,17 +8,17 @@ use mtxfleet_wire::Mono;
 
 /// The minimum time between stored samples. Closer samples are too correlated to distinguish noise from growth. The
 /// default policy was tuned on traces with this step.
-const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The minimum number of samples needed to fit a line.
-const FEWEST: usize = 5;
+const MIN_SAMPLES: usize = 5;
 
 /// Load that drops and returns within this time does not count as growth. Disconnected viewers reconnect within about
 /// 30 s.
-const BACK_WITHIN: Duration = Duration::from_secs(120);
+const RECOVERY_WINDOW: Duration = Duration::from_secs(120);
 
 /// The maximum number of stored samples, which bounds memory use for any window length.
-const MOST: usize = 4_096;
+const MAX_SAMPLES: usize = 4_096;
 
 /// One measurement of a load.
 #[derive(Debug, Clone, Copy)]
@@ -40,19 +40,21 @@ pub struct Trend {
 
 impl Trend {
     pub fn new(window: Duration) -> Self {
-        Self { window, samples: VecDeque::new(), loads: Extremes::new(BACK_WITHIN) }
+        Self { window, samples: VecDeque::new(), loads: Extremes::new(RECOVERY_WINDOW) }
     }
 
     /// Adds a sample. `upper_bound` is the load including its uncertain part, and is used as the initial peak. If the
     /// engine starts while readers are being disconnected, this keeps their return from looking like growth.
-    pub fn push(&mut self, now: Mono, load: f64, at_most: f64) {
+    pub fn push(&mut self, now: Mono, load: f64, upper_bound: f64) {
         let since_seen = |at: &Mono| now.since(*at);
-        while self.samples.front().is_some_and(|old| since_seen(&old.at) > self.window) || self.samples.len() >= MOST {
+        while self.samples.front().is_some_and(|old| since_seen(&old.at) > self.window)
+            || self.samples.len() >= MAX_SAMPLES
+        {
             self.samples.pop_front();
         }
-        self.loads.push(now, if self.loads.largest().is_none() { at_most } else { load });
+        self.loads.push(now, if self.loads.largest().is_none() { upper_bound } else { load });
         let highest = self.loads.largest().unwrap_or(load);
-        if self.samples.back().is_none_or(|last| since_seen(&last.at) >= SAMPLE_EVERY) {
+        if self.samples.back().is_none_or(|last| since_seen(&last.at) >= SAMPLE_INTERVAL) {
             self.samples.push_back(Sample { at: now, load, highest });
         }
     }
@@ -68,8 +70,8 @@ impl Trend {
     /// spike, such as workers reading from two nodes while they move, raises the peak but hardly changes the load.
     pub fn growth(&self, noise: f64) -> f64 {
         let (Some(first), Some(last)) = (self.samples.front(), self.samples.back()) else { return 0.0 };
-        let is_short = self.samples.len() < MOST && last.at.since(first.at) < self.window / 2;
-        if self.samples.len() < FEWEST || is_short {
+        let is_short = self.samples.len() < MAX_SAMPLES && last.at.since(first.at) < self.window / 2;
+        if self.samples.len() < MIN_SAMPLES || is_short {
             return 0.0;
         }
         let slope = |value: fn(&Sample) -> f64| {
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_until_a_window_agrees_counts_from_the_last_moment_that_did_not() {
+    fn time_until_above_limit_counts_from_the_last_low_value() {
         let mut wanted = Extremes::new(Duration::from_secs(2));
         wanted.push(at(0), 3);
         assert_eq!(wanted.above_in(at(500), 2), Duration::from_millis(1_500), "the whole window must be observed");

@@ -29,7 +29,7 @@ pub enum VictimReason {
 
 /// Chooses up to `count` nodes to drain, best choice first. Returns fewer if not enough nodes are eligible.
 pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
-    let mut left: Vec<&NodeView> = nodes.iter().filter(|node| may_go(node)).collect();
+    let mut left: Vec<&NodeView> = nodes.iter().filter(|node| can_drain(node)).collect();
     let mut chosen = Vec::new();
     for _ in 0..count {
         // Recount the zones on each iteration, because every chosen node makes its zone less crowded.
@@ -40,10 +40,10 @@ pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
             // An outdated orchestrator is chosen after the other outdated nodes, but before any node that is up to
             // date.
             let late = node.orchestrating && !node.outdated || node.condition == Condition::Launching;
-            let sound = node.condition != Condition::Unhealthy;
+            let healthy = node.condition != Condition::Unhealthy;
             (
                 late,
-                sound,
+                healthy,
                 (!node.outdated, node.orchestrating),
                 parts(&node.version),
                 Reverse(excess(&zones, node)),
@@ -71,7 +71,7 @@ pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
 }
 
 /// Whether a node is eligible to be drained.
-pub fn may_go(node: &NodeView) -> bool {
+pub fn can_drain(node: &NodeView) -> bool {
     !node.protected && !matches!(node.condition, Condition::Draining { .. })
 }
 
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn victims_come_in_the_documented_order_each_with_its_reason() {
+    fn victims_are_chosen_in_the_documented_order() {
         let mut nodes = vec![
             node("cheap", "0.10.0", "a", 1),
             node("dear", "0.10.0", "a", 50),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_orchestrator_that_is_to_be_replaced_goes_last_of_those_and_before_any_new_one() {
+    fn outdated_orchestrator_drains_after_old_nodes_and_before_new_ones() {
         let mut nodes = [node("leader", "1", "a", 0), node("old", "1", "a", 9), node("new", "1", "a", 0)];
         (nodes[0].orchestrating, nodes[0].outdated, nodes[1].outdated) = (true, true, true);
         let order: Vec<String> = choose(&nodes, 3).into_iter().map(|(node, _)| node.to_string()).collect();
@@ -154,14 +154,14 @@ mod tests {
     }
 
     #[test]
-    fn one_that_does_not_say_what_would_have_to_move_is_not_the_cheapest() {
+    fn node_with_unknown_load_is_not_the_cheapest() {
         let mut nodes = [node("mute", "1", "a", 0), node("busy", "1", "a", 90)];
         nodes[0].loads.clear();
         assert_eq!(choose(&nodes, 1)[0].0.as_str(), "busy");
     }
 
     #[test]
-    fn zones_stay_balanced_before_cost_counts() {
+    fn zone_balance_takes_priority_over_cost() {
         let nodes =
             [node("a1", "1", "a", 1), node("b1", "1", "b", 50), node("b2", "1", "b", 60), node("b3", "1", "b", 70)];
         let chosen = choose(&nodes, 2);

@@ -42,15 +42,15 @@ fn until(fleet: &mut Fleet, from: u64, to: u64, peers: impl Fn() -> Vec<Peer>) -
 }
 
 #[test]
-fn a_node_that_stalls_for_a_second_is_suspected_and_never_dead() {
+fn node_that_stalls_briefly_is_suspected_but_not_dead() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     let silent = || Peer { alive: false, ..peer("a", Role::Distribution) };
     assert_eq!(fleet.update(at(0), vec![peer("a", Role::Distribution)]), []);
     assert_eq!(fleet.update(at(1000), vec![silent()]), [Change::Suspected(id("a"))]);
     assert_eq!(fleet.others_serving(Role::Distribution).count(), 0, "a suspect gets no new connections");
-    assert_eq!(fleet.pass_time(at(2000)), []);
+    assert_eq!(fleet.tick(at(2000)), []);
     assert_eq!(fleet.update(at(2100), vec![peer("a", Role::Distribution)]), []);
-    assert_eq!(fleet.pass_time(at(60_000)), []);
+    assert_eq!(fleet.tick(at(60_000)), []);
     assert_eq!(fleet.others_serving(Role::Distribution).count(), 1);
 }
 
@@ -62,30 +62,30 @@ fn suspecting(name: &str, other: &str) -> Peer {
 }
 
 #[test]
-fn a_node_that_is_told_of_before_it_is_heard_fell_silent_for_nobody() {
+fn indirectly_known_node_raises_no_suspected_change() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
-    let unheard = Peer { alive: false, ..peer("a", Role::Distribution) };
-    assert_eq!(fleet.update(at(0), vec![unheard]), []);
+    let never_seen = Peer { alive: false, ..peer("a", Role::Distribution) };
+    assert_eq!(fleet.update(at(0), vec![never_seen]), []);
     assert_eq!(fleet.others_serving(Role::Distribution).count(), 0, "the node gets no connections yet");
     assert_eq!(fleet.update(at(100), vec![peer("a", Role::Distribution)]), []);
     assert_eq!(fleet.others_serving(Role::Distribution).count(), 1);
 }
 
 #[test]
-fn a_node_silent_for_long_is_dead_once_another_confirms_it_and_said_so_once() {
+fn death_needs_confirmation_and_is_reported_once() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     let silent = || Peer { alive: false, ..peer("a", Role::Distribution) };
-    let hears_it = || vec![silent(), peer("b", Role::Distribution)];
+    let unconfirmed = || vec![silent(), peer("b", Role::Distribution)];
     fleet.update(at(0), vec![peer("a", Role::Distribution), peer("b", Role::Distribution)]);
-    fleet.update(at(1000), hears_it());
-    assert_eq!(until(&mut fleet, 2000, 7000, hears_it), [], "b does not suspect a");
+    fleet.update(at(1000), unconfirmed());
+    assert_eq!(until(&mut fleet, 2000, 7000, unconfirmed), [], "b does not suspect a");
     let confirmed = || vec![silent(), suspecting("b", "a")];
     assert_eq!(until(&mut fleet, 7100, 7100, confirmed), [Change::Died(id("a"))]);
     assert_eq!(until(&mut fleet, 8000, 8000, confirmed), []);
 }
 
 #[test]
-fn a_node_that_is_cut_off_declares_nobody_dead() {
+fn isolated_node_declares_no_peer_dead() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     let all = |alive| ["a", "b", "c"].map(|name| Peer { alive, ..suspecting(name, "a") }).to_vec();
     fleet.update(at(0), all(true));
@@ -94,22 +94,26 @@ fn a_node_that_is_cut_off_declares_nobody_dead() {
 }
 
 #[test]
-fn where_nobody_is_left_to_ask_the_registry_confirms_who_is_dead() {
+fn registry_confirms_deaths_when_no_peer_is_left() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     let all = |alive| {
         let of = |name, role| Peer { alive, ..peer(name, role) };
         vec![of("a", Role::Distribution), of("b", Role::Distribution), of("c", Role::Ingestion)]
     };
     fleet.update(at(0), all(true));
-    fleet.miss(Some(Role::Distribution));
+    fleet.set_missing_role(Some(Role::Distribution));
     fleet.update(at(1000), all(false));
     let died = ["a", "b"].map(|name| Change::Died(id(name)));
     assert_eq!(until(&mut fleet, 2000, 6000, || all(false)), died);
-    assert_eq!(until(&mut fleet, 7000, 600_000, || all(false)), [], "the registry confirms nothing about the other role");
+    assert_eq!(
+        until(&mut fleet, 7000, 600_000, || all(false)),
+        [],
+        "the registry confirms nothing about the other role"
+    );
 }
 
 #[test]
-fn what_another_said_long_ago_confirms_nothing() {
+fn stale_report_does_not_confirm_a_death() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     let suspected = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, suspecting("b", "a")];
     fleet.update(at(0), vec![peer("a", Role::Distribution), peer("b", Role::Distribution)]);
@@ -121,7 +125,7 @@ fn what_another_said_long_ago_confirms_nothing() {
 }
 
 #[test]
-fn in_a_fleet_of_two_ones_own_word_is_enough() {
+fn two_node_fleet_needs_no_confirmation() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     fleet.update(at(0), vec![peer("a", Role::Distribution)]);
     let silent = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }];
@@ -130,7 +134,7 @@ fn in_a_fleet_of_two_ones_own_word_is_enough() {
 }
 
 #[test]
-fn a_node_that_was_held_up_takes_that_for_nobodys_silence() {
+fn own_stall_does_not_count_as_peer_silence() {
     let silent = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, suspecting("b", "a")];
     let all = || vec![peer("a", Role::Distribution), peer("b", Role::Distribution)];
     // Cover a peer that has just stopped responding and one that is about to be declared dead.
@@ -140,21 +144,29 @@ fn a_node_that_was_held_up_takes_that_for_nobodys_silence() {
         fleet.update(at(1000), silent());
         assert_eq!(until(&mut fleet, 2000, 1000 + silent_for, silent), []);
         // Simulate SIGSTOP and SIGCONT, after which this node's view is stale.
-        let goes_on = 30_000;
-        assert_eq!(fleet.pass_time(at(goes_on)), []);
-        assert_eq!(until(&mut fleet, goes_on + 200, goes_on + 3_200, silent), [], "silent for {silent_for} ms before");
-        assert_eq!(fleet.update(at(goes_on + 3_300), all()), []);
+        let resumes_at = 30_000;
+        assert_eq!(fleet.tick(at(resumes_at)), []);
+        assert_eq!(
+            until(&mut fleet, resumes_at + 200, resumes_at + 3_200, silent),
+            [],
+            "silent for {silent_for} ms before"
+        );
+        assert_eq!(fleet.update(at(resumes_at + 3_300), all()), []);
         assert!(fleet.others().all(|member| member.liveness == Liveness::Alive));
     }
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     fleet.update(at(0), all());
     fleet.update(at(1000), silent());
     assert_eq!(fleet.update(at(30_000), silent()), []);
-    assert_eq!(until(&mut fleet, 31_000, 35_000, silent), [Change::Died(id("a"))], "a peer that stays unresponsive is declared dead");
+    assert_eq!(
+        until(&mut fleet, 31_000, 35_000, silent),
+        [Change::Died(id("a"))],
+        "a peer that stays unresponsive is declared dead"
+    );
 }
 
 #[test]
-fn the_claim_whose_bytes_grow_owns_the_stream_then_the_one_of_the_later_generation() {
+fn flowing_claim_wins_then_the_higher_generation() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     let cam = StreamName::new("cam1").expect("valid");
     let old_but_flowing = owning(peer("a", Role::Ingestion), "cam1", true, 1);
@@ -174,7 +186,7 @@ fn the_claim_whose_bytes_grow_owns_the_stream_then_the_one_of_the_later_generati
 }
 
 #[test]
-fn what_a_dead_node_had_may_still_be_there_until_somebody_else_has_it() {
+fn dead_node_stays_last_owner_until_another_node_takes_over() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     let cam = StreamName::new("cam1").expect("valid");
     let silent = || vec![Peer { alive: false, ..owning(peer("a", Role::Ingestion), "cam1", true, 1) }];
@@ -193,30 +205,30 @@ fn a_distribution_node_never_owns_a_stream() {
 }
 
 #[test]
-fn one_node_speaks_for_the_dead() {
+fn live_node_with_the_lowest_id_is_first() {
     let mut fleet = Fleet::new(id("c"), DEAD_AFTER);
     fleet.update(at(0), vec![peer("a", Role::Ingestion), Peer { alive: false, ..peer("b", Role::Ingestion) }]);
-    assert!(!fleet.speaks_for_the_dead());
+    assert!(!fleet.is_first_live_node());
     fleet.update(at(1), vec![Peer { alive: false, ..peer("a", Role::Ingestion) }]);
-    assert!(fleet.speaks_for_the_dead());
+    assert!(fleet.is_first_live_node());
 }
 
 #[test]
-fn a_node_never_heard_is_given_longer_and_confirms_nobody_elses_verdict() {
+fn never_seen_node_gets_a_longer_grace_period() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
-    let told = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, suspecting("b", "a")];
-    fleet.update(at(0), told());
-    assert_eq!(until(&mut fleet, 1000, 29_000, told), []);
-    assert_eq!(fleet.silent().count(), 0);
-    assert_eq!(until(&mut fleet, 30_000, 30_000, told), [Change::Died(id("a"))]);
-    assert_eq!(fleet.silent().count(), 1);
+    let peers = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, suspecting("b", "a")];
+    fleet.update(at(0), peers());
+    assert_eq!(until(&mut fleet, 1000, 29_000, peers), []);
+    assert_eq!(fleet.suspects().count(), 0);
+    assert_eq!(until(&mut fleet, 30_000, 30_000, peers), [Change::Died(id("a"))]);
+    assert_eq!(fleet.suspects().count(), 1);
 }
 
 #[test]
-fn a_node_that_nobody_heard_since_they_all_started_anew_is_told_of_in_the_end_so_that_it_can_die() {
+fn never_seen_node_is_eventually_reported_as_suspect() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
-    let unheard = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, peer("b", Role::Distribution)];
-    fleet.update(at(0), unheard());
-    assert_eq!(until(&mut fleet, 1000, 30_000, unheard), [], "b has not confirmed yet");
-    assert_eq!(fleet.silent().collect::<Vec<_>>(), [&id("a")]);
+    let never_seen = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, peer("b", Role::Distribution)];
+    fleet.update(at(0), never_seen());
+    assert_eq!(until(&mut fleet, 1000, 30_000, never_seen), [], "b has not confirmed yet");
+    assert_eq!(fleet.suspects().collect::<Vec<_>>(), [&id("a")]);
 }

@@ -26,12 +26,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mtxfleet_wire::{Ill, InstanceId, Liveness, Mono, NodeId, NodeState, Replaced, Role};
+use mtxfleet_wire::{HealthFault, InstanceId, Liveness, Mono, NodeId, NodeState, Replaced, Role};
 
-use super::looks_split;
+use super::looks_partitioned;
 use crate::cloud::{Group, Instance, InstanceState};
-use crate::memory::since_when;
-use crate::{Assessed, Member, Note};
+use crate::tracking::present_since;
+use crate::{AssessedMember, Member, Note};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplaceSettings {
@@ -40,7 +40,7 @@ pub struct ReplaceSettings {
     /// An instance whose agent has not joined within this time is replaced. The default is 5 minutes.
     pub boot_deadline: Duration,
     /// The maximum number of replacements started within `window`. The default is 3 in 10 minutes.
-    pub at_most: u32,
+    pub max_replacements: u32,
     pub window: Duration,
 }
 
@@ -49,7 +49,7 @@ impl Default for ReplaceSettings {
         Self {
             settle: Duration::from_secs(5),
             boot_deadline: Duration::from_secs(300),
-            at_most: 3,
+            max_replacements: 3,
             window: Duration::from_secs(600),
         }
     }
@@ -62,14 +62,14 @@ pub enum ReplaceReason {
     Dead { node: NodeId },
     /// The agent has exhausted its recovery attempts. If `serves` is true, the node is drained first, because its
     /// readers still receive frames or it holds recordings that have not been archived.
-    Hopeless { node: NodeId, ills: Vec<Ill>, serves: bool },
+    NeedsReplacement { node: NodeId, faults: Vec<HealthFault>, serves: bool },
     /// The instance is running, but its agent has not joined the fleet.
     NeverJoined { seconds: u64 },
 }
 
 impl ReplaceReason {
     const fn drains_first(&self) -> bool {
-        matches!(self, Self::Hopeless { serves: true, .. })
+        matches!(self, Self::NeedsReplacement { serves: true, .. })
     }
 }
 
@@ -77,10 +77,10 @@ impl std::fmt::Display for ReplaceReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Dead { node } => write!(f, "{node} is dead"),
-            Self::Hopeless { node, ills, serves } => {
-                let ills: Vec<&str> = ills.iter().map(|ill| ill.as_str()).collect();
+            Self::NeedsReplacement { node, faults, serves } => {
+                let faults: Vec<&str> = faults.iter().map(|fault| fault.as_str()).collect();
                 let first = if *serves { ", and is drained first" } else { "" };
-                write!(f, "{node} asks to be replaced ({}){first}", ills.join(", "))
+                write!(f, "{node} asks to be replaced ({}){first}", faults.join(", "))
             }
             Self::NeverJoined { seconds } => write!(f, "no agent has joined {seconds} s after its launch"),
         }
@@ -129,7 +129,7 @@ pub struct Replacements {
 
 impl Replacements {
     /// Returns the instances that can be terminated now because they need no drain first.
-    pub fn to_end(&self) -> BTreeSet<InstanceId> {
+    pub fn to_terminate(&self) -> BTreeSet<InstanceId> {
         self.replace.iter().filter(|(_, reason)| !reason.drains_first()).map(|(instance, _)| instance.clone()).collect()
     }
 
@@ -158,9 +158,9 @@ pub struct Replacer {
     settings: ReplaceSettings,
     since: BTreeMap<String, Mono>,
     /// The replacements that this node requested, with the time of each request.
-    ordered: BTreeMap<InstanceId, Mono>,
+    requested: BTreeMap<InstanceId, Mono>,
     /// The replacements that other orchestrators requested, with the time until which each counts against the limit.
-    heeded: BTreeMap<InstanceId, Mono>,
+    requested_by_peers: BTreeMap<InstanceId, Mono>,
     /// The instances that an operator has protected. They are remembered here because a machine can be powered off for
     /// longer than gossip remembers its node.
     kept: BTreeSet<InstanceId>,
@@ -171,12 +171,13 @@ pub struct Replacer {
 
 impl Replacer {
     pub fn new(settings: ReplaceSettings) -> Self {
-        let (since, ordered, heeded, kept) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
-        Self { settings, since, ordered, heeded, kept, trusts_network: false }
+        let (since, requested, requested_by_peers, kept) =
+            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        Self { settings, since, requested, requested_by_peers, kept, trusts_network: false }
     }
 
     /// Records which instances are protected. Call this on every update, even while this node is not the leader.
-    pub fn note_kept<'a>(&mut self, members: impl Iterator<Item = &'a Member>) {
+    pub fn record_protected<'a>(&mut self, members: impl Iterator<Item = &'a Member>) {
         for member in members {
             let (Some(instance), Some(load)) = (member.instance(), &member.peer.load) else { continue };
             if !load.protected {
@@ -192,13 +193,14 @@ impl Replacer {
     ///
     /// Each report is paired with the time when this node first received it, because a dead node's last report stays in
     /// gossip unchanged and must not be counted again.
-    pub fn heed<'a>(&mut self, now: Mono, reports: impl IntoIterator<Item = (Mono, &'a [Replaced])>) {
-        self.heeded.retain(|_, until| *until > now);
-        for (heard, report) in reports {
+    pub fn record_peer_requests<'a>(&mut self, now: Mono, reports: impl IntoIterator<Item = (Mono, &'a [Replaced])>) {
+        self.requested_by_peers.retain(|_, until| *until > now);
+        for (received_at, report) in reports {
             for Replaced { instance, seconds_ago } in report {
-                let until = heard + self.settings.window.saturating_sub(Duration::from_secs((*seconds_ago).into()));
-                if until > now && !self.ordered.contains_key(instance) {
-                    self.heeded.entry(instance.clone()).or_insert(until);
+                let until =
+                    received_at + self.settings.window.saturating_sub(Duration::from_secs((*seconds_ago).into()));
+                if until > now && !self.requested.contains_key(instance) {
+                    self.requested_by_peers.entry(instance.clone()).or_insert(until);
                 }
             }
         }
@@ -206,52 +208,59 @@ impl Replacer {
 
     /// Returns this node's own recent requests, for its health report. Requests from other nodes are not repeated, or
     /// they would never expire.
-    pub fn ordered_lately(&self, now: Mono) -> Vec<Replaced> {
-        let recent = self.ordered.iter().filter(|(_, ordered)| now.since(**ordered) < self.settings.window);
-        let say = |(instance, ordered): (&InstanceId, &Mono)| Replaced {
+    pub fn recent_requests(&self, now: Mono) -> Vec<Replaced> {
+        let recent = self.requested.iter().filter(|(_, requested)| now.since(**requested) < self.settings.window);
+        let to_report = |(instance, requested): (&InstanceId, &Mono)| Replaced {
             instance: instance.clone(),
-            seconds_ago: u32::try_from(now.since(*ordered).as_secs()).unwrap_or(u32::MAX),
+            seconds_ago: u32::try_from(now.since(*requested).as_secs()).unwrap_or(u32::MAX),
         };
-        recent.map(say).collect()
+        recent.map(to_report).collect()
     }
 
     /// Decides which instances to replace. `members` is the whole fleet including this node, and `group` is the newest
     /// complete listing, if any.
-    pub fn judge(&mut self, now: Mono, role: Role, members: &[Assessed<'_>], group: Option<&Group>) -> Replacements {
-        let mut verdict = Replacements::default();
-        let mine: Vec<Assessed<'_>> = members.iter().copied().filter(|seen| seen.member.is_of(role)).collect();
+    pub fn evaluate(
+        &mut self,
+        now: Mono,
+        role: Role,
+        members: &[AssessedMember<'_>],
+        group: Option<&Group>,
+    ) -> Replacements {
+        let mut result = Replacements::default();
+        let mine: Vec<AssessedMember<'_>> = members.iter().copied().filter(|seen| seen.member.has_role(role)).collect();
         let mut wanted = Vec::new();
         for seen in &mine {
-            if let Some(reason) = ails(seen).filter(|_| !has_neighbour(seen, members)) {
+            if let Some(reason) = replace_reason(seen).filter(|_| !shares_machine(seen, members)) {
                 wanted.extend(target(seen, group).map(|target| (target, reason)));
             }
         }
-        let (mut unheard, mut without_instance) = (0, None);
+        let (mut without_agent, mut without_instance) = (0, None);
         if let Some(group) = group {
             let never_joined = self.never_joined(members, group);
-            let unsaid = without_known_instance(&mine, group);
-            unheard = never_joined.iter().filter(|instance| !self.is_ordered(&instance.id)).count();
+            let unidentified = without_known_instance(&mine, group);
+            without_agent = never_joined.iter().filter(|instance| !self.is_requested(&instance.id)).count();
             // Each live node with an unknown instance ID accounts for one of these instances.
-            unheard = unheard.saturating_sub(unsaid.len());
-            without_instance = unsaid.first().map(|node| Postponed::MayBelongTo { node: (*node).clone() });
+            without_agent = without_agent.saturating_sub(unidentified.len());
+            without_instance = unidentified.first().map(|node| Postponed::MayBelongTo { node: (*node).clone() });
             wanted.extend(never_joined.into_iter().map(|instance| {
                 let seconds = instance.age.unwrap_or_default().as_secs();
                 (Target::Instance(instance.clone()), ReplaceReason::NeverJoined { seconds })
             }));
-            verdict.strays = strays(&mine, group);
+            result.strays = strays(&mine, group);
         }
         self.settle(now, &mut wanted);
         let is_alone = members.iter().filter(|member| member.liveness == Liveness::Alive).count() < 2;
         let doubt = match is_alone {
             _ if self.trusts_network => None,
             true => Some(Postponed::Alone),
-            false => self.doubt(&mine, group, unheard),
+            false => self.partition_check(&mine, group, without_agent),
         };
-        self.ordered.retain(|_, ordered| now.since(*ordered) < self.settings.window);
-        self.heeded.retain(|_, until| *until > now);
+        self.requested.retain(|_, requested| now.since(*requested) < self.settings.window);
+        self.requested_by_peers.retain(|_, until| *until > now);
         // Do not drain a node if the cloud would then refuse to terminate it.
-        let ends_none = group.is_some_and(|group| group.keeps.is_some());
-        let is_kept = |instance: &Instance, why: &ReplaceReason| instance.protected || ends_none && why.drains_first();
+        let termination_blocked = group.is_some_and(|group| group.termination_blocker.is_some());
+        let is_kept =
+            |instance: &Instance, why: &ReplaceReason| instance.protected || termination_blocked && why.drains_first();
         for (target, reason) in wanted {
             let name = target.name();
             let cleared = match target {
@@ -263,36 +272,36 @@ impl Replacer {
                         // An unresponsive node may only be partitioned.
                         ReplaceReason::Dead { .. } => doubt.clone(),
                         // A node that asks for replacement itself is evidently reachable.
-                        ReplaceReason::Hopeless { .. } => None,
+                        ReplaceReason::NeedsReplacement { .. } => None,
                     };
-                    doubted.or_else(|| self.storm(&id)).map_or(Ok(id), Err)
+                    doubted.or_else(|| self.rate_limit(&id)).map_or(Ok(id), Err)
                 }
             };
             match cleared {
                 Ok(instance) => {
-                    if !self.is_ordered(&instance) {
-                        self.ordered.insert(instance.clone(), now);
+                    if !self.is_requested(&instance) {
+                        self.requested.insert(instance.clone(), now);
                     }
-                    verdict.replace.insert(instance, reason);
+                    result.replace.insert(instance, reason);
                 }
-                Err(why) => _ = verdict.held.insert(name, (reason, why)),
+                Err(why) => _ = result.held.insert(name, (reason, why)),
             }
         }
-        verdict
+        result
     }
 
     /// Returns the running instances whose agent has not joined by the boot deadline.
-    fn never_joined<'a>(&self, members: &[Assessed<'_>], group: &'a Group) -> Vec<&'a Instance> {
-        let spoken_for = |instance: &Instance| {
-            let speaks = |seen: &Assessed<'_>| {
+    fn never_joined<'a>(&self, members: &[AssessedMember<'_>], group: &'a Group) -> Vec<&'a Instance> {
+        let has_agent = |instance: &Instance| {
+            let runs_on_it = |seen: &AssessedMember<'_>| {
                 seen.instance() == Some(&instance.id) || instance.node.as_ref() == Some(seen.node())
             };
-            members.iter().any(speaks)
+            members.iter().any(runs_on_it)
         };
         let late = |instance: &&Instance| {
             instance.state == InstanceState::InService
                 && instance.age.is_some_and(|age| age >= self.settings.boot_deadline)
-                && !spoken_for(instance)
+                && !has_agent(instance)
                 && !self.kept.contains(&instance.id)
         };
         group.instances.iter().filter(late).collect()
@@ -300,44 +309,49 @@ impl Replacer {
 
     /// Keeps only the targets that have needed replacement for at least the `settle` time.
     fn settle(&mut self, now: Mono, wanted: &mut Vec<(Target, ReplaceReason)>) {
-        self.since = since_when(&self.since, now, wanted.iter().map(|(target, _)| target.name()));
+        self.since = present_since(&self.since, now, wanted.iter().map(|(target, _)| target.name()));
         wanted.retain(|(target, _)| now.since(self.since[&target.name()]) >= self.settings.settle);
     }
 
     /// Returns a reason to postpone if the cluster looks partitioned. `without_agent` is the number of instances that
     /// have no agent.
-    fn doubt(&self, mine: &[Assessed<'_>], group: Option<&Group>, unheard: usize) -> Option<Postponed> {
+    fn partition_check(
+        &self,
+        mine: &[AssessedMember<'_>],
+        group: Option<&Group>,
+        without_agent: usize,
+    ) -> Option<Postponed> {
         // Exclude nodes that are already being replaced or had left service. Their absence is no evidence of a
         // partition.
-        let counts = |seen: &&Assessed<'_>| match (seen.instance(), group) {
+        let counts = |seen: &&AssessedMember<'_>| match (seen.instance(), group) {
             _ if seen.member.is_in(NodeState::Offline) => false,
             (Some(instance), Some(group)) => {
-                group.present().any(|present| present.id == *instance) && !self.is_ordered(instance)
+                group.present().any(|present| present.id == *instance) && !self.is_requested(instance)
             }
             _ => true,
         };
         let silent = mine.iter().filter(counts).filter(|seen| seen.liveness != Liveness::Alive).count();
-        let (of, dead) = (mine.iter().filter(counts).count() + unheard, silent + unheard);
-        looks_split(dead, of).then_some(Postponed::HalfDead { dead: dead as u32, of: of as u32 })
+        let (of, dead) = (mine.iter().filter(counts).count() + without_agent, silent + without_agent);
+        looks_partitioned(dead, of).then_some(Postponed::HalfDead { dead: dead as u32, of: of as u32 })
     }
 
-    fn storm(&self, instance: &InstanceId) -> Option<Postponed> {
-        let at_most = self.settings.at_most;
-        let lately = (self.ordered.len() + self.heeded.len()) as u32;
+    fn rate_limit(&self, instance: &InstanceId) -> Option<Postponed> {
+        let at_most = self.settings.max_replacements;
+        let lately = (self.requested.len() + self.requested_by_peers.len()) as u32;
         // The limit does not apply to replacements that are already in progress. This node or its successor repeats
         // them until the instance is gone.
-        (!self.is_ordered(instance) && lately >= at_most).then_some(Postponed::Storm { lately, at_most })
+        (!self.is_requested(instance) && lately >= at_most).then_some(Postponed::Storm { lately, at_most })
     }
 
     /// Whether any orchestrator has recently requested this instance's replacement.
-    fn is_ordered(&self, instance: &InstanceId) -> bool {
-        self.ordered.contains_key(instance) || self.heeded.contains_key(instance)
+    fn is_requested(&self, instance: &InstanceId) -> bool {
+        self.requested.contains_key(instance) || self.requested_by_peers.contains_key(instance)
     }
 }
 
 /// Whether another live node runs on the same machine.
-fn has_neighbour(seen: &Assessed<'_>, members: &[Assessed<'_>]) -> bool {
-    let is_there = |other: &Assessed<'_>| {
+fn shares_machine(seen: &AssessedMember<'_>, members: &[AssessedMember<'_>]) -> bool {
+    let is_there = |other: &AssessedMember<'_>| {
         other.node() != seen.node() && other.instance() == seen.instance() && other.liveness == Liveness::Alive
     };
     seen.instance().is_some() && members.iter().any(|other| is_there(other) && !other.member.has_left())
@@ -361,7 +375,7 @@ impl Target {
 }
 
 /// Finds the member's instance. Returns `None` if the instance is already terminating or gone.
-fn target(seen: &Assessed<'_>, group: Option<&Group>) -> Option<Target> {
+fn target(seen: &AssessedMember<'_>, group: Option<&Group>) -> Option<Target> {
     let (node, id) = (seen.node(), seen.instance());
     let kept = |why| Some(Target::Kept(node.clone(), why));
     let Some(group) = group else { return kept(Postponed::NoListing) };
@@ -379,34 +393,34 @@ fn target(seen: &Assessed<'_>, group: Option<&Group>) -> Option<Target> {
 
 /// Returns the nodes that may run on one of the group's instances, but whose instance neither they nor the cloud
 /// report.
-fn without_known_instance<'a>(mine: &[Assessed<'a>], group: &Group) -> Vec<&'a NodeId> {
-    let is_unsaid = |seen: &&Assessed<'_>| {
+fn without_known_instance<'a>(mine: &[AssessedMember<'a>], group: &Group) -> Vec<&'a NodeId> {
+    let is_unidentified = |seen: &&AssessedMember<'_>| {
         let is_listed = group.instances.iter().any(|instance| instance.node.as_ref() == Some(seen.node()));
         seen.liveness != Liveness::Dead && seen.instance().is_none() && !is_listed
     };
-    mine.iter().filter(is_unsaid).map(Assessed::node).collect()
+    mine.iter().filter(is_unidentified).map(AssessedMember::node).collect()
 }
 
 /// Returns the reason to replace a member, if any. A drained node terminates itself and is not replaced, unless it
 /// asked for replacement. That request remains valid after the node dies.
-fn ails(seen: &Assessed<'_>) -> Option<ReplaceReason> {
+fn replace_reason(seen: &AssessedMember<'_>) -> Option<ReplaceReason> {
     let drained = seen.member.is_in(NodeState::Offline);
-    let hopeless = seen.member.health().filter(|health| health.hopeless);
+    let requesting = seen.member.health().filter(|health| health.needs_replacement);
     let node = seen.node().clone();
     match seen.liveness {
-        Liveness::Dead if !drained || hopeless.is_some() => Some(ReplaceReason::Dead { node }),
+        Liveness::Dead if !drained || requesting.is_some() => Some(ReplaceReason::Dead { node }),
         Liveness::Alive => {
-            let ills = hopeless?.ills.clone();
+            let faults = requesting?.faults.clone();
             let has_recordings = seen.load().is_some_and(|load| load.unarchived > 0);
-            let serves = !drained && (has_recordings || !ills.iter().copied().any(Ill::is_of_server));
-            Some(ReplaceReason::Hopeless { node, ills, serves })
+            let serves = !drained && (has_recordings || !faults.iter().copied().any(HealthFault::is_server_failure));
+            Some(ReplaceReason::NeedsReplacement { node, faults, serves })
         }
         _ => None,
     }
 }
 
-fn strays(mine: &[Assessed<'_>], group: &Group) -> BTreeSet<NodeId> {
-    let is_stray = |seen: &&Assessed<'_>| {
+fn strays(mine: &[AssessedMember<'_>], group: &Group) -> BTreeSet<NodeId> {
+    let is_stray = |seen: &&AssessedMember<'_>| {
         let is_unlisted = |instance: &InstanceId| group.instance(instance).is_none();
         seen.liveness == Liveness::Alive && seen.instance().is_some_and(is_unlisted)
     };

@@ -14,9 +14,9 @@ pub fn run(trace: &Trace, world: &World) -> Outcome {
     let (lead, drain) = (steps(world.lead), steps(world.drain));
     let worth = world.needed(trace);
     let needed: Vec<u32> = worth.iter().map(|worth| world.nodes_for(*worth)).collect();
-    let most = needed.iter().copied().max().unwrap_or_default();
+    let peak = needed.iter().copied().max().unwrap_or_default();
     let mut outcome = Outcome { paid: vec![0; needed.len()], serving: vec![0; needed.len()], ..Outcome::default() };
-    for layer in 1..=most {
+    for layer in 1..=peak {
         let mut end = 0;
         for stretch in needed.chunk_by(|a, b| (*a < layer) == (*b < layer)) {
             let begin = end;

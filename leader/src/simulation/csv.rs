@@ -24,10 +24,10 @@ use self::table::{Row, Table};
 use super::trace::{Column, MONDAY, STEP, Series, Trace};
 
 /// The maximum trace length, which is one year. It prevents a misread time column from exhausting memory.
-const MOST_STEPS: usize = 366 * 24 * 720;
+const MAX_STEPS: usize = 366 * 24 * 720;
 
 /// Times of at least this many seconds are interpreted as Unix time.
-const UNIX: f64 = 1e9;
+const MIN_UNIX_SECONDS: f64 = 1e9;
 
 /// The reason why a CSV file cannot be read as a trace.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,9 +35,11 @@ pub enum TraceError {
     #[error("line {line}: expected a time and one number per column, such as \"60,120\", but found {text:?}")]
     NotNumbers { line: usize, text: String },
     #[error("line {line}: {text:?} is ambiguous because its separator could mark thousands or decimals; write {fix}")]
-    TwoFigures { line: usize, text: String, fix: String },
-    #[error("line {line}: the date {text:?} is ambiguous; write the year first, such as 2026-01-31 14:00, or use seconds")]
-    TwoDays { line: usize, text: String },
+    AmbiguousNumber { line: usize, text: String, fix: String },
+    #[error(
+        "line {line}: the date {text:?} is ambiguous; write the year first, such as 2026-01-31 14:00, or use seconds"
+    )]
+    AmbiguousDate { line: usize, text: String },
     #[error("line {line}: the time is not later than on the previous line; sort the lines by time")]
     NotLater { line: usize },
     #[error(
@@ -90,14 +92,14 @@ impl Trace {
         if last - first < (rows.len() - 1) as f64 {
             return Err(TraceError::TooClose);
         }
-        if (last - first) / STEP.as_secs_f64() > MOST_STEPS as f64 {
+        if (last - first) / STEP.as_secs_f64() > MAX_STEPS as f64 {
             return Err(TraceError::TooLong);
         }
         let series = |wanted: Column| {
             let at = layout.columns.iter().position(|(_, column)| *column == wanted)?;
             Some(column(&rows, at).ok_or(TraceError::Empty(wanted)))
         };
-        let start = if first >= UNIX { UnixMillis((first * 1e3) as u64) } else { after(MONDAY, first) };
+        let start = if first >= MIN_UNIX_SECONDS { UnixMillis((first * 1e3) as u64) } else { after(MONDAY, first) };
         Ok(Self {
             step: STEP,
             start,
@@ -140,12 +142,12 @@ impl Layout {
             return Err(row.unreadable());
         }
         let width = rows.get(first).map_or(0, |row| row.cells.len());
-        let figures: Vec<usize> = (1..width).filter(|at| has_figures(&rows[first..], *at)).collect();
-        let columns = match (heading, &figures[..]) {
+        let values: Vec<usize> = (1..width).filter(|at| has_numbers(&rows[first..], *at)).collect();
+        let columns = match (heading, &values[..]) {
             // A single value column is the load, whatever the dashboard has named it.
             (Some(_), [only]) => vec![(*only, Column::Readers)],
             (Some(row), _) => return Err(unknown(row.cells.get(1))),
-            (None, figures) => (1..=figures.last().map_or(1, |last| *last)).zip(Column::ALL).collect(),
+            (None, values) => (1..=values.last().map_or(1, |last| *last)).zip(Column::ALL).collect(),
         };
         Ok(Self { time: 0, columns, first })
     }
@@ -160,7 +162,7 @@ impl Layout {
                     return Err(TraceError::Twice(column));
                 }
                 Some(column) => columns.push((at, column)),
-                None if has_figures(rows, at) => return Err(unknown(Some(name))),
+                None if has_numbers(rows, at) => return Err(unknown(Some(name))),
                 None => {}
             }
         }
@@ -169,39 +171,39 @@ impl Layout {
 
     fn measured(&self, table: &Table) -> Result<Vec<Measured>, TraceError> {
         let rows = || table.rows[self.first..].iter().filter(|row| !row.is_blank());
-        let figures = rows().flat_map(|row| {
+        let values = rows().flat_map(|row| {
             self.columns.iter().filter_map(move |(at, _)| Some((row.line, row.cells.get(*at)?.as_str())))
         });
-        let numbers = Numbers::of(figures, table.separator)?;
+        let numbers = Numbers::of(values, table.separator)?;
         let mut measured: Vec<Measured> = Vec::new();
         let mut unit = None;
         for row in rows() {
             let time = row.cells.get(self.time).ok_or_else(|| row.unreadable())?;
             let time = match time::read(time, &numbers, &mut unit) {
                 Some(time) => time,
-                None if time::is_two_days(time) => {
-                    return Err(TraceError::TwoDays { line: row.line, text: time.clone() });
+                None if time::is_ambiguous_date(time) => {
+                    return Err(TraceError::AmbiguousDate { line: row.line, text: time.clone() });
                 }
                 None => return Err(row.unreadable()),
             };
-            let figure = |(at, _): &(usize, Column)| match row.cells.get(*at)? {
+            let value = |(at, _): &(usize, Column)| match row.cells.get(*at)? {
                 blank if number::is_blank(blank) => Some(None),
                 text => numbers.read(text).map(Some),
             };
-            let figures: Option<Vec<_>> = self.columns.iter().map(figure).collect();
-            let figures = figures.filter(|_| !self.has_more(row)).ok_or_else(|| row.unreadable())?;
+            let values: Option<Vec<_>> = self.columns.iter().map(value).collect();
+            let values = values.filter(|_| !self.has_extra_value(row)).ok_or_else(|| row.unreadable())?;
             if measured.last().is_some_and(|(last, _)| time <= *last) {
                 return Err(TraceError::NotLater { line: row.line });
             }
-            measured.push((time, figures));
+            measured.push((time, values));
         }
         Ok(measured)
     }
 
     /// Whether the row has a number beyond the last known column.
-    fn has_more(&self, row: &Row) -> bool {
+    fn has_extra_value(&self, row: &Row) -> bool {
         let last = self.columns.iter().map(|(at, _)| *at).chain([self.time]).max().unwrap_or_default();
-        row.cells.iter().skip(last + 1).any(|cell| number::begins(cell))
+        row.cells.iter().skip(last + 1).any(|cell| number::looks_numeric(cell))
     }
 }
 
@@ -218,8 +220,8 @@ fn unknown(name: Option<&String>) -> TraceError {
     TraceError::UnknownColumn(name.into_iter().flat_map(|name| name.chars().take(40)).collect())
 }
 
-fn has_figures(rows: &[Row], at: usize) -> bool {
-    rows.iter().any(|row| row.cells.get(at).is_some_and(|cell| number::begins(cell)))
+fn has_numbers(rows: &[Row], at: usize) -> bool {
+    rows.iter().any(|row| row.cells.get(at).is_some_and(|cell| number::looks_numeric(cell)))
 }
 
 /// Resamples one column to the simulation step. Returns `None` if the column has no values.

@@ -26,7 +26,7 @@ pub struct Frontier {
 
 /// Over-capacity fractions below this are treated as equal. It is about one viewer-minute in a week with a thousand
 /// viewers.
-const NONE_OVER: f64 = 1e-7;
+const NEGLIGIBLE_OVER: f64 = 1e-7;
 
 /// The engine's reserve values to sweep (see [`with_reserve`]). `TARGETS` holds the utilization targets for the other
 /// autoscalers. Both range from 20 % over capacity to none. The values are dense in the over-capacity region, because
@@ -96,8 +96,8 @@ impl Frontier {
         if frontiers.iter().any(|other| other.name != first.name || settings(other) != settings(first)) {
             return None;
         }
-        let mean = |at: usize, figure: fn(&Point) -> f64| {
-            frontiers.iter().map(|frontier| figure(&frontier.points[at])).sum::<f64>() / frontiers.len() as f64
+        let mean = |at: usize, field: fn(&Point) -> f64| {
+            frontiers.iter().map(|frontier| field(&frontier.points[at])).sum::<f64>() / frontiers.len() as f64
         };
         let point = |(at, point): (usize, &Point)| Point {
             setting: point.setting,
@@ -118,7 +118,7 @@ impl Frontier {
                 // This point costs more and is no better, so it is not on the frontier.
                 Some(before) if point.over >= before.over => {}
                 Some(before) if point.over <= over => {
-                    let log = |over: f64| over.max(NONE_OVER).ln();
+                    let log = |over: f64| over.max(NEGLIGIBLE_OVER).ln();
                     let span = log(before.over) - log(point.over);
                     let share = if span > 0.0 { (log(before.over) - log(over)) / span } else { 1.0 };
                     let between = |from: f64, to: f64| from + (to - from) * share.clamp(0.0, 1.0);
@@ -151,11 +151,11 @@ impl Frontier {
     /// The other frontier's cost is interpolated, and `setting` belongs to the autoscaler that produced the point.
     /// Points that only one frontier reaches, or whose over-capacity fraction is negligible, are omitted.
     pub fn against(&self, peer: &Self) -> Vec<Point> {
-        let told_apart = |point: &Point| point.over > NONE_OVER;
+        let is_significant = |point: &Point| point.over > NEGLIGIBLE_OVER;
         let at_peers = |point: Point| self.at(point.over).map(|own| Point { cost: own.cost / point.cost, ..point });
         let at_ours = |point: Point| peer.at(point.over).map(|its| Point { cost: point.cost / its.cost, ..point });
-        let peers = peer.undominated().into_iter().filter(told_apart).filter_map(at_peers);
-        let ours = self.undominated().into_iter().filter(told_apart).filter_map(at_ours);
+        let peers = peer.undominated().into_iter().filter(is_significant).filter_map(at_peers);
+        let ours = self.undominated().into_iter().filter(is_significant).filter_map(at_ours);
         let mut compared: Vec<Point> = peers.chain(ours).collect();
         compared.sort_by(|a, b| a.over.total_cmp(&b.over));
         compared

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mtxfleet_wire::Mono;
 
-use super::{Look, Resize, Rule};
+use super::{Resize, Rule, Sample};
 use crate::engine::{Engine, Load, Metric, MetricRule, Outcome, Snapshot};
 
 /// The mtxfleet scaling engine, as the agents run it.
@@ -22,18 +22,18 @@ impl Own {
 }
 
 impl Rule for Own {
-    fn wish(&mut self, now: Mono, seen: Look) -> Resize {
+    fn decide(&mut self, now: Mono, seen: Sample) -> Resize {
         let policy = self.engine.policy();
         if policy.dry_run {
             return Resize::default();
         }
         let load = |rule: &MetricRule| {
-            let figure = match rule.metric {
+            let value = match rule.metric {
                 Metric::Readers | Metric::Cameras => seen.readers,
                 Metric::Inbound | Metric::Outbound => seen.bandwidth,
             };
-            let missing = if figure.is_none() { (seen.serving + seen.draining).max(1) } else { 0 };
-            (rule.metric, Load { known: figure.unwrap_or_default(), missing, ..Load::default() })
+            let missing = if value.is_none() { (seen.serving + seen.draining).max(1) } else { 0 };
+            (rule.metric, Load { known: value.unwrap_or_default(), missing, ..Load::default() })
         };
         let snapshot = Snapshot {
             serving: seen.serving,
@@ -54,7 +54,7 @@ impl Rule for Own {
 }
 
 /// Returns the change from the current size to `desired`.
-fn towards(desired: u32, seen: Look) -> Resize {
+fn towards(desired: u32, seen: Sample) -> Resize {
     let size = seen.serving + seen.launching;
     Resize { cancel: 0, launch: desired.saturating_sub(size), drain: size.saturating_sub(desired) }
 }
@@ -67,7 +67,7 @@ fn towards(desired: u32, seen: Look) -> Resize {
 #[derive(Debug)]
 pub struct Hpa {
     target: f64,
-    wished: VecDeque<(Mono, u32)>,
+    recommended: VecDeque<(Mono, u32)>,
     next: Mono,
     min: u32,
     max: u32,
@@ -80,13 +80,13 @@ impl Hpa {
 
     /// `target` is the desired utilization, as a fraction of a node's capacity.
     pub fn new(target: f64, min: u32, max: u32) -> Self {
-        Self { target, wished: VecDeque::new(), next: Mono::default(), min, max }
+        Self { target, recommended: VecDeque::new(), next: Mono::default(), min, max }
     }
 
-    fn recommend(&self, seen: Look) -> u32 {
+    fn recommend(&self, seen: Sample) -> u32 {
         let size = seen.serving + seen.launching;
         let ready = f64::from(seen.serving.max(1));
-        let ratio = seen.worth / ready / self.target;
+        let ratio = seen.load_in_nodes / ready / self.target;
         if (ratio - 1.0).abs() <= Self::TOLERANCE {
             return size;
         }
@@ -96,7 +96,7 @@ impl Hpa {
             }
             return (ratio * ready - 1e-9).ceil() as u32;
         }
-        let with_launching = seen.worth / f64::from(size.max(1)) / self.target;
+        let with_launching = seen.load_in_nodes / f64::from(size.max(1)) / self.target;
         if with_launching <= 1.0 + Self::TOLERANCE {
             return size;
         }
@@ -105,17 +105,17 @@ impl Hpa {
 }
 
 impl Rule for Hpa {
-    fn wish(&mut self, now: Mono, seen: Look) -> Resize {
+    fn decide(&mut self, now: Mono, seen: Sample) -> Resize {
         if now < self.next {
             return Resize::default();
         }
         self.next = now + Self::PERIOD;
         let size = seen.serving + seen.launching;
-        let wished = self.recommend(seen).clamp(self.min, self.max);
-        self.wished.retain(|(at, _)| now.since(*at) < Self::WINDOW);
-        self.wished.push_back((now, wished));
-        let highest = self.wished.iter().map(|(_, wished)| *wished).max().unwrap_or(wished);
-        let desired = if wished > size { wished.min((2 * size).max(size + 4)) } else { highest.min(size) };
+        let recommended = self.recommend(seen).clamp(self.min, self.max);
+        self.recommended.retain(|(at, _)| now.since(*at) < Self::WINDOW);
+        self.recommended.push_back((now, recommended));
+        let highest = self.recommended.iter().map(|(_, recommended)| *recommended).max().unwrap_or(recommended);
+        let desired = if recommended > size { recommended.min((2 * size).max(size + 4)) } else { highest.min(size) };
         towards(desired, seen)
     }
 }
@@ -148,10 +148,10 @@ impl TargetTracking {
 }
 
 impl Rule for TargetTracking {
-    fn wish(&mut self, now: Mono, seen: Look) -> Resize {
+    fn decide(&mut self, now: Mono, seen: Sample) -> Resize {
         // A missing metric produces no data point and does not affect the alarms.
         if !seen.incomplete {
-            self.sum += seen.worth / f64::from(seen.serving.max(1));
+            self.sum += seen.load_in_nodes / f64::from(seen.serving.max(1));
             self.samples += 1;
         }
         if now < self.next || self.samples == 0 {
@@ -180,7 +180,7 @@ impl Rule for TargetTracking {
 pub struct Fixed;
 
 impl Rule for Fixed {
-    fn wish(&mut self, _: Mono, _: Look) -> Resize {
+    fn decide(&mut self, _: Mono, _: Sample) -> Resize {
         Resize::default()
     }
 }

@@ -35,7 +35,7 @@ fn own(policy: Policy) -> Own {
 }
 
 #[test]
-fn a_week_is_the_same_in_whatever_company_and_spans_tenfold() {
+fn generated_weeks_are_independent_and_span_a_tenfold_range() {
     let two = Trace::weeks(7, 2..=2, 800.0);
     let both = Trace::weeks(7, 1..=2, 800.0);
     assert_eq!(both.readers.values[two.readers.values.len()..], two.readers.values[..]);
@@ -49,7 +49,7 @@ fn a_week_is_the_same_in_whatever_company_and_spans_tenfold() {
 fn a_launched_node_serves_after_the_lead_and_is_paid_from_its_launch() {
     struct Once;
     impl Rule for Once {
-        fn wish(&mut self, now: Mono, _: Look) -> Resize {
+        fn decide(&mut self, now: Mono, _: Sample) -> Resize {
             Resize { launch: u32::from(now == Mono(STEP)), ..Resize::default() }
         }
     }
@@ -63,7 +63,7 @@ fn a_launched_node_serves_after_the_lead_and_is_paid_from_its_launch() {
 }
 
 #[test]
-fn the_clairvoyant_is_never_over_and_nobody_who_is_neither_is_cheaper() {
+fn clairvoyant_is_the_cheapest_without_overload() {
     let trace = Trace::weeks(3, 1..=1, 800.0);
     for lead in [20, 300] {
         let world = world(lead);
@@ -94,7 +94,7 @@ fn the_clairvoyant_pays_lead_and_drain_and_bridges_gaps_shorter_than_both() {
 /// Checks the result in docs/figures.md on one week that was not used for tuning, at every `part`-th setting. The
 /// `frontier` benchmark covers more seeds and a 20 s lead time. `tolerance` allows for the interpolation error of a
 /// sparse sweep.
-fn is_left_of_its_peers_frontiers(part: usize, dearer: f64) {
+fn assert_cheaper_than_peers(part: usize, tolerance: f64) {
     let (trace, world) = (Trace::weeks(6, 4..=4, 800.0), world(90));
     let few = |settings: &[f64]| settings.iter().copied().step_by(part).collect::<Vec<f64>>();
     let (reserves, targets) = (few(&RESERVES), few(&TARGETS));
@@ -107,26 +107,26 @@ fn is_left_of_its_peers_frontiers(part: usize, dearer: f64) {
     });
     for peer in [&hpa, &aws] {
         let compared = own.against(peer);
-        let wrong: Vec<&Point> = compared.iter().filter(|point| point.cost >= 1.0 + dearer).collect();
+        let wrong: Vec<&Point> = compared.iter().filter(|point| point.cost >= 1.0 + tolerance).collect();
         assert!(wrong.is_empty(), "{}: {wrong:?}", peer.name);
         assert!(compared.len() >= 40 / part, "{}: {compared:?}", peer.name);
     }
 }
 
 #[test]
-fn the_engine_is_left_of_its_peers_frontiers() {
-    is_left_of_its_peers_frontiers(8, 0.01);
+fn engine_is_cheaper_than_other_autoscalers() {
+    assert_cheaper_than_peers(8, 0.01);
 }
 
 mod soak {
     #[test]
-    fn the_engine_is_left_of_its_peers_frontiers_at_every_point() {
-        super::is_left_of_its_peers_frontiers(1, 0.0);
+    fn engine_is_cheaper_than_other_autoscalers_at_every_point() {
+        super::assert_cheaper_than_peers(1, 0.0);
     }
 }
 
 #[test]
-fn a_frontier_is_read_between_its_points_and_never_beyond() {
+fn frontier_interpolates_but_does_not_extrapolate() {
     let point = |setting, cost, over| Point { setting, cost, over };
     let points = vec![point(0.0, 1.0, 1e-2), point(1.0, 2.0, 1e-4), point(2.0, 3.0, 1e-3)];
     let frontier = Frontier { name: "x", setting: "s", points };
@@ -137,7 +137,7 @@ fn a_frontier_is_read_between_its_points_and_never_beyond() {
 }
 
 #[test]
-fn the_mean_of_frontiers_is_one_of_the_same_settings() {
+fn mean_of_frontiers_requires_identical_settings() {
     let point = |setting, cost, over| Point { setting, cost, over };
     let of = |points| Frontier { name: "x", setting: "s", points };
     let two =
@@ -148,7 +148,7 @@ fn the_mean_of_frontiers_is_one_of_the_same_settings() {
 }
 
 #[test]
-fn frontiers_are_compared_at_each_point_of_the_peers() {
+fn frontiers_are_compared_at_undominated_points() {
     let point = |setting, cost, over| Point { setting, cost, over };
     let own = Frontier { name: "x", setting: "s", points: vec![point(0.0, 1.0, 1e-2), point(1.0, 2.0, 1e-4)] };
     let points = vec![point(7.0, 3.0, 1e-3), point(8.0, 3.5, 2e-3), point(9.0, 1.9, 1e-1)];
@@ -168,7 +168,7 @@ fn with_columns(lines: &[(&str, &str, &str)]) -> Trace {
 }
 
 #[test]
-fn no_rule_shrinks_while_a_figure_is_blank_and_each_does_after() {
+fn autoscalers_shrink_only_while_all_metrics_are_known() {
     let blank =
         with_columns(&[("600", "1e9", "1"), ("", "1e8", "1"), ("100", "", "1"), ("100", "1e8", ""), ("", "", "")]);
     let known = with_columns(&[
@@ -195,7 +195,7 @@ fn no_rule_shrinks_while_a_figure_is_blank_and_each_does_after() {
 }
 
 #[test]
-fn bandwidth_and_cpu_ask_for_nodes_as_readers_do() {
+fn bandwidth_and_cpu_also_drive_scaling() {
     let lines = |bandwidth: &'static str, cpu: &'static str| with_columns(&[("100", bandwidth, cpu); 4]);
     let world = world(20);
     let all = Policy {
@@ -208,12 +208,16 @@ fn bandwidth_and_cpu_ask_for_nodes_as_readers_do() {
         let trace = lines(bandwidth, cpu);
         let outcome = run_from(2, &trace, &world, &mut own(all.clone()));
         assert_eq!(outcome.serving.last(), Some(&nodes), "{bandwidth} bit/s and {cpu} nodes of CPU");
-        assert_eq!(outcome.over_seconds > 0.0, nodes > 2, "load beyond two nodes is over capacity until the cluster grows");
+        assert_eq!(
+            outcome.over_seconds > 0.0,
+            nodes > 2,
+            "load beyond two nodes is over capacity until the cluster grows"
+        );
     }
 }
 
 #[test]
-fn cameras_grow_over_the_week_and_a_site_without_power_shrinks_nothing() {
+fn ingestion_policy_keeps_a_camera_week_within_capacity() {
     let world = World { per_node: 50.0, min: 1, max: 10, ..world(90) };
     let trace = Trace::cameras(1, 1..=1, 300.0);
     assert!(trace.peak() > 290.0 && trace.readers.values[0] == 180.0);
@@ -228,7 +232,7 @@ fn cameras_grow_over_the_week_and_a_site_without_power_shrinks_nothing() {
 }
 
 #[test]
-fn a_picture_can_be_drawn_of_any_trace() {
+fn chart_can_be_drawn_for_any_trace() {
     for trace in [Trace::weeks(1, 1..=1, 50.0), Trace::of(vec![0.0, 0.0])] {
         let world = world(90);
         let rows = vec![
@@ -237,15 +241,15 @@ fn a_picture_can_be_drawn_of_any_trace() {
             ("clairvoyant".to_owned(), clairvoyant::run(&trace, &world)),
         ];
         let (what, unit) = ("a <test>", "readers");
-        let picture = Comparison { trace: &trace, world: &world, rows: &rows, frontiers: &[], what, unit };
-        let svg = picture::draw(&picture);
+        let comparison = Comparison { trace: &trace, world: &world, rows: &rows, frontiers: &[], what, unit };
+        let svg = chart::draw(&comparison);
         assert!(svg.starts_with("<svg") && svg.ends_with("</svg>\n") && !svg.contains("NaN") && !svg.contains("inf"));
         assert!(svg.contains("fixed &lt;&amp;&gt;"));
     }
 }
 
 #[test]
-fn a_picture_goes_by_the_clock_and_names_what_is_carried() {
+fn chart_shows_clock_hours_and_the_load_unit() {
     // The trace covers 36 hours from 17:00, and the peak is on the second day.
     let mut cameras = vec![1.0; 36 * 720];
     cameras[20 * 720] = 9.0;
@@ -256,7 +260,7 @@ fn a_picture_goes_by_the_clock_and_names_what_is_carried() {
         .map(|name| (name.to_owned(), run_from(2, &trace, &world, &mut Fixed)))
         .collect();
     let (what, unit) = ("a test", "cameras");
-    let svg = picture::draw(&Comparison { trace: &trace, world: &world, rows: &rows, frontiers: &[], what, unit });
+    let svg = chart::draw(&Comparison { trace: &trace, world: &world, rows: &rows, frontiers: &[], what, unit });
     let hours: Vec<&str> = svg.split('>').filter_map(|part| part.strip_suffix(":00</text")).collect();
     assert_eq!(hours, ["00", "04", "08", "12", "16", "20", "00"]);
     assert!(svg.contains("cameras per node") && !svg.contains("readers"), "{svg}");

@@ -68,13 +68,13 @@ impl From<Vec<f64>> for Series {
 
 impl Series {
     /// Returns the reported value at each step, or `None` where it was not reported.
-    pub fn said(&self) -> Vec<Option<f64>> {
-        let mut said: Vec<Option<f64>> = self.values.iter().copied().map(Some).collect();
+    pub fn reported(&self) -> Vec<Option<f64>> {
+        let mut reported: Vec<Option<f64>> = self.values.iter().copied().map(Some).collect();
         for steps in &self.unknown {
-            let end = steps.end.min(said.len());
-            said[steps.start.min(end)..end].fill(None);
+            let end = steps.end.min(reported.len());
+            reported[steps.start.min(end)..end].fill(None);
         }
-        said
+        reported
     }
 }
 
@@ -92,8 +92,9 @@ impl Trace {
 
     /// Generates camera load for the given weeks. Cameras are installed in batches, and occasionally a site loses power
     /// and its cameras all return together.
-    pub fn cameras(seed: u64, weeks: impl Iterator<Item = u32>, most: f64) -> Self {
-        let cameras = weeks.flat_map(|week| a_week_of_cameras(&mut Random::for_purpose(seed, week), most)).collect();
+    pub fn cameras(seed: u64, weeks: impl Iterator<Item = u32>, max_cameras: f64) -> Self {
+        let cameras =
+            weeks.flat_map(|week| a_week_of_cameras(&mut Random::for_purpose(seed, week), max_cameras)).collect();
         Self::of(cameras)
     }
 
@@ -108,9 +109,9 @@ struct Crowd {
     begins: f64,
     readers: f64,
     /// The ramp-up time in seconds. `stays` is the plateau, and `half_life` governs the decay.
-    comes: f64,
+    ramp_up: f64,
     stays: f64,
-    goes: f64,
+    half_life: f64,
 }
 
 impl Crowd {
@@ -119,8 +120,8 @@ impl Crowd {
         if since < 0.0 {
             return 0.0;
         }
-        let gone = (since - self.comes - self.stays).max(0.0);
-        self.readers * (since / self.comes).min(1.0) * 0.5_f64.powf(gone / self.goes)
+        let gone = (since - self.ramp_up - self.stays).max(0.0);
+        self.readers * (since / self.ramp_up).min(1.0) * 0.5_f64.powf(gone / self.half_life)
     }
 }
 
@@ -133,15 +134,15 @@ fn one_week(random: &mut Random, peak: f64) -> Vec<f64> {
             begins: random.within(0.0, WEEK - 7_200.0),
             readers: peak * random.within(0.1, 0.9),
             // Ramp up over 90 s to 15 minutes, so that some crowds arrive as fast as a node can launch.
-            comes: 90.0 * 10.0_f64.powf(random.unit()),
+            ramp_up: 90.0 * 10.0_f64.powf(random.unit()),
             stays: random.within(600.0, 3_600.0),
-            goes: random.within(180.0, 900.0),
+            half_life: random.within(180.0, 900.0),
         })
         .collect();
     let step = STEP.as_secs_f64();
     // `single` models individual readers as an Ornstein-Uhlenbeck process with a mean stay of 20 minutes and a variance
     // equal to their number. `drift` is a slower variation of 3 % over two hours.
-    let (mut single, mut mood) = (0.0_f64, 0.0_f64);
+    let (mut single, mut drift) = (0.0_f64, 0.0_f64);
     let steps = (WEEK / step) as usize;
     (0..steps)
         .map(|at| {
@@ -155,9 +156,9 @@ fn one_week(random: &mut Random, peak: f64) -> Vec<f64> {
             let height = days[day] * (1.0 - tomorrow) + days[day + 1] * tomorrow;
             let base = peak * (0.1 + 0.9 * wave * height);
             single += -single * step / 1_200.0 + (2.0 * step / 1_200.0).sqrt() * random.normal();
-            mood += -mood * step / 7_200.0 + 0.03 * (2.0 * step / 7_200.0).sqrt() * random.normal();
+            drift += -drift * step / 7_200.0 + 0.03 * (2.0 * step / 7_200.0).sqrt() * random.normal();
             let crowd: f64 = crowds.iter().map(|crowd| crowd.readers(time)).sum();
-            let mean = base * (1.0 + mood) + crowd;
+            let mean = base * (1.0 + drift) + crowd;
             (mean + mean.max(0.0).sqrt() * single).max(0.0).round()
         })
         .collect()
@@ -165,24 +166,24 @@ fn one_week(random: &mut Random, peak: f64) -> Vec<f64> {
 
 /// Generates a week of cameras. The count rises from 60 % to 100 % of `max_cameras` in batches on working days. Ten
 /// outages each remove 5 % to 20 % of the cameras.
-fn a_week_of_cameras(random: &mut Random, most: f64) -> Vec<f64> {
+fn a_week_of_cameras(random: &mut Random, max_cameras: f64) -> Vec<f64> {
     let batches: Vec<(f64, f64)> = (0..25)
         .map(|at| {
             let day = f64::from(at / 5);
-            ((day * 24.0 + random.within(8.0, 17.0)) * 3_600.0, most * 0.016)
+            ((day * 24.0 + random.within(8.0, 17.0)) * 3_600.0, max_cameras * 0.016)
         })
         .collect();
-    let cuts: Vec<(f64, f64, f64)> = (0..10)
-        .map(|_| (random.within(0.0, WEEK), random.within(60.0, 1_800.0), most * random.within(0.05, 0.2)))
+    let outages: Vec<(f64, f64, f64)> = (0..10)
+        .map(|_| (random.within(0.0, WEEK), random.within(60.0, 1_800.0), max_cameras * random.within(0.05, 0.2)))
         .collect();
     let step = STEP.as_secs_f64();
     (0..(WEEK / step) as usize)
         .map(|at| {
             let time = at as f64 * step;
             let installed: f64 = batches.iter().filter(|(from, _)| *from <= time).map(|(_, cameras)| cameras).sum();
-            let away = |(from, lasts, _): &&(f64, f64, f64)| (*from..from + lasts).contains(&time);
-            let cut: f64 = cuts.iter().filter(away).map(|(.., cameras)| cameras).sum();
-            (most * 0.6 + installed - cut).max(0.0).round()
+            let is_active = |(from, lasts, _): &&(f64, f64, f64)| (*from..from + lasts).contains(&time);
+            let cut: f64 = outages.iter().filter(is_active).map(|(.., cameras)| cameras).sum();
+            (max_cameras * 0.6 + installed - cut).max(0.0).round()
         })
         .collect()
 }

@@ -37,5 +37,5 @@ pub fn peer(name: &str, role: Role) -> Peer {
 }
 
 pub fn member(name: &str, role: Role) -> Member {
-    Member::heard(peer(name, role), Mono::default())
+    Member::alive(peer(name, role), Mono::default())
 }

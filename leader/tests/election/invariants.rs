@@ -26,19 +26,19 @@ pub enum Invariant {
     /// Without Redis, a node grows the cluster only if it reaches a majority in which no node reaches Redis.
     GrowOnlyNeedsMajority,
     /// Some time after the last fault, one node is the leader and all nodes follow it.
-    EventuallySomebodyActs,
+    EventuallyHasLeader,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Broken {
+pub struct Violation {
     pub invariant: Invariant,
     pub what: String,
 }
 
-pub type Judged = Result<(), Broken>;
+pub type CheckResult = Result<(), Violation>;
 
 #[derive(Debug, Default)]
-pub struct Judge {
+pub struct Checker {
     /// Whether Redis can detect that it lost data. If it cannot, two runs may share an epoch and each be followed by
     /// some agents.
     pub epochs_are_unique: bool,
@@ -55,7 +55,7 @@ struct Agent {
     held: u64,
 }
 
-impl Judge {
+impl Checker {
     pub fn new(nodes: usize, epochs_are_unique: bool) -> Self {
         Self { epochs_are_unique, agents: vec![Agent::default(); nodes], ..Self::default() }
     }
@@ -69,18 +69,18 @@ impl Judge {
         agent.held = agent.held.max(disk.of(ROLE).map_or(0, |token| token.epoch));
     }
 
-    pub fn acts(&mut self, node: usize, token: Token, disk: &Terms) -> Judged {
+    pub fn acts(&mut self, node: usize, token: Token, disk: &Terms) -> CheckResult {
         require(Invariant::TokenPersistedBeforeActed, disk.of(ROLE) == Some(token), || {
             format!("n{node} acts under {token} with {:?} on disk", disk.of(ROLE))
         })?;
         self.is_the_actor(token)
     }
 
-    pub fn redis_took(&mut self, token: Token) -> Judged {
+    pub fn redis_took(&mut self, token: Token) -> CheckResult {
         self.is_the_actor(token)
     }
 
-    pub fn obeys(&mut self, number: usize, token: Token, disk: &Terms) -> Judged {
+    pub fn obeys(&mut self, number: usize, token: Token, disk: &Terms) -> CheckResult {
         let agent = &mut self.agents[number];
         let first = *agent.obeyed.entry(token.epoch).or_insert(token.run);
         let (last, held) = (agent.last, agent.held);
@@ -103,7 +103,7 @@ impl Judge {
         self.is_the_actor(token)
     }
 
-    fn is_the_actor(&mut self, token: Token) -> Judged {
+    fn is_the_actor(&mut self, token: Token) -> CheckResult {
         let first = *self.actors.entry(token.epoch).or_insert(token.run);
         require(Invariant::OneActorPerEpochAndRole, !self.epochs_are_unique || first == token.run, || {
             format!("{token} acts after run {first}")
@@ -111,6 +111,6 @@ impl Judge {
     }
 }
 
-pub fn require(invariant: Invariant, holds: bool, what: impl FnOnce() -> String) -> Judged {
-    if holds { Ok(()) } else { Err(Broken { invariant, what: what() }) }
+pub fn require(invariant: Invariant, holds: bool, what: impl FnOnce() -> String) -> CheckResult {
+    if holds { Ok(()) } else { Err(Violation { invariant, what: what() }) }
 }

@@ -11,7 +11,7 @@ mod world;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use invariants::{Broken, Invariant};
+use invariants::{Invariant, Violation};
 use world::{Defect, World};
 
 /// The number of schedules that `make test` runs.
@@ -25,10 +25,10 @@ fn variable(name: &str) -> Option<u64> {
 }
 
 /// Runs the schedules on all cores and returns the lowest seed that violates an invariant.
-fn first_broken(seeds: Range<u64>, defect: Option<Defect>) -> Option<(u64, Broken)> {
+fn first_violation(seeds: Range<u64>, defect: Option<Defect>) -> Option<(u64, Violation)> {
     let (next, found) = (AtomicU64::new(seeds.start), AtomicU64::new(u64::MAX));
     let work = || {
-        let mut worst: Option<(u64, Broken)> = None;
+        let mut worst: Option<(u64, Violation)> = None;
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= seeds.end || seed > found.load(Ordering::Relaxed) {
@@ -51,18 +51,18 @@ fn first_broken(seeds: Range<u64>, defect: Option<Defect>) -> Option<(u64, Broke
 }
 
 #[test]
-fn whatever_fails_nobody_acts_twice_and_somebody_acts_in_the_end() {
+fn election_is_safe_and_live_under_any_faults() {
     if let Some(seed) = variable("MTXFLEET_ELECTION_SEED") {
         let mut world = World::new(seed, None, true);
-        let judged = world.run();
+        let result = world.run();
         for line in world.log.iter().flatten() {
             println!("{line}");
         }
-        panic!("schedule {seed}: {judged:?}");
+        panic!("schedule {seed}: {result:?}");
     }
     let first = variable("MTXFLEET_ELECTION_FIRST").unwrap_or(0);
     let count = variable("MTXFLEET_ELECTION_SCHEDULES").unwrap_or(SCHEDULES);
-    if let Some((seed, broken)) = first_broken(first..first + count, None) {
+    if let Some((seed, broken)) = first_violation(first..first + count, None) {
         panic!(
             "schedule {seed} breaks {:?}: {}\nsee it with MTXFLEET_ELECTION_SEED={seed}",
             broken.invariant, broken.what
@@ -89,11 +89,12 @@ fn each_defect_is_found_by_its_invariant() {
         (Defect::PlanWithoutLease, &[Invariant::NoShrinkWithoutLease]),
         (Defect::GrowAlone, &[Invariant::GrowOnlyNeedsMajority]),
         (Defect::HideHistory, &[Invariant::OneActorPerEpochAndRole, Invariant::OneActingAtATime]),
-        (Defect::GiveUp, &[Invariant::EventuallySomebodyActs]),
-        (Defect::WaitForNobody, &[Invariant::OneActingAtATime]),
+        (Defect::GiveUp, &[Invariant::EventuallyHasLeader]),
+        (Defect::SkipWait, &[Invariant::OneActingAtATime]),
     ];
     for (defect, invariants) in expected {
-        let (seed, broken) = first_broken(0..TRIES, Some(defect)).unwrap_or_else(|| panic!("{defect:?} is not found"));
+        let (seed, broken) =
+            first_violation(0..TRIES, Some(defect)).unwrap_or_else(|| panic!("{defect:?} is not found"));
         println!("{defect:?}: schedule {seed} breaks {:?}: {}", broken.invariant, broken.what);
         assert!(invariants.contains(&broken.invariant), "{defect:?}: {broken:?}");
     }

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk, LeaseOrder};
+use mtxfleet_leader::election::{LeaseOperation, LeaseRequest, LeaseResponse};
 use mtxfleet_wire::{LeaseHolder, NodeId, RunId, Token};
 
 use mtxfleet_leader::random::Random;
@@ -46,7 +46,7 @@ pub struct Redis {
     servers: [Server; 2],
     master: usize,
     /// The writes being replicated, each with its arrival time.
-    on_the_way: VecDeque<(u64, Data)>,
+    replicating: VecDeque<(u64, Data)>,
     pub up: bool,
     /// A bit mask of the nodes that still talk to the old master after a failover.
     pub split: u32,
@@ -55,23 +55,23 @@ pub struct Redis {
     /// Whether a lease is granted only after the replica has it.
     waits: bool,
     /// Whether scripts can read the replication ID.
-    tells_history: bool,
+    exposes_replication_id: bool,
     snapshot: Data,
     histories: Random,
 }
 
 impl Redis {
-    pub fn new(mut random: Random, waits: bool, tells_history: bool) -> Self {
+    pub fn new(mut random: Random, waits: bool, exposes_replication_id: bool) -> Self {
         let server = |random: &mut Random| Server { data: Data::default(), history: random.next(), lead: 0 };
         Self {
             servers: [server(&mut random), server(&mut random)],
             master: 0,
-            on_the_way: VecDeque::new(),
+            replicating: VecDeque::new(),
             up: true,
             split: 0,
             lag: Some(5),
             waits,
-            tells_history,
+            exposes_replication_id,
             snapshot: Data::default(),
             histories: random,
         }
@@ -82,25 +82,25 @@ impl Redis {
         if self.split & (1 << node) != 0 { 1 - self.master } else { self.master }
     }
 
-    pub fn eval(&mut self, true_ms: u64, from: usize, order: &LeaseOrder) -> LeaseAnswer {
+    pub fn eval(&mut self, true_ms: u64, from: usize, request: &LeaseRequest) -> LeaseResponse {
         let at = self.serving(from);
-        let tells_history = self.tells_history;
-        let mut answer = self.servers[at].lease(true_ms as i64, order, tells_history);
-        if let LeaseAnswer::Granted { epoch, .. } = answer
+        let exposes_replication_id = self.exposes_replication_id;
+        let mut answer = self.servers[at].lease(true_ms as i64, request, exposes_replication_id);
+        if let LeaseResponse::Granted { epoch, .. } = answer
             && self.waits
         {
             // During a split brain, neither server has a replica.
             if self.split == 0 && self.lag.is_some_and(|lag| lag < 1_000) {
-                self.on_the_way.clear();
+                self.replicating.clear();
                 self.servers[1 - at].data = self.servers[at].data.clone();
             } else {
-                answer = LeaseAnswer::NotReplicated { epoch };
+                answer = LeaseResponse::NotReplicated { epoch };
             }
         }
         if at == self.master
             && let Some(lag) = self.lag
         {
-            self.on_the_way.push_back((true_ms + lag, self.servers[at].data.clone()));
+            self.replicating.push_back((true_ms + lag, self.servers[at].data.clone()));
         }
         answer
     }
@@ -111,7 +111,7 @@ impl Redis {
     }
 
     pub fn pass(&mut self, true_ms: u64) {
-        while let Some((_, data)) = self.on_the_way.pop_front_if(|(at, _)| *at <= true_ms) {
+        while let Some((_, data)) = self.replicating.pop_front_if(|(at, _)| *at <= true_ms) {
             if self.split == 0 {
                 self.servers[1 - self.master].data = data;
             }
@@ -121,7 +121,7 @@ impl Redis {
     /// Promotes the replica and drops unreplicated writes. `split` is a bit mask of the nodes that keep using the old
     /// master.
     pub fn fail_over(&mut self, split: u32) {
-        self.on_the_way.clear();
+        self.replicating.clear();
         self.master = 1 - self.master;
         self.servers[self.master].history = self.histories.next();
         self.split = split;
@@ -144,13 +144,13 @@ impl Redis {
     pub fn restart(&mut self) {
         self.servers[self.master].data = self.snapshot.clone();
         self.servers[self.master].history = self.histories.next();
-        self.on_the_way.clear();
+        self.replicating.clear();
         self.join();
     }
 
     pub fn flush(&mut self) {
         self.servers[self.master].data = Data::default();
-        self.on_the_way.clear();
+        self.replicating.clear();
     }
 
     pub fn step_clock(&mut self, by_ms: i64) {
@@ -162,46 +162,46 @@ impl Redis {
 
 impl Server {
     /// The Rust equivalent of `lease.lua`.
-    fn lease(&mut self, true_ms: i64, order: &LeaseOrder, tells_history: bool) -> LeaseAnswer {
+    fn lease(&mut self, true_ms: i64, request: &LeaseRequest, exposes_replication_id: bool) -> LeaseResponse {
         let now = true_ms + self.lead;
         self.data.lease.take_if(|lease| lease.ends <= now);
-        let ends = now + order.ttl.as_millis() as i64;
+        let ends = now + request.ttl.as_millis() as i64;
         let held = self.data.lease.as_ref().map(|lease| lease.by.token);
-        let own = held.filter(|token| token.run == order.run).map(|token| token.epoch);
-        if let LeaseAsk::Release { epoch } = order.ask {
+        let own = held.filter(|token| token.run == request.run).map(|token| token.epoch);
+        if let LeaseOperation::Release { epoch } = request.operation {
             if own == Some(epoch) {
                 self.data.lease = None;
             }
-            return LeaseAnswer::Released;
+            return LeaseResponse::Released;
         }
-        let history = if tells_history { self.history } else { 0 };
-        let floor = if let LeaseAsk::Take { floor } = order.ask { floor } else { 0 };
+        let history = if exposes_replication_id { self.history } else { 0 };
+        let floor = if let LeaseOperation::Take { floor } = request.operation { floor } else { 0 };
         let past_lost = self.data.term.is_none_or(|term| term.history != history || floor > term.token.epoch);
-        let quiet = self.data.term.map_or(0, |term| (term.quiet - now).clamp(0, order.ttl.as_millis() as i64));
-        let wait = if past_lost { order.ttl } else { Duration::from_millis(quiet as u64) };
-        match (order.ask, own) {
-            (LeaseAsk::Renew { epoch }, Some(own)) if own == epoch && !past_lost => {
+        let quiet = self.data.term.map_or(0, |term| (term.quiet - now).clamp(0, request.ttl.as_millis() as i64));
+        let wait = if past_lost { request.ttl } else { Duration::from_millis(quiet as u64) };
+        match (request.operation, own) {
+            (LeaseOperation::Renew { epoch }, Some(own)) if own == epoch && !past_lost => {
                 self.data.lease.iter_mut().for_each(|lease| lease.ends = ends);
-                LeaseAnswer::Granted { epoch, wait: Duration::ZERO }
+                LeaseResponse::Granted { epoch, wait: Duration::ZERO }
             }
-            (LeaseAsk::Renew { .. }, _) => LeaseAnswer::Lost,
-            (LeaseAsk::Take { floor }, own) => {
+            (LeaseOperation::Renew { .. }, _) => LeaseResponse::Lost,
+            (LeaseOperation::Take { floor }, own) => {
                 if let (Some(lease), None, false) = (&self.data.lease, own, past_lost) {
                     let left = Duration::from_millis((lease.ends - now) as u64);
-                    return LeaseAnswer::Held { by: lease.by.clone(), left };
+                    return LeaseResponse::Held { by: lease.by.clone(), left };
                 }
                 if let (Some(epoch), false) = (own.filter(|epoch| *epoch > floor), past_lost) {
                     self.data.lease.iter_mut().for_each(|lease| lease.ends = ends);
-                    return LeaseAnswer::Granted { epoch, wait };
+                    return LeaseResponse::Granted { epoch, wait };
                 }
-                let jump = if past_lost { Random::new(history ^ order.run.0).next() >> 40 } else { 0 };
+                let jump = if past_lost { Random::new(history ^ request.run.0).next() >> 40 } else { 0 };
                 let epoch = self.data.term.map_or(0, |term| term.token.epoch).max(floor) + 1 + jump;
-                let token = Token { epoch, run: order.run };
+                let token = Token { epoch, run: request.run };
                 self.data.term = Some(Term { token, history, quiet: now + wait.as_millis() as i64 });
-                self.data.lease = Some(Lease { by: LeaseHolder { node: order.node.clone(), token }, ends });
-                LeaseAnswer::Granted { epoch, wait }
+                self.data.lease = Some(Lease { by: LeaseHolder { node: request.node.clone(), token }, ends });
+                LeaseResponse::Granted { epoch, wait }
             }
-            (LeaseAsk::Release { .. }, _) => LeaseAnswer::Released,
+            (LeaseOperation::Release { .. }, _) => LeaseResponse::Released,
         }
     }
 }

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_leader::election::{Duty, Election, ElectionSettings, LeaseAnswer, LeaseOrder, Neighbour};
+use mtxfleet_leader::election::{Election, ElectionSettings, ElectionStatus, LeaseRequest, LeaseResponse, Neighbour};
 use mtxfleet_wire::{Mono, NodeId, NodeState, Role, Terms, TermsReport, Token};
 
-use super::invariants::{Invariant, Judge, Judged, require};
+use super::invariants::{CheckResult, Checker, Invariant, require};
 use super::redis::{Redis, node_id, run_id};
 use mtxfleet_leader::random::Random;
 
@@ -20,7 +20,7 @@ const FAULTS_UNTIL: u64 = 50_000;
 /// A leader must exist by this time. It allows for a dead node's lease, the disk retry delay and the wait after a
 /// failover.
 const END: u64 = 80_000;
-const GOSSIP_EVERY: u64 = 200;
+const GOSSIP_INTERVAL: u64 = 200;
 /// A peer is suspected if its heartbeat has not advanced for this long.
 const SILENT_AFTER: Duration = Duration::from_millis(1_500);
 /// How far a node's view may lag behind the true state, in milliseconds. It covers a sample that is a quarter of a TTL
@@ -47,12 +47,12 @@ pub enum Defect {
     /// After one failed request, a node never contacts Redis again until it restarts.
     GiveUp,
     /// A new holder does not wait after Redis has lost data.
-    WaitForNobody,
+    SkipWait,
 }
 
 /// The state that a node publishes through gossip.
 #[derive(Debug, Default)]
-struct Says {
+struct Published {
     report: TermsReport,
     plan: Option<Token>,
     state: Option<NodeState>,
@@ -64,8 +64,8 @@ struct Known {
     /// The process's start count and its heartbeat count.
     beat: (u64, u64),
     /// When the heartbeat last advanced, on the observing node's clock.
-    heard: Mono,
-    says: Arc<Says>,
+    last_seen: Mono,
+    published: Arc<Published>,
 }
 
 #[derive(Debug)]
@@ -78,7 +78,7 @@ struct Node {
     ppm: i64,
     disk: Terms,
     writing: Option<(u64, Terms, bool)>,
-    answers: Vec<(u64, u64, LeaseAnswer)>,
+    answers: Vec<(u64, u64, LeaseResponse)>,
     view: Vec<Known>,
     beats: u64,
     state: NodeState,
@@ -91,7 +91,7 @@ struct Node {
     frozen_until: u64,
     dead_until: u64,
     drained_until: u64,
-    cut_off_until: u64,
+    redis_unreachable_until: u64,
     disk_bad_until: u64,
     /// When the node was last part of a majority. `with` holds, for each peer, when the two were last separated.
     majority_at: u64,
@@ -104,7 +104,7 @@ struct Request {
     at: u64,
     from: usize,
     start: u64,
-    order: LeaseOrder,
+    order: LeaseRequest,
 }
 
 #[derive(Debug)]
@@ -124,7 +124,7 @@ pub struct World {
     lag_until: u64,
     /// Until this time, two nodes may act at once because of a Redis clock jump or a deposed master.
     overlap_until: u64,
-    judge: Judge,
+    checker: Checker,
     /// The event log, which is recorded only when a schedule is replayed.
     pub log: Option<Vec<String>>,
 }
@@ -135,8 +135,8 @@ impl World {
         let mut faults = random.child();
         let count = faults.between(2, 5) as usize;
         // In one schedule out of four, Redis hides its replication ID, so only run IDs distinguish two terms.
-        let tells_history = defect != Some(Defect::HideHistory) && !faults.one_in(4);
-        let redis = Redis::new(random.child(), faults.one_in(3), tells_history);
+        let exposes_replication_id = defect != Some(Defect::HideHistory) && !faults.one_in(4);
+        let redis = Redis::new(random.child(), faults.one_in(3), exposes_replication_id);
         let mut world = Self {
             now: 0,
             nodes: (0..count).map(|number| Node::new(number, count, &mut random)).collect(),
@@ -151,7 +151,7 @@ impl World {
             split_until: 0,
             lag_until: 0,
             overlap_until: 0,
-            judge: Judge::new(count, tells_history || defect == Some(Defect::HideHistory)),
+            checker: Checker::new(count, exposes_replication_id || defect == Some(Defect::HideHistory)),
             log: logged.then(Vec::new),
         };
         for number in 0..count {
@@ -161,7 +161,7 @@ impl World {
     }
 
     /// Runs the whole schedule.
-    pub fn run(&mut self) -> Judged {
+    pub fn run(&mut self) -> CheckResult {
         while self.now < END {
             self.now += STEP;
             if (CALM_UNTIL..FAULTS_UNTIL).contains(&self.now) {
@@ -170,18 +170,18 @@ impl World {
             self.end_faults();
             self.redis.pass(self.now);
             self.deliver()?;
-            if self.now.is_multiple_of(GOSSIP_EVERY) {
+            if self.now.is_multiple_of(GOSSIP_INTERVAL) {
                 self.gossip();
-                self.see_truth();
+                self.record_connectivity();
             }
             for number in 0..self.nodes.len() {
                 if self.is_running(number) {
                     self.turn(number)?;
                 }
             }
-            self.judge_moment()?;
+            self.check_single_leader()?;
         }
-        self.judge_end()
+        self.check_final_state()
     }
 
     fn is_running(&self, number: usize) -> bool {
@@ -248,7 +248,7 @@ impl World {
                 self.cuts[other] ^= 1 << number;
             }
             6 => self.cuts.fill(0),
-            7 => self.nodes[number].cut_off_until = lasting,
+            7 => self.nodes[number].redis_unreachable_until = lasting,
             8 => self.slow_until = lasting,
             9 => self.redis_down_until = now + (lasting - now) / 2,
             10 => {
@@ -304,7 +304,7 @@ impl World {
                     &mut node.frozen_until,
                     &mut node.dead_until,
                     &mut node.drained_until,
-                    &mut node.cut_off_until,
+                    &mut node.redis_unreachable_until,
                     &mut node.disk_bad_until,
                 ] {
                     *until = (*until).min(now);
@@ -328,7 +328,7 @@ impl World {
     }
 
     /// Executes the requests that have reached Redis by now.
-    fn deliver(&mut self) -> Judged {
+    fn deliver(&mut self) -> CheckResult {
         let now = self.now;
         let mut at = 0;
         while at < self.requests.len() {
@@ -337,17 +337,17 @@ impl World {
                 continue;
             }
             let request = self.requests.swap_remove(at);
-            if !self.redis.up || self.nodes[request.from].cut_off_until > now {
+            if !self.redis.up || self.nodes[request.from].redis_unreachable_until > now {
                 continue;
             }
             let mut answer = self.redis.eval(now, request.from, &request.order);
-            if let LeaseAnswer::Granted { epoch, wait } = &mut answer {
-                self.judge.granted(Token { epoch: *epoch, run: request.order.run });
-                if self.defect == Some(Defect::WaitForNobody) {
+            if let LeaseResponse::Granted { epoch, wait } = &mut answer {
+                self.checker.granted(Token { epoch: *epoch, run: request.order.run });
+                if self.defect == Some(Defect::SkipWait) {
                     *wait = Duration::ZERO;
                 }
             }
-            self.note(|| format!("n{} {:?} -> {answer:?}", request.from, request.order.ask));
+            self.note(|| format!("n{} {:?} -> {answer:?}", request.from, request.order.operation));
             let back = now + self.latency();
             let node = &mut self.nodes[request.from];
             if node.starts == request.start {
@@ -367,7 +367,7 @@ impl World {
         self.random.below(most)
     }
 
-    fn hear_each_other(&self, a: usize, b: usize) -> bool {
+    fn are_connected(&self, a: usize, b: usize) -> bool {
         self.is_running(a) && self.is_running(b) && self.cuts[a] & (1 << b) == 0 && self.cuts[b] & (1 << a) == 0
     }
 
@@ -381,7 +381,7 @@ impl World {
             self.nodes[number].publish(number, self.now);
             let first = self.random.below(count as u64) as usize;
             let mut others = (0..count).map(|at| (first + at) % count).filter(|other| *other != number);
-            let Some(other) = others.find(|other| self.hear_each_other(number, *other)) else { continue };
+            let Some(other) = others.find(|other| self.are_connected(number, *other)) else { continue };
             for about in 0..count {
                 let (mine, theirs) = (self.nodes[number].view[about].clone(), self.nodes[other].view[about].clone());
                 let now = self.now;
@@ -392,7 +392,7 @@ impl World {
     }
 
     /// Records, for the checker, which nodes are really connected and which belong to a majority.
-    fn see_truth(&mut self) {
+    fn record_connectivity(&mut self) {
         let (now, count) = (self.now, self.nodes.len());
         for number in 0..count {
             let mut part = 1u32 << number;
@@ -400,7 +400,7 @@ impl World {
             while grown {
                 grown = false;
                 for (a, b) in (0..count).flat_map(|a| (0..count).map(move |b| (a, b))) {
-                    if part & (1 << a) != 0 && part & (1 << b) == 0 && self.hear_each_other(a, b) {
+                    if part & (1 << a) != 0 && part & (1 << b) == 0 && self.are_connected(a, b) {
                         part |= 1 << b;
                         grown = true;
                     }
@@ -422,7 +422,7 @@ impl World {
     }
 
     /// Runs one step of one agent, which first handles its inputs and then acts.
-    fn turn(&mut self, number: usize) -> Judged {
+    fn turn(&mut self, number: usize) -> CheckResult {
         let (now, defect) = (self.now, self.defect);
         let bad_disk = self.nodes[number].disk_bad_until > now;
         let (write_takes, fenced_at) = (10 + self.random.below(60), self.random.one_in(10));
@@ -436,33 +436,33 @@ impl World {
             }
             election.saved(mono, terms, done);
         }
-        self.judge.on_disk(number, &node.disk);
+        self.checker.on_disk(number, &node.disk);
         node.answers.sort_unstable_by_key(|answer| std::cmp::Reverse(answer.0));
         while let Some((_, order, answer)) = node.answers.pop_if(|answer| answer.0 <= now) {
-            node.reaches_redis = !matches!(answer, LeaseAnswer::Unreachable(_));
+            node.reaches_redis = !matches!(answer, LeaseResponse::Unreachable(_));
             if node.reaches_redis {
                 election.registered((0..node.view.len()).map(node_id));
             }
             node.gave_up |= !node.reaches_redis && defect == Some(Defect::GiveUp);
             election.answered(mono, order, answer);
         }
-        if now.is_multiple_of(GOSSIP_EVERY) {
+        if now.is_multiple_of(GOSSIP_INTERVAL) {
             let view = node.view.iter().enumerate().filter(|(about, known)| *about != number && known.beat.1 > 0);
             let ids: Vec<NodeId> = (0..node.view.len()).map(node_id).collect();
             let neighbours: Vec<Neighbour<'_>> = view
                 .map(|(about, known)| Neighbour {
                     node: &ids[about],
-                    alive: mono.since(known.heard) < SILENT_AFTER,
+                    alive: mono.since(known.last_seen) < SILENT_AFTER,
                     role: Some(ROLE),
-                    state: known.says.state,
-                    reaches_redis: known.says.reaches_redis,
-                    terms: Some(&known.says.report),
+                    state: known.published.state,
+                    reaches_redis: known.published.reaches_redis,
+                    terms: Some(&known.published.report),
                 })
                 .collect();
-            election.hear(mono, &neighbours);
+            election.observe(mono, &neighbours);
         }
-        for token in node.view.iter().filter_map(|known| known.says.plan) {
-            election.hear_token(ROLE, token);
+        for token in node.view.iter().filter_map(|known| known.published.plan) {
+            election.observe_token(ROLE, token);
         }
         let orders = election.tick(mono, node.state);
         if node.writing.is_none()
@@ -476,18 +476,18 @@ impl World {
             node.writing = Some((done_at, terms, !bad_disk || early));
         }
 
-        let duty = election.duty(mono);
-        node.acted = match duty {
-            Duty::Acting { token, .. } => Some(token),
+        let status = election.status(mono);
+        node.acted = match status {
+            ElectionStatus::Acting { token, .. } => Some(token),
             _ if defect == Some(Defect::ActPastExpiry) && node.state == NodeState::Active => node.acted,
             _ => None,
         };
-        let mut growing = matches!(duty, Duty::GrowOnly { .. });
+        let mut growing = matches!(status, ElectionStatus::GrowOnly { .. });
         if defect == Some(Defect::GrowAlone) {
-            growing |= matches!(duty, Duty::Idle(mtxfleet_leader::election::IdleReason::NoRedis(_)));
+            growing |= matches!(status, ElectionStatus::Idle(mtxfleet_leader::election::IdleReason::NoRedis(_)));
         }
         if let Some(token) = node.acted {
-            self.judge.acts(number, token, &node.disk)?;
+            self.checker.acts(number, token, &node.disk)?;
             node.plan = Some(token);
         }
         if growing && defect == Some(Defect::PlanWithoutLease) {
@@ -499,66 +499,67 @@ impl World {
         node.plan = unfinished.or(node.plan);
 
         // Execute the newest plan whose token this node accepts.
-        let mut plans = node.view.iter().filter_map(|known| known.says.plan).chain(node.plan);
+        let mut plans = node.view.iter().filter_map(|known| known.published.plan).chain(node.plan);
         let obeyed = match defect {
             Some(Defect::ObeyAnyone) => plans.next_back(),
             _ => plans.rfind(|token| election.accepts(ROLE, *token)),
         };
         if let Some(token) = obeyed {
-            self.judge.obeys(number, token, &node.disk)?;
+            self.checker.obeys(number, token, &node.disk)?;
         }
         let writes_under = unfinished.or(node.acted.filter(|_| fenced_at));
         if growing {
-            self.judge_growing(number)?;
+            self.check_grow_only(number)?;
         }
-        if let Some(token) = writes_under.filter(|_| self.redis.up && self.nodes[number].cut_off_until <= now)
+        if let Some(token) = writes_under.filter(|_| self.redis.up && self.nodes[number].redis_unreachable_until <= now)
             && self.redis.takes_fenced(number, token)
         {
-            self.judge.redis_took(token)?;
+            self.checker.redis_took(token)?;
         }
         let (start, gave_up) = (self.nodes[number].starts, self.nodes[number].gave_up);
         for order in orders.into_iter().filter(|_| !gave_up) {
             let at = now + self.latency();
-            self.nodes[number].answers.push((now + 2_000, order.number, LeaseAnswer::Unreachable(String::new())));
+            self.nodes[number].answers.push((now + 2_000, order.number, LeaseResponse::Unreachable(String::new())));
             self.requests.push(Request { at, from: number, start, order });
         }
         Ok(())
     }
 
-    fn judge_growing(&self, number: usize) -> Judged {
+    fn check_grow_only(&self, number: usize) -> CheckResult {
         let (now, node) = (self.now, &self.nodes[number]);
         require(Invariant::GrowOnlyNeedsMajority, now - node.majority_at <= VIEW_LAG, || {
             format!("n{number} grows the cluster, but last had a majority {} ms ago", now - node.majority_at)
         })?;
         for (other, peer) in self.nodes.iter().enumerate() {
-            let told = other != number && now - node.with[other] > VIEW_LAG && now - peer.reaches_since > VIEW_LAG;
-            require(Invariant::GrowOnlyNeedsMajority, !told, || {
+            let should_know =
+                other != number && now - node.with[other] > VIEW_LAG && now - peer.reaches_since > VIEW_LAG;
+            require(Invariant::GrowOnlyNeedsMajority, !should_know, || {
                 format!("n{number} grows the cluster, although n{other} has reported that it reaches Redis")
             })?;
         }
         Ok(())
     }
 
-    fn judge_moment(&self) -> Judged {
+    fn check_single_leader(&self) -> CheckResult {
         if self.now <= self.overlap_until {
             return Ok(());
         }
         let acting = |number: &usize| self.is_running(*number) && self.nodes[*number].acted.is_some();
         let acting: Vec<usize> = (0..self.nodes.len()).filter(acting).collect();
-        require(Invariant::OneActingAtATime, acting.len() < 2 || !self.judge.epochs_are_unique, || {
+        require(Invariant::OneActingAtATime, acting.len() < 2 || !self.checker.epochs_are_unique, || {
             format!("{acting:?} act at once")
         })
     }
 
-    fn judge_end(&self) -> Judged {
+    fn check_final_state(&self) -> CheckResult {
         let actors: Vec<Token> = self.nodes.iter().filter_map(|node| node.acted).collect();
         let obeyed = actors.len() == 1
             && self
                 .nodes
                 .iter()
                 .all(|node| node.election.as_ref().is_some_and(|election| election.accepts(ROLE, actors[0])));
-        require(Invariant::EventuallySomebodyActs, obeyed, || {
-            let all = self.nodes.iter().map(|node| node.election.as_ref().map(|e| e.duty(node.mono(self.now))));
+        require(Invariant::EventuallyHasLeader, obeyed, || {
+            let all = self.nodes.iter().map(|node| node.election.as_ref().map(|e| e.status(node.mono(self.now))));
             format!("at the end {actors:?} act; {:?}", all.collect::<Vec<_>>())
         })
     }
@@ -587,7 +588,7 @@ impl Node {
             frozen_until: 0,
             dead_until: 0,
             drained_until: 0,
-            cut_off_until: 0,
+            redis_unreachable_until: 0,
             disk_bad_until: 0,
             majority_at: 0,
             with: vec![0; count],
@@ -607,13 +608,14 @@ impl Node {
         let Some(election) = &self.election else { return };
         self.beats += 1;
         let report = election.report(mono);
-        let says = Says { report, plan: self.plan, state: Some(self.state), reaches_redis: self.reaches_redis };
-        self.view[number] = Known { beat: (self.starts, self.beats), heard: mono, says: Arc::new(says) };
+        let published =
+            Published { report, plan: self.plan, state: Some(self.state), reaches_redis: self.reaches_redis };
+        self.view[number] = Known { beat: (self.starts, self.beats), last_seen: mono, published: Arc::new(published) };
     }
 
     fn learn(&mut self, about: usize, theirs: &Known, now: u64) {
         if theirs.beat > self.view[about].beat {
-            self.view[about] = Known { heard: self.mono(now), ..theirs.clone() };
+            self.view[about] = Known { last_seen: self.mono(now), ..theirs.clone() };
         }
     }
 }

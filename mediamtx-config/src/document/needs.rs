@@ -41,7 +41,7 @@ const UDP: [Listener; 4] = [
 ];
 
 /// The protocols that MediaMTX enables by default.
-const ON: [&str; 6] = ["rtsp", "rtmp", "hls", "webrtc", "srt", "moq"];
+const ENABLED_BY_DEFAULT: [&str; 6] = ["rtsp", "rtmp", "hls", "webrtc", "srt", "moq"];
 
 /// The setting prefixes of the protocols that can use a certificate.
 const WITH_TLS: [&str; 4] = ["rtsp", "rtmp", "hls", "webrtc"];
@@ -56,7 +56,7 @@ impl Document {
         let is_on = |switch: &str| match self.settings.get(switch) {
             Some(Yaml::Bool(on)) => *on,
             Some(Yaml::Text(text)) => !matches!(text.as_str(), "no" | "false"),
-            _ => ON.contains(&switch),
+            _ => ENABLED_BY_DEFAULT.contains(&switch),
         };
         let address = |(switches, key, default): &Listener| {
             let is_used = switches.iter().all(|switch| is_on(switch));
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_on_needs_its_addresses_and_certificates() {
+    fn enabled_protocols_need_their_addresses_and_certificates() {
         let text = "rtsp: yes\nrtspAddress: 127.0.0.1:8554\nrtspEncryption: optional\nrtspServerCert: /a.crt\nrtspServerKey: /a.key\n\
                     hlsEncryption: no\nsrt: yes\nsrtAddress: :9000\nrtmp: no\nrtmpEncryption: strict\nwebrtc: no\nmoq: no\n";
         let certificate = Need::Certificate { certificate: "/a.crt".to_owned(), key: "/a.key".to_owned() };

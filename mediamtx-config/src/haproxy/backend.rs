@@ -136,7 +136,7 @@ const COOKIE: &str = r#"
 /// The requests that `players/mtxfleet.js` makes, under a stream's URL or at the root. The agent serves them on its
 /// agent-check port, so HAProxy caches responses for one second to protect that port. The health check's URL tells the
 /// agent where this balancer serves pages.
-const PLAYERS_ASK: &str = "{ path_end /mtxfleet/leaving /mtxfleet/player.js }";
+const PLAYER_REQUESTS: &str = "{ path_end /mtxfleet/leaving /mtxfleet/player.js }";
 const PLAYERS_RULES: &str = r"
     http-request replace-path .*(/mtxfleet/[^/]*) \1
     http-request set-query mtxfleet=%[url_param(mtxfleet)]
@@ -200,7 +200,7 @@ pub(super) fn distribution(haproxy: &Haproxy, frontends: &DistributionFrontends,
 }
 
 /// Allows only the API routes that workers need, which excludes all commands.
-const WORKERS_ASK: &str = "
+const WORKER_ROUTES: &str = "
     acl by_worker path /v1/events /v1/fleet /v1/streams /v1/worker-records /v1/worker-reports
     acl by_worker path_beg /v1/recordings/ /v1/playback/
     http-request deny deny_status 404 unless by_worker";
@@ -210,7 +210,7 @@ const WORKERS_ASK: &str = "
 pub(super) fn agents(haproxy: &Haproxy, frontend: &Frontend, out: &mut String) {
     let name = AGENTS;
     let tls = haproxy.tls.as_ref().map(|tls| format!(" ssl crt {}", tls.certificate)).unwrap_or_default();
-    _ = writeln!(out, "\nfrontend to_{name}\n    mode http\n    bind {}{tls}{WORKERS_ASK}", frontend.bind);
+    _ = writeln!(out, "\nfrontend to_{name}\n    mode http\n    bind {}{tls}{WORKER_ROUTES}", frontend.bind);
     _ = writeln!(out, "    default_backend {name}\n\nbackend {name}\n    mode http\n    balance roundrobin");
     _ = writeln!(out, "    http-request set-header X-Forwarded-For %[src]");
     _ = writeln!(out, "    # Forward events without buffering.\n    option http-no-delay\n    option httpchk");
@@ -236,7 +236,7 @@ fn http(haproxy: &Haproxy, frontend: &Frontend, players: &Players, balance_facto
 frontend to_{backend}
     mode http
     bind {bind}{tls}
-    use_backend {PLAYERS} if {PLAYERS_ASK}
+    use_backend {PLAYERS} if {PLAYER_REQUESTS}
     default_backend {backend}
 
 backend {backend}

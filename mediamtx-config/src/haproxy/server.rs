@@ -64,10 +64,10 @@ impl Haproxy {
         let (check, agent) = (setting::duration(self.check_interval), setting::duration(self.agent_interval));
         // MediaMTX logs two lines per check, so healthy servers are checked rarely. A failed connection triggers a
         // check immediately.
-        let seldom =
+        let slow_checks =
             format!(" inter {} fastinter {check} downinter {check}", setting::duration(10 * self.check_interval));
         let inter =
-            if kind == Kind::Rtsp { seldom + " observe layer4 error-limit 1" } else { format!(" inter {check}") };
+            if kind == Kind::Rtsp { slow_checks + " observe layer4 error-limit 1" } else { format!(" inter {check}") };
         let more = match kind {
             Kind::Rtsp if self.send_proxy => " send-proxy-v2 check-send-proxy",
             Kind::Rtsp | Kind::Http => "",

@@ -6,7 +6,7 @@ use granit_parser::{Event, Parser, ScalarStyle, Span};
 use super::{Map, Yaml};
 
 /// The nesting limit, which is deeper than any MediaMTX setting.
-const DEEPEST: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 /// Parses a single document that is a mapping or is empty.
 ///
@@ -20,7 +20,9 @@ pub(crate) fn parse(text: &str) -> Result<Map, String> {
         match events.next()? {
             (Event::StreamEnd, _) => return Ok(whole),
             (Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _) => {}
-            (_, span) if documents > 0 => return Err(at(&span, "a second document starts here; the file must contain only one")),
+            (_, span) if documents > 0 => {
+                return Err(at(&span, "a second document starts here; the file must contain only one"));
+            }
             (event, span) => {
                 documents += 1;
                 whole = match events.value(event, &span, 0)? {
@@ -50,7 +52,7 @@ impl<'a> Events<'a> {
     }
 
     fn value(&mut self, event: Event<'a>, span: &Span, depth: usize) -> Result<Yaml, String> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(at(span, "nested too deeply"));
         }
         match event {
@@ -102,12 +104,12 @@ pub(super) fn plain(text: &str) -> Yaml {
 mod tests {
     use super::parse;
 
-    fn again(text: &str) -> String {
+    fn round_trip(text: &str) -> String {
         parse(text).unwrap_or_else(|error| panic!("{error}: {text}")).document()
     }
 
     #[test]
-    fn what_people_write_becomes_the_same_as_it_is_written_here() {
+    fn hand_written_yaml_is_normalized() {
         let text = "# Mine.\nhls: yes\nhlsAddress: :8888\nhlsSegmentCount: 7\npathDefaults:\n  recordDeleteAfter: 30d # weeks\n  \
                     runOnReady: >\n    notify\n    $MTX_PATH\npaths:\n  all_others:\n  'a b': {source: publisher, rpiCameraEV: 0.5}\n  \
                     list: [udp, \"no\"]\n";
@@ -116,14 +118,14 @@ mod tests {
             "  runOnReady: \"notify $MTX_PATH\\n\"\npaths:\n  all_others: null\n",
             "  \"a b\":\n    source: \"publisher\"\n    rpiCameraEV: 0.5\n  list:\n    - \"udp\"\n    - \"no\"\n"
         );
-        assert_eq!(again(text), expected);
-        assert_eq!(again(expected), expected, "the output should round-trip");
-        assert_eq!(again("# nothing yet\n"), "");
+        assert_eq!(round_trip(text), expected);
+        assert_eq!(round_trip(expected), expected, "the output should round-trip");
+        assert_eq!(round_trip("# nothing yet\n"), "");
     }
 
     #[test]
-    fn what_is_no_settings_file_names_its_line() {
-        for (text, said) in [
+    fn errors_include_the_line_number() {
+        for (text, message) in [
             ("a: 1\na: 2\n", "line 2: duplicate key a"),
             ("a: &x 1\nb: *x\n", "line 2: aliases"),
             ("- a\n", "line 1: expected a setting"),
@@ -132,7 +134,7 @@ mod tests {
             ("a: \"x\n", "line"),
         ] {
             let error = parse(text).expect_err(text);
-            assert!(error.contains(said), "{error}");
+            assert!(error.contains(message), "{error}");
         }
         parse(&"[".repeat(10_000)).expect_err("too deep");
     }

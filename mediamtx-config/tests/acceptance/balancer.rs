@@ -13,10 +13,10 @@ use std::time::Duration;
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtspEncryption, Server, Tls};
 
 use crate::server;
-use crate::support::{Folder, Running, free, program, read_head, run, wait_for};
+use crate::support::{Running, TempDir, free, program, read_head, run, wait_for};
 
 /// Generous, because the machine may be busy. Only a failing test waits this long.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A mock server that answers every request with its name, together with a mock agent.
 pub struct Node {
@@ -24,9 +24,9 @@ pub struct Node {
     address: SocketAddr,
     agent: SocketAddr,
     /// Whether the server reads requests without responding.
-    is_silent: Arc<AtomicBool>,
+    is_unresponsive: Arc<AtomicBool>,
     /// The agent's response to agent checks.
-    word: Arc<Mutex<&'static str>>,
+    state: Arc<Mutex<&'static str>>,
     /// The distinct `agent-send` messages that the agent has received.
     pollers: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -34,22 +34,22 @@ pub struct Node {
 impl Node {
     pub fn start(name: &'static str, protocol: &'static str) -> Self {
         let (server, agent) = (TcpListener::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
-        let (word, is_silent) = (Arc::new(Mutex::new("ready up 100%")), Arc::<AtomicBool>::default());
+        let (state, is_unresponsive) = (Arc::new(Mutex::new("ready up 100%")), Arc::<AtomicBool>::default());
         let pollers = Arc::new(Mutex::new(BTreeSet::new()));
         let node = Self {
             name,
             address: server.local_addr().unwrap(),
             agent: agent.local_addr().unwrap(),
-            is_silent: is_silent.clone(),
-            word: word.clone(),
+            is_unresponsive: is_unresponsive.clone(),
+            state: state.clone(),
             pollers: pollers.clone(),
         };
         std::thread::spawn(move || {
             for mut stream in server.incoming().flatten() {
-                let is_silent = is_silent.clone();
+                let is_unresponsive = is_unresponsive.clone();
                 std::thread::spawn(move || {
                     while let Some(request) = read_head(&mut stream) {
-                        if is_silent.load(Ordering::Relaxed) {
+                        if is_unresponsive.load(Ordering::Relaxed) {
                             continue;
                         }
                         let asked = request.split(' ').nth(1).unwrap_or_default();
@@ -84,20 +84,20 @@ impl Node {
                     continue;
                 }
                 pollers.lock().unwrap().insert(String::from_utf8_lossy(&line[..length]).into_owned());
-                let word = *word.lock().unwrap();
-                _ = stream.write_all(format!("{word}\n").as_bytes());
+                let state = *state.lock().unwrap();
+                _ = stream.write_all(format!("{state}\n").as_bytes());
             }
         });
         node
     }
 
-    pub fn say(&self, word: &'static str) {
-        *self.word.lock().unwrap() = word;
+    pub fn set_state(&self, state: &'static str) {
+        *self.state.lock().unwrap() = state;
     }
 
     /// Simulates a power loss: the server stops responding but does not refuse connections.
     pub fn vanish(&self) {
-        self.is_silent.store(true, Ordering::Relaxed);
+        self.is_unresponsive.store(true, Ordering::Relaxed);
     }
 }
 
@@ -105,21 +105,21 @@ pub fn listed(nodes: &[Node]) -> Vec<Server> {
     nodes.iter().map(|node| Server::new(node.name, node.address, node.agent)).collect()
 }
 
-pub fn balancer(haproxy: &Path, folder: &Folder, settings: &Haproxy, nodes: &[Node]) -> Running {
+pub fn balancer(haproxy: &Path, folder: &TempDir, settings: &Haproxy, nodes: &[Node]) -> Running {
     with_file(haproxy, folder, &settings.render().unwrap(), nodes)
 }
 
-pub fn with_file(haproxy: &Path, folder: &Folder, text: &str, nodes: &[Node]) -> Running {
+pub fn with_file(haproxy: &Path, folder: &TempDir, text: &str, nodes: &[Node]) -> Running {
     let file = folder.write("haproxy.cfg", text);
     let running = Running::start(Command::new(haproxy).args(["-db", "-q", "-f"]).arg(&file));
-    wait_for("every agent to be polled", PATIENCE, || {
+    wait_for("every agent to be polled", TIMEOUT, || {
         nodes.iter().all(|node| !node.pollers.lock().unwrap().is_empty()).then_some(())
     });
     running
 }
 
 /// Sends a command to HAProxy's stats socket and returns the response.
-fn tell(socket: &Path, command: &str) -> String {
+fn runtime_command(socket: &Path, command: &str) -> String {
     let mut stats = UnixStream::connect(socket).unwrap();
     stats.write_all(format!("{command}\n").as_bytes()).unwrap();
     let mut answer = String::new();
@@ -128,8 +128,8 @@ fn tell(socket: &Path, command: &str) -> String {
 }
 
 pub fn connect(address: SocketAddr) -> TcpStream {
-    let stream = wait_for("the balancer to listen", PATIENCE, || TcpStream::connect(address).ok());
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let stream = wait_for("the balancer to listen", TIMEOUT, || TcpStream::connect(address).ok());
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream
 }
 
@@ -161,16 +161,16 @@ fn haproxy_accepts_every_golden_file() {
     for entry in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")).unwrap().flatten() {
         let path = entry.path();
         if path.extension().is_some_and(|extension| extension == "cfg") {
-            let (accepted, said) = run(&haproxy, &["-c", "-f", path.to_str().unwrap()]);
-            assert!(accepted && !said.contains("WARNING"), "{}: {said}", path.display());
+            let (accepted, output) = run(&haproxy, &["-c", "-f", path.to_str().unwrap()]);
+            assert!(accepted && !output.contains("WARNING"), "{}: {output}", path.display());
         }
     }
 }
 
 #[test]
-fn readers_of_one_stream_meet_on_one_node_whatever_their_query_and_a_drain_cuts_none() {
+fn readers_of_a_stream_share_a_node_and_survive_its_drain() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("rtsp");
+    let folder = TempDir::new("rtsp");
     let nodes = ["dist-1", "dist-2", "dist-3"].map(|name| Node::start(name, "RTSP/1.0"));
     let mut settings = Haproxy::new("lb-1");
     let bind = free();
@@ -205,17 +205,21 @@ fn readers_of_one_stream_meet_on_one_node_whatever_their_query_and_a_drain_cuts_
     let drained = nodes.iter().find(|node| node.name == home).unwrap();
     let expected = format!("lb-1/distribution_rtsp/{home}\nweight 100\n");
     assert_eq!(drained.pollers.lock().unwrap().iter().collect::<Vec<_>>(), [&expected]);
-    drained.say("drain");
-    wait_for("new readers to go elsewhere", PATIENCE, || (rtsp(bind, "site/cam1").1 != home).then_some(()));
-    assert_eq!(node_of(ask(&mut first, "OPTIONS * RTSP/1.0\r\nCSeq: 2")), home, "the existing connection should continue");
-    drained.say("ready up 100%");
-    wait_for("the node to return to service", PATIENCE, || (rtsp(bind, "site/cam1").1 == home).then_some(()));
+    drained.set_state("drain");
+    wait_for("new readers to go elsewhere", TIMEOUT, || (rtsp(bind, "site/cam1").1 != home).then_some(()));
+    assert_eq!(
+        node_of(ask(&mut first, "OPTIONS * RTSP/1.0\r\nCSeq: 2")),
+        home,
+        "the existing connection should continue"
+    );
+    drained.set_state("ready up 100%");
+    wait_for("the node to return to service", TIMEOUT, || (rtsp(bind, "site/cam1").1 == home).then_some(()));
 }
 
 #[test]
-fn with_the_state_of_before_a_new_haproxy_sends_nobody_to_a_drained_server() {
+fn restarted_haproxy_keeps_a_drained_server_out_of_service() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("state");
+    let folder = TempDir::new("state");
     let nodes = ["dist-1", "dist-2", "dist-3"].map(|name| Node::start(name, "RTSP/1.0"));
     let [socket, state] = ["stats.sock", "servers.state"].map(|name| folder.0.join(name));
     let mut settings = Haproxy::new("lb-1");
@@ -229,12 +233,12 @@ fn with_the_state_of_before_a_new_haproxy_sends_nobody_to_a_drained_server() {
     let before = balancer(&haproxy, &folder, &settings, &nodes);
     let home = rtsp(bind, "site/cam1").1;
     let drained = nodes.iter().find(|node| node.name == home).unwrap();
-    drained.say("drain");
-    wait_for("new readers to go elsewhere", PATIENCE, || (rtsp(bind, "site/cam1").1 != home).then_some(()));
-    std::fs::write(&state, tell(&socket, "show servers state")).unwrap();
+    drained.set_state("drain");
+    wait_for("new readers to go elsewhere", TIMEOUT, || (rtsp(bind, "site/cam1").1 != home).then_some(()));
+    std::fs::write(&state, runtime_command(&socket, "show servers state")).unwrap();
     drop(before);
     // The node's agent is down too.
-    drained.say("");
+    drained.set_state("");
     let _after = balancer(&haproxy, &folder, &settings, &nodes);
     for camera in 0..20 {
         assert_ne!(rtsp(bind, &format!("site/cam{camera}")).1, home, "cam{camera}");
@@ -242,22 +246,22 @@ fn with_the_state_of_before_a_new_haproxy_sends_nobody_to_a_drained_server() {
 }
 
 /// Creates a self-signed certificate, and returns the path of a PEM file that also contains its key.
-fn certificate(folder: &Folder) -> Option<String> {
+fn certificate(folder: &TempDir) -> Option<String> {
     let openssl = program("openssl")?;
     let [key, certificate, both] =
         ["tls.key", "tls.crt", "tls.pem"].map(|name| folder.0.join(name).display().to_string());
     let request = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -days 2 -subj /CN=live.example -keyout";
     let arguments: Vec<&str> = request.split(' ').chain([key.as_str(), "-out", certificate.as_str()]).collect();
-    let (well, said) = run(&openssl, &arguments);
-    assert!(well, "{said}");
+    let (succeeded, output) = run(&openssl, &arguments);
+    assert!(succeeded, "{output}");
     std::fs::write(&both, [key, certificate].map(|file| std::fs::read_to_string(file).unwrap()).concat()).unwrap();
     Some(both)
 }
 
 #[test]
-fn players_and_readers_come_through_tls_and_a_stream_has_one_node_all_the_same() {
+fn tls_clients_reach_the_same_node_as_plain_ones() {
     let Some((haproxy, curl)) = program("haproxy").zip(program("curl")) else { return };
-    let folder = Folder::new("tls");
+    let folder = TempDir::new("tls");
     let Some(certificate) = certificate(&folder) else { return };
     let nodes = ["dist-1", "dist-2", "dist-3"].map(|name| Node::start(name, "RTSP/1.0"));
     let web = [Node::start("dist-1", "HTTP/1.1")];
@@ -286,14 +290,15 @@ fn players_and_readers_come_through_tls_and_a_stream_has_one_node_all_the_same()
         assert_eq!(node_of(head), home);
     }
     let url = format!("https://{hls}/cam1/index.m3u8");
-    let (well, said) = run(&curl, &["-sk", "--http2", "-o", "/dev/null", "-w", "%{http_version} %{http_code}", &url]);
-    assert!(well && said == "2 200", "{said}");
+    let (succeeded, output) =
+        run(&curl, &["-sk", "--http2", "-o", "/dev/null", "-w", "%{http_version} %{http_code}", &url]);
+    assert!(succeeded && output == "2 200", "{output}");
 }
 
 #[test]
-fn what_is_no_rtsp_is_refused_within_the_inspection() {
+fn non_rtsp_client_is_rejected() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("garbage");
+    let folder = TempDir::new("garbage");
     let nodes = [Node::start("dist-1", "RTSP/1.0")];
     let mut settings = Haproxy::new("lb-1");
     let bind = free();
@@ -304,9 +309,9 @@ fn what_is_no_rtsp_is_refused_within_the_inspection() {
 }
 
 #[test]
-fn a_camera_goes_to_an_ingestion_node_that_has_fewer() {
+fn camera_goes_to_the_least_loaded_ingestion_node() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("ingestion");
+    let folder = TempDir::new("ingestion");
     let nodes = ["ing-1", "ing-2"].map(|name| Node::start(name, "RTSP/1.0"));
     let mut settings = Haproxy::new("lb-1");
     let bind = free();
@@ -317,31 +322,31 @@ fn a_camera_goes_to_an_ingestion_node_that_has_fewer() {
 }
 
 #[test]
-fn a_worker_asks_all_agents_in_turn_and_orders_none() {
+fn worker_requests_rotate_among_agents_and_commands_are_blocked() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("agents");
+    let folder = TempDir::new("agents");
     let nodes = ["ing-1", "dist-1"].map(|name| Node::start(name, "HTTP/1.1"));
     let mut settings = Haproxy::new("lb-1");
     let bind = free();
     settings.agents = Some(Frontend { bind, servers: listed(&nodes) });
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
-    let says = |asked: &str| {
+    let request = |asked: &str| {
         ask(&mut connect(bind), &format!("{asked} HTTP/1.1\r\nHost: live\r\nContent-Length: 0")).expect("a response")
     };
     for asked in ["GET /v1/events?workers=anpr-1", "POST /v1/worker-reports", "GET /v1/playback/site/cam1?node=ing-1"] {
-        let answered: BTreeSet<String> = (0..4).map(|_| node_of(Some(says(asked)))).collect();
+        let answered: BTreeSet<String> = (0..4).map(|_| node_of(Some(request(asked)))).collect();
         assert_eq!(answered.len(), 2, "{asked}");
     }
     for refused in ["POST /v1/drain", "GET /"] {
-        let head = says(refused);
+        let head = request(refused);
         assert!(head.starts_with("HTTP/1.1 404 "), "{refused}: {head}");
     }
 }
 
 #[test]
-fn a_server_is_told_its_clients_own_address() {
+fn server_receives_the_clients_real_address() {
     let Some((haproxy, mediamtx)) = program("haproxy").zip(program("mediamtx")) else { return };
-    let folder = Folder::new("proxy");
+    let folder = TempDir::new("proxy");
     let mut rendered = server::ingestion(&folder);
     rendered.common.trusted_proxies = vec!["127.0.0.1/32".into()];
     let _server = server::start(&mediamtx, &folder, "i.yml", &rendered.render().unwrap(), rendered.common.api);
@@ -364,14 +369,14 @@ fn a_server_is_told_its_clients_own_address() {
 
     let servers = vec![Server::new("ing-2", rendered.common.rtsp, nodes[0].agent)];
     settings.ingestion = Some(Frontend { bind, servers });
-    let said = tell(&socket, &settings.live_servers()[0].add);
-    assert!(said.contains("New server registered"), "adding a server at runtime failed: {said}");
+    let output = runtime_command(&socket, &settings.live_servers()[0].add);
+    assert!(output.contains("New server registered"), "adding a server at runtime failed: {output}");
 }
 
 #[test]
-fn a_server_that_speaks_tls_only_is_checked_and_reached_through_it() {
+fn tls_only_server_is_checked_and_reached_over_tls() {
     let Some((haproxy, mediamtx)) = program("haproxy").zip(program("mediamtx")) else { return };
-    let folder = Folder::new("strict");
+    let folder = TempDir::new("strict");
     if certificate(&folder).is_none() {
         return;
     }
@@ -390,12 +395,12 @@ fn a_server_that_speaks_tls_only_is_checked_and_reached_through_it() {
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
 
     let checked = || -> Option<bool> {
-        let table = tell(&socket, "show stat");
+        let table = runtime_command(&socket, "show stat");
         let mut rows = table.lines().map(|line| line.split(',').collect::<Vec<_>>());
         let column = rows.next()?.iter().position(|name| *name == "check_status")?;
         Some(rows.find(|row| row.get(1) == Some(&"ing-1"))?.get(column)?.ends_with("L7OK"))
     };
-    wait_for("HAProxy's health check to pass", PATIENCE, || checked().filter(|passed| *passed));
+    wait_for("HAProxy's health check to pass", TIMEOUT, || checked().filter(|passed| *passed));
     let answer = ask(&mut connect(bind), &format!("OPTIONS rtsp://{bind}/cam1 RTSP/1.0\r\nCSeq: 1"));
     assert!(answer.as_ref().is_some_and(|answer| answer.starts_with("RTSP/1.0 200 ")), "{answer:?}");
 }

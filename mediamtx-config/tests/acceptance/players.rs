@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy};
 
-use crate::balancer::{Node, PATIENCE, ask, balancer, connect, header, listed, rtsp, with_file};
-use crate::support::{Folder, free, get, program, wait_for};
+use crate::balancer::{Node, TIMEOUT, ask, balancer, connect, header, listed, rtsp, with_file};
+use crate::support::{TempDir, free, get, program, wait_for};
 
 fn http(balancer: SocketAddr, method: &str, path: &str, cookie: &str) -> (String, Option<String>) {
     let cookie = if cookie.is_empty() { String::new() } else { format!("Cookie: {cookie}\r\n") };
@@ -28,9 +28,9 @@ fn hls_only() -> (SocketAddr, Haproxy, [Node; 3]) {
 }
 
 #[test]
-fn an_hls_viewer_without_cookies_is_held_by_the_address_that_its_session_has() {
+fn hls_viewer_without_cookies_is_pinned_by_its_session_url() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("hls-address");
+    let folder = TempDir::new("hls-address");
     let (bind, settings, nodes) = hls_only();
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
     let get = |path: &str| ask(&mut connect(bind), &format!("GET {path} HTTP/1.1\r\nHost: live")).expect("a response");
@@ -47,8 +47,8 @@ fn an_hls_viewer_without_cookies_is_held_by_the_address_that_its_session_has() {
     assert_eq!(header(&followed, "X-From"), Some("127.0.0.1"));
     let (_, session) = header(&followed, "X-Asked").and_then(|asked| asked.split_once('?')).expect("a query");
     let playlist = format!("/site/cam1/video1_stream.m3u8?{session}&session=1");
-    nodes.iter().find(|node| node.name == home).unwrap().say("drain");
-    wait_for("new viewers to go elsewhere", PATIENCE, || {
+    nodes.iter().find(|node| node.name == home).unwrap().set_state("drain");
+    wait_for("new viewers to go elsewhere", TIMEOUT, || {
         (header(&get("/site/cam1/index.m3u8"), "X-Node") != Some(home)).then_some(())
     });
     assert_eq!(header(&get(&playlist), "X-Node"), Some(home), "the session should stay on its node");
@@ -57,13 +57,13 @@ fn an_hls_viewer_without_cookies_is_held_by_the_address_that_its_session_has() {
     let encoded = playlist.replace(&format!("mtxfleet={home}"), &format!("mtxfleet={encoded}"));
     assert_ne!(encoded, playlist);
     assert_eq!(header(&get(&encoded), "X-Node"), Some(home));
-    for (opened_from, told) in [
+    for (opened_from, forwarded_for) in [
         ("127.0.0.1", "127.0.0.1, 127.0.0.1"),
         ("2001%3Adb8%3A%3A7", "2001:db8::7, 127.0.0.1"),
         ("%0d%0aa", "127.0.0.1"),
     ] {
         let playlist = playlist.replace("mtxfleet_from=127.0.0.1", &format!("mtxfleet_from={opened_from}"));
-        assert_eq!(header(&get(&playlist), "X-From"), Some(told), "{playlist}");
+        assert_eq!(header(&get(&playlist), "X-From"), Some(forwarded_for), "{playlist}");
     }
     // The URL wins over a cookie from another session in another window.
     let other = nodes.iter().find(|node| node.name != home).unwrap().name;
@@ -75,7 +75,11 @@ fn an_hls_viewer_without_cookies_is_held_by_the_address_that_its_session_has() {
     // A player that reuses the old URL for its next session, immediately or later, is redirected.
     let again = get(address);
     assert_eq!(header(&again, "Location"), Some("index.m3u8?"));
-    assert_eq!(header(&again, "Access-Control-Allow-Origin"), Some("*"), "cross-site pages need this to follow the redirect");
+    assert_eq!(
+        header(&again, "Access-Control-Allow-Origin"),
+        Some("*"),
+        "cross-site pages need this to follow the redirect"
+    );
     let old =
         get(&format!("/site/cam1/index.m3u8?cookieCheck=1&mtxfleet={home}&mtxfleet_at=1&mtxfleet_from=::1&jwt=x"));
     assert_eq!(header(&old, "Location"), Some("index.m3u8?&jwt=x"), "{old}");
@@ -84,9 +88,9 @@ fn an_hls_viewer_without_cookies_is_held_by_the_address_that_its_session_has() {
 }
 
 #[test]
-fn where_a_session_has_ended_mediamtxs_page_gets_a_playlist_that_is_none_so_that_it_opens_the_next_at_once() {
+fn ended_session_gives_mediamtxs_page_an_invalid_playlist() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("ended");
+    let folder = TempDir::new("ended");
     let (bind, settings, nodes) = hls_only();
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
     let (status, head, body) =
@@ -100,14 +104,14 @@ fn where_a_session_has_ended_mediamtxs_page_gets_a_playlist_that_is_none_so_that
 }
 
 #[test]
-fn a_node_that_its_agent_calls_down_keeps_its_sessions_and_says_that_it_leaves() {
+fn node_marked_down_still_serves_its_sessions() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("down");
+    let folder = TempDir::new("down");
     let (bind, settings, nodes) = hls_only();
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
     let home = http(bind, "GET", "/cam1/index.m3u8", "").0;
-    nodes.iter().find(|node| node.name == home).unwrap().say("down");
-    wait_for("new viewers to go elsewhere", PATIENCE, || {
+    nodes.iter().find(|node| node.name == home).unwrap().set_state("down");
+    wait_for("new viewers to go elsewhere", TIMEOUT, || {
         (http(bind, "GET", "/cam1/index.m3u8", "").0 != home).then_some(())
     });
     for asked in ["/cam1/video1_stream.m3u8", "/mtxfleet/leaving"] {
@@ -116,9 +120,9 @@ fn a_node_that_its_agent_calls_down_keeps_its_sessions_and_says_that_it_leaves()
 }
 
 #[test]
-fn who_comes_to_a_node_whose_machine_vanished_is_soon_at_another() {
+fn request_to_a_vanished_node_is_retried_on_another() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("vanished");
+    let folder = TempDir::new("vanished");
     let (bind, settings, nodes) = hls_only();
     // Shorten the timeout to keep the test fast.
     let text = settings.render().unwrap().replace("set-timeout server 1s", "set-timeout server 100ms");
@@ -130,7 +134,7 @@ fn who_comes_to_a_node_whose_machine_vanished_is_soon_at_another() {
         [("GET /cam1/index.m3u8", ""), ("OPTIONS /cam1/index.m3u8", preflight), ("GET /cam1/hls.min.js", "")]
     {
         // Retry, because the other nodes may also miss the timeout on a busy machine.
-        wait_for(asked, PATIENCE, || {
+        wait_for(asked, TIMEOUT, || {
             let head = ask(&mut connect(bind), &format!("{asked} HTTP/1.1\r\nHost: live{more}"))?;
             header(&head, "X-Node").is_some_and(|node| node != home).then_some(())
         });
@@ -138,9 +142,9 @@ fn who_comes_to_a_node_whose_machine_vanished_is_soon_at_another() {
 }
 
 #[test]
-fn an_hls_viewer_stays_on_a_draining_node_until_it_opens_a_new_session() {
+fn hls_viewer_stays_on_a_draining_node_until_it_opens_a_new_session() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("hls");
+    let folder = TempDir::new("hls");
     let nodes = ["dist-1", "dist-2", "dist-3"].map(|name| Node::start(name, "HTTP/1.1"));
     let mut settings = Haproxy::new("lb-1");
     let (bind, whep) = (free(), free());
@@ -155,15 +159,19 @@ fn an_hls_viewer_stays_on_a_draining_node_until_it_opens_a_new_session() {
 
     let (home, cookie) = http(bind, "GET", "/site/cam1/index.m3u8", "");
     let cookie = cookie.expect("a cookie");
-    assert_eq!(cookie, format!("MTXFLEET_HLS={home}"), "without a Path attribute, the cookie applies only to this stream");
+    assert_eq!(
+        cookie,
+        format!("MTXFLEET_HLS={home}"),
+        "without a Path attribute, the cookie applies only to this stream"
+    );
     let playlist = "/site/cam1/video1_stream.m3u8";
     let (whep_home, whep_cookie) = http(whep, "POST", "/site/cam1/whep", "");
     assert_eq!(whep_cookie, Some(format!("MTXFLEET_WHEP={whep_home}")));
 
     for node in nodes.iter().filter(|node| node.name == home || node.name == whep_home) {
-        node.say("drain");
+        node.set_state("drain");
     }
-    wait_for("new viewers to go elsewhere", PATIENCE, || {
+    wait_for("new viewers to go elsewhere", TIMEOUT, || {
         (http(bind, "GET", "/site/cam1/index.m3u8", "").0 != home).then_some(())
     });
     assert_eq!(http(bind, "GET", playlist, &cookie).0, home, "the session should stay on its node");
@@ -172,7 +180,7 @@ fn an_hls_viewer_stays_on_a_draining_node_until_it_opens_a_new_session() {
     assert_eq!(next_cookie, Some(format!("MTXFLEET_HLS={next}")));
 
     let whep_cookie = format!("MTXFLEET_WHEP={whep_home}");
-    wait_for("new WHEP sessions to go elsewhere", PATIENCE, || {
+    wait_for("new WHEP sessions to go elsewhere", TIMEOUT, || {
         (http(whep, "POST", "/site/cam1/whep", &whep_cookie).0 != whep_home).then_some(())
     });
     for (frontend, page, cookie, home) in [
@@ -183,15 +191,23 @@ fn an_hls_viewer_stays_on_a_draining_node_until_it_opens_a_new_session() {
         let (node, new_cookie) = http(frontend, "GET", page, cookie);
         assert!(node != *home && new_cookie.is_none(), "{page}, loaded again: {node} {new_cookie:?}");
     }
-    assert_eq!(http(whep, "PATCH", "/site/cam1/whep/0f3a", &whep_cookie).0, whep_home, "the session should stay on its node");
+    assert_eq!(
+        http(whep, "PATCH", "/site/cam1/whep/0f3a", &whep_cookie).0,
+        whep_home,
+        "the session should stay on its node"
+    );
     let session = format!("/site/cam1/whep/0f3a?mtxfleet={whep_home}");
-    assert_eq!(http(whep, "PATCH", &session, "").0, whep_home, "the session should stay on its node without a cookie too");
+    assert_eq!(
+        http(whep, "PATCH", &session, "").0,
+        whep_home,
+        "the session should stay on its node without a cookie too"
+    );
 }
 
 #[test]
-fn a_streams_address_shows_our_player_once_mediamtx_lets_somebody_in() {
+fn stream_url_serves_our_player_to_authorized_viewers() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("page");
+    let folder = TempDir::new("page");
     let nodes = [Node::start("dist-1", "HTTP/1.1")];
     let mut settings = Haproxy::new("lb-1");
     let (hls, whep) = (free(), free());
@@ -207,18 +223,21 @@ fn a_streams_address_shows_our_player_once_mediamtx_lets_somebody_in() {
         assert_eq!((status, header(&head, "Cache-Control")), (200, Some("no-cache")), "{head}");
         let shown = String::from_utf8(body).unwrap();
         assert!(shown.contains(&format!("mtxfleet.page('{kind}')")), "{shown}");
-        assert!(shown.contains("<script src=mtxfleet/player.js>"), "the script URL should be relative to the stream: {shown}");
+        assert!(
+            shown.contains("<script src=mtxfleet/player.js>"),
+            "the script URL should be relative to the stream: {shown}"
+        );
         for (path, status) in [("/site/cam1/?jwt=x&page=mediamtx", 200), ("/locked/cam1/", 401), ("/cam1/a.js", 200)] {
-            let (said, head, _) = get(bind, path, "").expect("a response");
-            assert_eq!((said, header(&head, "X-Node")), (status, Some("dist-1")), "{path}: {head}");
+            let (actual_status, head, _) = get(bind, path, "").expect("a response");
+            assert_eq!((actual_status, header(&head, "X-Node")), (status, Some("dist-1")), "{path}: {head}");
         }
     }
 }
 
 #[test]
-fn a_player_is_told_its_node_by_the_sessions_address_and_asks_that_nodes_agent() {
+fn session_url_names_the_node_whose_agent_answers_the_player() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("players");
+    let folder = TempDir::new("players");
     let nodes = ["dist-1", "dist-2", "dist-3"].map(|name| Node::start(name, "HTTP/1.1"));
     let mut settings = Haproxy::new("lb-1");
     let bind = free();
@@ -227,8 +246,8 @@ fn a_player_is_told_its_node_by_the_sessions_address_and_asks_that_nodes_agent()
     settings.distribution = Some(DistributionFrontends { whep, ..DistributionFrontends::rtsp_only(unused) });
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
 
-    let opened =
-        ask(&mut connect(bind), "POST /site/cam1/whep HTTP/1.1\r\nHost: live\r\nContent-Length: 0").expect("a response");
+    let opened = ask(&mut connect(bind), "POST /site/cam1/whep HTTP/1.1\r\nHost: live\r\nContent-Length: 0")
+        .expect("a response");
     let home = header(&opened, "X-Node").expect("a node");
     assert_eq!(header(&opened, "Location"), Some(&*format!("./whep/of-{home}?mtxfleet={home}")));
     for node in nodes.iter().map(|node| node.name) {
@@ -240,9 +259,9 @@ fn a_player_is_told_its_node_by_the_sessions_address_and_asks_that_nodes_agent()
 }
 
 #[test]
-fn the_first_viewers_of_a_stream_meet_its_rtsp_readers_and_those_of_a_popular_one_spread() {
+fn viewers_share_the_rtsp_node_until_a_stream_is_popular() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("popular");
+    let folder = TempDir::new("popular");
     let names = ["dist-1", "dist-2", "dist-3"];
     let (nodes, web) =
         (names.map(|name| Node::start(name, "RTSP/1.0")), names.map(|name| Node::start(name, "HTTP/1.1")));
@@ -279,9 +298,9 @@ fn the_first_viewers_of_a_stream_meet_its_rtsp_readers_and_those_of_a_popular_on
 }
 
 #[test]
-fn a_stream_that_was_popular_has_its_players_at_home_again() {
+fn formerly_popular_stream_returns_to_one_node() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("decay");
+    let folder = TempDir::new("decay");
     let nodes = ["dist-1", "dist-2", "dist-3"].map(|name| Node::start(name, "HTTP/1.1"));
     let mut settings = Haproxy::new("lb-1");
     let whep = free();
@@ -303,9 +322,9 @@ fn a_stream_that_was_popular_has_its_players_at_home_again() {
 }
 
 #[test]
-fn odd_addresses_are_answered_and_slow_clients_hold_nobody_up() {
+fn unusual_urls_are_served_and_slow_clients_block_no_others() {
     let Some(haproxy) = program("haproxy") else { return };
-    let folder = Folder::new("odd");
+    let folder = TempDir::new("odd");
     let nodes = ["dist-1", "dist-2"].map(|name| Node::start(name, "HTTP/1.1"));
     let mut settings = Haproxy::new("lb-1");
     let (hls, whep) = (free(), free());
@@ -327,6 +346,9 @@ fn odd_addresses_are_answered_and_slow_clients_hold_nobody_up() {
             assert!(node.starts_with("dist-"), "{method} {folder}/{file}: {node}");
         }
         let named = format!("{folder}/video1_stream.m3u8?mtxfleet=gone&mtxfleet_at=soon");
-        assert!(http(hls, "GET", &named, "").0.starts_with("dist-"), "a URL that names a removed server should still be served: {named}");
+        assert!(
+            http(hls, "GET", &named, "").0.starts_with("dist-"),
+            "a URL that names a removed server should still be served: {named}"
+        );
     }
 }

@@ -11,10 +11,10 @@ use std::time::Duration;
 use mediamtx_config::{Action, Auth, Credential, DistributionServer, Hls, IngestionServer, User, WebRtc};
 use serde_json::Value;
 
-use crate::support::{Folder, Running, free, get, program, read_head, run, wait_for};
+use crate::support::{Running, TempDir, free, get, program, read_head, run, wait_for};
 
 /// Generous, because the machine may be busy. Only a failing test waits this long.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn fleet() -> Credential {
     Credential::new("fleet", "0123456789abcdef0123456789abcdef")
@@ -23,7 +23,7 @@ fn fleet() -> Credential {
 /// Basic credentials for `fleet:0123456789abcdef0123456789abcdef`.
 const AS_FLEET: &str = "Authorization: Basic ZmxlZXQ6MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\r\n";
 
-pub fn ingestion(folder: &Folder) -> IngestionServer {
+pub fn ingestion(folder: &TempDir) -> IngestionServer {
     let mut server = IngestionServer::new(fleet());
     (server.common.rtsp, server.common.api, server.common.metrics) = (free(), free(), free());
     let recording = server.recording.as_mut().unwrap();
@@ -38,10 +38,10 @@ fn distribution(resolver: SocketAddr) -> DistributionServer {
     server
 }
 
-pub fn start(mediamtx: &Path, folder: &Folder, name: &str, text: &str, api: SocketAddr) -> Running {
+pub fn start(mediamtx: &Path, folder: &TempDir, name: &str, text: &str, api: SocketAddr) -> Running {
     let file = folder.write(name, text);
     let running = Running::start(Command::new(mediamtx).arg(&file).current_dir(&folder.0));
-    wait_for("MediaMTX to respond", PATIENCE, || get(api, "/v3/info", AS_FLEET).filter(|(status, ..)| *status == 200));
+    wait_for("MediaMTX to respond", TIMEOUT, || get(api, "/v3/info", AS_FLEET).filter(|(status, ..)| *status == 200));
     running
 }
 
@@ -82,16 +82,16 @@ fn expected(tcp: &[SocketAddr], udp: &[SocketAddr]) -> BTreeSet<String> {
     tcp.iter().map(|at| format!("tcp {at}")).chain(udp.iter().map(|at| format!("udp {at}"))).collect()
 }
 
-fn assert_holds(answer: &Value, wanted: &[(&str, Value)]) {
+fn assert_fields(answer: &Value, wanted: &[(&str, Value)]) {
     for (key, value) in wanted {
         assert_eq!(&answer[*key], value, "{key}");
     }
 }
 
 #[test]
-fn an_ingestion_node_runs_with_what_was_asked_and_opens_nothing_else() {
+fn ingestion_node_applies_its_settings_and_opens_no_other_ports() {
     let Some(mediamtx) = program("mediamtx") else { return };
-    let folder = Folder::new("ingestion");
+    let folder = TempDir::new("ingestion");
     let mut server = ingestion(&folder);
     server.common.auth = Auth::Internal { users: vec![User::named("cam", "s3cret!", [Action::Publish])] };
     let running = start(&mediamtx, &folder, "i.yml", &server.render().unwrap(), server.common.api);
@@ -104,7 +104,7 @@ fn an_ingestion_node_runs_with_what_was_asked_and_opens_nothing_else() {
         "only the configured ports should be open"
     );
     let off = Value::from(false);
-    assert_holds(
+    assert_fields(
         &json(server.common.api, "/v3/config/global/get"),
         &[
             ("rtspTransports", serde_json::json!(["tcp"])),
@@ -119,7 +119,7 @@ fn an_ingestion_node_runs_with_what_was_asked_and_opens_nothing_else() {
             ("pprof", off.clone()),
         ],
     );
-    assert_holds(
+    assert_fields(
         &json(server.common.api, "/v3/config/pathdefaults/get"),
         &[
             ("record", true.into()),
@@ -133,9 +133,9 @@ fn an_ingestion_node_runs_with_what_was_asked_and_opens_nothing_else() {
 }
 
 #[test]
-fn a_distribution_node_opens_hls_and_webrtc_only_when_asked() {
+fn distribution_node_opens_hls_and_webrtc_only_when_configured() {
     let Some(mediamtx) = program("mediamtx") else { return };
-    let folder = Folder::new("distribution");
+    let folder = TempDir::new("distribution");
     let mut server = distribution(free());
     {
         let running = start(&mediamtx, &folder, "off.yml", &server.render().unwrap(), server.common.api);
@@ -145,15 +145,15 @@ fn a_distribution_node_opens_hls_and_webrtc_only_when_asked() {
         );
     }
     let (hls, whep, media) = (free(), free(), free());
-    server.hls = Some(Hls { believes_all: true, ..Hls::new(hls) });
+    server.hls = Some(Hls { trusts_all_proxies: true, ..Hls::new(hls) });
     let additional_hosts = vec!["203.0.113.7".into()];
     server.webrtc = Some(WebRtc { address: whep, udp: media, tcp: Some(media), additional_hosts });
     let running = start(&mediamtx, &folder, "on.yml", &server.render().unwrap(), server.common.api);
     let all = expected(&[server.common.rtsp, server.common.api, server.common.metrics, hls, whep, media], &[media]);
     assert_eq!(listeners(running.0.id()), all);
     let everybody = serde_json::json!(["0.0.0.0/0", "::/0"]);
-    assert_holds(&json(server.common.api, "/v3/config/global/get"), &[("hlsTrustedProxies", everybody)]);
-    assert_holds(
+    assert_fields(&json(server.common.api, "/v3/config/global/get"), &[("hlsTrustedProxies", everybody)]);
+    assert_fields(
         &json(server.common.api, "/v3/config/paths/list")["items"][0],
         &[
             ("name", "~^(.+)$".into()),
@@ -175,7 +175,7 @@ fn a_distribution_node_opens_hls_and_webrtc_only_when_asked() {
 fn responder(owner: SocketAddr) -> (SocketAddr, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let (said, heard) = mpsc::channel();
+    let (sender, received) = mpsc::channel();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             while let Some(head) = read_head(&mut stream) {
@@ -188,7 +188,7 @@ fn responder(owner: SocketAddr) -> (SocketAddr, mpsc::Receiver<String>) {
                 } else {
                     format!("200 OK\r\n{sequence}\r\nPublic: DESCRIBE")
                 };
-                if said.send(head.lines().next().unwrap_or_default().to_owned()).is_err()
+                if sender.send(head.lines().next().unwrap_or_default().to_owned()).is_err()
                     || write!(stream, "RTSP/1.0 {answer}\r\n\r\n").is_err()
                 {
                     return;
@@ -196,16 +196,16 @@ fn responder(owner: SocketAddr) -> (SocketAddr, mpsc::Receiver<String>) {
             }
         }
     });
-    (address, heard)
+    (address, received)
 }
 
 #[test]
-fn a_camera_reaches_a_reader_through_the_resolver_and_can_be_played_back() {
+fn camera_reaches_a_reader_through_the_resolver_and_is_recorded() {
     let (Some(mediamtx), Some(ffmpeg), Some(ffprobe)) = (program("mediamtx"), program("ffmpeg"), program("ffprobe"))
     else {
         return;
     };
-    let folder = Folder::new("chain");
+    let folder = TempDir::new("chain");
     let mut owner = ingestion(&folder);
     owner.common.auth = Auth::Internal { users: vec![User::named("cam", "s3cret", [Action::Publish])] };
     let (resolver, questions) = responder(owner.common.rtsp);
@@ -217,7 +217,7 @@ fn a_camera_reaches_a_reader_through_the_resolver_and_can_be_played_back() {
     let arguments = "-v error -re -f lavfi -i testsrc2=size=160x120:rate=25 -c:v libx264 -preset ultrafast -g 25 -f rtsp \
                      -rtsp_transport tcp";
     let _camera = Running::start(Command::new(&ffmpeg).args(arguments.split_whitespace()).arg(&publish));
-    wait_for("the camera to be available", PATIENCE, || {
+    wait_for("the camera to be available", TIMEOUT, || {
         (json(owner.common.api, "/v3/paths/list")["items"][0]["available"] == true).then_some(())
     });
 
@@ -225,15 +225,15 @@ fn a_camera_reaches_a_reader_through_the_resolver_and_can_be_played_back() {
     let probe = "-v error -rtsp_transport tcp -timeout 10000000 -count_packets -read_intervals %+#25 -show_entries \
                  stream=codec_name,nb_read_packets -of csv=p=0";
     let arguments: Vec<&str> = probe.split_whitespace().chain([read.as_str()]).collect();
-    let (well, said) = run(&ffprobe, &arguments);
-    assert!(well && said.trim() == "h264,25", "{said}");
+    let (succeeded, output) = run(&ffprobe, &arguments);
+    assert!(succeeded && output.trim() == "h264,25", "{output}");
 
     let asked = questions.try_iter().find(|line| line.starts_with("DESCRIBE")).unwrap();
     assert_eq!(asked, format!("DESCRIBE rtsp://{resolver}/site/cam1?pull=dist-1 RTSP/1.0"), "no credential in the URL");
     let sessions = json(owner.common.api, "/v3/rtspsessions/list");
     let pull = sessions["items"].as_array().unwrap().iter().find(|session| session["state"] == "read").unwrap();
     // The request to the resolver has the source's query string, but the pull has the one from `Location`.
-    assert_holds(
+    assert_fields(
         pull,
         &[("path", "site/cam1".into()), ("query", "pull=from-location".into()), ("user", "fleet".into())],
     );

@@ -56,9 +56,9 @@ impl Drop for Running {
 
 /// A temporary directory for one test, which is removed on drop.
 #[derive(Debug)]
-pub struct Folder(pub PathBuf);
+pub struct TempDir(pub PathBuf);
 
-impl Folder {
+impl TempDir {
     pub fn new(name: &str) -> Self {
         let path = std::env::temp_dir().join(format!("mediamtx-config-{}-{name}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap();
@@ -72,7 +72,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
         _ = std::fs::remove_dir_all(&self.0);
     }
@@ -93,13 +93,13 @@ pub fn free() -> SocketAddr {
     }
 }
 
-pub fn wait_for<T>(what: &str, bound: Duration, mut look: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + bound;
+pub fn wait_for<T>(what: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
+    let end = Instant::now() + timeout;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < end, "timed out after {bound:?} waiting for {what}");
+        assert!(Instant::now() < end, "timed out after {timeout:?} waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -133,6 +133,6 @@ pub fn read_head(stream: &mut impl Read) -> Option<String> {
 
 pub fn run(program: &Path, arguments: &[&str]) -> (bool, String) {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+    let combined = [output.stdout, output.stderr].concat();
+    (output.status.success(), String::from_utf8_lossy(&combined).into_owned())
 }

@@ -12,19 +12,19 @@ use tokio::task::JoinSet;
 use super::Server;
 
 /// Interval between health checks, and between checks of whether a connection must be closed.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-const CHECK_WITHIN: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maps an instance ID to the address on which its machine listens, or to `None` if it has no machine.
 pub trait Addresses: Send + Sync + 'static {
-    fn of(&self, instance: &str) -> Option<SocketAddr>;
+    fn address_of(&self, instance: &str) -> Option<SocketAddr>;
 }
 
 /// A running load balancer. Dropping it closes all its connections.
 #[derive(Debug)]
 pub struct Balancer {
-    pub at: SocketAddr,
+    pub address: SocketAddr,
     _tasks: JoinSet<()>,
 }
 
@@ -37,9 +37,9 @@ impl Balancer {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let at = listener.local_addr()?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(check(Arc::clone(&server), target_group.to_owned(), Arc::clone(&addresses)));
+        tasks.spawn(run_health_checks(Arc::clone(&server), target_group.to_owned(), Arc::clone(&addresses)));
         tasks.spawn(accept(listener, server, target_group.to_owned(), addresses));
-        Ok(Self { at, _tasks: tasks })
+        Ok(Self { address: at, _tasks: tasks })
     }
 }
 
@@ -53,7 +53,9 @@ async fn accept(listener: TcpListener, server: Arc<Server>, group: String, addre
             let receivers = cloud.targets.0[&group].receivers(cloud.now());
             receivers.get(number % receivers.len().max(1)).map(|target| target.instance.clone())
         };
-        let Some((instance, address)) = chosen.and_then(|id| addresses.of(&id).map(|at| (id, at))) else { continue };
+        let Some((instance, address)) = chosen.and_then(|id| addresses.address_of(&id).map(|at| (id, at))) else {
+            continue;
+        };
         connections.spawn(forward(client, address, Arc::clone(&server), group.clone(), instance));
         while connections.try_join_next().is_some() {}
     }
@@ -63,7 +65,7 @@ async fn forward(mut client: TcpStream, to: SocketAddr, server: Arc<Server>, gro
     let Ok(mut target) = TcpStream::connect(to).await else { return };
     let is_cut = async {
         while server.cloud().targets.0[&group].keeps_connections(&instance) {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -73,13 +75,13 @@ async fn forward(mut client: TcpStream, to: SocketAddr, server: Arc<Server>, gro
 }
 
 /// Runs the health checks. A target is healthy if it accepts a TCP connection.
-async fn check(server: Arc<Server>, group: String, addresses: Arc<impl Addresses>) {
+async fn run_health_checks(server: Arc<Server>, group: String, addresses: Arc<impl Addresses>) {
     loop {
         let targets = server.cloud().targets.0[&group].targets.clone();
         for target in targets {
-            let answers = match addresses.of(&target.instance) {
+            let answers = match addresses.address_of(&target.instance) {
                 Some(at) => {
-                    matches!(tokio::time::timeout(CHECK_WITHIN, TcpStream::connect(at)).await, Ok(Ok(_)))
+                    matches!(tokio::time::timeout(HEALTH_CHECK_TIMEOUT, TcpStream::connect(at)).await, Ok(Ok(_)))
                 }
                 None => false,
             };
@@ -87,6 +89,6 @@ async fn check(server: Arc<Server>, group: String, addresses: Arc<impl Addresses
                 group.set_health(&target.instance, answers);
             }
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

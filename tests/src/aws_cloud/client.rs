@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result};
 use super::REGION;
 use super::credentials::USER;
 use super::signature::{Signable, sign};
-use crate::lab::agent::client;
+use crate::cluster::agent::client;
 
 /// A client for one AWS service at one endpoint.
 #[derive(Debug, Clone)]
-pub struct Caller {
+pub struct QueryClient {
     pub url: String,
     /// The service name used in signatures.
     pub service: &'static str,
@@ -22,7 +22,7 @@ pub struct Caller {
     pub token: Option<String>,
 }
 
-impl Caller {
+impl QueryClient {
     #[must_use]
     pub fn auto_scaling(url: &str) -> Self {
         Self::new(url, "autoscaling", "2011-01-01")
@@ -41,7 +41,7 @@ impl Caller {
 
     /// # Errors
     /// Fails if no complete response arrives. An AWS error response is returned as `Ok`.
-    pub async fn call(&self, action: &str, fields: &[(&str, &str)]) -> Result<Answer> {
+    pub async fn call(&self, action: &str, fields: &[(&str, &str)]) -> Result<QueryResponse> {
         let mut form = url::form_urlencoded::Serializer::new(String::new());
         form.append_pair("Action", action).append_pair("Version", self.version).extend_pairs(fields);
         let body = form.finish();
@@ -61,17 +61,17 @@ impl Caller {
             request = request.header(name, value);
         }
         let answer = request.body(body).send().await?;
-        Ok(Answer { status: answer.status().as_u16(), text: answer.text().await? })
+        Ok(QueryResponse { status: answer.status().as_u16(), text: answer.text().await? })
     }
 }
 
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct QueryResponse {
     pub status: u16,
     pub text: String,
 }
 
-impl Answer {
+impl QueryResponse {
     /// Returns the text of every XML element with this name, in document order.
     #[must_use]
     pub fn all(&self, name: &str) -> Vec<&str> {

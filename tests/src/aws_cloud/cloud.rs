@@ -17,43 +17,43 @@ use super::targets::{TargetGroup, TargetGroups};
 
 /// Durations of the simulated AWS operations.
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
+pub struct Timings {
     /// Time from launch until the machine is running.
     pub boot: Duration,
     /// Duration of each stage that involves only AWS.
     pub step: Duration,
     /// Delay between an instance being listed in a `:Wait` state and AWS accepting lifecycle calls for it.
-    pub hook_opens: Duration,
+    pub hook_delay: Duration,
     /// Time until a group notices that a machine is gone.
     pub health_check: Duration,
     /// Time between a spot interruption notice and the termination.
     pub notice: Duration,
     /// Lifetime of instance credentials.
-    pub credentials_last: Duration,
+    pub credentials_lifetime: Duration,
 }
 
-impl Default for Pace {
+impl Default for Timings {
     /// Approximates the timings of the real AWS.
     fn default() -> Self {
         Self {
             boot: Duration::from_secs(20),
             step: Duration::from_secs(1),
-            hook_opens: Duration::from_secs(3),
+            hook_delay: Duration::from_secs(3),
             health_check: Duration::from_secs(60),
             notice: Duration::from_secs(120),
-            credentials_last: Duration::from_secs(6 * 3600),
+            credentials_lifetime: Duration::from_secs(6 * 3600),
         }
     }
 }
 
-impl Pace {
+impl Timings {
     /// Returns short timings for tests with real agents. The spot interruption notice keeps its real length.
     #[must_use]
     pub fn quick() -> Self {
         Self {
             boot: Duration::from_millis(100),
             step: Duration::from_millis(100),
-            hook_opens: Duration::from_millis(500),
+            hook_delay: Duration::from_millis(500),
             health_check: Duration::from_secs(2),
             ..Self::default()
         }
@@ -63,13 +63,13 @@ impl Pace {
 /// AWS behaviour that neither the documentation nor any recorded session specifies. The agent must work with either
 /// value of each field.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Unsettled {
+pub struct UndocumentedBehavior {
     /// A repeated `Terminate` call with decrement lowers the desired capacity again.
-    pub second_end_decrements_again: bool,
+    pub repeated_terminate_decrements: bool,
     /// Zone rebalancing terminates only unprotected instances.
     pub zone_balance_respects_protection: bool,
     /// If the instance has already deregistered itself, `Terminating` ends when that earlier deregistration does.
-    pub own_deregistration_shortens_the_end: bool,
+    pub self_deregistration_shortens_termination: bool,
     /// The group re-registers an in-service instance that was deregistered from its target groups.
     pub group_registers_again: bool,
     /// Lifecycle hooks run when a group is force-deleted.
@@ -80,7 +80,7 @@ pub struct Unsettled {
 
 /// An action that the test harness must perform on the processes that represent a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Act {
+pub enum MachineAction {
     /// The instance was created. Its machine starts later.
     Launched { group: String, instance: String },
     /// The machine boots.
@@ -110,17 +110,17 @@ impl Ids {
 }
 
 /// The parts of the account that a group needs while it changes its own state.
-pub(super) struct Around<'a> {
+pub(super) struct GroupContext<'a> {
     pub(super) now: Mono,
     pub(super) epoch: UnixMillis,
-    pub(super) pace: &'a Pace,
-    pub(super) unsettled: &'a Unsettled,
+    pub(super) timings: &'a Timings,
+    pub(super) undocumented: &'a UndocumentedBehavior,
     pub(super) targets: &'a mut TargetGroups,
     pub(super) ids: &'a mut Ids,
-    pub(super) acts: &'a mut VecDeque<Act>,
+    pub(super) actions: &'a mut VecDeque<MachineAction>,
 }
 
-impl Around<'_> {
+impl GroupContext<'_> {
     pub(super) fn wall(&self, at: Mono) -> String {
         wall(self.epoch, at).to_rfc3339()
     }
@@ -134,8 +134,8 @@ fn wall(epoch: UnixMillis, at: Mono) -> UnixMillis {
 pub struct Cloud {
     now: Mono,
     epoch: UnixMillis,
-    pub pace: Pace,
-    pub unsettled: Unsettled,
+    pub timings: Timings,
+    pub undocumented: UndocumentedBehavior,
     pub faults: Faults,
     pub groups: BTreeMap<String, Group>,
     pub targets: TargetGroups,
@@ -144,9 +144,9 @@ pub struct Cloud {
     pub metadata: Metadata,
     pub(super) keys: Keys,
     pub(super) ids: Ids,
-    acts: VecDeque<Act>,
+    actions: VecDeque<MachineAction>,
     /// Earlier snapshots of the groups, which `Describe` calls return when they are set to lag.
-    past: VecDeque<(Mono, BTreeMap<String, Group>)>,
+    snapshots: VecDeque<(Mono, BTreeMap<String, Group>)>,
 }
 
 impl Cloud {
@@ -156,8 +156,8 @@ impl Cloud {
         Self {
             now: Mono::default(),
             epoch,
-            pace: Pace::default(),
-            unsettled: Unsettled::default(),
+            timings: Timings::default(),
+            undocumented: UndocumentedBehavior::default(),
             faults: Faults::new(Random::for_purpose(seed, 1)),
             groups: BTreeMap::new(),
             targets: TargetGroups::default(),
@@ -165,8 +165,8 @@ impl Cloud {
             metadata: Metadata::default(),
             keys: Keys::default(),
             ids: Ids(Random::for_purpose(seed, 2)),
-            acts: VecDeque::new(),
-            past: VecDeque::new(),
+            actions: VecDeque::new(),
+            snapshots: VecDeque::new(),
         }
     }
 
@@ -194,7 +194,7 @@ impl Cloud {
     }
 
     /// Advances the clock, processing each event at the time that it is due.
-    pub fn pass(&mut self, by: Duration) {
+    pub fn advance(&mut self, by: Duration) {
         let until = self.now + by;
         self.settle();
         while let Some(due) = self.next_due().filter(|due| *due <= until) {
@@ -206,8 +206,8 @@ impl Cloud {
     }
 
     /// Removes and returns the pending machine actions, oldest first.
-    pub fn take_acts(&mut self) -> Vec<Act> {
-        self.acts.drain(..).collect()
+    pub fn take_actions(&mut self) -> Vec<MachineAction> {
+        self.actions.drain(..).collect()
     }
 
     /// Returns the instance with this ID and its group.
@@ -227,13 +227,13 @@ impl Cloud {
         instance.notices.rebalance.get_or_insert(now);
         let name = self.find(id).filter(|(group, _)| group.capacity_rebalance).map(|(group, _)| group.name.clone());
         if let Some(name) = name {
-            self.in_group(&name, |group, around| group.swap(id, "a rebalance recommendation", None, around));
+            self.in_group(&name, |group, context| group.swap(id, "a rebalance recommendation", None, context));
         }
     }
 
     /// Interrupts a spot instance. EC2 terminates it after the notice period, regardless of its group and hooks.
     pub fn interrupt(&mut self, id: &str) {
-        let takes = self.now + self.pace.notice;
+        let takes = self.now + self.timings.notice;
         if let Some(instance) = self.find_mut(id) {
             instance.notices.interruption = Some(takes);
         }
@@ -251,9 +251,9 @@ impl Cloud {
     /// Simulates a machine that shuts itself down or whose host fails.
     pub fn lose(&mut self, id: &str) {
         let Some(name) = self.find(id).map(|(group, _)| group.name.clone()) else { return };
-        self.in_group(&name, |group, around| {
+        self.in_group(&name, |group, context| {
             if let Some(at) = group.instances.iter().position(|instance| instance.id == id) {
-                group.lose_machine(at, around);
+                group.lose_machine(at, context);
             }
         });
     }
@@ -269,13 +269,13 @@ impl Cloud {
 
     /// Implements `DeleteAutoScalingGroup` with `ForceDelete`.
     pub fn delete_by_force(&mut self, name: &str) {
-        self.in_group(name, |group, around| {
+        self.in_group(name, |group, context| {
             group.being_deleted = true;
             (group.min, group.desired) = (0, 0);
-            if !around.unsettled.forced_deletion_runs_hooks {
+            if !context.undocumented.forced_deletion_runs_hooks {
                 group.hooks.clear();
             }
-            group.end_all(around);
+            group.terminate_all(context);
         });
     }
 
@@ -285,32 +285,32 @@ impl Cloud {
         let names: Vec<String> = self.groups.keys().cloned().collect();
         for name in names {
             // Repeat until nothing changes, because each pass must count the instances that the previous pass launched.
-            while self.in_group(&name, |group, around| {
-                let stepped = group.pass_time(around);
-                group.replace_unhealthy(around) | group.size(around) | stepped
+            while self.in_group(&name, |group, context| {
+                let stepped = group.pass_time(context);
+                group.replace_unhealthy(context) | group.size(context) | stepped
             }) == Some(true)
             {}
         }
         self.groups.retain(|_, group| !(group.being_deleted && group.instances.is_empty()));
-        self.remember();
+        self.take_snapshot();
     }
 
     pub(super) fn in_group<T>(
         &mut self,
         name: &str,
-        change: impl FnOnce(&mut Group, &mut Around<'_>) -> T,
+        change: impl FnOnce(&mut Group, &mut GroupContext<'_>) -> T,
     ) -> Option<T> {
         let group = self.groups.get_mut(name)?;
-        let mut around = Around {
+        let mut context = GroupContext {
             now: self.now,
             epoch: self.epoch,
-            pace: &self.pace,
-            unsettled: &self.unsettled,
+            timings: &self.timings,
+            undocumented: &self.undocumented,
             targets: &mut self.targets,
             ids: &mut self.ids,
-            acts: &mut self.acts,
+            actions: &mut self.actions,
         };
-        Some(change(group, &mut around))
+        Some(change(group, &mut context))
     }
 
     fn next_due(&self) -> Option<Mono> {
@@ -322,25 +322,25 @@ impl Cloud {
     #[must_use]
     pub fn listed(&self) -> &BTreeMap<String, Group> {
         let shown = |(at, _): &&(Mono, _)| *at + self.faults.lists_lag <= self.now;
-        let past = self.past.iter().rev().find(shown).or_else(|| self.past.front());
+        let past = self.snapshots.iter().rev().find(shown).or_else(|| self.snapshots.front());
         past.filter(|_| !self.faults.lists_lag.is_zero()).map_or(&self.groups, |(_, groups)| groups)
     }
 
-    fn remember(&mut self) {
+    fn take_snapshot(&mut self) {
         if self.faults.lists_lag.is_zero() {
-            self.past.clear();
+            self.snapshots.clear();
             return;
         }
-        self.past.push_back((self.now, self.groups.clone()));
-        while self.past.get(1).is_some_and(|(at, _)| *at + self.faults.lists_lag <= self.now) {
-            self.past.pop_front();
+        self.snapshots.push_back((self.now, self.groups.clone()));
+        while self.snapshots.get(1).is_some_and(|(at, _)| *at + self.faults.lists_lag <= self.now) {
+            self.snapshots.pop_front();
         }
     }
 
     /// Returns the credentials that the instance's metadata service serves. They rotate five minutes before they
     /// expire.
     pub(super) fn credentials_of(&mut self, instance: &str) -> Credentials {
-        self.keys.current(instance, self.now, self.pace.credentials_last, &mut self.ids)
+        self.keys.current(instance, self.now, self.timings.credentials_lifetime, &mut self.ids)
     }
 
     /// Returns whether the instance's machine is running. Its metadata service responds only then.

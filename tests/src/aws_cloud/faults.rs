@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mtxfleet_leader::random::Random;
 
-use super::refusal::Refusal;
+use super::refusal::AwsError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
@@ -21,7 +21,7 @@ pub enum Fault {
 impl Fault {
     /// Returns the error response for this fault, or `None` if the call is executed anyway.
     #[must_use]
-    pub fn refusal(self) -> Option<Refusal> {
+    pub fn refusal(self) -> Option<AwsError> {
         let (status, code, message) = match self {
             Self::Throttling => (400, "Throttling", "Rate exceeded"),
             Self::ResourceContention => {
@@ -30,7 +30,7 @@ impl Fault {
             Self::InternalFailure => (500, "InternalFailure", "We encountered an internal error. Please try again."),
             Self::LostAnswer => return None,
         };
-        Some(Refusal::new(status, code, message))
+        Some(AwsError::new(status, code, message))
     }
 }
 
@@ -50,7 +50,7 @@ pub enum MetadataFault {
 pub struct Faults {
     random: Random,
     /// Random faults, each with the number of calls per thousand that it affects.
-    pub in_1000: Vec<(Fault, u64)>,
+    pub per_thousand: Vec<(Fault, u64)>,
     /// Faults for the next calls of the named actions, consumed in order.
     pub scripted: VecDeque<(String, Fault)>,
     /// How far the results of `Describe` calls lag behind the real state.
@@ -65,7 +65,7 @@ impl Faults {
     pub const fn new(random: Random) -> Self {
         Self {
             random,
-            in_1000: Vec::new(),
+            per_thousand: Vec::new(),
             scripted: VecDeque::new(),
             lists_lag: Duration::ZERO,
             denied: BTreeSet::new(),
@@ -74,16 +74,16 @@ impl Faults {
     }
 
     /// Makes the next call of `action` fail with `fault`. Repeated calls queue further faults.
-    pub fn next(&mut self, action: &str, fault: Fault) {
+    pub fn fail_next(&mut self, action: &str, fault: Fault) {
         self.scripted.push_back((action.to_owned(), fault));
     }
 
-    pub(super) fn strike(&mut self, action: &str) -> Option<Fault> {
+    pub(super) fn take_fault(&mut self, action: &str) -> Option<Fault> {
         if let Some(at) = self.scripted.iter().position(|(meant, _)| meant == action) {
             return self.scripted.remove(at).map(|(_, fault)| fault);
         }
-        let mut drawn = if self.in_1000.is_empty() { return None } else { self.random.below(1_000) };
-        for (fault, share) in &self.in_1000 {
+        let mut drawn = if self.per_thousand.is_empty() { return None } else { self.random.below(1_000) };
+        for (fault, share) in &self.per_thousand {
             if drawn < *share {
                 return Some(*fault);
             }

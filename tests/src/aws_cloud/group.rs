@@ -12,10 +12,10 @@ use std::time::Duration;
 use mtxfleet_wire::Mono;
 
 use super::activity::Activity;
-use super::cloud::Around;
-use super::hooks::{Hook, Verdict};
-use super::instance::{Instance, Rest, Stage};
-use super::refusal::{Refusal, refuse};
+use super::cloud::GroupContext;
+use super::hooks::{Hook, HookResult};
+use super::instance::{Instance, PoolState, Stage};
+use super::refusal::{AwsError, refuse};
 
 /// An automatic scaling process of a group, which can be suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Process {
 #[derive(Debug, Clone, Copy)]
 pub struct WarmPool {
     pub size: usize,
-    pub rest: Rest,
+    pub rest: PoolState,
 }
 
 /// A replacement in progress. The `old` instance is terminated once the `new` one is in service.
@@ -67,7 +67,7 @@ pub struct Group {
     pub target_groups: Vec<String>,
     pub suspended: Vec<Process>,
     /// Whether new instances are protected from scale-in once they are in service.
-    pub protects_newcomers: bool,
+    pub protects_new_instances: bool,
     pub spot: bool,
     pub capacity_rebalance: bool,
     /// Whether the group has `TerminateHookAbandon=retain`.
@@ -83,7 +83,7 @@ pub struct Group {
     /// After a failed launch, the group does not try again before this time.
     pub not_before: Mono,
     /// The end of the current cooldown.
-    pub cools_until: Mono,
+    pub cooldown_until: Mono,
     /// If set, the group is removed once its last instance is gone.
     pub being_deleted: bool,
 }
@@ -102,7 +102,7 @@ impl Group {
             hooks: Vec::new(),
             target_groups: Vec::new(),
             suspended: Vec::new(),
-            protects_newcomers: false,
+            protects_new_instances: false,
             spot: false,
             capacity_rebalance: false,
             retains: false,
@@ -113,7 +113,7 @@ impl Group {
             activities: Vec::new(),
             swaps: Vec::new(),
             not_before: Mono::default(),
-            cools_until: Mono::default(),
+            cooldown_until: Mono::default(),
             being_deleted: false,
         }
     }
@@ -143,11 +143,11 @@ impl Group {
         self.suspended.contains(&process)
     }
 
-    fn at(&self, id: &str) -> Option<usize> {
+    fn index_of(&self, id: &str) -> Option<usize> {
         self.instances.iter().position(|instance| instance.id == id)
     }
 
-    pub(super) fn set_desired(&mut self, desired: i64, honor_cooldown: bool, now: Mono) -> Result<(), Refusal> {
+    pub(super) fn set_desired(&mut self, desired: i64, honor_cooldown: bool, now: Mono) -> Result<(), AwsError> {
         let (min, max) = (i64::from(self.min), i64::from(self.max));
         if desired > max {
             return refuse(format!(
@@ -159,23 +159,28 @@ impl Group {
                 "New SetDesiredCapacity value {desired} is below min value {min} for the AutoScalingGroup."
             ));
         }
-        if honor_cooldown && now < self.cools_until {
+        if honor_cooldown && now < self.cooldown_until {
             let message = format!("Scaling activity is in progress for group {} and blocks this action", self.name);
-            return Err(Refusal::new(400, "ScalingActivityInProgress", message));
+            return Err(AwsError::new(400, "ScalingActivityInProgress", message));
         }
         self.desired = desired as u32;
         Ok(())
     }
 
     /// Implements `TerminateInstanceInAutoScalingGroup`. Returns the index of the resulting activity.
-    pub(super) fn end(&mut self, id: &str, decrement: bool, around: &mut Around<'_>) -> Result<usize, Refusal> {
-        let Some(at) = self.at(id) else { return refuse(no_managed_instance(id)) };
+    pub(super) fn terminate(
+        &mut self,
+        id: &str,
+        decrement: bool,
+        context: &mut GroupContext<'_>,
+    ) -> Result<usize, AwsError> {
+        let Some(at) = self.index_of(id) else { return refuse(no_managed_instance(id)) };
         let instance = &self.instances[at];
         if instance.warm {
             return refuse(format!("The instance {id} is in the warm pool and cannot be terminated by this call."));
         }
         let (counts, stage) = (instance.counts(), instance.stage);
-        if decrement && (counts || around.unsettled.second_end_decrements_again && stage.ends()) {
+        if decrement && (counts || context.undocumented.repeated_terminate_decrements && stage.is_terminating()) {
             if self.desired <= self.min {
                 let min = self.min;
                 return refuse(format!(
@@ -186,16 +191,16 @@ impl Group {
             }
             self.desired -= 1;
         }
-        if !stage.ends() || stage == Stage::Retained {
-            self.begin_end(at, "a user request", around);
+        if !stage.is_terminating() || stage == Stage::Retained {
+            self.begin_termination(at, "a user request", context);
         }
         Ok(self.instances[at].activity)
     }
 
     /// Implements `SetInstanceProtection`. If any instance is rejected, none is changed.
-    pub(super) fn protect(&mut self, ids: &[String], protected: bool) -> Result<(), Refusal> {
+    pub(super) fn protect(&mut self, ids: &[String], protected: bool) -> Result<(), AwsError> {
         for id in ids {
-            let Some(instance) = self.instance(id) else { return refuse(self.not_part_of_it(id)) };
+            let Some(instance) = self.instance(id) else { return refuse(self.not_in_group_message(id)) };
             if !matches!(instance.stage, Stage::InService | Stage::EnteringStandby | Stage::Standby) {
                 return refuse(format!("The instance {id} is not in InService or EnteringStandby or Standby."));
             }
@@ -212,11 +217,11 @@ impl Group {
         ids: &[String],
         to: Stage,
         decrement: bool,
-        around: &mut Around<'_>,
-    ) -> Result<(), Refusal> {
+        context: &mut GroupContext<'_>,
+    ) -> Result<(), AwsError> {
         for id in ids {
             match self.instance(id) {
-                None => return refuse(self.not_part_of_it(id)),
+                None => return refuse(self.not_in_group_message(id)),
                 Some(instance) if instance.stage != Stage::InService => {
                     return refuse(format!("The instance {id} is not in InService."));
                 }
@@ -235,21 +240,21 @@ impl Group {
             }
             self.desired -= fewer;
         }
-        for at in ids.iter().filter_map(|id| self.at(id)).collect::<Vec<_>>() {
-            self.enter(at, to, around);
+        for at in ids.iter().filter_map(|id| self.index_of(id)).collect::<Vec<_>>() {
+            self.enter(at, to, context);
         }
         Ok(())
     }
 
-    pub(super) fn exit_standby(&mut self, ids: &[String], around: &mut Around<'_>) -> Result<(), Refusal> {
+    pub(super) fn exit_standby(&mut self, ids: &[String], context: &mut GroupContext<'_>) -> Result<(), AwsError> {
         for id in ids {
             if self.instance(id).is_none_or(|instance| instance.stage != Stage::Standby) {
                 return refuse(format!("The instance {id} is not in Standby."));
             }
         }
         self.desired += ids.len() as u32;
-        for at in ids.iter().filter_map(|id| self.at(id)).collect::<Vec<_>>() {
-            self.enter(at, Stage::PendingProceed, around);
+        for at in ids.iter().filter_map(|id| self.index_of(id)).collect::<Vec<_>>() {
+            self.enter(at, Stage::PendingProceed, context);
         }
         Ok(())
     }
@@ -261,13 +266,13 @@ impl Group {
         hook: &str,
         instance: Option<&str>,
         token: Option<&str>,
-        verdict: Option<Verdict>,
-        around: &mut Around<'_>,
-    ) -> Result<(), Refusal> {
-        let now = around.now;
-        let by_token = |held: &Instance| held.waits.iter().any(|wait| Some(wait.token.as_str()) == token);
+        result: Option<HookResult>,
+        context: &mut GroupContext<'_>,
+    ) -> Result<(), AwsError> {
+        let now = context.now;
+        let by_token = |target: &Instance| target.waits.iter().any(|wait| Some(wait.token.as_str()) == token);
         let found = match (instance, token) {
-            (Some(id), _) => self.at(id),
+            (Some(id), _) => self.index_of(id),
             (None, Some(_)) => self.instances.iter().position(by_token),
             (None, None) => return refuse("Either LifecycleActionToken or InstanceId must be specified.".to_owned()),
         };
@@ -276,27 +281,27 @@ impl Group {
             None => format!("No active Lifecycle Action found with token {}", token.unwrap_or_default()),
         };
         let Some(at) = found else { return refuse(unknown) };
-        let held = &mut self.instances[at];
-        if !held.waits.iter().any(|wait| wait.is_open(now)) {
+        let target = &mut self.instances[at];
+        if !target.waits.iter().any(|wait| wait.is_open(now)) {
             return refuse(unknown);
         }
         let fits = |name: &str, own: &str| name == hook && token.is_none_or(|token| token == own);
-        let Some(wait) = held.waits.iter().position(|wait| wait.is_open(now) && fits(&wait.hook.name, &wait.token))
+        let Some(wait) = target.waits.iter().position(|wait| wait.is_open(now) && fits(&wait.hook.name, &wait.token))
         else {
             return refuse(format!("{unknown} and HookName {hook}"));
         };
-        match verdict {
-            None => held.waits[wait].heartbeat(now),
-            Some(Verdict::Continue) => {
-                held.waits.remove(wait);
-                self.go_on(at, around);
+        match result {
+            None => target.waits[wait].heartbeat(now),
+            Some(HookResult::Continue) => {
+                target.waits.remove(wait);
+                self.proceed(at, context);
             }
-            Some(Verdict::Abandon) => self.abandon(at, around),
+            Some(HookResult::Abandon) => self.abandon(at, context),
         }
         Ok(())
     }
 
-    fn not_part_of_it(&self, id: &str) -> String {
+    fn not_in_group_message(&self, id: &str) -> String {
         format!("The instance {id} is not part of Auto Scaling group {}.", self.name)
     }
 }

@@ -6,8 +6,8 @@ use mtxfleet_wire::Mono;
 
 /// Regardless of heartbeats, an instance waits for no more than 48 hours or 100 heartbeat timeouts, whichever is
 /// shorter (AWS API reference, `PutLifecycleHook`).
-const LONGEST_WAIT: Duration = Duration::from_secs(48 * 3600);
-const MOST_TIMEOUTS: u32 = 100;
+const MAX_WAIT: Duration = Duration::from_secs(48 * 3600);
+const MAX_TIMEOUTS: u32 = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transition {
@@ -31,12 +31,12 @@ impl Transition {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum HookResult {
     Continue,
     Abandon,
 }
 
-impl Verdict {
+impl HookResult {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -47,7 +47,7 @@ impl Verdict {
 
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        [Self::Continue, Self::Abandon].into_iter().find(|verdict| verdict.as_str() == text)
+        [Self::Continue, Self::Abandon].into_iter().find(|result| result.as_str() == text)
     }
 }
 
@@ -57,7 +57,7 @@ pub struct Hook {
     pub transition: Transition,
     /// AWS allows 30 seconds to 2 hours.
     pub heartbeat_timeout: Duration,
-    pub default_result: Verdict,
+    pub default_result: HookResult,
 }
 
 impl Hook {
@@ -65,13 +65,13 @@ impl Hook {
     #[must_use]
     pub fn new(name: &str, transition: Transition) -> Self {
         let heartbeat_timeout = Duration::from_secs(3600);
-        Self { name: name.to_owned(), transition, heartbeat_timeout, default_result: Verdict::Abandon }
+        Self { name: name.to_owned(), transition, heartbeat_timeout, default_result: HookResult::Abandon }
     }
 
     /// Returns the maximum total wait in seconds.
     #[must_use]
     pub fn global_timeout(&self) -> u64 {
-        LONGEST_WAIT.min(self.heartbeat_timeout * MOST_TIMEOUTS).as_secs()
+        MAX_WAIT.min(self.heartbeat_timeout * MAX_TIMEOUTS).as_secs()
     }
 }
 
@@ -82,7 +82,7 @@ pub struct Wait {
     pub token: String,
     /// Calls about this action are rejected before this time, although the instance is already listed as waiting.
     opens: Mono,
-    heard: Mono,
+    last_heartbeat: Mono,
     ends: Mono,
 }
 
@@ -90,7 +90,7 @@ impl Wait {
     #[must_use]
     pub fn new(hook: &Hook, token: String, now: Mono, opens: Mono) -> Self {
         let ends = now + Duration::from_secs(hook.global_timeout());
-        Self { hook: hook.clone(), token, opens, heard: now, ends }
+        Self { hook: hook.clone(), token, opens, last_heartbeat: now, ends }
     }
 
     #[must_use]
@@ -99,11 +99,11 @@ impl Wait {
     }
 
     pub fn heartbeat(&mut self, now: Mono) {
-        self.heard = now;
+        self.last_heartbeat = now;
     }
 
     #[must_use]
     pub fn times_out(&self) -> Mono {
-        (self.heard + self.hook.heartbeat_timeout).min(self.ends)
+        (self.last_heartbeat + self.hook.heartbeat_timeout).min(self.ends)
     }
 }

@@ -22,7 +22,7 @@ pub enum Stage {
     PendingProceed,
     InService,
     /// The instance is waiting in the warm pool.
-    Resting(Rest),
+    Resting(PoolState),
     Terminating,
     TerminatingWait,
     TerminatingProceed,
@@ -35,13 +35,13 @@ pub enum Stage {
 
 /// The power state of the instances that wait in a warm pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rest {
+pub enum PoolState {
     Running,
     Stopped,
     Hibernated,
 }
 
-impl Display for Rest {
+impl Display for PoolState {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{self:?}")
     }
@@ -50,7 +50,7 @@ impl Display for Rest {
 impl Stage {
     /// Returns whether the instance is being terminated, which cannot be undone.
     #[must_use]
-    pub const fn ends(self) -> bool {
+    pub const fn is_terminating(self) -> bool {
         matches!(self, Self::Terminating | Self::TerminatingWait | Self::TerminatingProceed | Self::Retained)
     }
 
@@ -134,10 +134,10 @@ impl Instance {
     /// Returns the `target-lifecycle-state` that the metadata service reports. It changes to `Terminated` as soon as
     /// `Terminating` begins, long before the termination hook starts.
     #[must_use]
-    pub fn target_lifecycle_state(&self, pool: Option<Rest>) -> String {
+    pub fn target_lifecycle_state(&self, pool: Option<PoolState>) -> String {
         let target = match self.stage {
             Stage::Pending | Stage::PendingWait | Stage::PendingProceed if self.warm => {
-                return format!("Warmed:{}", pool.unwrap_or(Rest::Running));
+                return format!("Warmed:{}", pool.unwrap_or(PoolState::Running));
             }
             Stage::Resting(rest) => return format!("Warmed:{rest}"),
             Stage::Pending | Stage::PendingWait | Stage::PendingProceed | Stage::InService => "InService",

@@ -18,7 +18,7 @@ pub const TTL_HEADER: &str = "x-aws-ec2-metadata-token-ttl-seconds";
 pub const TOKEN_HEADER: &str = "x-aws-ec2-metadata-token";
 
 /// The maximum token lifetime in seconds (six hours).
-const LONGEST_TTL: u64 = 21_600;
+const MAX_TTL: u64 = 21_600;
 
 /// The IP addresses of an instance.
 #[derive(Debug, Clone)]
@@ -38,14 +38,14 @@ pub struct Metadata {
     /// How long after launch `target-lifecycle-state` becomes available.
     pub target_state_after: Duration,
     /// Every request received: time, instance, path and response status.
-    pub asked: Vec<(Mono, String, String, u16)>,
+    pub requests: Vec<(Mono, String, String, u16)>,
     /// Maps each session token to its instance and expiry time.
     tokens: BTreeMap<String, (String, Mono)>,
 }
 
 /// A request to the metadata service. Header names are lowercase.
 #[derive(Debug)]
-pub struct Question<'a> {
+pub struct MetadataRequest<'a> {
     pub method: &'a str,
     pub path: &'a str,
     pub headers: &'a BTreeMap<String, String>,
@@ -67,34 +67,34 @@ impl Reply {
 
 impl Cloud {
     /// Returns the response to this instance's request, and how long to delay it.
-    pub fn ask_metadata(&mut self, instance: &str, question: &Question<'_>) -> (Reply, Duration) {
+    pub fn ask_metadata(&mut self, instance: &str, request: &MetadataRequest<'_>) -> (Reply, Duration) {
         let mut late = Duration::ZERO;
         let reply = match self.faults.metadata {
             Some(MetadataFault::Off) => Reply::status(403),
-            Some(MetadataFault::VersionOne) if question.method == "PUT" => Reply::status(404),
-            Some(MetadataFault::VersionOne) => self.metadata_value(instance, question.path),
-            Some(MetadataFault::Unauthorized) if question.method != "PUT" => Reply::status(401),
+            Some(MetadataFault::VersionOne) if request.method == "PUT" => Reply::status(404),
+            Some(MetadataFault::VersionOne) => self.metadata_value(instance, request.path),
+            Some(MetadataFault::Unauthorized) if request.method != "PUT" => Reply::status(401),
             fault => {
                 if let Some(MetadataFault::Slow(by)) = fault {
                     late = by;
                 }
-                self.metadata_reply(instance, question)
+                self.metadata_reply(instance, request)
             }
         };
-        self.metadata.asked.push((self.now(), instance.to_owned(), question.path.to_owned(), reply.status));
+        self.metadata.requests.push((self.now(), instance.to_owned(), request.path.to_owned(), reply.status));
         (reply, late)
     }
 
-    fn metadata_reply(&mut self, instance: &str, question: &Question<'_>) -> Reply {
-        let header = |name: &str| question.headers.get(name);
-        match (question.method, question.path) {
+    fn metadata_reply(&mut self, instance: &str, request: &MetadataRequest<'_>) -> Reply {
+        let header = |name: &str| request.headers.get(name);
+        match (request.method, request.path) {
             ("PUT", "/latest/api/token") => {
                 // IMDSv2 rejects token requests that a proxy has forwarded.
                 if header("x-forwarded-for").is_some() {
                     return Reply::status(403);
                 }
                 let ttl = header(TTL_HEADER).and_then(|ttl| ttl.parse().ok());
-                let Some(ttl) = ttl.filter(|ttl| (1..=LONGEST_TTL).contains(ttl)) else { return Reply::status(400) };
+                let Some(ttl) = ttl.filter(|ttl| (1..=MAX_TTL).contains(ttl)) else { return Reply::status(400) };
                 let token = self.ids.token();
                 self.metadata
                     .tokens

@@ -35,7 +35,7 @@ pub mod wire;
 #[cfg(test)]
 mod tests;
 
-pub use cloud::{Act, Cloud, Pace, Unsettled};
+pub use cloud::{Cloud, MachineAction, Timings, UndocumentedBehavior};
 pub use faults::{Fault, MetadataFault};
 pub use group::Group;
 pub use server::Server;

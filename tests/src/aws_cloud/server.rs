@@ -17,14 +17,14 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::cloud::Cloud;
-use super::metadata::{Question, TTL_HEADER};
+use super::metadata::{MetadataRequest, TTL_HEADER};
 use super::signature::Signable;
 
 /// How often the model's clock catches up with real time.
 const TICK: Duration = Duration::from_millis(20);
 
 /// The maximum size of a request body in bytes.
-const LONGEST_BODY: usize = 1 << 20;
+const MAX_BODY: usize = 1 << 20;
 
 type Shared = Arc<Mutex<Cloud>>;
 
@@ -70,7 +70,7 @@ impl Server {
             loop {
                 tokio::time::sleep(TICK).await;
                 let now = Instant::now();
-                lock(&cloud).pass(now - last);
+                lock(&cloud).advance(now - last);
                 last = now;
             }
         });
@@ -100,7 +100,7 @@ fn texts(headers: &HeaderMap) -> BTreeMap<String, String> {
 
 async fn call(State(cloud): State<Shared>, request: Request) -> Response {
     let (head, body) = request.into_parts();
-    let Ok(body) = to_bytes(body, LONGEST_BODY).await else { return StatusCode::PAYLOAD_TOO_LARGE.into_response() };
+    let Ok(body) = to_bytes(body, MAX_BODY).await else { return StatusCode::PAYLOAD_TOO_LARGE.into_response() };
     let headers = texts(&head.headers);
     let signed = Signable {
         method: head.method.as_str(),
@@ -115,12 +115,12 @@ async fn call(State(cloud): State<Shared>, request: Request) -> Response {
             let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
             (status, [("content-type", "text/xml")], text).into_response()
         }
-        None => cut_off(),
+        None => broken_response(),
     }
 }
 
 /// Returns a response whose connection breaks before the body is complete.
-fn cut_off() -> Response {
+fn broken_response() -> Response {
     let broken = futures::stream::iter([Err::<bytes::Bytes, _>(std::io::Error::other("simulated lost response"))]);
     Body::from_stream(broken).into_response()
 }
@@ -131,7 +131,7 @@ async fn metadata(
     uri: Uri,
     headers: HeaderMap,
 ) -> Response {
-    let question = Question { method: method.as_str(), path: uri.path(), headers: &texts(&headers) };
+    let question = MetadataRequest { method: method.as_str(), path: uri.path(), headers: &texts(&headers) };
     let (reply, late) = lock(&cloud).ask_metadata(&instance, &question);
     tokio::time::sleep(late).await;
     let status = StatusCode::from_u16(reply.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);

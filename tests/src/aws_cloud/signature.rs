@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::{Digest as _, Sha256};
 
-use super::refusal::Refusal;
+use super::refusal::AwsError;
 
 pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 
@@ -34,12 +34,12 @@ pub struct Authorization<'a> {
 impl<'a> Authorization<'a> {
     /// # Errors
     /// Returns the error that AWS sends for a missing or malformed signature.
-    pub fn parse(headers: &'a BTreeMap<String, String>) -> Result<Self, Refusal> {
-        let absent = || Refusal::new(403, "MissingAuthenticationToken", "Request is missing Authentication Token");
+    pub fn parse(headers: &'a BTreeMap<String, String>) -> Result<Self, AwsError> {
+        let absent = || AwsError::new(403, "MissingAuthenticationToken", "Request is missing Authentication Token");
         let header = headers.get("authorization").ok_or_else(absent)?;
         let odd = |what: &str| {
             let message = format!("Authorization header requires '{what}' parameter. Authorization={ALGORITHM}");
-            Refusal::new(400, "IncompleteSignature", message)
+            AwsError::new(400, "IncompleteSignature", message)
         };
         let fields = header.strip_prefix(ALGORITHM).ok_or_else(|| odd("Credential"))?;
         let field = |name: &str| {
@@ -52,13 +52,13 @@ impl<'a> Authorization<'a> {
 
     /// # Errors
     /// Fails if the request was modified after signing, or was signed with a different secret.
-    pub fn check(&self, signed: &Signable<'_>, secret: &str) -> Result<(), Refusal> {
+    pub fn check(&self, signed: &Signable<'_>, secret: &str) -> Result<(), AwsError> {
         if self.signature == signature(signed, self.signed_headers, self.scope, secret) {
             return Ok(());
         }
         let message = "The request signature we calculated does not match the signature you provided. Check your AWS Secret \
                        Access Key and signing method. Consult the service documentation for details.";
-        Err(Refusal::new(403, "SignatureDoesNotMatch", message))
+        Err(AwsError::new(403, "SignatureDoesNotMatch", message))
     }
 }
 
@@ -102,7 +102,7 @@ mod tests {
 
     /// Uses the case `get-vanilla` from the test suite that AWS publishes.
     #[test]
-    fn a_published_example_is_signed_as_published_and_a_changed_one_is_refused() {
+    fn signs_the_aws_example_and_rejects_modified_requests() {
         let headers = BTreeMap::from([
             ("host".to_owned(), "example.amazonaws.com".to_owned()),
             ("x-amz-date".to_owned(), "20150830T123600Z".to_owned()),

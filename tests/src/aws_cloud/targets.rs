@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use mtxfleet_wire::Mono;
 
-use super::Unsettled;
+use super::UndocumentedBehavior;
 
 /// How long an NLB may keep sending new connections to a deregistered target, regardless of the deregistration delay.
 /// AWS recommends a delay of at least this long, and users have measured about the same.
-pub const NLB_SPREADS_WITHIN: Duration = Duration::from_secs(120);
+pub const NLB_PROPAGATION_DELAY: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BalancerKind {
@@ -71,7 +71,7 @@ pub struct TargetGroup {
     pub first_checks: Duration,
     pub targets: Vec<Target>,
     /// Targets that are no longer listed, but whose removal has not yet reached every NLB node.
-    pub spreading: Vec<Target>,
+    pub propagating: Vec<Target>,
 }
 
 impl TargetGroup {
@@ -92,7 +92,7 @@ impl TargetGroup {
             cuts_unhealthy: true,
             first_checks: Duration::from_secs(10),
             targets: Vec::new(),
-            spreading: Vec::new(),
+            propagating: Vec::new(),
         }
     }
 
@@ -100,7 +100,7 @@ impl TargetGroup {
     pub fn register(&mut self, instance: &str, port: Option<u16>, now: Mono) {
         let port = port.unwrap_or(self.port);
         let state = TargetState::Initial(now + self.first_checks);
-        self.spreading.retain(|target| target.instance != instance);
+        self.propagating.retain(|target| target.instance != instance);
         match self.targets.iter_mut().find(|target| target.instance == instance && target.port == port) {
             Some(target) if matches!(target.state, TargetState::Draining { .. }) => target.state = state,
             Some(_) => {}
@@ -134,11 +134,11 @@ impl TargetGroup {
         let fits = |target: &&Target| match target.state {
             TargetState::Healthy => true,
             TargetState::Draining { since, unhealthy, .. } => {
-                self.kind == BalancerKind::Network && !unhealthy && now.since(since) < NLB_SPREADS_WITHIN
+                self.kind == BalancerKind::Network && !unhealthy && now.since(since) < NLB_PROPAGATION_DELAY
             }
             TargetState::Initial(_) | TargetState::Unhealthy => false,
         };
-        let healthy: Vec<&Target> = self.targets.iter().chain(&self.spreading).filter(fits).collect();
+        let healthy: Vec<&Target> = self.targets.iter().chain(&self.propagating).filter(fits).collect();
         if healthy.iter().any(|target| target.state == TargetState::Healthy) {
             return healthy;
         }
@@ -166,9 +166,9 @@ impl TargetGroup {
             }
         }
         let is_over = |target: &mut Target| matches!(target.state, TargetState::Draining { until, .. } if until <= now);
-        self.spreading.extend(self.targets.extract_if(.., is_over));
-        let spreads = |target: &Target| matches!(target.state, TargetState::Draining { since, .. } if now.since(since) < NLB_SPREADS_WITHIN);
-        self.spreading.retain(spreads);
+        self.propagating.extend(self.targets.extract_if(.., is_over));
+        let spreads = |target: &Target| matches!(target.state, TargetState::Draining { since, .. } if now.since(since) < NLB_PROPAGATION_DELAY);
+        self.propagating.retain(spreads);
     }
 
     fn next_due(&self) -> Option<Mono> {
@@ -201,7 +201,7 @@ impl TargetGroups {
         instance: &str,
         served: bool,
         now: Mono,
-        unsettled: &Unsettled,
+        unsettled: &UndocumentedBehavior,
     ) -> Mono {
         let mut last = now;
         for arn in arns {
@@ -213,7 +213,7 @@ impl TargetGroups {
                 _ => None,
             });
             let ends = match until.max() {
-                ends if unsettled.own_deregistration_shortens_the_end => ends.unwrap_or(now),
+                ends if unsettled.self_deregistration_shortens_termination => ends.unwrap_or(now),
                 _ if served => now + group.deregistration_delay,
                 ends => ends.unwrap_or(now),
             };
@@ -223,7 +223,7 @@ impl TargetGroups {
     }
 
     /// Returns whether the instance is registered, and not draining, in all of these target groups.
-    pub(super) fn have(&self, arns: &[String], instance: &str) -> bool {
+    pub(super) fn all_contain(&self, arns: &[String], instance: &str) -> bool {
         let has = |group: &TargetGroup| {
             let mut own = group.targets.iter().filter(|target| target.instance == instance);
             own.any(|target| !matches!(target.state, TargetState::Draining { .. }))

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::Group;
-use super::hooks::{Hook, Transition, Verdict};
+use super::hooks::{Hook, HookResult, Transition};
 
 const TEMPLATE: &str = include_str!("../../../packaging/aws/fleet.yaml");
 
@@ -42,7 +42,7 @@ impl Specification {
     fn hook(self) -> Result<Hook> {
         let Self { lifecycle_hook_name: name, lifecycle_transition, heartbeat_timeout, default_result } = self;
         let transition = Transition::parse(&lifecycle_transition).context(lifecycle_transition)?;
-        let default_result = Verdict::parse(&default_result).context(default_result)?;
+        let default_result = HookResult::parse(&default_result).context(default_result)?;
         Ok(Hook { name, transition, heartbeat_timeout: Duration::from_secs(heartbeat_timeout), default_result })
     }
 }
@@ -61,7 +61,7 @@ pub fn group(resource: &str, stack: &str) -> Result<Group> {
     Ok(Group {
         hooks: hooks.collect::<Result<_>>()?,
         tags: properties.tags.into_iter().map(|tag| (tag.key, tag.value)).collect(),
-        protects_newcomers: properties.new_instances_protected_from_scale_in,
+        protects_new_instances: properties.new_instances_protected_from_scale_in,
         ..Group::new(resource, 0, 0, 0)
     })
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use super::calls::{Call, Outcome};
 use super::cloud::Cloud;
 use super::faults::Fault;
-use super::refusal::Refusal;
+use super::refusal::AwsError;
 use super::signature::{Authorization, Signable};
 use parameters::Parameters;
 use xml::Xml;
@@ -49,7 +49,7 @@ impl Cloud {
         let action = parameters.optional("Action").unwrap_or_default().to_owned();
         let mut caller = None;
         let mut lost = false;
-        let answer = self.carry_out(signed, &parameters, &action, &mut caller, &mut lost);
+        let answer = self.execute(signed, &parameters, &action, &mut caller, &mut lost);
         let outcome = match &answer {
             Ok(_) if lost => Outcome::AnswerLost,
             Ok(_) => Outcome::Done,
@@ -64,14 +64,14 @@ impl Cloud {
         }
     }
 
-    fn carry_out(
+    fn execute(
         &mut self,
         signed: &Signable<'_>,
         parameters: &Parameters,
         action: &str,
         caller: &mut Option<String>,
         lost: &mut bool,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, AwsError> {
         let authorization = Authorization::parse(signed.headers)?;
         let token = signed.headers.get("x-amz-security-token").map(String::as_str);
         let (whose, secret) = self.keys.check(authorization.key_id, token, self.now())?;
@@ -82,15 +82,15 @@ impl Cloud {
             "2015-12-01" => Service::Balancing,
             other => {
                 let message = format!("Could not find operation {action} for version {other}");
-                return Err(Refusal::new(400, "InvalidAction", message));
+                return Err(AwsError::new(400, "InvalidAction", message));
             }
         };
         if !authorization.scope.split('/').any(|part| part == service.name()) {
             let message = format!("Credential should be scoped to correct service: '{}'.", service.name());
-            return Err(Refusal::new(403, "SignatureDoesNotMatch", message));
+            return Err(AwsError::new(403, "SignatureDoesNotMatch", message));
         }
-        self.check_right(service, action, caller.as_deref())?;
-        let fault = self.faults.strike(action);
+        self.check_permission(service, action, caller.as_deref())?;
+        let fault = self.faults.take_fault(action);
         if let Some(refusal) = fault.and_then(Fault::refusal) {
             return Err(refusal);
         }
@@ -106,23 +106,24 @@ impl Cloud {
     }
 
     /// Checks IAM permissions. The instance role may do everything except the actions in `Faults::denied`.
-    fn check_right(&self, service: Service, action: &str, caller: Option<&str>) -> Result<(), Refusal> {
+    fn check_permission(&self, service: Service, action: &str, caller: Option<&str>) -> Result<(), AwsError> {
         let (Some(instance), true) = (caller, self.faults.denied.contains(action)) else { return Ok(()) };
-        let (account, role, right) = (super::ACCOUNT, super::metadata::ROLE, format!("{}:{action}", service.name()));
+        let (account, role, permission) =
+            (super::ACCOUNT, super::metadata::ROLE, format!("{}:{action}", service.name()));
         let message = format!(
-            "User: arn:aws:sts::{account}:assumed-role/{role}/{instance} is not authorized to perform: {right} because no \
-             identity-based policy allows the {right} action"
+            "User: arn:aws:sts::{account}:assumed-role/{role}/{instance} is not authorized to perform: {permission} because no \
+             identity-based policy allows the {permission} action"
         );
-        Err(Refusal::new(403, "AccessDenied", message))
+        Err(AwsError::new(403, "AccessDenied", message))
     }
 
-    fn error(&mut self, refusal: &Refusal) -> String {
+    fn error(&mut self, refusal: &AwsError) -> String {
         let id = self.ids.token();
         Xml::error(refusal.status < 500, refusal.code, &refusal.message, &id)
     }
 }
 
 /// Returns the error with which both services reject an unknown action.
-fn unknown_action<T>(action: &str) -> Result<T, Refusal> {
-    Err(Refusal::new(400, "InvalidAction", format!("The action {action} is not valid for this web service.")))
+fn unknown_action<T>(action: &str) -> Result<T, AwsError> {
+    Err(AwsError::new(400, "InvalidAction", format!("The action {action} is not valid for this web service.")))
 }

@@ -21,7 +21,7 @@ async fn main() -> ExitCode {
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
     match done {
-        Ok(verdict) => ExitCode::from(u8::from(!verdict.holds())),
+        Ok(outcome) => ExitCode::from(u8::from(!outcome.passed())),
         Err(error) => {
             eprintln!("\nThe demo could not finish: {error:#}");
             ExitCode::from(2)

@@ -38,15 +38,15 @@ async fn main() -> Result<()> {
         journal: (journal != "-").then(|| PathBuf::from(journal)),
         ..Checkpoints::explicit()
     };
-    let usual = StreamConfig::new(stream, worker, url, cluster);
-    let is_impatient = std::env::var_os("MTXFLEET_LAB_IMPATIENT").is_some();
+    let defaults = StreamConfig::new(stream, worker, url, cluster);
+    let use_default_timeout = std::env::var_os("MTXFLEET_LAB_IMPATIENT").is_some();
     let config = StreamConfig {
         redis: (redis != "-").then(|| redis.clone()),
         agents: agents.to_vec(),
         worker_token: Some(token.clone()),
         checkpoints: Some(checkpoints),
-        recording_timeout: if is_impatient { usual.recording_timeout } else { RECORDING_TIMEOUT },
-        ..usual
+        recording_timeout: if use_default_timeout { defaults.recording_timeout } else { RECORDING_TIMEOUT },
+        ..defaults
     };
     let mut frames = Stream::open(config).await?;
     let mut out = std::io::stdout().lock();
@@ -57,12 +57,12 @@ async fn main() -> Result<()> {
     };
     writeln!(out, "start {start}")?;
     let status = frames.watch();
-    let (mut told, mut catching_up) = (None, None);
+    let (mut reported, mut catching_up) = (None, None);
     while let Some(item) = frames.next().await {
         let replay = status.borrow().replay;
-        if let Some(replay) = replay.filter(|replay| told != Some(*replay)) {
+        if let Some(replay) = replay.filter(|replay| reported != Some(*replay)) {
             writeln!(out, "R {}", replay.backlog.as_secs_f64())?;
-            told = Some(replay);
+            reported = Some(replay);
         }
         match item {
             Ok(Item::Frame(frame)) if !frame.decode_only => {

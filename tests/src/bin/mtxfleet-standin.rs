@@ -4,11 +4,11 @@
 use std::{io::IsTerminal, path::PathBuf, process::ExitCode, sync::atomic::Ordering};
 
 use clap::Parser;
-use mtxfleet_tests::standin::{self, config::Config};
+use mtxfleet_tests::mock_server::{self, config::Config};
 
 /// A mock MediaMTX server for tests. It reads a mediamtx.yml and serves RTSP over TCP, the API and metrics.
 #[derive(Debug, Parser)]
-#[command(version = standin::VERSION)]
+#[command(version = mock_server::VERSION)]
 struct Arguments {
     /// Path of the mediamtx.yml file.
     config: PathBuf,
@@ -39,23 +39,23 @@ async fn serve(arguments: Arguments) -> anyhow::Result<()> {
         println!("ERR listen tcp {address}");
         anyhow::bail!("{address} is already in use");
     }
-    tokio::spawn(follow(arguments.config, yaml, config.clone()));
-    let mut still = signal(SignalKind::user_defined1())?;
+    tokio::spawn(reload_users(arguments.config, yaml, config.clone()));
+    let mut stall = signal(SignalKind::user_defined1())?;
     tokio::spawn(async move {
-        while still.recv().await.is_some() {
-            standin::STILL.store(true, Ordering::Relaxed);
+        while stall.recv().await.is_some() {
+            mock_server::STALLED.store(true, Ordering::Relaxed);
         }
     });
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     tokio::select! {
-        ended = standin::run(config) => ended,
+        ended = mock_server::run(config) => ended,
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     }
 }
 
 /// Reloads the users whenever the configuration file changes.
-async fn follow(file: PathBuf, mut known: String, config: Config) {
+async fn reload_users(file: PathBuf, mut known: String, config: Config) {
     loop {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         if let Some(yaml) = std::fs::read_to_string(&file).ok().filter(|yaml| *yaml != known) {

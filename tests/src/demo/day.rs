@@ -10,13 +10,13 @@ use mtxfleet_wire::{DecisionView, NodeId, OutcomeView, Role};
 use serde::Serialize;
 
 use super::{chart, progress};
-use crate::lab::Lab;
-use crate::lab::audience::{Audience, PerCamera, Results};
-use crate::lab::camera::CameraKind;
-use crate::lab::cloud::{CloudNode, CloudSettings};
-use crate::lab::node::Settings;
-use crate::lab::reader::ReconnectingReader;
-use crate::lab::wait::{PATIENCE, wait_for};
+use crate::cluster::TestCluster;
+use crate::cluster::audience::{Audience, PerCamera, Results};
+use crate::cluster::camera::CameraKind;
+use crate::cluster::cloud::{CloudNode, CloudSettings};
+use crate::cluster::node::Settings;
+use crate::cluster::reader::ReconnectingReader;
+use crate::cluster::wait::{TIMEOUT, wait_for};
 use crate::server_binary::ServerBinary;
 
 /// The real time that the simulated 24 hours take.
@@ -55,14 +55,14 @@ const EVENING: f64 = 21.0;
 const STEP: Duration = Duration::from_millis(250);
 
 /// How often the fleet is sampled.
-const LOOK: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long after midnight the cluster may take to finish its drains and return to its minimum size.
-const SMALL_AGAIN_WITHIN: Duration = Duration::from_secs(60);
+const SCALE_IN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One sample of the fleet's size and load.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(super) struct Look {
+pub(super) struct Sample {
     /// Hours since midnight.
     pub(super) hour: f64,
     /// The number of workers, plain readers and viewers.
@@ -76,7 +76,8 @@ pub(super) struct Look {
 /// The results of the simulated day.
 #[derive(Debug, Serialize)]
 pub struct Day {
-    pub(super) looks: Vec<Look>,
+    #[serde(rename = "looks")]
+    pub(super) samples: Vec<Sample>,
     /// The total running time of all instances, in minutes.
     pub(super) node_minutes: f64,
     /// The largest number of instances at any time.
@@ -92,12 +93,12 @@ impl Day {
     /// Returns whether the cluster scaled out and in, at least one worker moved, and every worker received every frame
     /// once and in order.
     #[must_use]
-    pub fn holds(&self) -> bool {
+    pub fn passed(&self) -> bool {
         self.results.imperfect().next().is_none() && self.grew_and_shrank() && self.handovers() > 0
     }
 
     pub(super) fn grew_and_shrank(&self) -> bool {
-        let last = self.looks.last().map_or(0, |look| look.paid);
+        let last = self.samples.last().map_or(0, |sample| sample.paid);
         self.peak > MIN && last < self.peak && self.launched > 0 && self.drained > 0
     }
 
@@ -110,7 +111,7 @@ impl Day {
 ///
 /// # Errors
 /// Fails if a part of the fleet does not start or stops responding.
-pub(super) async fn run(server: Option<ServerBinary>) -> Result<(Lab, Day)> {
+pub(super) async fn run(server: Option<ServerBinary>) -> Result<(TestCluster, Day)> {
     let began = Instant::now();
     progress::title("Part 2: autoscaling over a simulated day (takes three minutes)");
     let cloud = CloudSettings {
@@ -121,17 +122,17 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(Lab, Day)> {
         ..CloudSettings::default()
     };
     let settings = Settings { drain: "viewer_window = \"3s\"\nviewer_cut = \"2s\"\n".to_owned(), ..Settings::demo() };
-    let mut builder = Lab::builder().cameras(CameraKind::DEMO).settings(settings).cloud(cloud);
+    let mut builder = TestCluster::builder().cameras(CameraKind::DEMO).settings(settings).cloud(cloud);
     if let Some(server) = server {
         builder = builder.server(server);
     }
-    let lab = builder.start().await?;
-    let audience = Audience::gather(&lab, AUDIENCE).await?;
-    progress::day_begins(&lab, &audience, MIN, MAX, READERS_PER_NODE, began.elapsed());
+    let cluster = builder.start().await?;
+    let audience = Audience::start(&cluster, AUDIENCE).await?;
+    progress::day_begins(&cluster, &audience, MIN, MAX, READERS_PER_NODE, began.elapsed());
 
     let steady = (audience.workers.len() + audience.controls.len()) as u32;
-    let mut watch = Watch::new(&lab, steady);
-    let mut kept: Option<Kept> = None;
+    let mut monitor = Monitor::new(&cluster, steady);
+    let mut protected: Option<ProtectedNodes> = None;
     let mut viewers: Vec<ReconnectingReader> = Vec::new();
     let midnight = tokio::time::Instant::now();
     let mut steps = tokio::time::interval(STEP);
@@ -145,55 +146,55 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(Lab, Day)> {
             viewers.pop();
         }
         while viewers.len() < wanted {
-            viewers.push(lab.plain_reader(favourite(&lab, viewers.len())));
+            viewers.push(cluster.plain_reader(camera_for_viewer(&cluster, viewers.len())));
         }
-        watch.look(hour.min(24.0), viewers.len()).await?;
-        match &mut kept {
-            None if hour >= EVENING => kept = Some(Kept::begin(&lab, watch.drained).await?),
-            Some(kept) if watch.drained > kept.drained_before => kept.end().await?,
+        monitor.sample(hour.min(24.0), viewers.len()).await?;
+        match &mut protected {
+            None if hour >= EVENING => protected = Some(ProtectedNodes::begin(&cluster, monitor.drained).await?),
+            Some(protected) if monitor.drained > protected.drained_before => protected.end().await?,
             _ => {}
         }
     }
-    if let Some(kept) = &mut kept {
-        kept.end().await?;
+    if let Some(protected) = &mut protected {
+        protected.end().await?;
     }
     // Let the last drains of the evening finish.
-    let cloud = lab.cloud()?;
-    wait_for("the cluster to return to its minimum size", SMALL_AGAIN_WITHIN, async || {
+    let cloud = cluster.cloud()?;
+    wait_for("the cluster to return to its minimum size", SCALE_IN_TIMEOUT, async || {
         let paid = cloud.present().await?;
         anyhow::ensure!(paid as u32 <= MIN, "{paid} instances");
         Ok(())
     })
     .await?;
-    watch.last_look(viewers.len()).await?;
-    audience.wait_for_more(25, PATIENCE).await?;
+    monitor.final_sample(viewers.len()).await?;
+    audience.wait_for_more(25, TIMEOUT).await?;
     drop(viewers);
     progress::note("Comparing the frames that each reader received with the frames that its camera sent...");
     let results = audience.finish().await?;
-    let day = watch.day(results);
-    super::table::print(&lab, &day.results);
-    chart::print(&day.looks, MAX);
+    let day = monitor.day(results);
+    super::table::print(&cluster, &day.results);
+    chart::print(&day.samples, MAX);
     progress::day_ends(&day);
-    Ok((lab, day))
+    Ok((cluster, day))
 }
 
 /// Nodes that are temporarily protected from scale-in.
-struct Kept {
+struct ProtectedNodes {
     nodes: Vec<CloudNode>,
     /// How many nodes had been chosen for a drain when the protection began.
     drained_before: u32,
 }
 
-impl Kept {
-    async fn begin(lab: &Lab, drained_before: u32) -> Result<Self> {
+impl ProtectedNodes {
+    async fn begin(cluster: &TestCluster, drained_before: u32) -> Result<Self> {
         let with_workers: Vec<NodeId> =
-            lab.legs().await?.into_iter().filter(|(_, legs)| *legs > 0).map(|(node, _)| node).collect();
-        let mut nodes = lab.cloud_nodes().await?;
+            cluster.legs().await?.into_iter().filter(|(_, legs)| *legs > 0).map(|(node, _)| node).collect();
+        let mut nodes = cluster.cloud_nodes().await?;
         nodes.retain(|node| !with_workers.contains(&node.id));
         for node in &nodes {
             node.api.protect(true).await?;
         }
-        progress::kept(&nodes.iter().map(|node| node.id.as_str()).collect::<Vec<_>>());
+        progress::protected(&nodes.iter().map(|node| node.id.as_str()).collect::<Vec<_>>());
         Ok(Self { nodes, drained_before })
     }
 
@@ -207,9 +208,9 @@ impl Kept {
 
 /// Chooses a camera for the viewer with this number. Earlier cameras are more popular, and half of the viewers watch
 /// the first.
-fn favourite(lab: &Lab, number: usize) -> &str {
+fn camera_for_viewer(cluster: &TestCluster, number: usize) -> &str {
     let ranks = [0, 1, 0, 2, 0, 1, 0, 3];
-    &lab.cameras[ranks[number % ranks.len()] % lab.cameras.len()].name
+    &cluster.cameras[ranks[number % ranks.len()] % cluster.cameras.len()].name
 }
 
 fn viewers_at(hour: f64) -> usize {
@@ -222,83 +223,86 @@ fn viewers_at(hour: f64) -> usize {
 }
 
 /// Samples the fleet during the day and prints each scaling decision.
-struct Watch<'a> {
-    lab: &'a Lab,
+struct Monitor<'a> {
+    cluster: &'a TestCluster,
     /// The number of readers that stay connected all day.
     steady: u32,
-    looked: Option<Instant>,
-    looks: Vec<Look>,
+    last_sampled: Option<Instant>,
+    samples: Vec<Sample>,
     node_seconds: f64,
     seconds: f64,
     /// The number of the last decision printed for each orchestrator. A new orchestrator does not continue its
     /// predecessor's numbering.
-    told: BTreeMap<NodeId, u64>,
+    last_printed: BTreeMap<NodeId, u64>,
     launched: u32,
     drained: u32,
 }
 
-impl<'a> Watch<'a> {
-    fn new(lab: &'a Lab, steady: u32) -> Self {
+impl<'a> Monitor<'a> {
+    fn new(cluster: &'a TestCluster, steady: u32) -> Self {
         Self {
-            lab,
+            cluster,
             steady,
-            looked: None,
-            looks: Vec::new(),
+            last_sampled: None,
+            samples: Vec::new(),
             node_seconds: 0.0,
             seconds: 0.0,
-            told: BTreeMap::new(),
+            last_printed: BTreeMap::new(),
             launched: 0,
             drained: 0,
         }
     }
 
-    async fn look(&mut self, hour: f64, viewers: usize) -> Result<()> {
-        if self.looked.is_some_and(|looked| looked.elapsed() < LOOK) {
+    async fn sample(&mut self, hour: f64, viewers: usize) -> Result<()> {
+        if self.last_sampled.is_some_and(|last_sampled| last_sampled.elapsed() < SAMPLE_INTERVAL) {
             return Ok(());
         }
-        let since = self.looked.replace(Instant::now()).map_or(0.0, |looked| looked.elapsed().as_secs_f64());
-        let group = self.lab.cloud()?.group().await?;
+        let since =
+            self.last_sampled.replace(Instant::now()).map_or(0.0, |last_sampled| last_sampled.elapsed().as_secs_f64());
+        let group = self.cluster.cloud()?.group().await?;
         let paid = group.instances.len() as u32;
         let serving = group.instances.iter().filter(|i| i.state == InstanceState::InService).count() as u32;
         self.node_seconds += since * f64::from(paid);
         self.seconds += since;
-        let look = Look { hour, readers: viewers as u32 + self.steady, paid, serving };
-        self.looks.push(look);
-        for decision in self.news().await? {
+        let sample = Sample { hour, readers: viewers as u32 + self.steady, paid, serving };
+        self.samples.push(sample);
+        for decision in self.new_decisions().await? {
             match decision.outcome {
                 OutcomeView::Grow { launch, .. } => self.launched += launch,
                 OutcomeView::Shrink { drain } => self.drained += drain,
                 OutcomeView::Nothing => {}
             }
-            progress::decided(&look, &decision);
+            progress::decided(&sample, &decision);
         }
         Ok(())
     }
 
-    async fn last_look(&mut self, viewers: usize) -> Result<()> {
-        self.looked = self.looked.and_then(|looked| looked.checked_sub(LOOK));
-        self.look(24.0, viewers).await
+    async fn final_sample(&mut self, viewers: usize) -> Result<()> {
+        self.last_sampled = self.last_sampled.and_then(|last_sampled| last_sampled.checked_sub(SAMPLE_INTERVAL));
+        self.sample(24.0, viewers).await
     }
 
     /// Returns the decisions since the last sample that launch or drain nodes.
-    async fn news(&mut self) -> Result<Vec<DecisionView>> {
-        let seen_by = self.lab.of_role(Role::Ingestion).next().context("the test cluster has no ingestion node")?;
+    async fn new_decisions(&mut self) -> Result<Vec<DecisionView>> {
+        let seen_by = self.cluster.of_role(Role::Ingestion).next().context("the test cluster has no ingestion node")?;
         let views = seen_by.agent.orchestrators().await?;
         let decisions =
             views.into_iter().filter(|view| view.role == Role::Distribution).flat_map(|view| view.decisions);
-        let is_new = |decision: &DecisionView| self.told.get(&decision.by).is_none_or(|told| decision.number > *told);
+        let is_new = |decision: &DecisionView| {
+            self.last_printed.get(&decision.by).is_none_or(|last_printed| decision.number > *last_printed)
+        };
         let new: Vec<DecisionView> = decisions.filter(is_new).collect();
         for decision in &new {
-            let told = self.told.entry(decision.by.clone()).or_default();
-            *told = decision.number.max(*told);
+            let last_printed = self.last_printed.entry(decision.by.clone()).or_default();
+            *last_printed = decision.number.max(*last_printed);
         }
         Ok(new.into_iter().filter(|decision| decision.outcome != OutcomeView::Nothing).collect())
     }
 
     fn day(self, results: Results) -> Day {
-        let peak = self.looks.iter().map(|look| look.paid).max().unwrap_or(0);
+        let peak = self.samples.iter().map(|sample| sample.paid).max().unwrap_or(0);
         Day {
-            looks: self.looks,
+            samples: self.samples,
             node_minutes: self.node_seconds / 60.0,
             peak,
             fixed_node_minutes: f64::from(peak) * self.seconds / 60.0,

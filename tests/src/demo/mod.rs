@@ -3,9 +3,9 @@
 
 mod chart;
 mod day;
+mod outcome;
 mod progress;
 mod table;
-mod verdict;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -16,14 +16,14 @@ use mtxfleet_wire::{DrainRecord, NodeId, Role};
 use serde::Serialize;
 
 pub use day::Day;
-pub use verdict::Verdict;
+pub use outcome::Outcome;
 
-use crate::lab::audience::{Audience, PerCamera, Results};
-use crate::lab::camera::CameraKind;
-use crate::lab::fleet_balancer::FleetBalancer;
-use crate::lab::node::Settings;
-use crate::lab::wait::PATIENCE;
-use crate::lab::{Lab, drain};
+use crate::cluster::audience::{Audience, PerCamera, Results};
+use crate::cluster::camera::CameraKind;
+use crate::cluster::fleet_balancer::FleetBalancer;
+use crate::cluster::node::Settings;
+use crate::cluster::wait::TIMEOUT;
+use crate::cluster::{TestCluster, drain};
 
 /// Starts a fleet on this machine, drains a node, and checks every frame that each reader received against what its
 /// camera sent.
@@ -69,87 +69,87 @@ const BALANCER: &str = "lb-2";
 const AUDIENCE: PerCamera = PerCamera { workers: 2, controls: 2, viewers: 0 };
 
 /// Frames that every worker must receive before the first drain and after each drain (3 seconds of video).
-const AT_REST: usize = 75;
+const SETTLE_FRAMES: usize = 75;
 
-const DRAIN_WITHIN: Duration = Duration::from_secs(90);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Runs the demo and prints its progress and results.
 ///
 /// # Errors
 /// Fails if a part of the fleet does not start or a drain does not finish. Lost frames are reported in the outcome, not
 /// as an error.
-pub async fn run(options: Options) -> Result<Verdict> {
+pub async fn run(options: Options) -> Result<Outcome> {
     let began = Instant::now();
     progress::title("mtxfleet demo: draining a node without losing a frame");
-    let mut builder = Lab::builder().cameras(CameraKind::DEMO).settings(Settings::demo());
+    let mut builder = TestCluster::builder().cameras(CameraKind::DEMO).settings(Settings::demo());
     if options.stand_in {
-        builder = builder.server(crate::server_binary::find_stand_in()?);
+        builder = builder.server(crate::server_binary::find_mock()?);
     }
-    let lab = builder.start().await?;
-    progress::fleet(&lab, began.elapsed());
-    let nodes: Vec<NodeId> = distribution(&lab).map(|node| node.id.clone()).collect();
+    let cluster = builder.start().await?;
+    progress::fleet(&cluster, began.elapsed());
+    let nodes: Vec<NodeId> = distribution(&cluster).map(|node| node.id.clone()).collect();
     let (balancer, mut audience) =
-        tokio::try_join!(FleetBalancer::start(BALANCER, &lab, &nodes), Audience::gather(&lab, AUDIENCE))?;
+        tokio::try_join!(FleetBalancer::start(BALANCER, &cluster, &nodes), Audience::start(&cluster, AUDIENCE))?;
     audience.watch_through(balancer.live).await?;
     progress::audience(&audience, began.elapsed());
-    audience.wait_for_more(AT_REST, PATIENCE).await?;
+    audience.wait_for_more(SETTLE_FRAMES, TIMEOUT).await?;
 
     let mut records = Vec::new();
     let mut last: Option<NodeId> = None;
     for number in 1..=options.drains {
         if let Some(node) = last.take() {
-            bring_back(&lab, &node).await?;
+            undrain(&cluster, &node).await?;
         }
-        let node = choose(&lab).await?;
-        progress::drain_begins(&lab, &node, number, options.drains).await?;
-        let agent = &lab.node(&node)?.agent;
+        let node = choose(&cluster).await?;
+        progress::drain_begins(&cluster, &node, number, options.drains).await?;
+        let agent = &cluster.node(&node)?.agent;
         let mut show = progress::Phases::default();
-        let record = drain::run(agent, "demo", DRAIN_WITHIN, |view| show.look(view)).await?;
+        let record = drain::run(agent, "demo", DRAIN_TIMEOUT, |view| show.update(view)).await?;
         show.ended(&record);
         records.push(record);
-        audience.wait_for_more(AT_REST, PATIENCE).await?;
+        audience.wait_for_more(SETTLE_FRAMES, TIMEOUT).await?;
         last = Some(node);
     }
 
     progress::note("Comparing the frames that each reader received with the frames that its camera sent...");
     let results = audience.finish().await?;
-    table::print(&lab, &results);
-    let mut verdict = Verdict::of(&results, records.len(), began.elapsed());
-    println!("{verdict}");
-    let (lab, day) = if options.quick {
-        (lab, None)
+    table::print(&cluster, &results);
+    let mut outcome = Outcome::of(&results, records.len(), began.elapsed());
+    println!("{outcome}");
+    let (cluster, day) = if options.quick {
+        (cluster, None)
     } else {
-        let server = options.stand_in.then(|| lab.server.clone());
+        let server = options.stand_in.then(|| cluster.server.clone());
         // Stop the first fleet, because a small machine cannot run two at once.
-        drop((balancer, lab));
-        let (lab, day) = day::run(server).await?;
-        (lab, Some(day))
+        drop((balancer, cluster));
+        let (cluster, day) = day::run(server).await?;
+        (cluster, Some(day))
     };
     if let Some(path) = &options.json {
         let drain = records.last().context("no drain was run")?;
-        let server = lab.server.kind.to_string();
+        let server = cluster.server.kind.to_string();
         let report = Report { server, drain, drains: &records, results: &results, day: day.as_ref() };
         let text = serde_json::to_string_pretty(&report)?;
         std::fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))?;
         progress::note(&format!("Wrote the results to {}", path.display()));
     }
     if let Some(day) = day {
-        verdict = verdict.with(&day, began.elapsed());
-        println!("{verdict}");
+        outcome = outcome.with(&day, began.elapsed());
+        println!("{outcome}");
     }
     if options.keep {
-        progress::addresses(&lab);
+        progress::addresses(&cluster);
         tokio::signal::ctrl_c().await.context("cannot wait for Ctrl-C")?;
     }
-    Ok(verdict)
+    Ok(outcome)
 }
 
 /// Chooses the node to drain. It should serve both a plain reader and the balancer, so that all kinds of reader go
 /// through the same drain. Among such nodes, the one with the most legs is chosen.
-async fn choose(lab: &Lab) -> Result<NodeId> {
+async fn choose(cluster: &TestCluster) -> Result<NodeId> {
     let mut best: Option<([bool; 2], usize, NodeId)> = None;
-    for (node, legs) in lab.legs().await? {
-        let streams = lab.node(&node)?.agent.streams().await?;
+    for (node, legs) in cluster.legs().await? {
+        let streams = cluster.node(&node)?.agent.streams().await?;
         let readers: u32 = streams.iter().filter(|s| s.node == node).map(|s| s.stream.readers).sum();
         let mut here = streams.iter().filter(|s| s.node == node).flat_map(|s| &s.stream.legs);
         let candidate = ([readers > 0, here.any(|leg| leg.worker.as_str().starts_with(BALANCER))], legs, node);
@@ -161,13 +161,13 @@ async fn choose(lab: &Lab) -> Result<NodeId> {
 }
 
 /// Undrains a node and waits until it is in service and HAProxy routes to it again.
-async fn bring_back(lab: &Lab, node: &NodeId) -> Result<()> {
-    let agent = &lab.node(node)?.agent;
+async fn undrain(cluster: &TestCluster, node: &NodeId) -> Result<()> {
+    let agent = &cluster.node(node)?.agent;
     agent.undrain().await?.with_context(|| format!("{node} refused to return to service"))?;
-    lab.wait_in_service(node, PATIENCE).await
+    cluster.wait_in_service(node, TIMEOUT).await
 }
 
 /// Returns the distribution nodes, ordered by name.
-fn distribution(lab: &Lab) -> impl Iterator<Item = &crate::lab::node::Node> {
-    lab.of_role(Role::Distribution)
+fn distribution(cluster: &TestCluster) -> impl Iterator<Item = &crate::cluster::node::Node> {
+    cluster.of_role(Role::Distribution)
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::Result;
 use mtxfleet_wire::{DecisionView, DrainRecord, DrainView, LegEnd, NodeId, OutcomeView, Phase};
 
-use super::day::{Day, Look};
+use super::day::{Day, Sample};
 use super::distribution;
-use crate::lab::Lab;
-use crate::lab::audience::Audience;
+use crate::cluster::TestCluster;
+use crate::cluster::audience::Audience;
 
 pub(super) fn title(text: &str) {
     println!("\n{text}\n");
@@ -19,22 +19,26 @@ pub(super) fn note(text: &str) {
     println!("\n{text}");
 }
 
-pub(super) fn fleet(lab: &Lab, took: Duration) {
-    let cameras: Vec<String> = lab.cameras.iter().map(|c| format!("{} {}", c.name, c.kind.words())).collect();
-    let nodes = lab.nodes.len() - distribution(lab).count();
-    let is_mock = lab.server.kind == crate::server_binary::ServerKind::StandIn;
-    println!("  server    {}{}", lab.server.kind, if is_mock { " (a mock server, not the real MediaMTX)" } else { "" });
+pub(super) fn fleet(cluster: &TestCluster, took: Duration) {
+    let cameras: Vec<String> = cluster.cameras.iter().map(|c| format!("{} {}", c.name, c.kind.label())).collect();
+    let nodes = cluster.nodes.len() - distribution(cluster).count();
+    let is_mock = cluster.server.kind == crate::server_binary::ServerKind::Mock;
+    println!(
+        "  server    {}{}",
+        cluster.server.kind,
+        if is_mock { " (a mock server, not the real MediaMTX)" } else { "" }
+    );
     println!(
         "  fleet     {nodes} ingestion node, {} distribution nodes, Redis and HAProxy (started in {:.1} s)",
-        distribution(lab).count(),
+        distribution(cluster).count(),
         took.as_secs_f64()
     );
     println!("  cameras   {}", cameras.join(" | "));
-    status_page(lab);
+    status_page(cluster);
 }
 
-fn status_page(lab: &Lab) {
-    if let Some(node) = lab.nodes.first() {
+fn status_page(cluster: &TestCluster) {
+    if let Some(node) = cluster.nodes.first() {
         println!("  status    open {}/ in a browser while the demo runs", node.agent.url());
     }
 }
@@ -44,15 +48,15 @@ pub(super) fn audience(audience: &Audience, after: Duration) {
         "  readers   {} AI workers that use the mtxfleet client library\n            {} RTSP viewers \
          through `mtxfleet balancer`\n            {} RTSP viewers through HAProxy, for comparison",
         audience.workers.len(),
-        audience.held.len(),
+        audience.via_balancer.len(),
         audience.controls.len()
     );
     println!("            all are receiving video after {:.1} s", after.as_secs_f64());
 }
 
-pub(super) async fn drain_begins(lab: &Lab, drained: &NodeId, number: u32, of: u32) -> Result<()> {
+pub(super) async fn drain_begins(cluster: &TestCluster, drained: &NodeId, number: u32, of: u32) -> Result<()> {
     println!("\nReaders on each node, per camera (workers and mtxfleet balancer + HAProxy viewers)");
-    for node in distribution(lab) {
+    for node in distribution(cluster) {
         let member = node.agent.member().await?;
         let streams = node.agent.streams().await?;
         let here = streams.iter().filter(|s| s.node == node.id && s.stream.ready);
@@ -75,7 +79,7 @@ pub(super) struct Phases {
 }
 
 impl Phases {
-    pub(super) fn look(&mut self, view: &DrainView) {
+    pub(super) fn update(&mut self, view: &DrainView) {
         for time in view.phases.iter().skip(self.shown) {
             self.clear_line();
             phase_line(time.phase, time.seconds, time.timed_out, &time.waiting_for);
@@ -104,7 +108,10 @@ impl Phases {
         let moved = record.legs.iter().filter(|leg| matches!(leg.how, LegEnd::Moved(_))).count();
         let seconds = record.ended.since(record.started).as_secs_f64();
         let out = record.out_of_balancer_seconds.map_or_else(|| "unknown".to_owned(), |s| format!("{s:.1} s"));
-        println!("  {:?} after {seconds:.1} s. Time until the load balancer stopped sending new connections: {out}.", record.outcome);
+        println!(
+            "  {:?} after {seconds:.1} s. Time until the load balancer stopped sending new connections: {out}.",
+            record.outcome
+        );
         println!(
             "  {moved} of {} worker and balancer connections moved to other nodes.\n  Of the HAProxy \
              viewers, {} left on their own and {} had to be disconnected.",
@@ -124,27 +131,38 @@ impl Phases {
 }
 
 fn phase_line(phase: Phase, seconds: f64, timed_out: bool, waiting_for: &[String]) {
-    let late = if timed_out {
-        format!("  timed out waiting for {}", waiting_for.join("; "))
-    } else {
-        String::new()
-    };
+    let late = if timed_out { format!("  timed out waiting for {}", waiting_for.join("; ")) } else { String::new() };
     println!("  {} {:<18}{seconds:>5.1} s{late}", phase.number(), phase.name());
 }
 
-pub(super) fn day_begins(lab: &Lab, audience: &Audience, min: u32, max: u32, per_node: u32, after: Duration) {
-    println!("  fleet     {} ingestion node and {min} to {max} distribution nodes, launched as local processes", lab.nodes.len());
-    status_page(lab);
-    println!("  policy    {per_node} readers per node; scale out after 2 s of high load, scale in after 8 s of low load");
+pub(super) fn day_begins(
+    cluster: &TestCluster,
+    audience: &Audience,
+    min: u32,
+    max: u32,
+    per_node: u32,
+    after: Duration,
+) {
+    println!(
+        "  fleet     {} ingestion node and {min} to {max} distribution nodes, launched as local processes",
+        cluster.nodes.len()
+    );
+    status_page(cluster);
+    println!(
+        "  policy    {per_node} readers per node; scale out after 2 s of high load, scale in after 8 s of low load"
+    );
     println!(
         "  readers   {} AI workers and {} RTSP viewers all day, plus 4 to 40 viewers that come and go",
         audience.workers.len(),
         audience.controls.len()
     );
-    println!("            all are receiving video after {:.1} s\n  clock     one simulated hour takes 7.5 s\n", after.as_secs_f64());
+    println!(
+        "            all are receiving video after {:.1} s\n  clock     one simulated hour takes 7.5 s\n",
+        after.as_secs_f64()
+    );
 }
 
-pub(super) fn decided(look: &Look, decision: &DecisionView) {
+pub(super) fn decided(sample: &Sample, decision: &DecisionView) {
     let what = match decision.outcome {
         OutcomeView::Grow { launch: 0, cancel: 1 } => "cancel 1 drain".to_owned(),
         OutcomeView::Grow { launch: 0, cancel } => format!("cancel {cancel} drains"),
@@ -155,14 +173,17 @@ pub(super) fn decided(look: &Look, decision: &DecisionView) {
         }
         OutcomeView::Nothing => return,
     };
-    let (hour, minute) = (look.hour as u32, (look.hour.fract() * 60.0) as u32);
+    let (hour, minute) = (sample.hour as u32, (sample.hour.fract() * 60.0) as u32);
     let why = decision.reasons.first().map_or("", String::as_str);
-    println!("  {hour:02}:{minute:02}  {:>3} readers  {} nodes  {what:<16} {why}", look.readers, look.serving);
+    println!("  {hour:02}:{minute:02}  {:>3} readers  {} nodes  {what:<16} {why}", sample.readers, sample.serving);
 }
 
-pub(super) fn kept(nodes: &[&str]) {
+pub(super) fn protected(nodes: &[&str]) {
     if !nodes.is_empty() {
-        println!("  21:00  protecting {} from scale-in, so that the next drain has to move AI workers", nodes.join(", "));
+        println!(
+            "  21:00  protecting {} from scale-in, so that the next drain has to move AI workers",
+            nodes.join(", ")
+        );
     }
 }
 
@@ -182,22 +203,24 @@ pub(super) fn day_ends(day: &Day) {
     );
 }
 
-pub(super) fn addresses(lab: &Lab) {
-    println!("\nThe fleet keeps running until you press Ctrl-C. Open a node's HTTP address in a browser to see its \
-     status page.");
-    println!("  publish    rtsp://{}/NAME", lab.balancer.ingest);
-    println!("  read       rtsp://{}/cam1", lab.balancer.live);
-    for node in &lab.nodes {
+pub(super) fn addresses(cluster: &TestCluster) {
+    println!(
+        "\nThe fleet keeps running until you press Ctrl-C. Open a node's HTTP address in a browser to see its \
+     status page."
+    );
+    println!("  publish    rtsp://{}/NAME", cluster.balancer.ingest);
+    println!("  read       rtsp://{}/cam1", cluster.balancer.live);
+    for node in &cluster.nodes {
         println!("  {:<10} {}/   MediaMTX rtsp://{}", node.id.as_str(), node.agent.url(), node.server.at.rtsp);
     }
-    if let Some(redis) = &lab.redis {
+    if let Some(redis) = &cluster.redis {
         println!("  Redis      {}", redis.url());
     }
-    println!("  token      {}", lab.token);
-    println!("  cluster    {}", crate::lab::CLUSTER);
-    println!("  files      {}", lab.folder().display());
-    if let Some(node) = lab.nodes.first() {
+    println!("  token      {}", cluster.token);
+    println!("  cluster    {}", crate::cluster::CLUSTER);
+    println!("  files      {}", cluster.directory().display());
+    if let Some(node) = cluster.nodes.first() {
         println!("\nTo use target/debug/mtxfleet (status, streams, drain, undrain), run this in another terminal:");
-        println!("  export MTXFLEET_AGENT={} MTXFLEET_TOKEN={}", node.agent.url(), lab.token);
+        println!("  export MTXFLEET_AGENT={} MTXFLEET_TOKEN={}", node.agent.url(), cluster.token);
     }
 }

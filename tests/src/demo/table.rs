@@ -1,12 +1,12 @@
 //! Prints the demo's table of frames sent, received and lost for each reader.
 
-use crate::lab::Lab;
-use crate::lab::audience::{ReaderResult, Results};
+use crate::cluster::TestCluster;
+use crate::cluster::audience::{ReaderResult, Results};
 
-pub(super) fn print(lab: &Lab, results: &Results) {
+pub(super) fn print(cluster: &TestCluster, results: &Results) {
     let kind = |stream: &str| {
-        let camera = lab.cameras.iter().find(|camera| camera.name == stream);
-        camera.map_or("", |camera| camera.kind.words())
+        let camera = cluster.cameras.iter().find(|camera| camera.name == stream);
+        camera.map_or("", |camera| camera.kind.label())
     };
     println!(
         "\n{:<34} {:>6} {:>8} {:>5} {:>10} {:>9} {:>10} {:>9}",
@@ -16,15 +16,16 @@ pub(super) fn print(lab: &Lab, results: &Results) {
         println!("{title}");
         for row in rows {
             let frames = &row.frames;
-            let who = format!("  {:<15} {:<16}", row.worker, kind(&row.stream));
-            let cut = match (row.times_cut_off, row.undecodable) {
+            let reader = format!("  {:<15} {:<16}", row.worker, kind(&row.stream));
+            let cut = match (row.disconnects, row.undecodable) {
                 (Some(0), _) => format!("   {stayed}"),
                 (Some(times), Some(frames)) => format!("   disconnects: {times}, undecodable frames: {frames}"),
                 _ => String::new(),
             };
-            let foreign = if frames.foreign > 0 { format!("   corrupted frames: {}", frames.foreign) } else { String::new() };
+            let foreign =
+                if frames.foreign > 0 { format!("   corrupted frames: {}", frames.foreign) } else { String::new() };
             println!(
-                "{who:<34} {:>6} {:>8} {:>5} {:>10} {:>9} {:>7} ms {:>6} ms{cut}{foreign}",
+                "{reader:<34} {:>6} {:>8} {:>5} {:>10} {:>9} {:>7} ms {:>6} ms{cut}{foreign}",
                 frames.sent,
                 frames.received,
                 frames.lost,
@@ -36,14 +37,22 @@ pub(super) fn print(lab: &Lab, results: &Results) {
         }
     };
     part("AI workers using the mtxfleet client library", &results.workers, "");
-    part("RTSP viewers through `mtxfleet balancer`", &results.held, "never disconnected");
-    part("For comparison: RTSP viewers through HAProxy, reconnecting immediately", &results.control, "not on a drained node");
+    part("RTSP viewers through `mtxfleet balancer`", &results.via_balancer, "never disconnected");
+    part(
+        "For comparison: RTSP viewers through HAProxy, reconnecting immediately",
+        &results.control,
+        "not on a drained node",
+    );
     let of_all = results.workers.iter().chain(&results.control);
     let camera = of_all.clone().map(|row| row.frames.camera_pause_ms).max().unwrap_or_default();
     let interval = of_all.map(|row| row.frames.frame_interval_ms).max().unwrap_or_default();
-    println!("\nMax pause is the longest wait for a frame. The cameras send one every {interval} ms, and paused for \
-     up to {camera} ms.");
+    println!(
+        "\nMax pause is the longest wait for a frame. The cameras send one every {interval} ms, and paused for \
+     up to {camera} ms."
+    );
     println!("Max delay is the largest extra latency of any frame between the ingestion node and the reader.");
-    println!("Undecodable frames arrived after a reconnect but before the next keyframe. They are not counted as lost.");
+    println!(
+        "Undecodable frames arrived after a reconnect but before the next keyframe. They are not counted as lost."
+    );
     println!("Frames are compared by content with a reference recording made at the ingestion node.");
 }

@@ -13,12 +13,16 @@ pub fn alone(module: &str, name: &str, test: impl Future<Output = ()>) {
     let mut again = Command::new(std::env::current_exe().expect("this test"));
     let again = again.args(["--exact", &format!("{module}::{name}"), "--nocapture"]).env(ALONE, "1");
     let output = again.output().expect("it runs");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains("1 passed"), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        output.status.success() && stdout.contains("1 passed"),
+        "{stdout}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// Returns this process's peak resident memory in bytes, excluding file-backed pages such as its own code.
-pub fn most_memory() -> usize {
+pub fn peak_memory() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").expect("Linux");
     let value = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("it exists");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Longer than any process takes to start or stop on a busy machine.
-pub const SOON: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Finds a program on `PATH`, or MediaMTX at `$MEDIAMTX_BIN`. If it is missing, reports the test `what` as skipped.
 pub fn find(program: &str, what: &str) -> Option<PathBuf> {
@@ -53,10 +53,10 @@ pub fn free_address() -> SocketAddr {
 }
 
 /// Polls until `condition` is true, and panics after [`WAIT_TIMEOUT`].
-pub async fn wait_for(what: &str, mut there: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + SOON;
-    while !there().await {
-        assert!(Instant::now() < deadline, "timed out after {SOON:?}: {what}");
+pub async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !condition().await {
+        assert!(Instant::now() < deadline, "timed out after {WAIT_TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -93,14 +93,14 @@ impl Drop for Process {
 /// Generates a key and a self-signed certificate. Keep the returned directory until the server has read them.
 fn certificate(what: &str) -> Option<(tempfile::TempDir, String, String)> {
     find("openssl", what)?;
-    let folder = tempfile::tempdir().unwrap();
-    let [key, certificate] = ["tls.key", "tls.crt"].map(|name| folder.path().join(name).display().to_string());
+    let directory = tempfile::tempdir().unwrap();
+    let [key, certificate] = ["tls.key", "tls.crt"].map(|name| directory.path().join(name).display().to_string());
     let make = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=a -keyout";
     let made =
         Command::new("openssl").args(make.split(' ')).args([key.as_str(), "-out", certificate.as_str()]).output();
     let made = made.unwrap();
     assert!(made.status.success(), "{made:?}");
-    Some((folder, key, certificate))
+    Some((directory, key, certificate))
 }
 
 /// A MediaMTX with only RTSP over TCP and its API enabled.
@@ -200,10 +200,10 @@ impl RealServer {
     }
 
     pub fn publisher(url: &str, keyframes_every: Duration) -> Process {
-        let picture = "testsrc=size=160x120:rate=10";
+        let pattern = "testsrc=size=160x120:rate=10";
         let gop = (10 * keyframes_every.as_secs()).to_string();
         let encoder = ["-c:v", "libx264", "-preset", "ultrafast", "-tune", "zerolatency", "-threads", "1", "-g", &gop];
-        let mut args = vec!["-nostdin", "-loglevel", "error", "-re", "-f", "lavfi", "-i", picture, "-pkt_size", "1200"];
+        let mut args = vec!["-nostdin", "-loglevel", "error", "-re", "-f", "lavfi", "-i", pattern, "-pkt_size", "1200"];
         args.extend(encoder);
         args.extend(["-f", "rtsp", "-rtsp_transport", "tcp", url]);
         Process::start("ffmpeg", &args)

@@ -66,9 +66,9 @@ impl TestRedis {
     /// Makes this server a replica of `master`, and waits for the initial synchronisation.
     pub async fn follow(&self, master: &Self) {
         let mut connection = self.connection().await;
-        let mut order = redis::cmd("REPLICAOF");
-        order.arg(master.address.ip().to_string()).arg(master.address.port());
-        order.exec_async(&mut connection).await.expect("REPLICAOF");
+        let mut command = redis::cmd("REPLICAOF");
+        command.arg(master.address.ip().to_string()).arg(master.address.port());
+        command.exec_async(&mut connection).await.expect("REPLICAOF");
         let in_step = async {
             loop {
                 let info: String =
@@ -83,7 +83,7 @@ impl TestRedis {
     }
 
     /// Waits until this replica has received all of `master`'s writes.
-    pub async fn has_all_of(&self, master: &Self) {
+    pub async fn wait_for_replication(&self, master: &Self) {
         let mut connection = master.connection().await;
         // WAIT covers only the writes of its own connection, so make one first.
         redis::cmd("SET").arg("mark").arg(1).exec_async(&mut connection).await.expect("SET");

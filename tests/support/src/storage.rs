@@ -22,7 +22,7 @@ pub struct Bucket {
     pub refused: Vec<String>,
     pub endless: Vec<String>,
     /// The number of uploads that have started. None completes until this reaches `waits_for`.
-    coming: u32,
+    uploads_started: u32,
     pub waits_for: u32,
 }
 
@@ -31,7 +31,7 @@ pub struct Store(Arc<Mutex<Bucket>>);
 
 impl Store {
     /// Stores a segment as if a node had uploaded it.
-    pub fn hold(&self, key: &str, segment: Vec<u8>) {
+    pub fn insert(&self, key: &str, segment: Vec<u8>) {
         self.bucket().objects.insert(format!("berlin/{key}"), segment.into());
     }
 
@@ -41,7 +41,7 @@ impl Store {
 
     fn is_waiting(&self) -> bool {
         let bucket = self.bucket();
-        bucket.coming < bucket.waits_for
+        bucket.uploads_started < bucket.waits_for
     }
 
     /// Starts the server and returns its address.
@@ -67,7 +67,7 @@ async fn answer(
         && header("authorization").contains("/eu-central-1/s3/aws4_request")
         && header("x-amz-content-sha256") == "UNSIGNED-PAYLOAD";
     if method == Method::PUT {
-        store.bucket().coming += 1;
+        store.bucket().uploads_started += 1;
         while store.is_waiting() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

@@ -3,11 +3,11 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use anyhow::{Context, Result, bail, ensure};
-use mtxfleet_tests::{lab::wait::wait_for, plain_reader::PlainReader};
+use mtxfleet_tests::{cluster::wait::wait_for, plain_reader::PlainReader};
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::servers::{Dialogue, FLEET, Pair, SOON, Sample};
+use crate::servers::{FLEET, Pair, RawClient, Sample, TIMEOUT};
 
 /// Includes a response captured from MediaMTX v1.20.1. See the README next to the files.
 macro_rules! captured {
@@ -25,7 +25,7 @@ pub async fn paths_have_the_fields_that_were_captured(pair: Arc<Pair>) -> Result
     ensure!(published["tracks"] == serde_json::json!(["H264", "MPEG-4 Audio"]), "{published}");
 
     let reader = PlainReader::start(&pair.distribution.url("site/cam2"));
-    ensure!(reader.wait_for(25, SOON).await, "{:?}", reader.ended());
+    ensure!(reader.wait_for(25, TIMEOUT).await, "{:?}", reader.ended());
     let list = pair.distribution.get("/v3/paths/list").await?;
     same_shape(captured!("paths_list.distribution.json"), &list)?;
     let pulled = &list["items"][0];
@@ -34,7 +34,7 @@ pub async fn paths_have_the_fields_that_were_captured(pair: Arc<Pair>) -> Result
     ensure!(pulled["readers"][0]["type"] == "rtspSession", "{pulled}");
     let bytes = |path: &Value, name: &str| path[name].as_u64().unwrap_or_default();
     ensure!(bytes(pulled, "inboundBytes") > 0 && bytes(pulled, "outboundBytes") > 0, "{pulled}");
-    wait_for("the bytes to grow", SOON, async || -> Result<()> {
+    wait_for("the bytes to grow", TIMEOUT, async || -> Result<()> {
         let later = pair.distribution.get("/v3/paths/get/site/cam2").await?;
         ensure!(bytes(&later, "inboundBytes") > bytes(pulled, "inboundBytes"), "{later}");
         ensure!(bytes(&later, "outboundBytes") > bytes(pulled, "outboundBytes"), "{later}");
@@ -48,10 +48,11 @@ pub async fn paths_have_the_fields_that_were_captured(pair: Arc<Pair>) -> Result
 }
 
 pub async fn a_path_that_waits_for_its_source_is_listed_as_not_available(pair: Arc<Pair>) -> Result<()> {
-    let mut dialogue = Dialogue::open(pair.distribution.rtsp).await?;
+    let mut dialogue = RawClient::open(pair.distribution.rtsp).await?;
     let uri = format!("DESCRIBE rtsp://{}/nope", pair.distribution.rtsp);
     let asking = tokio::spawn(async move { dialogue.call(&uri, &[]).await });
-    let waiting = wait_for("the path to be listed", SOON, async || pair.distribution.get("/v3/paths/get/nope").await);
+    let waiting =
+        wait_for("the path to be listed", TIMEOUT, async || pair.distribution.get("/v3/paths/get/nope").await);
     let waiting = waiting.await?;
     same_shape(captured!("paths_get.waiting_for_source.json"), &waiting)?;
     ensure!(waiting["available"] == false && waiting["ready"] == false, "{waiting}");
@@ -60,10 +61,10 @@ pub async fn a_path_that_waits_for_its_source_is_listed_as_not_available(pair: A
     Ok(())
 }
 
-pub async fn sessions_show_who_reads_what_with_which_query(pair: Arc<Pair>) -> Result<()> {
+pub async fn sessions_show_reader_path_and_query(pair: Arc<Pair>) -> Result<()> {
     let _camera = pair.camera("cam1", Sample::H264).await?;
     let reader = PlainReader::start(&pair.distribution.url("cam1?worker=w1&leg=2"));
-    ensure!(reader.wait_for(5, SOON).await, "{:?}", reader.ended());
+    ensure!(reader.wait_for(5, TIMEOUT).await, "{:?}", reader.ended());
     let list = pair.distribution.get("/v3/rtspsessions/list").await?;
     same_shape(captured!("rtspsessions_list.distribution.json"), &list)?;
     ensure!(list["itemCount"] == 1, "{list}");
@@ -86,7 +87,7 @@ pub async fn sessions_show_who_reads_what_with_which_query(pair: Arc<Pair>) -> R
     let published = pair.ingestion.get("/v3/paths/get/cam1").await?;
     ensure!(published["source"]["id"] == publisher["id"], "{published}");
     reader.stop().await;
-    wait_for("the session to go", SOON, async || -> Result<()> {
+    wait_for("the session to go", TIMEOUT, async || -> Result<()> {
         let left = pair.distribution.list("rtspsessions").await?;
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
@@ -125,21 +126,25 @@ pub async fn lists_are_paginated(pair: Arc<Pair>) -> Result<()> {
     Ok(())
 }
 
-pub async fn a_kicked_reader_is_cut_off(pair: Arc<Pair>) -> Result<()> {
+pub async fn kicked_reader_is_disconnected(pair: Arc<Pair>) -> Result<()> {
     let _camera = pair.camera("cam1", Sample::H264).await?;
     let server = &pair.distribution;
     let [kicked, other] = [(); 2].map(|()| PlainReader::start(&server.url("cam1?who=kicked")));
-    ensure!(kicked.wait_for(2, SOON).await && other.wait_for(2, SOON).await, "{kicked:?} {other:?}");
+    ensure!(kicked.wait_for(2, TIMEOUT).await && other.wait_for(2, TIMEOUT).await, "{kicked:?} {other:?}");
     let id = server.list("rtspsessions").await?[0]["id"].as_str().context("an id")?.to_owned();
     let kick = format!("/v3/rtspsessions/kick/{id}");
     let (status, body) = server.request(Method::POST, &kick).await?;
     ensure!(status == 200 && body == r#"{"status":"ok"}"#, "{status} {body}");
     tokio::select! {
-        why = kicked.wait_for_end(SOON) => ensure!(why.is_some(), "no reader was disconnected"),
-        why = other.wait_for_end(SOON) => ensure!(why.is_some(), "no reader was disconnected"),
+        why = kicked.wait_for_end(TIMEOUT) => ensure!(why.is_some(), "no reader was disconnected"),
+        why = other.wait_for_end(TIMEOUT) => ensure!(why.is_some(), "no reader was disconnected"),
     }
     let rest = if kicked.ended().is_some() { &other } else { &kicked };
-    ensure!(rest.wait_for(rest.frames().len() + 10, SOON).await, "both readers were disconnected: {:?}", rest.ended());
+    ensure!(
+        rest.wait_for(rest.frames().len() + 10, TIMEOUT).await,
+        "both readers were disconnected: {:?}",
+        rest.ended()
+    );
     let (status, body) = server.request(Method::POST, &kick).await?;
     ensure!(status == 404, "kicked twice: {status} {body}");
     same_shape(captured!("rtspsessions_get.unknown.json"), &serde_json::from_str(&body)?)?;
@@ -151,7 +156,7 @@ pub async fn a_kicked_reader_is_cut_off(pair: Arc<Pair>) -> Result<()> {
 }
 
 /// Agents use this behaviour to disconnect publishing cameras.
-pub async fn a_publisher_is_cut_off_when_its_path_is_configured_otherwise(pair: Arc<Pair>) -> Result<()> {
+pub async fn reconfiguring_a_path_disconnects_its_publisher(pair: Arc<Pair>) -> Result<()> {
     let _camera = pair.camera("cam1", Sample::H264).await?;
     let server = &pair.ingestion;
     let delete = "/v3/config/paths/delete/cam1";
@@ -167,12 +172,12 @@ pub async fn api_and_metrics_need_credentials(pair: Arc<Pair>) -> Result<()> {
     let http = reqwest::Client::new();
     let urls = [format!("http://{}/v3/info", pair.ingestion.api), format!("http://{}/metrics", pair.ingestion.metrics)];
     for url in urls {
-        let answer = http.get(&url).timeout(SOON).send().await?;
+        let answer = http.get(&url).timeout(TIMEOUT).send().await?;
         ensure!(answer.status() == 401, "{url}: {}", answer.status());
         ensure!(answer.headers().contains_key("www-authenticate"), "{url} does not ask for credentials");
         same_shape(captured!("unauthorized.json"), &answer.json().await?)?;
         let user = FLEET.split(':').next();
-        let answer = http.get(&url).basic_auth(user.unwrap_or_default(), Some("wrong")).timeout(SOON).send().await?;
+        let answer = http.get(&url).basic_auth(user.unwrap_or_default(), Some("wrong")).timeout(TIMEOUT).send().await?;
         ensure!(answer.status() == 401, "{url}, wrong credentials: {}", answer.status());
     }
     Ok(())
@@ -189,7 +194,7 @@ pub async fn a_path_is_added_pulled_replaced_and_deleted_by_the_api(pair: Arc<Pa
 
     // A path with an unreachable source is listed but not available. The server responds before it applies the change.
     ensure!(server.configure("add", "site/copy", &settings("nobody", "ours 1")).await?.0 == 200);
-    wait_for("a path without a source to be listed", SOON, async || {
+    wait_for("a path without a source to be listed", TIMEOUT, async || {
         let waiting = server.get("/v3/paths/get/site/copy").await?;
         ensure!(waiting["available"] == false && waiting["confName"] == "site/copy", "{waiting}");
         Ok(())
@@ -206,12 +211,12 @@ pub async fn a_path_is_added_pulled_replaced_and_deleted_by_the_api(pair: Arc<Pa
     ensure!(marks.iter().any(|path| path["name"] == "site/copy" && path[MARK] == "ours 2"), "{marks:?}");
     ensure!(marks.len() == before.len() + 1, "{marks:?}");
     let reader = PlainReader::start(&source("site/copy"));
-    ensure!(reader.wait_for(5, SOON).await, "{:?}", reader.ended());
+    ensure!(reader.wait_for(5, TIMEOUT).await, "{:?}", reader.ended());
 
     let delete = "/v3/config/paths/delete/site/copy";
     ensure!(server.request(Method::DELETE, delete).await?.0 == 200);
     server.wait_gone("site/copy").await?;
-    wait_for("its reader to be disconnected", SOON, async || reader.ended().context("it reads on")).await?;
+    wait_for("its reader to be disconnected", TIMEOUT, async || reader.ended().context("it reads on")).await?;
     let (status, body) = server.request(Method::DELETE, delete).await?;
     ensure!(status == 404, "{status} {body}");
     let (status, body) = server.request(Method::GET, "/v3/config/paths/get/site/copy").await?;
@@ -224,7 +229,7 @@ pub async fn a_path_is_added_pulled_replaced_and_deleted_by_the_api(pair: Arc<Pa
 pub async fn metrics_are_filtered_by_type(pair: Arc<Pair>) -> Result<()> {
     let _camera = pair.camera("cam1", Sample::H264).await?;
     let reader = PlainReader::start(&pair.distribution.url("cam1"));
-    ensure!(reader.wait_for(5, SOON).await, "{:?}", reader.ended());
+    ensure!(reader.wait_for(5, TIMEOUT).await, "{:?}", reader.ended());
     let server = &pair.distribution;
     let all = server.metrics("").await?;
     let all = metric_names(&all);
@@ -246,7 +251,7 @@ pub async fn metrics_are_filtered_by_type(pair: Arc<Pair>) -> Result<()> {
     Ok(())
 }
 
-pub async fn lists_of_protocols_that_are_off_are_not_there(pair: Arc<Pair>) -> Result<()> {
+pub async fn disabled_protocols_have_no_session_lists(pair: Arc<Pair>) -> Result<()> {
     for list in ["hlssessions", "webrtcsessions"] {
         let (status, body) = pair.distribution.request(Method::GET, &format!("/v3/{list}/list")).await?;
         ensure!(status == 404 && body.trim() == captured!("protocol_off.txt").trim(), "{list}: {status} {body}");
@@ -267,23 +272,23 @@ fn same_shape(captured: &str, seen: &Value) -> Result<()> {
     compare(&serde_json::from_str(captured)?, seen, "answer").with_context(|| format!("seen: {seen}"))
 }
 
-fn compare(captured: &Value, seen: &Value, place: &str) -> Result<()> {
+fn compare(captured: &Value, seen: &Value, json_path: &str) -> Result<()> {
     match (captured, seen) {
         (Value::Object(captured), Value::Object(seen)) => {
             for (name, value) in captured.iter().filter(|(name, _)| !deprecated(name)) {
-                let Some(own) = seen.get(name) else { bail!("{place} has no {name}") };
-                compare(value, own, &format!("{place}.{name}"))?;
+                let Some(own) = seen.get(name) else { bail!("{json_path} has no {name}") };
+                compare(value, own, &format!("{json_path}.{name}"))?;
             }
             Ok(())
         }
         (Value::Array(captured), Value::Array(seen)) => match captured.first() {
-            Some(item) => seen.iter().try_for_each(|own| compare(item, own, &format!("{place}[]"))),
+            Some(item) => seen.iter().try_for_each(|own| compare(item, own, &format!("{json_path}[]"))),
             None => Ok(()),
         },
         (Value::Null, _) | (_, Value::Null) => Ok(()),
         _ => {
             let same = std::mem::discriminant(captured) == std::mem::discriminant(seen);
-            ensure!(same, "{place} is {seen}, and was {captured}");
+            ensure!(same, "{json_path} is {seen}, and was {captured}");
             Ok(())
         }
     }

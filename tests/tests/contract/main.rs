@@ -20,9 +20,9 @@ use mtxfleet_tests::{
 use servers::{Pair, Samples};
 
 /// The number of cases that run at once. They mostly wait, but the machine may have only two cores.
-const AT_A_TIME: usize = 6;
+const CONCURRENCY: usize = 6;
 
-const CASE_BOUND: Duration = Duration::from_secs(180);
+const CASE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// One contract test.
 struct Case {
@@ -44,31 +44,31 @@ macro_rules! case {
 
 const CASES: &[Case] = &[
     case!(rtsp::every_codec_is_published_and_read),
-    case!(mixed rtsp::a_pull_passes_every_packet_on_unchanged),
+    case!(mixed rtsp::pull_forwards_every_packet_unchanged),
     case!(rtsp::ffprobe_reads_through_a_pull),
     case!(rtsp::a_pull_follows_redirects_and_keeps_its_credentials),
-    case!(rtsp::a_reader_of_a_warm_path_starts_at_once_with_any_packet),
-    case!(mixed rtsp::the_end_of_the_source_closes_readers_and_the_next_one_starts_it_again),
+    case!(rtsp::reader_of_an_active_path_starts_with_the_next_packet),
+    case!(mixed rtsp::ended_source_closes_readers_and_restarts_on_demand),
     case!(rtsp::an_on_demand_source_ends_after_its_last_reader),
     case!(rtsp::readers_of_an_unknown_source_are_held_and_then_refused),
-    case!(rtsp::a_path_nobody_publishes_is_not_found),
+    case!(rtsp::unpublished_path_is_not_found),
     case!(rtsp::reading_needs_the_right_credentials),
     case!(rtsp::only_tcp_is_served),
     case!(rtsp::a_second_publisher_takes_over),
-    case!(rtsp::a_reader_that_is_too_slow_loses_packets_and_they_are_counted),
+    case!(rtsp::slow_readers_packets_are_discarded_and_counted),
     case!(api::paths_have_the_fields_that_were_captured),
     case!(api::a_path_that_waits_for_its_source_is_listed_as_not_available),
-    case!(api::sessions_show_who_reads_what_with_which_query),
+    case!(api::sessions_show_reader_path_and_query),
     case!(api::lists_are_paginated),
-    case!(api::a_kicked_reader_is_cut_off),
-    case!(api::a_publisher_is_cut_off_when_its_path_is_configured_otherwise),
+    case!(api::kicked_reader_is_disconnected),
+    case!(api::reconfiguring_a_path_disconnects_its_publisher),
     case!(api::api_and_metrics_need_credentials),
     case!(api::a_path_is_added_pulled_replaced_and_deleted_by_the_api),
-    case!(recording::a_recording_holds_the_pictures_that_a_reader_saw),
-    case!(recording::what_was_recorded_is_there_after_a_crash_and_goes_on_in_a_second_piece),
-    case!(recording::playback_refuses_what_it_cannot_give),
+    case!(recording::recording_contains_the_frames_that_a_reader_received),
+    case!(recording::recording_survives_a_crash_and_continues_in_a_new_span),
+    case!(recording::playback_rejects_invalid_requests),
     case!(api::metrics_are_filtered_by_type),
-    case!(api::lists_of_protocols_that_are_off_are_not_there),
+    case!(api::disabled_protocols_have_no_session_lists),
 ];
 
 #[tokio::main]
@@ -98,13 +98,14 @@ async fn main() -> ExitCode {
 }
 
 async fn run_all(filter: Option<&str>) -> anyhow::Result<()> {
-    let cases: Vec<&Case> = CASES.iter().filter(|case| filter.is_none_or(|word| case.name.contains(word))).collect();
+    let cases: Vec<&Case> =
+        CASES.iter().filter(|case| filter.is_none_or(|pattern| case.name.contains(pattern))).collect();
     if cases.is_empty() {
         // This is not an error, because `cargo test NAME` passes the filter to every test binary in the workspace.
         println!("contract: no case has {:?} in its name", filter.unwrap_or_default());
         return Ok(());
     }
-    let stand_in = server_binary::find_stand_in()?;
+    let mock = server_binary::find_mock()?;
     let real = server_binary::find_real()?;
     let samples = Arc::new(Samples::encode().await.context("encode the samples")?);
     let mut runs = Vec::new();
@@ -112,18 +113,18 @@ async fn run_all(filter: Option<&str>) -> anyhow::Result<()> {
         let mut add = |ingestion: &ServerBinary, distribution: &ServerBinary| {
             runs.push(run(case, ingestion.clone(), distribution.clone(), samples.clone()));
         };
-        add(&stand_in, &stand_in);
+        add(&mock, &mock);
         if let Ok(real) = &real {
             add(real, real);
             if case.mixed {
-                add(&stand_in, real);
-                add(real, &stand_in);
+                add(&mock, real);
+                add(real, &mock);
             }
         }
     }
     let total = runs.len();
     let failed = futures::stream::iter(runs)
-        .buffer_unordered(AT_A_TIME)
+        .buffer_unordered(CONCURRENCY)
         .filter(|passed| std::future::ready(!passed))
         .count()
         .await;
@@ -142,10 +143,10 @@ async fn run_all(filter: Option<&str>) -> anyhow::Result<()> {
 /// Runs one case on its own pair of servers, and returns whether it passed.
 async fn run(case: &Case, ingestion: ServerBinary, distribution: ServerBinary, samples: Arc<Samples>) -> bool {
     let on = match (&ingestion.kind, &distribution.kind) {
-        (ServerKind::StandIn, ServerKind::StandIn) => "mock",
+        (ServerKind::Mock, ServerKind::Mock) => "mock",
         (ServerKind::Real { .. }, ServerKind::Real { .. }) => "mediamtx",
-        (ServerKind::StandIn, _) => "mediamtx pulls from mock",
-        (_, ServerKind::StandIn) => "mock pulls from mediamtx",
+        (ServerKind::Mock, _) => "mediamtx pulls from mock",
+        (_, ServerKind::Mock) => "mock pulls from mediamtx",
     };
     let started = std::time::Instant::now();
     let body = case.run;
@@ -154,9 +155,9 @@ async fn run(case: &Case, ingestion: ServerBinary, distribution: ServerBinary, s
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
             let pair = Arc::new(Pair::start(ingestion, distribution, samples).await?);
-            let outcome = match tokio::time::timeout(CASE_BOUND, body(pair.clone())).await {
+            let outcome = match tokio::time::timeout(CASE_TIMEOUT, body(pair.clone())).await {
                 Ok(outcome) => outcome,
-                Err(_) => Err(anyhow::anyhow!("not done after {CASE_BOUND:?}")),
+                Err(_) => Err(anyhow::anyhow!("not done after {CASE_TIMEOUT:?}")),
             };
             outcome.map_err(|error| anyhow::anyhow!("{error:#}\n{}", pair.logs()))
         })

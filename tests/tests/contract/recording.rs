@@ -4,18 +4,18 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use mtxfleet_tests::{
+    cluster::{programs, wait::wait_for},
     compare::vcl_hashes_annex_b,
-    lab::{programs, wait::wait_for},
     plain_reader::{PlainReader, VideoCodec},
 };
 use serde_json::Value;
 
-use crate::servers::{Pair, SOON, Sample};
+use crate::servers::{Pair, Sample, TIMEOUT};
 
 /// The keyframe interval of the samples, in frames (one second).
 const GOP: usize = 25;
 
-pub async fn a_recording_holds_the_pictures_that_a_reader_saw(pair: Arc<Pair>) -> Result<()> {
+pub async fn recording_contains_the_frames_that_a_reader_received(pair: Arc<Pair>) -> Result<()> {
     for (path, sample, codec) in [
         ("site/cam1", Sample::H264WithBFrames, VideoCodec::H264),
         ("cam2", Sample::H265, VideoCodec::H265),
@@ -23,11 +23,11 @@ pub async fn a_recording_holds_the_pictures_that_a_reader_saw(pair: Arc<Pair>) -
     ] {
         let _camera = pair.camera(path, sample).await?;
         let reader = PlainReader::start(&pair.ingestion.url(path));
-        ensure!(reader.wait_for(1, SOON).await, "{:?}", reader.ended());
+        ensure!(reader.wait_for(1, TIMEOUT).await, "{:?}", reader.ended());
         let seconds = |entry: &Value| entry["duration"].as_f64().context("no duration");
-        let had = wait_for("a recording", SOON, async || only_entry(&pair, path).await).await?;
+        let had = wait_for("a recording", TIMEOUT, async || only_entry(&pair, path).await).await?;
         let from = seconds(&had)?.ceil() + 1.5;
-        wait_for("enough to be recorded", SOON, async || -> Result<()> {
+        wait_for("enough to be recorded", TIMEOUT, async || -> Result<()> {
             let entry = only_entry(&pair, path).await?;
             ensure!(seconds(&entry)? >= from + 2.5, "{entry}");
             Ok(())
@@ -39,8 +39,11 @@ pub async fn a_recording_holds_the_pictures_that_a_reader_saw(pair: Arc<Pair>) -
         let (status, file) = get(&pair, path, &start, "2").await?;
         ensure!(status == 200, "{status}: {}", String::from_utf8_lossy(&file));
 
-        let hashes = vcl_hashes_annex_b(codec, &pictures(&pair, &file, codec).await?);
-        ensure!(seen.windows(hashes.len()).any(|run| run == hashes), "{path}: the recorded frames differ from the reader's");
+        let hashes = vcl_hashes_annex_b(codec, &elementary_stream(&pair, &file, codec).await?);
+        ensure!(
+            seen.windows(hashes.len()).any(|run| run == hashes),
+            "{path}: the recorded frames differ from the reader's"
+        );
         // Playback starts at the preceding keyframe, but frames before the requested time have no duration.
         let packets = packets(&pair, &file).await?;
         ensure!(packets.len() == hashes.len() && packets[0].0, "{path}: {packets:?}");
@@ -57,9 +60,9 @@ pub async fn a_recording_holds_the_pictures_that_a_reader_saw(pair: Arc<Pair>) -
     Ok(())
 }
 
-pub async fn what_was_recorded_is_there_after_a_crash_and_goes_on_in_a_second_piece(pair: Arc<Pair>) -> Result<()> {
+pub async fn recording_survives_a_crash_and_continues_in_a_new_span(pair: Arc<Pair>) -> Result<()> {
     let mut camera = pair.camera("cam1", Sample::H264).await?;
-    let before = wait_for("a recording", SOON, async || -> Result<Value> {
+    let before = wait_for("a recording", TIMEOUT, async || -> Result<Value> {
         let entry = only_entry(&pair, "cam1").await?;
         ensure!(entry["duration"].as_f64().is_some_and(|seconds| seconds >= 2.0), "{entry}");
         Ok(entry)
@@ -71,7 +74,7 @@ pub async fn what_was_recorded_is_there_after_a_crash_and_goes_on_in_a_second_pi
     ensure!(after["duration"].as_f64() >= before["duration"].as_f64(), "{before} {after}");
     camera.stop();
     camera.restart()?;
-    wait_for("a second span", SOON, async || -> Result<()> {
+    wait_for("a second span", TIMEOUT, async || -> Result<()> {
         let (_, body) = pair.ingestion.playback("/list", &[("path", "cam1")], true).await?;
         let entries: Value = serde_json::from_slice(&body)?;
         ensure!(entries.as_array().is_some_and(|entries| entries.len() == 2), "{entries}");
@@ -86,7 +89,7 @@ pub async fn what_was_recorded_is_there_after_a_crash_and_goes_on_in_a_second_pi
     Ok(())
 }
 
-pub async fn playback_refuses_what_it_cannot_give(pair: Arc<Pair>) -> Result<()> {
+pub async fn playback_rejects_invalid_requests(pair: Arc<Pair>) -> Result<()> {
     let status = async |what: &str, query: &[(&str, &str)], credentials: bool| -> Result<u16> {
         Ok(pair.ingestion.playback(what, query, credentials).await?.0)
     };
@@ -94,7 +97,7 @@ pub async fn playback_refuses_what_it_cannot_give(pair: Arc<Pair>) -> Result<()>
     let body = String::from_utf8_lossy(&body);
     ensure!(never == 400 && body.contains("no such file or directory"), "never recorded: {never} {body}");
     let _camera = pair.camera("cam1", Sample::H264).await?;
-    wait_for("a recording", SOON, async || only_entry(&pair, "cam1").await).await?;
+    wait_for("a recording", TIMEOUT, async || only_entry(&pair, "cam1").await).await?;
     ensure!(status("/list", &[("path", "cam1")], false).await? == 401, "no credentials");
     ensure!(status("/list", &[("path", "../cam1")], true).await? == 400, "path traversal");
     ensure!(status("/list", &[("path", "cam1"), ("start", "yesterday")], true).await? == 400, "invalid start time");
@@ -123,7 +126,7 @@ async fn get(pair: &Pair, path: &str, start: &str, seconds: &str) -> Result<(u16
 }
 
 /// Extracts the video as an elementary stream with ffmpeg.
-async fn pictures(pair: &Pair, file: &[u8], codec: VideoCodec) -> Result<Vec<u8>> {
+async fn elementary_stream(pair: &Pair, file: &[u8], codec: VideoCodec) -> Result<Vec<u8>> {
     let (filter, format) = match codec {
         VideoCodec::H264 => ("h264_mp4toannexb", "h264"),
         VideoCodec::H265 => ("hevc_mp4toannexb", "hevc"),

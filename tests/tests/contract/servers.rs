@@ -13,9 +13,9 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use mediamtx_config::{Action, Auth, Common, Credential, DistributionServer, IngestionServer, Recording};
 use mtxfleet_tests::{
-    lab::{
+    cluster::{
         address::Loopback,
-        process::{Process, Recipe},
+        process::{Process, ProcessSpec},
         programs,
         wait::wait_for,
     },
@@ -28,7 +28,7 @@ use tokio::{
 };
 
 /// Long enough for a busy machine. Only a failing case waits this long.
-pub const SOON: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The production value, because a busy machine may need much of it.
 pub const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,14 +68,14 @@ impl Sample {
 /// The sample files, each 8 s long with one keyframe per second.
 #[derive(Debug)]
 pub struct Samples {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Samples {
     /// Encodes the samples that an earlier run has not already cached.
     pub async fn encode() -> Result<Samples> {
-        let samples = Samples { folder: PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("contract-samples-2") };
-        std::fs::create_dir_all(&samples.folder)?;
+        let samples = Samples { directory: PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("contract-samples-2") };
+        std::fs::create_dir_all(&samples.directory)?;
         for sample in Sample::ALL {
             let file = samples.file(sample);
             if file.is_file() {
@@ -99,7 +99,7 @@ impl Samples {
     }
 
     fn file(&self, sample: Sample) -> PathBuf {
-        self.folder.join(format!("{sample:?}.mp4"))
+        self.directory.join(format!("{sample:?}.mp4"))
     }
 }
 
@@ -110,7 +110,7 @@ pub struct Pair {
     pub distribution: Server,
     pub redirector: Redirector,
     samples: Arc<Samples>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 /// One running server.
@@ -128,35 +128,35 @@ pub struct Server {
 impl Pair {
     /// Starts both servers and waits until their APIs respond.
     pub async fn start(ingestion: ServerBinary, distribution: ServerBinary, samples: Arc<Samples>) -> Result<Pair> {
-        let folder = tempfile::tempdir()?;
+        let directory = tempfile::tempdir()?;
         let [rtsp, api, metrics, playback] = ports()?;
         let (user, password) = FLEET.split_once(':').context("user:password")?;
-        let usual = IngestionServer::new(Credential::new(user, password)).common;
+        let defaults = IngestionServer::new(Credential::new(user, password)).common;
         let mut settings = IngestionServer {
-            common: Common { rtsp, api, metrics, auth: Auth::anyone([Action::Publish]), ..usual },
+            common: Common { rtsp, api, metrics, auth: Auth::anyone([Action::Publish]), ..defaults },
             recording: Some(Recording {
-                dir: folder.path().join("recordings").display().to_string(),
+                dir: directory.path().join("recordings").display().to_string(),
                 playback,
                 ..Recording::default()
             }),
         };
         settings.common.fleet.write_queue_size = WRITE_QUEUE;
         let listens = [rtsp, api, metrics];
-        let mut ingestion = Server::start("ingestion", &ingestion, listens, &settings.render()?, &folder)?;
+        let mut ingestion = Server::start("ingestion", &ingestion, listens, &settings.render()?, &directory)?;
         ingestion.playback = Some(playback);
         let redirector = Redirector::start(rtsp).await?;
         let [rtsp, api, metrics] = ports()?;
-        let usual = DistributionServer::new(Credential::new(user, password), "dist-1", redirector.address);
+        let defaults = DistributionServer::new(Credential::new(user, password), "dist-1", redirector.address);
         let mut settings = DistributionServer {
-            common: Common { rtsp, api, metrics, ..usual.common },
+            common: Common { rtsp, api, metrics, ..defaults.common },
             start_timeout: START_TIMEOUT,
             close_after: CLOSE_AFTER,
-            ..usual
+            ..defaults
         };
         settings.common.fleet.write_queue_size = WRITE_QUEUE;
         let listens = [rtsp, api, metrics];
-        let distribution = Server::start("distribution", &distribution, listens, &settings.render()?, &folder)?;
-        let pair = Pair { ingestion, distribution, redirector, samples, folder };
+        let distribution = Server::start("distribution", &distribution, listens, &settings.render()?, &directory)?;
+        let pair = Pair { ingestion, distribution, redirector, samples, directory };
         for server in [&pair.ingestion, &pair.distribution] {
             server.wait_ready().await?;
         }
@@ -175,18 +175,18 @@ impl Pair {
         static CAMERAS: AtomicUsize = AtomicUsize::new(0);
         let file = self.samples.file(sample).display().to_string();
         let url = self.ingestion.publish_url(path);
-        Recipe::new(format!("camera-{}", CAMERAS.fetch_add(1, Relaxed)), programs::find("ffmpeg")?)
+        ProcessSpec::new(format!("camera-{}", CAMERAS.fetch_add(1, Relaxed)), programs::find("ffmpeg")?)
             .args(["-v", "error", "-nostdin"])
             .args(pace.iter().copied())
             .args(["-stream_loop", "-1", "-i", &file, "-c", "copy", "-f", "rtsp", "-rtsp_transport", "tcp"])
             // MediaMTX splits RTP packets above 1440 bytes, which is not what is tested here.
             .args(["-pkt_size", "1400", &url])
-            .start(self.folder.path())
+            .start(self.directory.path())
     }
 
     /// Writes a file into the case's temporary directory.
     pub fn file(&self, name: &str, content: &[u8]) -> Result<PathBuf> {
-        let path = self.folder.path().join(name);
+        let path = self.directory.path().join(name);
         std::fs::write(&path, content)?;
         Ok(path)
     }
@@ -198,7 +198,8 @@ impl Pair {
             let lines: Vec<&str> = text.lines().collect();
             lines[lines.len().saturating_sub(15)..].join("\n")
         };
-        let entries = std::fs::read_dir(self.folder.path()).into_iter().flatten().flatten().map(|entry| entry.path());
+        let entries =
+            std::fs::read_dir(self.directory.path()).into_iter().flatten().flatten().map(|entry| entry.path());
         let logs = entries.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
         logs.map(|path| format!("--- {}\n{}\n", path.display(), tail(&path))).collect()
     }
@@ -210,18 +211,18 @@ impl Server {
         binary: &ServerBinary,
         [rtsp, api, metrics]: [SocketAddr; 3],
         config: &str,
-        folder: &tempfile::TempDir,
+        directory: &tempfile::TempDir,
     ) -> Result<Server> {
-        let file = folder.path().join(format!("{name}.yml"));
+        let file = directory.path().join(format!("{name}.yml"));
         std::fs::write(&file, config)?;
-        let recipe = Recipe::new(name, &binary.path).args([file.display().to_string()]);
-        let http = reqwest::Client::builder().timeout(SOON).build()?;
+        let spec = ProcessSpec::new(name, &binary.path).args([file.display().to_string()]);
+        let http = reqwest::Client::builder().timeout(TIMEOUT).build()?;
         let playback = None;
-        Ok(Server { rtsp, api, metrics, playback, process: Mutex::new(recipe.start(folder.path())?), http })
+        Ok(Server { rtsp, api, metrics, playback, process: Mutex::new(spec.start(directory.path())?), http })
     }
 
     async fn wait_ready(&self) -> Result<()> {
-        wait_for("a server's API", SOON, async || -> Result<()> {
+        wait_for("a server's API", TIMEOUT, async || -> Result<()> {
             self.process.lock().map_err(|_| anyhow::anyhow!("poisoned"))?.check_alive()?;
             self.get("/v3/info").await?;
             Ok(())
@@ -300,7 +301,7 @@ impl Server {
 
     /// Waits until a path is available and returns its API entry.
     pub async fn wait_available(&self, path: &str) -> Result<Value> {
-        wait_for(format!("path {path} to be available"), SOON, async || -> Result<Value> {
+        wait_for(format!("path {path} to be available"), TIMEOUT, async || -> Result<Value> {
             let seen = self.get(&format!("/v3/paths/get/{path}")).await?;
             ensure!(seen["available"] == true, "{seen}");
             Ok(seen)
@@ -310,7 +311,7 @@ impl Server {
 
     /// Waits until a path is listed but not available, which is how an on-demand path ends.
     pub async fn wait_idle(&self, path: &str) -> Result<()> {
-        wait_for(format!("path {path} to be idle"), SOON, async || -> Result<()> {
+        wait_for(format!("path {path} to be idle"), TIMEOUT, async || -> Result<()> {
             let seen = self.get(&format!("/v3/paths/get/{path}")).await?;
             ensure!(seen["available"] == false && seen["ready"] == false, "{seen}");
             ensure!(seen["readers"] == serde_json::json!([]) && seen["source"]["type"] == "rtspSource", "{seen}");
@@ -321,7 +322,7 @@ impl Server {
 
     /// Waits until a path is no longer listed, which is how a published path ends.
     pub async fn wait_gone(&self, path: &str) -> Result<()> {
-        wait_for(format!("path {path} to go"), SOON, async || -> Result<()> {
+        wait_for(format!("path {path} to go"), TIMEOUT, async || -> Result<()> {
             let (status, body) = self.request(reqwest::Method::GET, &format!("/v3/paths/get/{path}")).await?;
             ensure!(status == 404, "{body}");
             Ok(())
@@ -404,14 +405,14 @@ async fn redirect(mut socket: TcpStream, to: SocketAddr, describes: Arc<AtomicUs
 
 /// A connection on which a case sends raw RTSP requests.
 #[derive(Debug)]
-pub struct Dialogue {
+pub struct RawClient {
     socket: BufReader<TcpStream>,
     sequence: u32,
 }
 
-impl Dialogue {
-    pub async fn open(to: SocketAddr) -> Result<Dialogue> {
-        Ok(Dialogue { socket: BufReader::new(TcpStream::connect(to).await?), sequence: 0 })
+impl RawClient {
+    pub async fn open(to: SocketAddr) -> Result<RawClient> {
+        Ok(RawClient { socket: BufReader::new(TcpStream::connect(to).await?), sequence: 0 })
     }
 
     /// Sends a request with these header lines, and returns the response's status and header. Interleaved packets
@@ -421,7 +422,7 @@ impl Dialogue {
         let lines: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
         let text = format!("{request} RTSP/1.0\r\nCSeq: {}\r\n{lines}\r\n", self.sequence);
         self.socket.write_all(text.as_bytes()).await?;
-        match tokio::time::timeout(SOON, self.answer()).await {
+        match tokio::time::timeout(TIMEOUT, self.answer()).await {
             Ok(answer) => answer,
             Err(_) => bail!("no answer to {request}"),
         }

@@ -4,22 +4,22 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
+use mtxfleet_tests::cluster::python::Python;
+use mtxfleet_tests::cluster::relay::{FfmpegReader, Relay};
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, TestCluster, drain, programs};
 use mtxfleet_tests::compare::{Arrival, compare, vcl_hashes_annex_b};
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::process::{Process, Recipe};
-use mtxfleet_tests::lab::python::Python;
-use mtxfleet_tests::lab::relay::{FfmpegReader, Relay};
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Lab, drain, programs};
 use mtxfleet_tests::notes;
 use mtxfleet_tests::plain_reader::VideoCodec;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::{DrainOutcome, LegEnd};
 
-const DRAIN_WITHIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Frames that each reader must write before and after the drain (more than two seconds).
-const AT_REST: u64 = 60;
+const SETTLE_FRAMES: u64 = 60;
 
 /// A client program and its output file.
 struct Reader {
@@ -30,8 +30,8 @@ struct Reader {
 }
 
 impl Reader {
-    fn start(recipe: Recipe, lab: &Lab, file: PathBuf, per_frame: u64) -> Self {
-        Self { process: recipe.start(&lab.logs()).expect("it runs"), file, per_frame }
+    fn start(spec: ProcessSpec, cluster: &TestCluster, file: PathBuf, per_frame: u64) -> Self {
+        Self { process: spec.start(&cluster.logs()).expect("it runs"), file, per_frame }
     }
 
     fn written(&self) -> u64 {
@@ -42,7 +42,7 @@ impl Reader {
     async fn wait_for_more(&mut self, frames: u64) {
         let wanted = self.written() + frames * self.per_frame;
         let (name, file, process) = (self.process.name().to_owned(), &self.file, &mut self.process);
-        wait_for(&format!("{name} to write"), PATIENCE, async || {
+        wait_for(&format!("{name} to write"), TIMEOUT, async || {
             process.check_alive()?;
             let written = std::fs::metadata(file).map_or(0, |file| file.len());
             anyhow::ensure!(written >= wanted, "{written} bytes of {wanted}");
@@ -62,7 +62,7 @@ impl Reader {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opencv_pyav_and_gstreamer_read_through_a_drain_and_a_crash_and_miss_no_frame_on_mediamtx() {
+async fn opencv_pyav_and_gstreamer_lose_no_frames_on_mediamtx() {
     let found = tokio::task::spawn_blocking(server_binary::find_real).await.expect("it ends");
     match found.expect("MEDIAMTX_BIN works, when it is set") {
         Ok(server) => programs_miss_no_frame(server).await,
@@ -71,40 +71,42 @@ async fn opencv_pyav_and_gstreamer_read_through_a_drain_and_a_crash_and_miss_no_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opencv_pyav_and_gstreamer_read_through_a_drain_and_a_crash_and_miss_no_frame_on_the_stand_in() {
-    programs_miss_no_frame(server_binary::find_stand_in().expect("built")).await;
+async fn opencv_pyav_and_gstreamer_lose_no_frames_on_the_mock() {
+    programs_miss_no_frame(server_binary::find_mock().expect("built")).await;
 }
 
 async fn programs_miss_no_frame(server: ServerBinary) {
-    let _turn = lab::turn().await;
+    let _turn = cluster::turn().await;
     let kind = server.kind.to_string();
-    let folder = tempfile::tempdir().expect("a temporary directory");
-    let python = match Python::install(&["av", "numpy", "opencv-python-headless"], folder.path()).await {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let python = match Python::install(&["av", "numpy", "opencv-python-headless"], directory.path()).await {
         Ok(python) => python,
         Err(error) => return notes::skipped("OpenCV, PyAV and GStreamer at the relay", &format!("{error:#}")),
     };
-    let mut lab = Lab::builder().cameras([CameraKind::H264]).server(server).start().await.expect("the fleet starts");
-    let truth = lab.record_camera("cam1").await.expect("owned");
-    let owner = lab.url_at_owner("cam1").await.expect("owned");
-    let mut kept = FfmpegReader::start("truth", &owner, VideoCodec::H264, lab.folder(), &lab.logs()).expect("it runs");
-    wait_for("the recordings to begin", PATIENCE, async || {
-        anyhow::ensure!(truth.receives(), "not yet");
+    let mut cluster =
+        TestCluster::builder().cameras([CameraKind::H264]).server(server).start().await.expect("the fleet starts");
+    let reference = cluster.record_camera("cam1").await.expect("owned");
+    let owner = cluster.url_at_owner("cam1").await.expect("owned");
+    let mut kept =
+        FfmpegReader::start("truth", &owner, VideoCodec::H264, cluster.directory(), &cluster.logs()).expect("it runs");
+    wait_for("the recordings to begin", TIMEOUT, async || {
+        anyhow::ensure!(reference.receives(), "not yet");
         kept.check_written()
     })
     .await
     .expect("recorded");
 
-    let mut relay = Relay::start(&lab, "relay-1").await.expect("it listens");
+    let mut relay = Relay::start(&cluster, "relay-1").await.expect("it listens");
     let url = relay.url("cam1");
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/relay_clients");
-    let file = |name: &str| folder.path().join(name);
+    let file = |name: &str| directory.path().join(name);
     let reading = |name: &str, source: &str, out: &Path| {
-        python.recipe(name, &scripts.join(name).with_extension("py"), &[source, &out.display().to_string()])
+        python.spec(name, &scripts.join(name).with_extension("py"), &[source, &out.display().to_string()])
     };
     let (pyav, opencv, gst) = (file("pyav.h264"), file("opencv.txt"), file("gstreamer.h264"));
     let mut readers = vec![
-        Reader::start(reading("pyav", &url, &pyav), &lab, pyav, 1_000),
-        Reader::start(reading("opencv", &url, &opencv), &lab, opencv, 17),
+        Reader::start(reading("pyav", &url, &pyav), &cluster, pyav, 1_000),
+        Reader::start(reading("opencv", &url, &opencv), &cluster, opencv, 17),
     ];
     match programs::find("gst-launch-1.0") {
         Ok(program) => {
@@ -113,53 +115,54 @@ async fn programs_miss_no_frame(server: ServerBinary) {
                  ! filesink sync=false location={}",
                 gst.display()
             );
-            let recipe = Recipe::new("gstreamer", program).args(pipeline.split_whitespace());
-            readers.push(Reader::start(recipe, &lab, gst, 1_000));
+            let spec = ProcessSpec::new("gstreamer", program).args(pipeline.split_whitespace());
+            readers.push(Reader::start(spec, &cluster, gst, 1_000));
         }
         Err(error) => notes::skipped("GStreamer at the relay", &format!("{error:#}")),
     }
     for reader in &mut readers {
-        reader.wait_for_more(AT_REST).await;
+        reader.wait_for_more(SETTLE_FRAMES).await;
     }
 
-    let legs = lab.legs_of("cam1").await.expect("the request succeeds");
+    let legs = cluster.legs_of("cam1").await.expect("the request succeeds");
     let node = legs[0].0.clone();
-    let record =
-        drain::run(&lab.node(&node).expect("it exists").agent, "test", DRAIN_WITHIN, |_| {}).await.expect("it ends");
+    let record = drain::run(&cluster.node(&node).expect("it exists").agent, "test", DRAIN_TIMEOUT, |_| {})
+        .await
+        .expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed);
     assert!(record.legs.iter().any(|leg| matches!(leg.how, LegEnd::Moved(_))), "{record:#?}");
     for reader in &mut readers {
-        reader.wait_for_more(AT_REST).await;
+        reader.wait_for_more(SETTLE_FRAMES).await;
     }
 
-    let legs = lab.legs_of("cam1").await.expect("the request succeeds");
-    let node = lab.node_mut(&legs[0].0).expect("it exists");
+    let legs = cluster.legs_of("cam1").await.expect("the request succeeds");
+    let node = cluster.node_mut(&legs[0].0).expect("it exists");
     node.server.process.kill();
     node.agent.process.kill();
     for reader in &mut readers {
-        reader.wait_for_more(AT_REST).await;
+        reader.wait_for_more(SETTLE_FRAMES).await;
     }
 
     relay.process.check_alive().expect("the relay runs");
     let names: Vec<String> = readers.iter().map(|reader| reader.process.name().to_owned()).collect();
     let read: Vec<(Vec<u8>, Instant)> = readers.into_iter().map(Reader::stop).collect();
-    let recording = truth.stop().await;
+    let recording = reference.stop().await;
     assert_eq!(recording.ends, Vec::<String>::new(), "the reference recording was disconnected");
     // Decode the reference recording with the same decoder, to get the expected hash of each frame.
     let sent = kept.stop_with_file().expect("it ran to the end");
-    let pictures_sent = file("sent.txt");
+    let frames_sent = file("sent.txt");
     let mut decoding =
-        reading("opencv", &sent.display().to_string(), &pictures_sent).start(&lab.logs()).expect("it runs");
-    wait_for("the recording to be decoded", PATIENCE, async || {
+        reading("opencv", &sent.display().to_string(), &frames_sent).start(&cluster.logs()).expect("it runs");
+    wait_for("the recording to be decoded", TIMEOUT, async || {
         anyhow::ensure!(decoding.ended().is_some_and(|status| status.success()), "not yet");
         Ok(())
     })
     .await
     .expect("decoded");
-    let pictures_sent = std::fs::read_to_string(pictures_sent).expect("written");
+    let frames_sent = std::fs::read_to_string(frames_sent).expect("written");
     for (name, (data, ended)) in names.iter().zip(read) {
         let frames = if name == "opencv" {
-            assert_part_of(&pictures_sent, std::str::from_utf8(&data).expect("hashes"))
+            assert_part_of(&frames_sent, std::str::from_utf8(&data).expect("hashes"))
         } else {
             let hashes = vcl_hashes_annex_b(VideoCodec::H264, &data);
             let frames: Vec<Arrival> = hashes.into_iter().map(|hash| Arrival { hash, at: ended }).collect();
@@ -178,11 +181,11 @@ fn assert_part_of(sent: &str, read: &str) -> usize {
     let mut read: Vec<&str> = read.lines().collect();
     // The last line may be incomplete, because the program was stopped while writing.
     read.pop_if(|last| last.len() < 16);
-    let first = read.iter().position(|picture| sent.contains(picture)).expect("something in common");
+    let first = read.iter().position(|frame| sent.contains(frame)).expect("something in common");
     let read = &read[first..];
-    let start = sent.iter().position(|picture| *picture == read[0]).expect("it is one of them");
+    let start = sent.iter().position(|frame| *frame == read[0]).expect("it is one of them");
     let differs = read.iter().zip(&sent[start..]).position(|(read, sent)| read != sent);
     assert_eq!(differs, None, "of {} frames, after skipping {first} at the start", read.len());
-    assert!(read.len() as u64 > AT_REST, "only {} frames", read.len());
+    assert!(read.len() as u64 > SETTLE_FRAMES, "only {} frames", read.len());
     read.len().min(sent.len() - start)
 }

@@ -2,19 +2,19 @@
 //! no node recorded must be reported as a gap.
 
 pub mod crashes;
-mod odd_recordings;
+mod faulty_recordings;
 mod owners;
 mod restarts;
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use mtxfleet_tests::lab::wait::wait_for;
-use mtxfleet_tests::lab::worker_process::WorkerProcess;
+use mtxfleet_tests::cluster::wait::wait_for;
+use mtxfleet_tests::cluster::worker_process::WorkerProcess;
 use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 
-pub const WITHIN: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the real MediaMTX, or reports a skip if it is unavailable.
 pub async fn real(what: &str) -> Option<ServerBinary> {
@@ -28,8 +28,8 @@ pub async fn real(what: &str) -> Option<ServerBinary> {
     }
 }
 
-pub fn stand_in() -> ServerBinary {
-    server_binary::find_stand_in().expect("built")
+pub fn mock_binary() -> ServerBinary {
+    server_binary::find_mock().expect("built")
 }
 
 /// Returns the real MediaMTX if it is available, and otherwise the mock server.
@@ -40,7 +40,7 @@ pub async fn either() -> ServerBinary {
 /// Waits until the worker has received `count` more frames.
 pub async fn more(worker: &WorkerProcess, count: usize) -> Result<()> {
     let wanted = worker.frames()? + count;
-    wait_for(format!("{count} more frames"), WITHIN, async || -> Result<()> {
+    wait_for(format!("{count} more frames"), TEST_TIMEOUT, async || -> Result<()> {
         let have = worker.frames()?;
         ensure!(have >= wanted, "{have} of {wanted}; last lines of its log:\n{}", worker.process.log_tail());
         Ok(())

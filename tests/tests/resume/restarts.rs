@@ -4,127 +4,135 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::wait::wait_for;
+use mtxfleet_tests::cluster::worker_process::{RunHistory, WorkerProcess};
+use mtxfleet_tests::cluster::{self, TestCluster};
 use mtxfleet_tests::compare;
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::wait::wait_for;
-use mtxfleet_tests::lab::worker_process::{Lives, WorkerProcess};
-use mtxfleet_tests::lab::{self, Lab};
 use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::ServerBinary;
 
-use super::{WITHIN, more, real, stand_in};
+use super::{TEST_TIMEOUT, mock_binary, more, real};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_that_is_killed_and_started_again_has_every_frame_on_mediamtx() {
+async fn restarted_worker_gets_every_frame_on_mediamtx() {
     if let Some(server) = real("a worker that is killed and restarted").await {
-        a_worker_has_every_frame(server).await.expect("it runs");
+        worker_gets_every_frame(server).await.expect("it runs");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_that_is_killed_and_started_again_has_every_frame_on_the_stand_in() {
-    a_worker_has_every_frame(stand_in()).await.expect("it runs");
+async fn restarted_worker_gets_every_frame_on_the_mock() {
+    worker_gets_every_frame(mock_binary()).await.expect("it runs");
 }
 
 /// For each run of the worker: the number of frames after which it is killed, and the milliseconds until it is
 /// restarted.
-const LIVES: [(usize, u64); 4] = [(60, 0), (37, 1500), (8, 300), (90, 4000)];
+const RUNS: [(usize, u64); 4] = [(60, 0), (37, 1500), (8, 300), (90, 4000)];
 
 /// The most frames that both copies may deliver before the first one learns that it was replaced. It learns this when
 /// it writes a checkpoint, which it does every 5 frames.
-const OVERLAP: u64 = 75;
+const MAX_OVERLAP: u64 = 75;
 
-async fn a_worker_has_every_frame(server: ServerBinary) -> Result<()> {
-    let _turn = lab::turn().await;
+async fn worker_gets_every_frame(server: ServerBinary) -> Result<()> {
+    let _turn = cluster::turn().await;
     let kind = server.kind.to_string();
-    let mut lab = Lab::builder().cameras([CameraKind::H264WithBFrames]).server(server).start().await?;
-    let truth = lab.record_camera("cam1").await?;
-    wait_for("the camera's frames", WITHIN, async || if truth.receives() { Ok(()) } else { Err("none") }).await?;
+    let mut cluster = TestCluster::builder().cameras([CameraKind::H264WithBFrames]).server(server).start().await?;
+    let reference = cluster.record_camera("cam1").await?;
+    wait_for("the camera's frames", TEST_TIMEOUT, async || if reference.receives() { Ok(()) } else { Err("none") })
+        .await?;
     // Each worker is only compared up to its own last frame, because no worker was running after the final kills.
     let started = Instant::now();
-    let mut worker = WorkerProcess::start(&lab, "anpr-1", "cam1", None, true)?;
-    for (frames, pause) in LIVES {
+    let mut worker = WorkerProcess::start(&cluster, "anpr-1", "cam1", None, true)?;
+    for (frames, pause) in RUNS {
         more(&worker, frames).await?;
         worker.process.kill();
         tokio::time::sleep(Duration::from_millis(pause)).await;
         worker.process.restart()?;
     }
     more(&worker, 60).await?;
-    let copy = a_copy_takes_over(&lab, &mut worker).await?;
-    let alone = without_redis(&mut lab).await?;
-    let (first, copy, alone) = (worker.log()?, copy.log()?, alone.lives()?);
-    let (lives, both) = (Lives::of(&first)?, Lives::of(&(first + &copy))?);
-    let truth = truth.stop_when_level([&both.frames, &alone.frames]).await.arrivals;
+    let copy = second_copy_takes_over(&cluster, &mut worker).await?;
+    let alone = without_redis(&mut cluster).await?;
+    let (first, copy, alone) = (worker.log()?, copy.log()?, alone.runs()?);
+    let (history, both) = (RunHistory::of(&first)?, RunHistory::of(&(first + &copy))?);
+    let reference = reference.stop_when_caught_up([&both.frames, &alone.frames]).await.arrivals;
 
-    let found = compare::compare(&truth, &lives.frames, started)?;
-    ensure!((found.lost, found.duplicated, found.out_of_order, found.foreign) == (0, 0, 0, 0), "{found:#?} {lives:?}");
-    let resumed = lives.starts.iter().filter(|start| start.starts_with("resumed ")).count();
-    ensure!(resumed == LIVES.len() && lives.starts[0] == "live", "{:?}", lives.starts);
-    ensure!(lives.recorded > 0, "no frame came from the recording, so the test proves nothing");
+    let found = compare::compare(&reference, &history.frames, started)?;
+    ensure!(
+        (found.lost, found.duplicated, found.out_of_order, found.foreign) == (0, 0, 0, 0),
+        "{found:#?} {history:?}"
+    );
+    let resumed = history.starts.iter().filter(|start| start.starts_with("resumed ")).count();
+    ensure!(resumed == RUNS.len() && history.starts[0] == "live", "{:?}", history.starts);
+    ensure!(history.recorded > 0, "no frame came from the recording, so the test proves nothing");
     // The reported backlog depends on when the first frame arrives, because the worker catches up in about 100 ms.
-    ensure!(lives.most_backlog > 0.0, "the worker reported no backlog after being down for 4 s");
+    ensure!(history.max_backlog > 0.0, "the worker reported no backlog after being down for 4 s");
     // At a rate of 1.0 (real time) the worker would never catch up. The rate includes the time needed to open the
     // recording.
-    let rate = lives.best_rate.context("the worker never caught up")?;
+    let rate = history.best_rate.context("the worker never caught up")?;
     ensure!(rate > 1.0, "the worker caught up no faster than real time: {rate}");
 
-    let found = compare::compare(&truth, &both.frames, started)?;
-    ensure!((found.lost, found.foreign) == (0, 0) && found.duplicated <= OVERLAP, "{found:#?}");
+    let found = compare::compare(&reference, &both.frames, started)?;
+    ensure!((found.lost, found.foreign) == (0, 0) && found.duplicated <= MAX_OVERLAP, "{found:#?}");
     ensure!(both.gaps.is_empty() && both.errors.len() == 1, "{:?} {:?}", both.gaps, both.errors);
     ensure!(both.errors[0].contains("another copy of worker anpr-1"), "{:?}", both.errors);
 
-    let found = compare::compare(&truth, &alone.frames, started)?;
+    let found = compare::compare(&reference, &alone.frames, started)?;
     ensure!((found.lost, found.duplicated, found.out_of_order, found.foreign) == (0, 0, 0, 0), "{found:#?} {alone:?}");
     ensure!(alone.starts[0].starts_with("unknown ") && alone.starts[1].starts_with("resumed "), "{:?}", alone.starts);
     notes::ran(&format!(
         "a worker killed {} times, on {kind}: {} frames, none lost; {} from recordings, {} repeated since \
          the last checkpoint and marked as such; at most {:.1} s behind, caught up at {rate:.1} times real \
          time",
-        LIVES.len(),
-        lives.frames.len(),
-        lives.recorded,
-        lives.repeated,
-        lives.most_backlog,
+        RUNS.len(),
+        history.frames.len(),
+        history.recorded,
+        history.repeated,
+        history.max_backlog,
     ));
     Ok(())
 }
 
 /// Starts a second copy of a running worker. The copy must resume after the first one's checkpoint, and the first one
 /// must exit.
-async fn a_copy_takes_over(lab: &Lab, first: &mut WorkerProcess) -> Result<WorkerProcess> {
-    let mut copy = WorkerProcess::start_copy(lab, "anpr-1", "anpr-1-again", "cam1", None, true)?;
-    wait_for("the first copy to exit", WITHIN, async || {
-        first.process.ended().map(drop).with_context(|| format!("it is still running; its log:\n{}", first.process.log_tail()))
+async fn second_copy_takes_over(cluster: &TestCluster, first: &mut WorkerProcess) -> Result<WorkerProcess> {
+    let mut copy = WorkerProcess::start_copy(cluster, "anpr-1", "anpr-1-again", "cam1", None, true)?;
+    wait_for("the first copy to exit", TEST_TIMEOUT, async || {
+        first
+            .process
+            .ended()
+            .map(drop)
+            .with_context(|| format!("it is still running; its log:\n{}", first.process.log_tail()))
     })
     .await?;
-    let done = checkpoint(lab, "anpr-1").await?.context("no checkpoint")?;
+    let done = checkpoint(cluster, "anpr-1").await?.context("no checkpoint")?;
     more(&copy, 60).await?;
-    wait_for("the second copy to write a checkpoint", WITHIN, async || -> Result<()> {
-        let now = checkpoint(lab, "anpr-1").await?.context("no checkpoint")?;
+    wait_for("the second copy to write a checkpoint", TEST_TIMEOUT, async || -> Result<()> {
+        let now = checkpoint(cluster, "anpr-1").await?.context("no checkpoint")?;
         ensure!(now > done, "the checkpoint is still at {now} frames");
         Ok(())
     })
     .await?;
     copy.process.kill();
-    let starts = copy.lives()?.starts;
+    let starts = copy.runs()?.starts;
     ensure!(matches!(&starts[..], [how] if how.starts_with("resumed ")), "{starts:?}");
     Ok(copy)
 }
 
 /// Starts and restarts a worker while Redis is down. The worker must resume from its journal, and write its checkpoint
 /// to Redis once Redis is back.
-async fn without_redis(lab: &mut Lab) -> Result<WorkerProcess> {
-    let journal = lab.folder().join("journal");
-    lab.redis.as_mut().context("no Redis")?.process.kill();
-    let mut worker = WorkerProcess::start(lab, "anpr-2", "cam1", Some(&journal), true)?;
+async fn without_redis(cluster: &mut TestCluster) -> Result<WorkerProcess> {
+    let journal = cluster.directory().join("journal");
+    cluster.redis.as_mut().context("no Redis")?.process.kill();
+    let mut worker = WorkerProcess::start(cluster, "anpr-2", "cam1", Some(&journal), true)?;
     more(&worker, 40).await?;
     worker.process.kill();
     tokio::time::sleep(Duration::from_millis(700)).await;
     worker.process.restart()?;
     more(&worker, 40).await?;
-    lab.redis.as_mut().context("no Redis")?.restart().await?;
-    wait_for("the checkpoint to be in Redis", WITHIN, async || -> Result<()> {
-        checkpoint(lab, "anpr-2").await?.context("none")?;
+    cluster.redis.as_mut().context("no Redis")?.restart().await?;
+    wait_for("the checkpoint to be in Redis", TEST_TIMEOUT, async || -> Result<()> {
+        checkpoint(cluster, "anpr-2").await?.context("none")?;
         Ok(())
     })
     .await?;
@@ -133,9 +141,9 @@ async fn without_redis(lab: &mut Lab) -> Result<WorkerProcess> {
 }
 
 /// Returns the number of processed frames in the worker's checkpoint in Redis.
-async fn checkpoint(lab: &Lab, worker: &str) -> Result<Option<u64>> {
-    let mut redis = lab.redis.as_ref().context("no Redis")?.connect().await?;
-    let key = format!("mtxfleet:{{{}}}:checkpoint:{worker}/cam1", lab::CLUSTER);
+async fn checkpoint(cluster: &TestCluster, worker: &str) -> Result<Option<u64>> {
+    let mut redis = cluster.redis.as_ref().context("no Redis")?.connect().await?;
+    let key = format!("mtxfleet:{{{}}}:checkpoint:{worker}/cam1", cluster::CLUSTER);
     let record: Option<String> = redis::cmd("HGET").arg(key).arg("record").query_async(&mut redis).await?;
     let record: Option<serde_json::Value> = record.as_deref().map(serde_json::from_str).transpose()?;
     Ok(record.and_then(|record| record["done"].as_u64()))

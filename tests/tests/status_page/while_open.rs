@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::lab::agent::{Agent, client};
-use mtxfleet_tests::lab::browser::Browser;
-use mtxfleet_tests::lab::camera::CameraKind;
-use mtxfleet_tests::lab::process::cpu_seconds;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
-use mtxfleet_tests::lab::{self, Lab, drain};
+use mtxfleet_tests::cluster::agent::{Agent, client};
+use mtxfleet_tests::cluster::browser::Browser;
+use mtxfleet_tests::cluster::camera::CameraKind;
+use mtxfleet_tests::cluster::process::cpu_seconds;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
+use mtxfleet_tests::cluster::{self, TestCluster, drain};
 use mtxfleet_tests::notes;
 use serde_json::json;
 
@@ -22,17 +22,17 @@ const PAGES: usize = 100;
 /// How long the pages stay open.
 const OPEN_FOR: Duration = Duration::from_secs(10);
 /// The share of a core that the open pages may cost an unoptimised agent.
-const CORE_AT_MOST: f64 = 0.2;
+const MAX_CPU_SHARE: f64 = 0.2;
 /// The longest time from a command until the page shows its effect.
-const SHOWN_WITHIN: Duration = Duration::from_secs(1);
+const MAX_UPDATE_DELAY: Duration = Duration::from_secs(1);
 /// The number of changes that are timed. Each is made at a different point in the page's polling cycle.
 const CHANGES: u32 = 8;
-const DRAIN_WITHIN: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest time that rendering a large fleet may take. Typed input does not appear while the page renders.
-const DRAWN_WITHIN: Duration = Duration::from_millis(500);
+const MAX_RENDER_TIME: Duration = Duration::from_millis(500);
 
 /// JavaScript that types into a field and selects a node's name, as a user would.
-const AT_WORK: &str = "
+const TYPE_AND_SELECT: &str = "
     const field = document.querySelector('#streams input');
     field.focus();
     field.value = 'cam';
@@ -41,7 +41,7 @@ const AT_WORK: &str = "
     getSelection().selectAllChildren(names.find((name) => name.textContent === 'dist-1'));
 ";
 /// JavaScript that returns the focused field's text, the selection and the order of the nodes.
-const LOOK: &str = "return {
+const READ_STATE: &str = "return {
     focus: document.activeElement.value,
     selected: getSelection().toString(),
     nodes: [...document.querySelectorAll('#distribution .nodes .name')].map((name) => name.textContent),
@@ -49,7 +49,7 @@ const LOOK: &str = "return {
 
 /// JavaScript that clones this fleet's data into 100 nodes and 2,000 streams, renders them twice with different
 /// metrics, and returns the longer time in milliseconds.
-const LARGE: &str = "
+const RENDER_LARGE_FLEET: &str = "
     const like = (kind) => lines.get([...lines.keys()].find((key) => key.startsWith(kind)));
     const [node, stream] = ['node/dist-', 'stream/'].map(like);
     return Math.max(...[1, 2].map((turn) => {
@@ -65,8 +65,8 @@ const LARGE: &str = "
     }));
 ";
 
-async fn fleet() -> Result<Lab> {
-    Lab::builder().distribution(3).cameras([CameraKind::H264]).settings(settings()).start().await
+async fn fleet() -> Result<TestCluster> {
+    TestCluster::builder().distribution(3).cameras([CameraKind::H264]).settings(settings()).start().await
 }
 
 /// Polls the agent as an open page does, for `OPEN_FOR`.
@@ -84,33 +84,35 @@ async fn keep_open(url: &str) -> Result<()> {
 /// Returns the share of a core that the agent uses while `pages` pages are open.
 async fn cost(agent: &Agent, pages: usize) -> Result<f64> {
     let (before, begun) = (cpu_seconds(agent.process.pid())?, Instant::now());
-    let looking = futures::future::try_join_all((0..pages).map(|_| keep_open(&agent.api.url)));
-    let (looked, ()) = tokio::join!(looking, tokio::time::sleep(OPEN_FOR));
-    looked?;
+    let polling = futures::future::try_join_all((0..pages).map(|_| keep_open(&agent.api.url)));
+    let (polled, ()) = tokio::join!(polling, tokio::time::sleep(OPEN_FOR));
+    polled?;
     Ok((cpu_seconds(agent.process.pid())? - before) / begun.elapsed().as_secs_f64())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_hardly_notices_a_hundred_open_pages() {
-    let _turn = lab::turn().await;
-    let lab = fleet().await.expect("the fleet starts");
-    let agent = &lab.nodes[0].agent;
+async fn hundred_open_pages_cost_the_agent_little_cpu() {
+    let _turn = cluster::turn().await;
+    let cluster = fleet().await.expect("the fleet starts");
+    let agent = &cluster.nodes[0].agent;
     let alone = cost(agent, 0).await.expect("it runs");
     let watched = cost(agent, PAGES).await.expect("it answers");
-    assert!(watched - alone < CORE_AT_MOST, "{alone:.3} of a core, and {watched:.3} with {PAGES} pages open");
-    notes::ran(&format!("{PAGES} open status pages: the agent uses {watched:.3} of a core, and {alone:.3} without them"));
+    assert!(watched - alone < MAX_CPU_SHARE, "{alone:.3} of a core, and {watched:.3} with {PAGES} pages open");
+    notes::ran(&format!(
+        "{PAGES} open status pages: the agent uses {watched:.3} of a core, and {alone:.3} without them"
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_page_shows_a_change_within_a_second_and_leaves_focus_and_selection() {
+async fn page_updates_within_a_second_and_keeps_focus_and_selection() {
     if let Some(missing) = Browser::missing() {
         return notes::skipped("changes on the status page", &missing);
     }
-    let _turn = lab::turn_alone().await;
-    let lab = fleet().await.expect("the fleet starts");
-    let agent = &lab.nodes[0].agent;
-    let browser = browser(&lab, &agent.api, DESKTOP).await.expect("it opens");
-    browser.run(AT_WORK).await.expect("done");
+    let _turn = cluster::turn_alone().await;
+    let cluster = fleet().await.expect("the fleet starts");
+    let agent = &cluster.nodes[0].agent;
+    let browser = browser(&cluster, &agent.api, DESKTOP).await.expect("it opens");
+    browser.run(TYPE_AND_SELECT).await.expect("done");
 
     let mut longest = Duration::ZERO;
     for change in 1..=CHANGES {
@@ -118,7 +120,7 @@ async fn the_page_shows_a_change_within_a_second_and_leaves_focus_and_selection(
         tokio::time::sleep(PAUSE * change / CHANGES).await;
         let ordered = Instant::now();
         agent.protect(protects).await.expect("done");
-        wait_for("the page to show the node's new protection state", PATIENCE, async || {
+        wait_for("the page to show the node's new protection state", TIMEOUT, async || {
             let shown = browser.run("return document.querySelector('#ingestion .nodes').innerText;").await?;
             ensure!(shown.as_str().is_some_and(|text| text.contains("protected") == protects), "{shown}");
             Ok(())
@@ -127,13 +129,13 @@ async fn the_page_shows_a_change_within_a_second_and_leaves_focus_and_selection(
         .expect("shown");
         longest = longest.max(ordered.elapsed());
     }
-    assert!(longest < SHOWN_WITHIN, "a change took {longest:?} to appear");
+    assert!(longest < MAX_UPDATE_DELAY, "a change took {longest:?} to appear");
     notes::ran(&format!("the status page shows {CHANGES} changes, the slowest after {:.2} s", longest.as_secs_f64()));
 
     // Draining moves the node whose name is selected from the first row to the last.
-    drain::run(&lab.nodes[1].agent, "test", DRAIN_WITHIN, |_| {}).await.expect("drained");
-    wait_for("the drained node to be the last", PATIENCE, async || {
-        let seen = browser.run(LOOK).await?;
+    drain::run(&cluster.nodes[1].agent, "test", DRAIN_TIMEOUT, |_| {}).await.expect("drained");
+    wait_for("the drained node to be the last", TIMEOUT, async || {
+        let seen = browser.run(READ_STATE).await?;
         ensure!(seen["nodes"] == json!(["dist-2", "dist-3", "dist-1"]), "{seen}");
         ensure!(seen["focus"] == "cam" && seen["selected"] == "dist-1", "{seen}");
         Ok(())
@@ -141,7 +143,7 @@ async fn the_page_shows_a_change_within_a_second_and_leaves_focus_and_selection(
     .await
     .expect("focus and selection are unchanged");
 
-    let drawn = browser.run(LARGE).await.expect("drawn").as_f64().expect("milliseconds");
-    assert!(drawn < DRAWN_WITHIN.as_secs_f64() * 1e3, "rendering a large fleet took {drawn:.0} ms");
+    let drawn = browser.run(RENDER_LARGE_FLEET).await.expect("drawn").as_f64().expect("milliseconds");
+    assert!(drawn < MAX_RENDER_TIME.as_secs_f64() * 1e3, "rendering a large fleet took {drawn:.0} ms");
     notes::ran(&format!("the status page renders 100 nodes and 2,000 streams in {drawn:.0} ms"));
 }

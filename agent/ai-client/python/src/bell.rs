@@ -71,7 +71,7 @@ impl Bell {
         }
         // Reset the flag before polling, so that a wake-up during the poll is not lost.
         self.waker.has_rung.store(false, Ordering::Release);
-        self.look()
+        self.poll_wait()
     }
 }
 
@@ -79,19 +79,19 @@ impl Bell {
     /// Starts waiting for `wait`, and returns whether it has already finished.
     pub(crate) fn after(&self, wait: impl Future<Output = Result<(), Error>> + Send + 'static) -> PyResult<bool> {
         *self.waiting.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::pin(wait));
-        self.look()
+        self.poll_wait()
     }
 
-    fn look(&self) -> PyResult<bool> {
+    fn poll_wait(&self) -> PyResult<bool> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(wait) = waiting.as_mut() else { return Ok(true) };
         // The future may start Tokio tasks and timers.
         let _entered = runtime()?.enter();
         match wait.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&self.waker)))) {
             Poll::Pending => Ok(false),
-            Poll::Ready(said) => {
+            Poll::Ready(result) => {
                 *waiting = None;
-                said.map(|()| true).map_err(|error| to_python(&error))
+                result.map(|()| true).map_err(|error| to_python(&error))
             }
         }
     }

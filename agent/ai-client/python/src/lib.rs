@@ -5,9 +5,9 @@
 
 mod bell;
 mod errors;
-mod figures;
 mod frame;
 mod logs;
+mod metrics;
 mod options;
 mod runtime;
 mod stream;
@@ -18,8 +18,8 @@ mod _native {
     use crate::{
         bell::Bell,
         errors::{CheckpointError, Closed, Gone, NotOpened, StreamError, Superseded, TracksChanged},
-        figures::{metrics_text, serve_metrics},
         frame::{Discontinuity, Frame, Start, Track},
+        metrics::{metrics_text, serve_metrics},
         stream::{Source, close_all, published, wait_any},
     };
 

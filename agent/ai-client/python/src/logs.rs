@@ -34,7 +34,7 @@ type Lines = SyncSender<Option<LogRecord>>;
 struct Forward(Lines);
 
 /// The logging thread and the channel used to stop it.
-static PASSING: Mutex<Option<(Lines, JoinHandle<()>)>> = Mutex::new(None);
+static LOG_THREAD: Mutex<Option<(Lines, JoinHandle<()>)>> = Mutex::new(None);
 
 /// Starts forwarding log events. Only the first call in a process has an effect.
 pub(crate) fn start(python: Python<'_>) -> PyResult<()> {
@@ -42,8 +42,8 @@ pub(crate) fn start(python: Python<'_>) -> PyResult<()> {
     if tracing::subscriber::set_global_default(Registry::default().with(Forward(lines.clone()))).is_err() {
         return Ok(());
     }
-    let thread = std::thread::Builder::new().name("mtxfleet-log".to_owned()).spawn(move || pass_on(&passed))?;
-    *PASSING.lock().unwrap_or_else(PoisonError::into_inner) = Some((lines, thread));
+    let thread = std::thread::Builder::new().name("mtxfleet-log".to_owned()).spawn(move || forward_records(&passed))?;
+    *LOG_THREAD.lock().unwrap_or_else(PoisonError::into_inner) = Some((lines, thread));
     // Stop the thread at exit. Python kills threads that request the GIL during interpreter shutdown.
     let stop = pyo3::wrap_pyfunction!(stop, python)?;
     python.import("atexit")?.call_method1("register", (stop,)).map(drop)
@@ -52,7 +52,7 @@ pub(crate) fn start(python: Python<'_>) -> PyResult<()> {
 /// Flushes the queued records and stops the logging thread.
 #[pyfunction]
 fn stop(python: Python<'_>) {
-    let passing = PASSING.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let passing = LOG_THREAD.lock().unwrap_or_else(PoisonError::into_inner).take();
     python.detach(|| {
         if let Some((lines, thread)) = passing {
             let _ = lines.send(None);
@@ -61,7 +61,7 @@ fn stop(python: Python<'_>) {
     });
 }
 
-fn pass_on(lines: &Receiver<Option<LogRecord>>) {
+fn forward_records(lines: &Receiver<Option<LogRecord>>) {
     while let Ok(Some(LogRecord { level, text })) = lines.recv() {
         Python::attach(|python| {
             let logged = python.import("logging").and_then(|logging| {
@@ -84,9 +84,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Forward {
     }
 
     fn on_new_span(&self, span: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
-        let mut words = Words::default();
-        span.record(&mut words);
-        if let (Some(stream), Some(span)) = (words.stream, context.span(id)) {
+        let mut fields = LogFields::default();
+        span.record(&mut fields);
+        if let (Some(stream), Some(span)) = (fields.stream, context.span(id)) {
             span.extensions_mut().insert(Stream(stream));
         }
     }
@@ -97,25 +97,25 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Forward {
             Level::WARN => WARNING,
             _ => INFO,
         };
-        let mut words = Words::default();
-        event.record(&mut words);
+        let mut fields = LogFields::default();
+        event.record(&mut fields);
         let mut spans = context.event_scope(event).into_iter().flatten();
         let of_span = || spans.find_map(|span| span.extensions().get::<Stream>().map(|Stream(stream)| stream.clone()));
-        words.stream = words.stream.or_else(of_span);
+        fields.stream = fields.stream.or_else(of_span);
         // If the queue is full, Python has stalled. Drop the record instead of blocking the stream.
-        let _ = self.0.try_send(Some(LogRecord { level, text: words.line() }));
+        let _ = self.0.try_send(Some(LogRecord { level, text: fields.line() }));
     }
 }
 
 /// Collects an event's fields and formats them as `STREAM: MESSAGE (NAME: VALUE, ...)`.
 #[derive(Default)]
-struct Words {
+struct LogFields {
     stream: Option<String>,
     message: String,
     more: String,
 }
 
-impl Words {
+impl LogFields {
     fn line(self) -> String {
         let stream = self.stream.map(|stream| stream + ": ").unwrap_or_default();
         let more = if self.more.is_empty() { String::new() } else { format!(" ({})", self.more) };
@@ -135,7 +135,7 @@ impl Words {
     }
 }
 
-impl Visit for Words {
+impl Visit for LogFields {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.note(field.name(), value.to_owned());
     }

@@ -14,39 +14,39 @@ use crate::errors::to_python;
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 pub(crate) struct Options {
-    stream: Given<String>,
-    worker: Given<String>,
-    url: Given<Option<String>>,
-    cluster: Given<Option<String>>,
-    redis: Given<Option<String>>,
-    redis_authority: Given<Option<PathBuf>>,
-    agents: Given<Vec<String>>,
-    worker_token: Given<Option<String>>,
-    worker_token_file: Given<Option<PathBuf>>,
-    via: Given<String>,
-    user: Given<Option<String>>,
-    password: Given<Option<String>>,
-    password_file: Given<Option<PathBuf>>,
-    authority: Given<Option<PathBuf>>,
-    fingerprint: Given<Option<String>>,
-    checkpoints: Given<Option<Rules>>,
-    redundancy: Given<i64>,
-    recordings: Given<bool>,
-    latest: Given<Option<f64>>,
-    buffer: Given<i64>,
-    open_timeout: Given<f64>,
-    leg_timeout: Given<f64>,
-    cover_timeout: Given<f64>,
-    silence_timeout: Given<f64>,
-    recording_timeout: Given<f64>,
-    give_up_after: Given<Option<f64>>,
-    on_discontinuity: Given<Option<Callback>>,
+    stream: Argument<String>,
+    worker: Argument<String>,
+    url: Argument<Option<String>>,
+    cluster: Argument<Option<String>>,
+    redis: Argument<Option<String>>,
+    redis_authority: Argument<Option<PathBuf>>,
+    agents: Argument<Vec<String>>,
+    worker_token: Argument<Option<String>>,
+    worker_token_file: Argument<Option<PathBuf>>,
+    via: Argument<String>,
+    user: Argument<Option<String>>,
+    password: Argument<Option<String>>,
+    password_file: Argument<Option<PathBuf>>,
+    authority: Argument<Option<PathBuf>>,
+    fingerprint: Argument<Option<String>>,
+    checkpoints: Argument<Option<Rules>>,
+    redundancy: Argument<i64>,
+    recordings: Argument<bool>,
+    latest: Argument<Option<f64>>,
+    buffer: Argument<i64>,
+    open_timeout: Argument<f64>,
+    leg_timeout: Argument<f64>,
+    cover_timeout: Argument<f64>,
+    silence_timeout: Argument<f64>,
+    recording_timeout: Argument<f64>,
+    give_up_after: Argument<Option<f64>>,
+    on_discontinuity: Argument<Option<Callback>>,
 }
 
 /// An argument or its conversion error. Deferring the error allows all invalid arguments to be reported together.
-struct Given<T>(PyResult<T>);
+struct Argument<T>(PyResult<T>);
 
-impl<'a, 'py, T: FromPyObject<'a, 'py>> FromPyObject<'a, 'py> for Given<T> {
+impl<'a, 'py, T: FromPyObject<'a, 'py>> FromPyObject<'a, 'py> for Argument<T> {
     type Error = Infallible;
 
     fn extract(given: Borrowed<'a, 'py, PyAny>) -> Result<Self, Self::Error> {
@@ -79,18 +79,18 @@ struct Rules {
 struct Faults(Vec<String>);
 
 impl Faults {
-    fn value<T: Default>(&mut self, name: &str, given: Given<T>) -> T {
+    fn value<T: Default>(&mut self, name: &str, given: Argument<T>) -> T {
         self.value_or(name, given, T::default())
     }
 
-    fn value_or<T>(&mut self, name: &str, given: Given<T>, instead: T) -> T {
+    fn value_or<T>(&mut self, name: &str, given: Argument<T>, instead: T) -> T {
         given.0.unwrap_or_else(|why| {
             self.0.push(format!("{name}: {why}"));
             instead
         })
     }
 
-    fn needed(&mut self, name: &str, given: Given<Option<String>>, example: &str) -> String {
+    fn needed(&mut self, name: &str, given: Argument<Option<String>>, example: &str) -> String {
         self.value_or(name, given, Some(example.to_owned())).filter(|given| !given.is_empty()).unwrap_or_else(|| {
             let variable = format!("MTXFLEET_{}", name.to_uppercase());
             self.0.push(format!("{name}: required; pass it or set {variable}, for example \"{example}\""));
@@ -98,7 +98,7 @@ impl Faults {
         })
     }
 
-    fn time(&mut self, name: &str, given: Given<f64>) -> Duration {
+    fn time(&mut self, name: &str, given: Argument<f64>) -> Duration {
         let seconds = self.value_or(name, given, 1.0);
         self.seconds(name, seconds)
     }
@@ -130,8 +130,8 @@ impl TryFrom<Options> for StreamConfig {
             }
         };
         let (user, password) = (faults.value("user", given.user), faults.value("password", given.password));
-        let has_login = user.is_some() || password.is_some();
-        let login = Credentials { user: user.unwrap_or_default(), password: password.unwrap_or_default() };
+        let has_credentials = user.is_some() || password.is_some();
+        let credentials = Credentials { user: user.unwrap_or_default(), password: password.unwrap_or_default() };
         let trust = match (faults.value("authority", given.authority), faults.value("fingerprint", given.fingerprint)) {
             (None, None) => Trust::Machine,
             (Some(file), None) => Trust::Authorities(file),
@@ -156,7 +156,7 @@ impl TryFrom<Options> for StreamConfig {
             worker_token: faults.value("worker_token", given.worker_token),
             worker_token_file: faults.value("worker_token_file", given.worker_token_file),
             via,
-            credentials: has_login.then_some(login),
+            credentials: has_credentials.then_some(credentials),
             password_file: faults.value("password_file", given.password_file),
             trust,
             checkpoints,

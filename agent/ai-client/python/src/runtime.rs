@@ -21,7 +21,8 @@ pub(crate) fn runtime() -> PyResult<&'static Runtime> {
     let own = std::process::id();
     if RUNTIME.get().is_none() {
         let made = Builder::new_multi_thread().worker_threads(THREADS).thread_name("mtxfleet").enable_all().build();
-        let made = made.map_err(|error| PyRuntimeError::new_err(format!("cannot start the runtime threads: {error}")))?;
+        let made =
+            made.map_err(|error| PyRuntimeError::new_err(format!("cannot start the runtime threads: {error}")))?;
         // If two threads race, the loser drops its runtime.
         if RUNTIME.set((own, made)).is_ok() {
             Python::attach(logs::start)?;

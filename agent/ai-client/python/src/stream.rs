@@ -20,15 +20,15 @@ use tokio::time::{Instant, timeout};
 
 use crate::bell::Bell;
 use crate::errors::{StreamError, to_python};
-use crate::figures;
 use crate::frame::{Discontinuity, Frame, Start, Track};
+use crate::metrics;
 use crate::options::{Options, duration};
 use crate::runtime::runtime;
 
-const CLOSES_WITHIN: Duration = Duration::from_secs(8);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How often a blocking wait lets Python run its signal handlers (Ctrl-C).
-const SIGNALS_EVERY: Duration = Duration::from_millis(100);
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum number of items fetched from the library per wait. With `latest`, items are fetched one at a time.
 const BATCH: usize = 32;
@@ -295,9 +295,9 @@ fn close(python: Python<'_>, sources: Vec<Arc<SourceState>>) -> PyResult<()> {
     let mut closing = runtime.spawn(join_all(sources.into_iter().map(|state| async move { state.close().await })));
     // The wait is bounded because an event loop on this thread may hold a stream's lock. Closing then finishes when
     // that loop runs again.
-    let end = Instant::now() + CLOSES_WITHIN;
+    let end = Instant::now() + CLOSE_TIMEOUT;
     while Instant::now() < end
-        && python.detach(|| runtime.block_on(async { timeout(SIGNALS_EVERY, &mut closing).await })).is_err()
+        && python.detach(|| runtime.block_on(async { timeout(SIGNAL_CHECK_INTERVAL, &mut closing).await })).is_err()
     {
         python.check_signals()?;
     }
@@ -329,14 +329,16 @@ impl Source {
         let deadline = limit.map(|limit| Instant::now() + limit);
         loop {
             let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            let step = left.map_or(SIGNALS_EVERY, |left| left.min(SIGNALS_EVERY));
+            let step = left.map_or(SIGNAL_CHECK_INTERVAL, |left| left.min(SIGNAL_CHECK_INTERVAL));
             let came = python.detach(|| runtime.block_on(async { timeout(step, self.0.reach(what)).await }));
             if let Ok(reached) = came {
                 return reached.map_err(|error| to_python(&error));
             }
             python.check_signals()?;
             if left.is_some_and(|left| left <= step) {
-                return Err(PyTimeoutError::new_err("timed out waiting for a frame; no frames were lost, so you can retry"));
+                return Err(PyTimeoutError::new_err(
+                    "timed out waiting for a frame; no frames were lost, so you can retry",
+                ));
             }
         }
     }
@@ -375,7 +377,7 @@ impl SourceState {
                     let opened = opening.await.unwrap_or(Err(client::Error::Task));
                     *phase = Phase::Over;
                     let stream = opened?;
-                    figures::ALL.add(&stream);
+                    metrics::ALL.add(&stream);
                     let (tracks, start) = (stream.tracks().to_vec(), stream.start().clone());
                     // A source is opened only once, so this always succeeds.
                     let _ = self.opened.set(Opened { tracks, start, status: stream.watch(), lag: stream.watch_lag() });

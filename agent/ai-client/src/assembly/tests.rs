@@ -1,5 +1,5 @@
 use super::*;
-use crate::budget::{Budget, OWN};
+use crate::budget::{Budget, PER_STREAM_BYTES};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::replay::Replay;
 use crate::resume::{Entry, Recorded};
@@ -37,7 +37,7 @@ fn push_frames(assembly: &mut Assembly, leg: LegKey, which: impl IntoIterator<It
 }
 
 #[test]
-fn frames_that_pass_while_no_server_answers_are_missed_and_those_of_a_camera_that_may_be_off_are_not() {
+fn long_outage_counts_as_missed_unless_the_camera_may_be_off() {
     for (may_be_off, missed) in [(false, 1_500_u64), (true, 0)] {
         let (two, _) = two_legs();
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, false, None);
@@ -45,7 +45,7 @@ fn frames_that_pass_while_no_server_answers_are_missed_and_those_of_a_camera_tha
         push_frames(&mut assembly, old, 0..25);
         assembly.begin_measuring_pause(ms(1_000));
         assembly.close_leg(ms(1_000), old);
-        (2..=61).for_each(|second| assembly.tried_in_vain(ms(1_000 * second), may_be_off));
+        (2..=61).for_each(|second| assembly.record_failed_attempt(ms(1_000 * second), may_be_off));
         let new = assembly.open_leg(ms(61_000), &[]);
         for n in 0..25_u16 {
             // A new connection to the camera has different numbering.
@@ -63,7 +63,7 @@ fn frames_that_pass_while_no_server_answers_are_missed_and_those_of_a_camera_tha
 }
 
 #[test]
-fn what_a_recording_may_still_fill_does_not_count_as_lost() {
+fn gap_is_not_lost_while_a_recording_may_fill_it() {
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
     let leg = assembly.open_leg(ms(0), &[]);
@@ -73,20 +73,20 @@ fn what_a_recording_may_still_fill_does_not_count_as_lost() {
     let waiting = assembly.counters();
     assert_eq!((waiting.lost_packets, waiting.frames), (0, 25));
     assembly.abandon();
-    let told = assembly.counters();
-    assert_eq!((told.lost_packets, told.frames), (10, 50));
+    let counted_after = assembly.counters();
+    assert_eq!((counted_after.lost_packets, counted_after.frames), (10, 50));
 }
 
 #[test]
-fn frames_of_an_earlier_life_are_marked_by_the_clock_of_this_machine_whatever_the_recordings_shows() {
+fn replayed_flag_uses_the_local_clock() {
     for (ahead, behind) in [(ms(0), ms(0)), (ms(8_000), ms(0)), (ms(0), ms(8_000))] {
         let (two, _) = two_legs();
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
         assembly.resume(Vec::new());
-        let born = assembly.born.expect("it resumed");
+        let born = assembly.resumed_at.expect("it resumed");
         let taken = |n: u64| born - ms(2_000) + ms(40 * n);
-        assembly.resume((0..20).map(|n| HandedOver { hash: n, time: 3_600 * n as i64, wall: taken(n) }).collect());
-        assembly.born = Some(born);
+        assembly.resume((0..20).map(|n| DeliveredFrame { hash: n, time: 3_600 * n as i64, wall: taken(n) }).collect());
+        assembly.resumed_at = Some(born);
         let clock_ahead = ahead.as_millis() as i64 - behind.as_millis() as i64;
         let filling = assembly.splice.need().expect("a recording is wanted").filling;
         assembly.splice.begin(Entry { filling, offset: 0, by_clock: false, after_hole: false, clock_ahead });
@@ -108,11 +108,11 @@ fn frames_of_an_earlier_life_are_marked_by_the_clock_of_this_machine_whatever_th
 }
 
 #[test]
-fn a_worker_that_starts_again_knows_when_its_first_live_frames_were_taken() {
+fn first_live_frames_after_restart_have_capture_times() {
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
     let leg = assembly.open_leg(ms(0), &[]);
-    assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
+    assembly.resume(vec![DeliveredFrame { hash: 0, time: 0, wall: wall_now() }]);
     // This is the only report. The next would arrive in ten seconds.
     let report = LegItem::Report { track: 0, ntp: (wall_now().as_secs() + 2_208_988_800) << 32, rtp: 0 };
     assembly.push(ms(0), leg, report);
@@ -127,7 +127,7 @@ fn a_worker_that_starts_again_knows_when_its_first_live_frames_were_taken() {
 }
 
 #[tokio::test]
-async fn a_worker_that_comes_back_gets_every_live_frame_from_then_on_whatever_becomes_of_the_recording() {
+async fn failed_replay_loses_no_live_frames() {
     let why = || "the disk is full".to_owned();
     let failures: [fn(String) -> playback::Event; 4] =
         [playback::Event::BrokeOff, playback::Event::Failed, playback::Event::Unknown, playback::Event::Nothing];
@@ -136,7 +136,7 @@ async fn a_worker_that_comes_back_gets_every_live_frame_from_then_on_whatever_be
         let (two, _) = two_legs();
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
         let leg = assembly.open_leg(ms(0), &[]);
-        assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
+        assembly.resume(vec![DeliveredFrame { hash: 0, time: 0, wall: wall_now() }]);
         push_frames(&mut assembly, leg, 0..25);
         replay.apply(ms(1_000), failure(why()), &mut assembly);
         push_frames(&mut assembly, leg, 25..50);
@@ -147,7 +147,7 @@ async fn a_worker_that_comes_back_gets_every_live_frame_from_then_on_whatever_be
 }
 
 #[tokio::test]
-async fn live_frames_that_are_skipped_for_a_recording_wait_again_when_it_is_gone() {
+async fn live_frames_are_held_again_when_the_recording_fails() {
     for gone in [playback::Event::BrokeOff, playback::Event::Failed, playback::Event::Unknown] {
         let (mut assembly, leg, mut replay) = packets_were_lost();
         replay.apply(ms(2_400), playback::Event::Busy("others are served".to_owned()), &mut assembly);
@@ -161,14 +161,14 @@ async fn live_frames_that_are_skipped_for_a_recording_wait_again_when_it_is_gone
 }
 
 #[test]
-fn live_frames_wait_for_a_recording_up_to_a_number_and_up_to_their_bytes_and_are_skipped_where_it_has_them() {
+fn held_frames_are_limited_by_count_and_size() {
     // Simulate other streams having used up the shared pool.
-    static NO_MORE: Budget = Budget::new(0);
-    let many = OWN / 60_000;
-    for (size, bound, promised) in [(4, MOST_HELD, false), (60_000, many, false), (60_000, many, true)] {
+    static EMPTY_POOL: Budget = Budget::new(0);
+    let many = PER_STREAM_BYTES / 60_000;
+    for (size, bound, promised) in [(4, MAX_HELD_FRAMES, false), (60_000, many, false), (60_000, many, true)] {
         let (two, _) = two_legs();
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
-        assembly.share = Share::of(&NO_MORE);
+        assembly.share = Share::of(&EMPTY_POOL);
         let leg = assembly.open_leg(ms(0), &[]);
         let push = |assembly: &mut Assembly, n: usize| {
             let mut payload = vec![0x65; size];
@@ -189,7 +189,10 @@ fn live_frames_wait_for_a_recording_up_to_a_number_and_up_to_their_bytes_and_are
         }
         (first + bound - 10..first + bound + 20).for_each(|n| push(&mut assembly, n));
         if promised {
-            assert!(assembly.splice.is_filling() && assembly.splice.waits_for_recording(), "the recording is still expected");
+            assert!(
+                assembly.splice.is_filling() && assembly.splice.waits_for_recording(),
+                "the recording is still expected"
+            );
             assert_eq!((assembly.splice.held(), assembly.counters().frames), (0, 25));
             continue;
         }
@@ -201,19 +204,19 @@ fn live_frames_wait_for_a_recording_up_to_a_number_and_up_to_their_bytes_and_are
 }
 
 #[tokio::test]
-async fn a_worker_that_comes_back_to_a_busy_process_gives_its_recording_up_only_when_that_cannot_be_had() {
-    static NO_MORE: Budget = Budget::new(0);
+async fn memory_pressure_abandons_only_a_failed_replay() {
+    static EMPTY_POOL: Budget = Budget::new(0);
     for failed in [false, true] {
         let (_, _, mut replay) = camera_that_went_off();
         let (two, _) = two_legs();
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
-        assembly.share = Share::of(&NO_MORE);
+        assembly.share = Share::of(&EMPTY_POOL);
         let leg = assembly.open_leg(ms(0), &[]);
-        assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
+        assembly.resume(vec![DeliveredFrame { hash: 0, time: 0, wall: wall_now() }]);
         if failed {
             replay.apply(ms(0), playback::Event::Failed("the agent is unreachable".to_owned()), &mut assembly);
         }
-        for n in 0..(OWN / 60_000 + 10) as u16 {
+        for n in 0..(PER_STREAM_BYTES / 60_000 + 10) as u16 {
             let mut payload = vec![0x65; 60_000];
             (payload[1], payload[2]) = (0x88, n as u8);
             let (timestamp, payload) = (u32::from(n) * 3_600, Bytes::from(payload));
@@ -225,7 +228,7 @@ async fn a_worker_that_comes_back_to_a_busy_process_gives_its_recording_up_only_
 }
 
 #[test]
-fn a_recorded_keyframe_gets_the_parameter_sets_of_the_last_leg_however_many_there_were() {
+fn recorded_keyframe_gets_the_newest_legs_parameter_sets() {
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
     let sets = |leg: u8| Bytes::from(vec![0, 0, 0, 1, 0x67, leg, 0, 0, 0, 1, 0x68, leg]);
@@ -234,7 +237,7 @@ fn a_recorded_keyframe_gets_the_parameter_sets_of_the_last_leg_however_many_ther
         assembly.close_leg(ms(0), key);
     }
     assert!(assembly.parameters.len() <= LEGS_REMEMBERED);
-    assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
+    assembly.resume(vec![DeliveredFrame { hash: 0, time: 0, wall: wall_now() }]);
     let filling = assembly.splice.need().expect("a recording is wanted").filling;
     assembly.splice.begin(Entry { filling, offset: 0, by_clock: false, after_hole: false, clock_ahead: 0 });
     let frame = vec![RtpPacket { sequence: 0, timestamp: 0, marker: true, payload: vec![0x65, 0x88].into() }];
@@ -254,7 +257,7 @@ fn a_recorded_keyframe_gets_the_parameter_sets_of_the_last_leg_however_many_ther
 }
 
 #[test]
-fn legs_that_nobody_reads_are_not_taken_for_silent() {
+fn paused_reading_is_not_silence() {
     let (mut assembly, new) = two_legs();
     for tick in 1..=100 {
         assembly.not_read_for(ms(100));
@@ -266,7 +269,7 @@ fn legs_that_nobody_reads_are_not_taken_for_silent() {
 }
 
 #[test]
-fn of_an_application_that_is_behind_the_recording_is_asked_for_when_its_frames_were_taken() {
+fn backlog_uses_plausible_capture_times() {
     // A capture time 30 s ago is plausible. A capture time an hour ago indicates a wrong clock and is ignored.
     for (ago, expected) in [(30, 30), (3_600, 0)] {
         let (two, _) = two_legs();
@@ -301,12 +304,12 @@ fn packets_were_lost() -> (Assembly, LegKey, Replay) {
 }
 
 #[tokio::test]
-async fn a_camera_that_nobody_records_stands_still_at_the_first_loss_and_hardly_at_the_next() {
+async fn unrecorded_camera_waits_long_only_at_the_first_loss() {
     let (mut assembly, leg, mut replay) = packets_were_lost();
     let mut given_up_after = |assembly: &mut Assembly, from: u64| {
         let given_up = (0..200).map(|tenth| 100 * tenth).find(|after| {
             let now = ms(from + after);
-            replay.tend(now, assembly);
+            replay.update(now, assembly);
             replay.apply(now, playback::Event::Unknown("no recording is known".to_owned()), assembly);
             !assembly.splice.is_filling()
         });
@@ -326,12 +329,12 @@ async fn a_camera_that_nobody_records_stands_still_at_the_first_loss_and_hardly_
 }
 
 #[tokio::test]
-async fn live_frames_wait_while_agents_are_busy_with_others_but_not_for_ever() {
+async fn wait_for_busy_agents_is_bounded() {
     let (mut assembly, _, mut replay) = packets_were_lost();
     let mut given_up = None;
     for second in 0..200 {
         let now = Duration::from_secs(second);
-        replay.tend(now, &mut assembly);
+        replay.update(now, &mut assembly);
         if !assembly.splice.is_filling() {
             given_up = Some(second);
             break;
@@ -356,11 +359,11 @@ fn camera_that_went_off() -> (Assembly, LegKey, Replay) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_a_camera_that_is_off_the_recording_is_asked_seldom_and_at_once_when_live_frames_wait() {
+async fn idle_polling_backs_off_until_live_frames_wait() {
     let (mut assembly, leg, mut replay) = camera_that_went_off();
     let (off, mut asked) = (tokio::time::Instant::now(), 0);
     while off.elapsed() < Duration::from_secs(3_600) {
-        replay.tend(off.elapsed(), &mut assembly);
+        replay.update(off.elapsed(), &mut assembly);
         let event = replay.next().await;
         replay.apply(off.elapsed(), event.expect("it is read"), &mut assembly);
         asked += 1;
@@ -368,15 +371,15 @@ async fn of_a_camera_that_is_off_the_recording_is_asked_seldom_and_at_once_when_
     assert!((360..400).contains(&asked), "asked {asked} times in an hour");
     push_frames(&mut assembly, leg, 35..60);
     let back = tokio::time::Instant::now();
-    replay.tend(off.elapsed(), &mut assembly);
+    replay.update(off.elapsed(), &mut assembly);
     replay.next().await.expect("it is read");
     assert!(back.elapsed() < ms(500), "asked after {:?}", back.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recording_is_asked_again_once_all_that_it_gave_was_taken() {
+async fn recording_is_polled_again_only_after_its_events_are_handled() {
     let (mut assembly, _, mut replay) = camera_that_went_off();
-    replay.tend(ms(0), &mut assembly);
+    replay.update(ms(0), &mut assembly);
     let end = replay.next().await;
     replay.apply(
         ms(0),

@@ -1,7 +1,7 @@
 //! Tests checkpoint claims and records against a real Redis that loses its data, and the timing of writes.
 
 use super::*;
-use crate::shared_redis::tests::{a_redis, settings};
+use crate::shared_redis::tests::{settings, start_redis};
 use crate::{Codec, StreamConfig};
 
 fn record(settings: &CheckedConfig, done: u64) -> String {
@@ -26,8 +26,10 @@ async fn lose(redis: &mut redis::aio::MultiplexedConnection, settings: &CheckedC
 }
 
 #[tokio::test]
-async fn the_copy_that_began_last_keeps_the_checkpoint_also_when_redis_has_lost_all_claims() {
-    let Some((redis, _folder)) = a_redis("checkpoints of two copies in a Redis that loses them").await else { return };
+async fn newest_instance_wins_after_redis_loses_its_data() {
+    let Some((redis, _folder)) = start_redis("checkpoints of two copies in a Redis that loses them").await else {
+        return;
+    };
     let mut other = redis.connect().await.expect("it answers");
     let settings = settings("cam1", &redis);
     let open = async || {
@@ -44,7 +46,11 @@ async fn the_copy_that_began_last_keeps_the_checkpoint_also_when_redis_has_lost_
     old.began -= Duration::from_secs(60);
     let mut new = open().await;
     assert_eq!((old.epoch, new.epoch), (2, 1));
-    assert_eq!(old.write(&record(&settings, 8)).await.expect("answered"), Some(1), "the newer instance supersedes the older");
+    assert_eq!(
+        old.write(&record(&settings, 8)).await.expect("answered"),
+        Some(1),
+        "the newer instance supersedes the older"
+    );
     assert_eq!(new.write(&record(&settings, 1)).await.expect("answered"), None);
 
     // A restored claim includes its start time, so it also wins against an older instance that has not claimed yet.
@@ -62,8 +68,8 @@ async fn the_copy_that_began_last_keeps_the_checkpoint_also_when_redis_has_lost_
 }
 
 #[tokio::test]
-async fn a_worker_that_starts_again_has_its_checkpoint_also_when_redis_has_an_older_clock_by_now() {
-    let Some((redis, _folder)) = a_redis("checkpoints in a Redis whose clock went back").await else { return };
+async fn restart_claims_the_checkpoint_after_redis_clock_goes_back() {
+    let Some((redis, _folder)) = start_redis("checkpoints in a Redis whose clock went back").await else { return };
     let mut other = redis.connect().await.expect("it answers");
     let settings = settings("cam1", &redis);
     lose(&mut other, &settings).await;
@@ -77,8 +83,8 @@ async fn a_worker_that_starts_again_has_its_checkpoint_also_when_redis_has_an_ol
 }
 
 #[tokio::test]
-async fn a_worker_without_a_checkpoint_is_told_when_redis_may_have_lost_it() {
-    let Some((redis, _folder)) = a_redis("checkpoints that Redis may have lost").await else { return };
+async fn start_is_unknown_if_redis_may_have_lost_the_checkpoint() {
+    let Some((redis, _folder)) = start_redis("checkpoints that Redis may have lost").await else { return };
     let mut other = redis.connect().await.expect("it answers");
     let settings = settings("cam1", &redis);
     let start = async || Store::open(&settings, Checkpoints::default()).await.expect("opened").1;
@@ -93,8 +99,8 @@ async fn a_worker_without_a_checkpoint_is_told_when_redis_may_have_lost_it() {
 }
 
 #[tokio::test]
-async fn a_worker_that_starts_before_an_agent_finds_redis_emptied_is_told_too() {
-    let Some((redis, _folder)) = a_redis("checkpoints in a Redis that was just emptied").await else { return };
+async fn data_loss_is_detected_before_agents_reconnect() {
+    let Some((redis, _folder)) = start_redis("checkpoints in a Redis that was just emptied").await else { return };
     let mut other = redis.connect().await.expect("it answers");
     let settings = settings("cam1", &redis);
     let agent = async {
@@ -110,7 +116,7 @@ async fn a_worker_that_starts_before_an_agent_finds_redis_emptied_is_told_too() 
 
 /// Tokio's paused clock does not advance while the journal is being written.
 #[tokio::test(start_paused = true)]
-async fn frames_that_are_finished_with_during_a_write_are_written_right_after_it() {
+async fn frames_processed_during_a_write_are_written_next() {
     let folder = tempfile::tempdir().expect("a folder");
     let rules = Checkpoints { every_frames: 1, journal: Some(folder.path().to_owned()), ..Checkpoints::explicit() };
     let settings = CheckedConfig::try_from(StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab")).expect("valid");
@@ -129,7 +135,7 @@ async fn frames_that_are_finished_with_during_a_write_are_written_right_after_it
     let (_stop, stopped) = watch::channel(());
     tokio::spawn(store.run(track, stopped));
     for time in 0..2 {
-        resuming.ledger.note(HandedOver { hash: 1, time, wall: Duration::ZERO }).done();
+        resuming.ledger.note(DeliveredFrame { hash: 1, time, wall: Duration::ZERO }).done();
         // Let the write start.
         tokio::task::yield_now().await;
     }

@@ -21,7 +21,7 @@ fn parsed(file: &[u8], piece: usize) -> (Vec<Sample>, Result<(), Fmp4Error>) {
 }
 
 #[test]
-fn every_picture_is_read_with_its_times_however_the_bytes_are_cut() {
+fn all_samples_are_read_for_any_chunk_size() {
     let (whole, end) = parsed(FILE, FILE.len());
     end.expect("a good file");
     assert_eq!(whole.len(), 50);
@@ -40,7 +40,7 @@ fn every_picture_is_read_with_its_times_however_the_bytes_are_cut() {
 }
 
 #[test]
-fn a_file_that_is_cut_off_has_the_fragments_that_came_whole() {
+fn truncated_file_yields_complete_fragments() {
     let whole = parsed(FILE, FILE.len()).0;
     for end in (0..FILE.len()).step_by(97) {
         let (samples, ended) = parsed(&FILE[..end], 512);
@@ -51,7 +51,7 @@ fn a_file_that_is_cut_off_has_the_fragments_that_came_whole() {
 }
 
 #[test]
-fn sizes_that_lie_are_errors_and_take_no_memory() {
+fn invalid_box_sizes_are_rejected() {
     let huge = [&[0x7f, 0xff, 0xff, 0xff][..], b"moov", &[0; 64]].concat();
     assert!(matches!(parsed(&huge, 64).1, Err(Fmp4Error::TooLarge(_))));
     let endless = [&[0, 0, 0, 0][..], b"mdat", &[0; 64]].concat();
@@ -62,7 +62,7 @@ fn sizes_that_lie_are_errors_and_take_no_memory() {
 }
 
 #[test]
-fn a_fragment_has_no_more_samples_than_bytes() {
+fn sample_count_is_limited_by_fragment_size() {
     let mut parser = Parser::default();
     parser.push(FILE).expect("a good file");
     let tfhd = Tfhd { track_id: parser.video().expect("the file has a video track").id, ..Tfhd::default() };

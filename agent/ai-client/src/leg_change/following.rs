@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Action, Input, LegChange, Stage, Target};
 
 /// The delay before retrying an owner at which a leg could not be opened.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The owner that the stream should be read from.
 #[derive(Debug)]
@@ -35,15 +35,15 @@ impl LegChange {
             }
         }
         self.goal = Some(Goal { target, not_before: now });
-        self.tend(now);
+        self.move_to_owner(now);
     }
 
     /// Starts a move to the owner if the current leg is elsewhere and no attempt is in progress.
-    pub(super) fn tend(&mut self, now: Duration) {
+    pub(super) fn move_to_owner(&mut self, now: Duration) {
         let Some(goal) = &mut self.goal else { return };
         let elsewhere = self.current.is_some() && self.reads_at.as_ref() != Some(&goal.target);
         if elsewhere && self.attempt.is_none() && goal.not_before <= now {
-            goal.not_before = now.saturating_add(AGAIN);
+            goal.not_before = now.saturating_add(RETRY_INTERVAL);
             let there = VecDeque::from([goal.target.clone()]);
             self.apply(now, Input::Elsewhere(there));
         }
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn another_owner_is_read_beside_the_old_one_until_it_covers() {
+    fn old_leg_stays_until_the_new_owner_covers() {
         let mut change = following("i1");
         let (first, at) = opened(&mut change);
         assert_eq!(at, target("i1"));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_that_refuses_is_asked_again_while_the_old_leg_goes_on() {
+    fn refusing_owner_is_retried_while_the_old_leg_continues() {
         let mut change = following("i1");
         let (first, _) = opened(&mut change);
         plays(&mut change, SECOND, &first);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_that_changes_its_mind_costs_no_leg_that_delivers() {
+    fn reverted_owner_change_keeps_the_current_leg() {
         let mut change = following("i1");
         let (first, _) = opened(&mut change);
         plays(&mut change, SECOND, &first);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_leg_waits_no_longer_once_the_next_owner_is_known() {
+    fn new_owner_cancels_the_backoff() {
         let mut change = following("i1");
         let (first, _) = opened(&mut change);
         plays(&mut change, SECOND, &first);

@@ -8,7 +8,7 @@ use crate::config::Via;
 
 /// The maximum number of nodes tried per command, so that the move ends within the drain's deadline even if every
 /// attempt times out.
-const MOST_CANDIDATES: usize = 4;
+const MAX_CANDIDATES: usize = 4;
 
 /// The number of attempts through the stable URL per command, if the worker can reach only the load balancer.
 const STABLE_TRIES: usize = 3;
@@ -74,7 +74,7 @@ pub(super) fn in_order(via: Via, named: &LegNotice, draining: &BTreeSet<NodeId>,
     let (mut warm, cold): (Vec<&Candidate>, Vec<&Candidate>) = usable.partition(|candidate| candidate.warm);
     let score = |candidate: &Candidate| rendezvous_score(named.leg.as_str(), candidate.node.as_str(), 1.0);
     warm.sort_by(|a, b| score(b).total_cmp(&score(a)));
-    let nodes = warm.into_iter().chain(cold).take(MOST_CANDIDATES);
+    let nodes = warm.into_iter().chain(cold).take(MAX_CANDIDATES);
     let nodes = nodes.map(|candidate| Target::Node { node: candidate.node.clone(), rtsp: candidate.rtsp.clone() });
     nodes.chain(by_balancer).collect()
 }

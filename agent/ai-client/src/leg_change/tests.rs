@@ -1,4 +1,4 @@
-use mtxfleet_wire::{Candidate, DrainNotice, EventId, MoveOrder, SCHEMA, StreamName, UnixMillis, WorkerId};
+use mtxfleet_wire::{Candidate, DrainNotice, EventId, MoveCommand, SCHEMA, StreamName, UnixMillis, WorkerId};
 
 use super::*;
 
@@ -32,7 +32,7 @@ impl Script {
     /// Creates a state machine in which leg 1 has been delivering since time 0.
     fn live(limits: Limits) -> Self {
         let mut script = Self::new(limits);
-        assert_eq!(script.told(), ["open 1 stable URL"]);
+        assert_eq!(script.take_actions(), ["open 1 stable URL"]);
         assert_eq!(script.on(0, Input::Opened(&id("1"))), [""; 0]);
         assert_eq!(script.on(0, Input::Packets(&id("1"))), [""; 0]);
         assert_eq!(script.machine.state(), State::Live);
@@ -41,11 +41,11 @@ impl Script {
 
     fn on(&mut self, at: u64, input: Input<'_>) -> Vec<String> {
         self.machine.apply(ms(at), input);
-        self.told()
+        self.take_actions()
     }
 
-    fn told(&mut self) -> Vec<String> {
-        let words = |action| match action {
+    fn take_actions(&mut self) -> Vec<String> {
+        let describe = |action| match action {
             Action::Open { leg, target } => format!("open {leg} {target}"),
             Action::Close { leg } => format!("close {leg}"),
             Action::Acknowledge { drain, leg } => format!("acknowledge {drain} {leg}"),
@@ -56,7 +56,7 @@ impl Script {
             Action::Failed { drain, leg, why } => format!("failed {drain} {leg}: {why}"),
             Action::Replaced => "replaced".to_owned(),
         };
-        self.machine.actions().into_iter().map(words).collect()
+        self.machine.actions().into_iter().map(describe).collect()
     }
 
     fn event(&mut self, at: u64, what: EventKind) -> Vec<String> {
@@ -68,15 +68,15 @@ impl Script {
             node: id("a"),
             what,
         };
-        let told = self.on(at, Input::Event(&event));
+        let actions = self.on(at, Input::Event(&event));
         assert_eq!(self.on(at, Input::Event(&event)), [""; 0], "the same event again must do nothing");
-        told
+        actions
     }
 
     /// Sends a move command for `leg` at time `at`, in milliseconds.
     fn order(&mut self, at: u64, drain: &str, leg: &str, candidates: &[(&str, bool)]) -> Vec<String> {
         let legs = vec![named(leg, candidates)];
-        self.event(at, EventKind::DrainMove(MoveOrder { drain: id(drain), node: id("a"), legs }))
+        self.event(at, EventKind::DrainMove(MoveCommand { drain: id(drain), node: id("a"), legs }))
     }
 
     fn notice(&mut self, at: u64, drain: &str, node: &str, leg: &str) -> Vec<String> {
@@ -107,7 +107,7 @@ fn named(leg: &str, candidates: &[(&str, bool)]) -> LegNotice {
 }
 
 #[test]
-fn a_notice_is_acknowledged_once_and_only_for_a_leg_of_ours() {
+fn notice_is_acknowledged_once_and_only_for_own_legs() {
     let mut script = Script::live(LIMITS);
     assert_eq!(script.notice(1, "d1", "a", "7"), [""; 0]);
     assert_eq!(script.notice(2, "d1", "a", "1"), ["acknowledge d1 1"]);
@@ -116,7 +116,7 @@ fn a_notice_is_acknowledged_once_and_only_for_a_leg_of_ours() {
 }
 
 #[test]
-fn an_order_moves_make_before_break() {
+fn move_is_make_before_break() {
     let mut script = Script::live(LIMITS);
     assert_eq!(script.order(10, "d1", "1", &[("b", true)]), ["open 2 b (b:554)"]);
     assert_eq!(script.order(11, "d1", "1", &[("b", true)]), [""; 0], "the same command with another ID");
@@ -130,7 +130,7 @@ fn an_order_moves_make_before_break() {
 }
 
 #[test]
-fn warm_nodes_come_before_cold_ones_and_a_draining_one_never() {
+fn warm_nodes_come_first_and_draining_nodes_are_skipped() {
     let mut script = Script::live(LIMITS);
     script.notice(1, "d2", "c", "7");
     assert_eq!(script.order(10, "d1", "1", &[("c", true), ("d", false), ("b", true)]), ["open 2 b (b:554)"]);
@@ -139,12 +139,12 @@ fn warm_nodes_come_before_cold_ones_and_a_draining_one_never() {
 }
 
 #[test]
-fn a_node_that_is_back_in_service_is_gone_to_again() {
+fn node_back_in_service_is_a_target_again() {
     let mut script = Script::live(LIMITS);
     script.notice(1, "d2", "a", "7");
     let (from, to) = (NodeState::Offline, NodeState::Active);
     assert_eq!(script.event(2, EventKind::NodeStateChanged { from, to, why: String::new() }), [""; 0]);
-    let order = MoveOrder { drain: id("d3"), node: id("b"), legs: vec![named("1", &[("a", true)])] };
+    let order = MoveCommand { drain: id("d3"), node: id("b"), legs: vec![named("1", &[("a", true)])] };
     assert_eq!(script.event(3, EventKind::DrainMove(order)), ["open 2 a (a:554)"]);
 }
 
@@ -164,18 +164,18 @@ fn legs_spread_over_warm_nodes() {
 }
 
 #[test]
-fn when_no_node_takes_it_the_worker_stays_and_says_why_and_a_later_order_is_tried() {
+fn failed_move_is_reported_and_can_be_retried() {
     let mut script = Script::live(LIMITS);
     script.order(10, "d1", "1", &[("b", true)]);
     assert_eq!(script.refused(20, "2"), ["close 2", "open 3 stable URL"]);
-    let told = script.refused(30, "3");
-    assert_eq!(told, ["close 3", "failed d1 1: b (b:554): no; stable URL: no"]);
+    let actions = script.refused(30, "3");
+    assert_eq!(actions, ["close 3", "failed d1 1: b (b:554): no; stable URL: no"]);
     assert_eq!((script.machine.state(), script.machine.current()), (State::Live, Some(&id("1"))));
     assert_eq!(script.order(40, "d1", "1", &[("d", true)]), ["open 4 d (d:554)"]);
 }
 
 #[test]
-fn each_stage_of_a_new_leg_has_its_bound() {
+fn every_stage_has_a_timeout() {
     let mut script = Script::live(LIMITS);
     script.order(0, "d1", "1", &[("b", true), ("c", false)]);
     assert_eq!(script.on(9_999, Input::Tick), [""; 0]);
@@ -185,15 +185,15 @@ fn each_stage_of_a_new_leg_has_its_bound() {
     script.on(20_001, Input::Opened(&id("4")));
     script.on(20_002, Input::Packets(&id("4")));
     assert_eq!(script.on(40_001, Input::Tick), [""; 0]);
-    let told = script.on(40_002, Input::Tick);
-    assert_eq!(told[0], "close 4");
-    assert!(told[1].starts_with("failed d1 1: b (b:554): no answer"), "{told:?}");
-    assert!(told[1].contains("did not align"), "{told:?}");
+    let actions = script.on(40_002, Input::Tick);
+    assert_eq!(actions[0], "close 4");
+    assert!(actions[1].starts_with("failed d1 1: b (b:554): no answer"), "{actions:?}");
+    assert!(actions[1].contains("did not align"), "{actions:?}");
     assert_eq!(script.on(40_003, Input::Packets(&id("4"))), [""; 0], "late packets of a closed leg are ignored");
 }
 
 #[test]
-fn the_next_picture_of_a_slow_camera_is_waited_for() {
+fn slow_camera_extends_the_first_packet_timeout() {
     let mut script = Script::live(LIMITS);
     script.machine.set_longest_pause(ms(60_000));
     assert_eq!(script.ended(100_000, "1"), ["open 2 stable URL"]);
@@ -203,7 +203,7 @@ fn the_next_picture_of_a_slow_camera_is_waited_for() {
 }
 
 #[test]
-fn a_cancelled_drain_is_forgotten_with_its_late_orders() {
+fn commands_of_a_cancelled_drain_are_ignored() {
     let mut script = Script::live(LIMITS);
     script.notice(1, "d1", "b", "1");
     assert_eq!(script.event(2, EventKind::DrainCancelled { drain: id("d1"), why: String::new() }), [""; 0]);
@@ -212,7 +212,7 @@ fn a_cancelled_drain_is_forgotten_with_its_late_orders() {
 }
 
 #[test]
-fn a_lost_leg_is_replaced_at_once_and_then_with_growing_waits() {
+fn lost_leg_is_replaced_immediately_then_with_backoff() {
     let mut script = Script::live(LIMITS);
     assert_eq!(script.ended(60_000, "1"), ["open 2 stable URL"]);
     assert_eq!(script.machine.state(), State::Reconnecting);
@@ -234,7 +234,7 @@ fn a_lost_leg_is_replaced_at_once_and_then_with_growing_waits() {
 }
 
 #[test]
-fn when_the_old_leg_dies_in_a_handover_the_new_one_takes_over() {
+fn new_leg_takes_over_if_the_old_leg_dies() {
     let mut script = Script::live(LIMITS);
     script.order(10, "d1", "1", &[("b", true)]);
     assert_eq!(script.ended(20, "1"), [""; 0], "the new leg is on its way already");
@@ -249,31 +249,31 @@ fn when_the_old_leg_dies_in_a_handover_the_new_one_takes_over() {
 }
 
 #[test]
-fn when_both_legs_die_it_comes_back_through_the_stable_url() {
+fn reconnects_through_the_stable_url_if_both_legs_die() {
     let mut script = Script::live(LIMITS);
     script.order(10_000, "d1", "1", &[]);
     script.ended(10_001, "1");
-    let told = script.ended(10_002, "2");
-    assert_eq!(told[..2], ["close 2", "failed d1 1: stable URL: gone"]);
+    let actions = script.ended(10_002, "2");
+    assert_eq!(actions[..2], ["close 2", "failed d1 1: stable URL: gone"]);
     let wait = script.machine.deadline().expect("it waits");
     assert_eq!(wait, ms(10_052));
     assert_eq!(script.on(10_052, Input::Tick), ["open 4 stable URL"]);
 }
 
 #[test]
-fn an_order_for_the_leg_that_is_being_brought_up_is_kept_until_it_is_the_current_one() {
+fn command_for_a_pending_leg_is_deferred() {
     let mut script = Script::live(LIMITS);
     script.order(10, "d1", "1", &[("b", true)]);
     script.on(20, Input::Opened(&id("2")));
     assert_eq!(script.notice(21, "d2", "b", "2"), ["acknowledge d2 2"]);
     assert_eq!(script.order(22, "d2", "2", &[("c", true)]), [""; 0]);
     script.on(23, Input::Packets(&id("2")));
-    let told = script.on(30, Input::Covered(&id("2")));
-    assert_eq!(told, ["close 1", "moved d1 1 to 2 at b", "open 3 c (c:554)"]);
+    let actions = script.on(30, Input::Covered(&id("2")));
+    assert_eq!(actions, ["close 1", "moved d1 1 to 2 at b", "open 3 c (c:554)"]);
 }
 
 #[test]
-fn by_stable_url_no_node_is_reached_directly() {
+fn via_stable_url_never_connects_directly() {
     let mut script = Script::live(Limits { via: Via::StableUrl, ..LIMITS });
     assert_eq!(script.order(10, "d1", "1", &[("b", true)]), ["open 2 stable URL"]);
     script.on(20, Input::Opened(&id("2")));
@@ -282,9 +282,9 @@ fn by_stable_url_no_node_is_reached_directly() {
 }
 
 #[test]
-fn a_stream_that_was_never_there_is_asked_for_again_and_again() {
+fn first_open_is_retried() {
     let mut script = Script::new(LIMITS);
-    assert_eq!(script.told(), ["open 1 stable URL"]);
+    assert_eq!(script.take_actions(), ["open 1 stable URL"]);
     assert_eq!(script.refused(5, "1"), ["close 1"]);
     assert_eq!(script.machine.state(), State::Opening);
     assert_eq!(script.on(55, Input::Tick), ["open 3 stable URL"]);
@@ -292,10 +292,10 @@ fn a_stream_that_was_never_there_is_asked_for_again_and_again() {
 }
 
 #[test]
-fn limits_without_end_are_no_overflow() {
+fn infinite_timeouts_do_not_overflow() {
     let limits = Limits { leg_timeout: Duration::MAX, cover_timeout: Duration::MAX, ..LIMITS };
     let mut script = Script::new(limits);
-    script.told();
+    script.take_actions();
     script.on(5, Input::Opened(&id("1")));
     script.on(10, Input::Packets(&id("1")));
     assert_eq!(script.machine.state(), State::Live);
@@ -305,7 +305,7 @@ impl Script {
     /// Sends a command to bridge to a new owner, or to return from a bridge.
     fn owner(&mut self, at: u64, reason: MoveReason, leg: &str, candidates: &[(&str, bool)]) -> Vec<String> {
         let legs = vec![LegNotice { reason, ..named(leg, candidates) }];
-        self.event(at, EventKind::DrainMove(MoveOrder { drain: id("d1"), node: id("a"), legs }))
+        self.event(at, EventKind::DrainMove(MoveCommand { drain: id("d1"), node: id("a"), legs }))
     }
 
     /// Makes the pending leg open, deliver packets and cover the current leg.
@@ -329,7 +329,7 @@ impl Script {
 }
 
 #[test]
-fn a_bridge_goes_to_the_new_owner_or_to_a_node_that_asks_it() {
+fn bridge_falls_back_to_another_node_through_the_balancer() {
     let mut script = Script::live(LIMITS);
     assert_eq!(script.owner(10, MoveReason::OwnerChanges, "1", &[("b", true)]), ["open 2 b (b:554)"]);
     let silent = script.on(20, Input::Unreachable(&id("2"), "no answer".into()));
@@ -340,23 +340,23 @@ fn a_bridge_goes_to_the_new_owner_or_to_a_node_that_asks_it() {
 }
 
 #[test]
-fn behind_a_balancer_a_worker_goes_apart_until_it_has_its_camera_from_the_new_owner_but_not_for_ever() {
+fn apart_moves_per_drain_are_limited() {
     let mut script = Script::live(Limits { via: Via::StableUrl, ..LIMITS });
     let last = u64::from(targets::MOVES_APART) + 1;
     for leg in 1..last {
         let (old, new) = (leg.to_string(), (leg + 1).to_string());
-        let told = script.owner(10 * leg, MoveReason::OwnerChanges, &old, &[("b", true)]);
-        assert_eq!(told, [format!("open {new} stable URL, apart")]);
-        let told = script.takes_over(10 * leg + 5, &new);
-        assert_eq!(told, [format!("close {old}"), format!("moved d1 {old} to {new} at ?")]);
+        let actions = script.owner(10 * leg, MoveReason::OwnerChanges, &old, &[("b", true)]);
+        assert_eq!(actions, [format!("open {new} stable URL, apart")]);
+        let actions = script.takes_over(10 * leg + 5, &new);
+        assert_eq!(actions, [format!("close {old}"), format!("moved d1 {old} to {new} at ?")]);
     }
-    let told = script.owner(10 * last, MoveReason::OwnerChanges, &last.to_string(), &[("b", true)]);
-    assert_eq!(told, [format!("failed d1 {last}: the camera's new owner cannot be reached through the stable URL")]);
+    let actions = script.owner(10 * last, MoveReason::OwnerChanges, &last.to_string(), &[("b", true)]);
+    assert_eq!(actions, [format!("failed d1 {last}: the camera's new owner cannot be reached through the stable URL")]);
     assert_eq!(script.machine.state(), State::Live);
 }
 
 #[test]
-fn a_bridge_is_left_as_ordered_and_then_it_is_over() {
+fn bridge_ends_on_command() {
     let mut script = Script::bridged();
     let back = script.owner(30, MoveReason::OwnerChanged, "2", &[("c", false), ("d", false)]);
     assert_eq!(back, ["open 3 c (c:554)"]);
@@ -366,7 +366,7 @@ fn a_bridge_is_left_as_ordered_and_then_it_is_over() {
 }
 
 #[test]
-fn a_bridge_that_nobody_orders_back_ends_with_its_drain_or_after_a_while() {
+fn bridge_ends_with_its_drain_or_after_a_timeout() {
     let mut script = Script::bridged();
     assert_eq!(script.on(30_000, Input::Tick), [""; 0]);
     assert_eq!(script.cancelled(31_000), [""; 0]);
@@ -382,10 +382,10 @@ fn a_bridge_that_nobody_orders_back_ends_with_its_drain_or_after_a_while() {
 }
 
 #[test]
-fn a_bridge_ends_when_the_cameras_were_handed_over_and_is_none_the_less_one_at_the_owner_after_that() {
+fn bridge_survives_a_second_move_and_ends_after_handover() {
     let mut script = Script::bridged();
     let leaves = vec![LegNotice { reason: MoveReason::NodeLeaves, ..named("2", &[("c", true)]) }];
-    let order = MoveOrder { drain: id("d2"), node: id("b"), legs: leaves };
+    let order = MoveCommand { drain: id("d2"), node: id("b"), legs: leaves };
     assert_eq!(script.event(30, EventKind::DrainMove(order)), ["open 3 c (c:554)"]);
     assert_eq!(script.takes_over(40, "3"), ["close 2", "moved d2 2 to 3 at c"]);
     let over = EventKind::CamerasHandedOver { hand_over: id("d1"), record: None };
@@ -394,18 +394,18 @@ fn a_bridge_ends_when_the_cameras_were_handed_over_and_is_none_the_less_one_at_t
 }
 
 #[test]
-fn a_camera_comes_back_to_an_owner_that_handed_it_over_before() {
+fn camera_can_return_to_a_previous_owner() {
     let mut script = Script::bridged();
     assert_eq!(script.owner(30, MoveReason::OwnerChanged, "2", &[("c", true)]), ["open 3 c (c:554)"]);
     script.takes_over(40, "3");
     // The event that ended the handover from `a` never arrived.
     let legs = vec![LegNotice { reason: MoveReason::OwnerChanges, ..named("3", &[("a", true)]) }];
-    let order = MoveOrder { drain: id("d2"), node: id("b"), legs };
+    let order = MoveCommand { drain: id("d2"), node: id("b"), legs };
     assert_eq!(script.event(50, EventKind::DrainMove(order)), ["open 4 a (a:554)"]);
 }
 
 #[test]
-fn a_camera_that_was_sent_elsewhere_is_reported_when_it_delivers_again() {
+fn disconnected_camera_is_reported_when_it_returns() {
     let mut script = Script::live(LIMITS);
     let legs = vec![LegNotice { reason: MoveReason::CameraLeaves, ..named("1", &[]) }];
     let notice = DrainNotice { drain: id("d1"), node: id("a"), deadline: UnixMillis(0), legs };
@@ -419,7 +419,7 @@ fn a_camera_that_was_sent_elsewhere_is_reported_when_it_delivers_again() {
 }
 
 #[test]
-fn a_worker_behind_a_firewall_moves_through_the_balancer_after_one_vain_try_however_many_nodes_there_are() {
+fn unreachable_node_makes_the_stable_url_the_next_target() {
     let mut script = Script::live(LIMITS);
     assert_eq!(
         script.order(0, "d1", "1", &[("b", true), ("c", false), ("d", false), ("e", false)]),

@@ -17,13 +17,13 @@ use crate::segment::Index;
 
 /// The maximum wait for response headers or for the next chunk. It must leave time to try another agent while live
 /// frames are held.
-const ANSWER: Duration = Duration::from_secs(5);
+const MAX_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The minimum timeout, because an agent may itself wait 2 s for other agents.
-const SHORTEST_ANSWER: Duration = Duration::from_millis(2_500);
+const MIN_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The upper limit on a busy agent's `Retry-After` delay.
-const LONGEST_RETRY: Duration = Duration::from_secs(3);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(3);
 
 /// The maximum size of a recording list or frame index. Each entry takes about 100 bytes.
 const LIST_BYTES: usize = 16 << 20;
@@ -34,7 +34,7 @@ const AROUND: Duration = Duration::from_secs(15);
 
 /// How much of a span is requested at a time. Agents limit concurrent downloads, so short requests let other readers
 /// take turns.
-const AT_ONCE: Duration = Duration::from_secs(60);
+const SPAN_CHUNK: Duration = Duration::from_secs(60);
 
 /// Recordings older than this, relative to the resume position, are not listed. It exceeds any clock difference but
 /// excludes most of a large archive.
@@ -135,7 +135,7 @@ impl Agents {
             async move { TcpStream::connect(address).await.map(|_| agent).map_err(|error| error.to_string()) }
         };
         if agents.len() > 1
-            && let Ok(Ok(first)) = tokio::time::timeout(SHORTEST_ANSWER, first_of(agents, connect)).await
+            && let Ok(Ok(first)) = tokio::time::timeout(MIN_TIMEOUT, first_of(agents, connect)).await
         {
             agents.sort_by_key(|agent| *agent != first);
         }
@@ -179,7 +179,7 @@ impl Agents {
         let Some((run, number)) = &piece.segment else {
             let inside = piece.start + Duration::from_millis(1);
             let start = cursor.after.saturating_sub(BEFORE).max(inside);
-            return self.span(agent, piece, start, AT_ONCE).await;
+            return self.span(agent, piece, start, SPAN_CHUNK).await;
         };
         let query = [
             ("node", piece.node.to_string()),
@@ -200,8 +200,8 @@ impl Agents {
     async fn get(&self, agent: usize, what: &str, query: &[(&str, String)]) -> Result<Answer, ReadError> {
         let agent = self.settings.agents[agent].clone();
         let url = url(&agent, &format!("{what}/{}", self.settings.stream));
-        let asked = crate::login::send(&self.settings, self.http.get(url).query(query));
-        let within = ANSWER.min((self.settings.given.recording_timeout / 2).max(SHORTEST_ANSWER));
+        let asked = crate::auth::send(&self.settings, self.http.get(url).query(query));
+        let within = MAX_TIMEOUT.min((self.settings.given.recording_timeout / 2).max(MIN_TIMEOUT));
         let response = match tokio::time::timeout(within, asked).await {
             Ok(response) => response.map_err(|error| ReadError::Away(agent.clone(), error))?,
             Err(_) => return Err(ReadError::Slow(agent)),
@@ -213,7 +213,7 @@ impl Agents {
         let pause =
             response.headers().get(reqwest::header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         if let (reqwest::StatusCode::SERVICE_UNAVAILABLE, Some(seconds)) = (status, pause) {
-            return Err(ReadError::Busy(agent, Duration::from_secs(seconds).min(LONGEST_RETRY)));
+            return Err(ReadError::Busy(agent, Duration::from_secs(seconds).min(MAX_RETRY_AFTER)));
         }
         let text = tokio::time::timeout(within, response.text()).await.ok().and_then(Result::ok).unwrap_or_default();
         Err(ReadError::Refused(agent, status, reason(&text)))

@@ -18,27 +18,27 @@ use std::time::Duration;
 use mtxfleet_wire::{NodeId, RecordingsView};
 
 use super::piece::{Cursor, Piece, PieceFrame};
-use crate::resume::alignment::{Clocks, Mark, offset};
-use crate::resume::{Entry, HandedOver, Need, ROUNDING, TAIL, repeating, shifted, zero};
+use crate::resume::alignment::{Clocks, FrameSignature, offset};
+use crate::resume::{DeliveredFrame, Entry, Need, ROUNDING, TAIL, repeating, shifted, timestamp_offset};
 use reading::Reading;
 
 /// The number of rests between searches, which is about half a second.
-const RESTS: u32 = 4;
+const RESTS_PER_SEARCH: u32 = 4;
 
 /// The maximum number of pieces probed per search, nearest first. This usually covers a quarter of an hour. An archive
 /// may have tens of thousands.
-const LOOKS: usize = 32;
+const MAX_PROBES: usize = 32;
 
 /// After this long without a new frame, another node's recording is accepted as the continuation. A delayed write would
 /// have appeared by then.
 const OVER_AFTER: Duration = Duration::from_secs(1);
 
 /// The maximum number of repeated content hashes to remember.
-const MOST_REPEATING: usize = 1 << 16;
+const MAX_REPEATING: usize = 1 << 16;
 
 /// The time a camera needs to reach another node after its node dies. If the next recording starts within this time,
 /// the dead node has nothing that a live reader missed.
-const CHANGES_WITHIN: Duration = Duration::from_secs(3);
+const FAILOVER_TIME: Duration = Duration::from_secs(3);
 
 /// The maximum drift within a run, whose timestamps follow the camera's clock. MediaMTX starts a new run if the drift
 /// is larger.
@@ -46,7 +46,7 @@ const DRIFT: Duration = Duration::from_secs(5);
 
 /// The tolerance, in seconds, for deciding that a camera's timestamps continued from one run to the next. Half of the
 /// elapsed time is added to it.
-const CLOCKS_APART: f64 = 2.0 * DRIFT.as_secs() as f64;
+const CLOCK_TOLERANCE_S: f64 = 2.0 * DRIFT.as_secs() as f64;
 
 /// The reason why a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub(crate) enum ReadFailure {
     /// The agent is at its download limit.
     Busy,
     /// The agent was unreachable or the connection broke.
-    Way,
+    Transport,
     /// The request timed out, because the agent or the recording node is not responding.
     Slow,
     /// The agent cannot serve this recording. `Gone` means that the recording no longer exists.
@@ -63,11 +63,11 @@ pub(crate) enum ReadFailure {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum Request {
     /// List the recordings through this agent.
     List(usize),
     /// Fetch the frame index of a piece through this agent.
-    Look(usize, Piece),
+    Probe(usize, Piece),
     /// Read from the cursor onwards. The entry is present only on the first read at a new position.
     Read(Cursor, Option<Entry>),
     /// Nothing more is available for now.
@@ -83,11 +83,11 @@ struct Candidate {
     tries: usize,
     /// True if one of those agents was busy.
     waits: bool,
-    looked: bool,
+    probed: bool,
     /// The cursor and first frame for entering this piece after a gap. `sought` is the frame that was being searched
     /// for when this was computed.
     behind: Option<(Cursor, PieceFrame)>,
-    sought: Option<HandedOver>,
+    sought: Option<DeliveredFrame>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,11 +98,11 @@ enum Turn {
 }
 
 #[derive(Debug)]
-pub(crate) struct Log {
+pub(crate) struct ReadPlanner {
     agents: usize,
     clock_rate: u32,
     /// How long to wait for unresponsive nodes before skipping a gap.
-    patience: Duration,
+    timeout: Duration,
     need: Need,
     turn: Turn,
     unasked: VecDeque<usize>,
@@ -111,8 +111,8 @@ pub(crate) struct Log {
     candidates: Vec<Candidate>,
     /// The nodes that some agent could not reach in this search. `responsive` holds the nodes whose recordings some
     /// agent listed.
-    silent: BTreeSet<NodeId>,
-    heard: BTreeSet<NodeId>,
+    unreachable: BTreeSet<NodeId>,
+    responsive: BTreeSet<NodeId>,
     /// The content hashes that occurred more than once, as in a static scene.
     repeating: HashSet<u64>,
     reading: Option<Reading>,
@@ -121,32 +121,32 @@ pub(crate) struct Log {
     /// The number of searches since the last new frame, or since live frames began to wait.
     searches: u32,
     /// The number of probes in the current search. `probing_since` is the time of the first.
-    looks: usize,
-    looking: Duration,
+    probes: usize,
+    probing_since: Duration,
     /// The arrival time of the last new frame.
     progress: Duration,
 }
 
-impl Log {
-    pub(crate) fn new(agents: usize, clock_rate: u32, patience: Duration, need: Need, now: Duration) -> Self {
+impl ReadPlanner {
+    pub(crate) fn new(agents: usize, clock_rate: u32, timeout: Duration, need: Need, now: Duration) -> Self {
         let mut log = Self {
             agents,
             clock_rate: clock_rate.max(1),
-            patience,
+            timeout,
             need,
             turn: Turn::Search,
             unasked: VecDeque::new(),
             first: 0,
             candidates: Vec::new(),
-            silent: BTreeSet::new(),
-            heard: BTreeSet::new(),
+            unreachable: BTreeSet::new(),
+            responsive: BTreeSet::new(),
             repeating: HashSet::new(),
             reading: None,
             failures: 0,
             rests: 0,
             searches: 0,
-            looks: 0,
-            looking: now,
+            probes: 0,
+            probing_since: now,
             progress: now,
         };
         log.search();
@@ -159,55 +159,55 @@ impl Log {
         if before.filling != self.need.filling {
             (self.reading, self.progress, self.searches) = (None, now, 0);
             // The new position may lie in a piece that was already probed for the old position.
-            self.candidates.iter_mut().for_each(|known| (known.looked, known.tries, known.behind) = (false, 0, None));
+            self.candidates.iter_mut().for_each(|known| (known.probed, known.tries, known.behind) = (false, 0, None));
             self.search();
         } else if self.need.waits && !before.waits && now.saturating_sub(self.progress) >= OVER_AFTER {
             // The camera is back, possibly on another node, so query all agents next.
-            (self.searches, self.rests) = (0, RESTS - 1);
+            (self.searches, self.rests) = (0, RESTS_PER_SEARCH - 1);
         }
     }
 
-    pub(crate) fn next(&mut self, now: Duration) -> Ask {
+    pub(crate) fn next(&mut self, now: Duration) -> Request {
         loop {
             match (self.turn, &mut self.reading) {
                 (Turn::Search, reading) => {
-                    let may_look = match reading {
+                    let may_probe = match reading {
                         // Finish the current recording before probing others, unless it is stalled.
                         Some(reading) => reading.has_ended || reading.hangs,
                         // Refresh the list first. A newly started piece is nearer than those left over from the last
                         // search.
                         None => self.unasked.front() != Some(&self.first),
                     };
-                    if self.looks == 0 {
-                        self.looking = now;
+                    if self.probes == 0 {
+                        self.probing_since = now;
                     }
-                    if may_look
-                        && self.looks < LOOKS
-                        && now.saturating_sub(self.looking) < self.patience
+                    if may_probe
+                        && self.probes < MAX_PROBES
+                        && now.saturating_sub(self.probing_since) < self.timeout
                         && let Some(candidate) = self.nearest()
                     {
-                        candidate.looked = true;
-                        let ask = Ask::Look(candidate.agent, candidate.piece.clone());
-                        self.looks += 1;
+                        candidate.probed = true;
+                        let ask = Request::Probe(candidate.agent, candidate.piece.clone());
+                        self.probes += 1;
                         return ask;
                     }
                     if let Some(agent) = self.unasked.pop_front() {
-                        return Ask::List(agent);
+                        return Request::List(agent);
                     }
                     self.turn = if self.enter_behind_hole(now) { Turn::Read } else { Turn::Rest };
                 }
                 (Turn::Read, Some(reading)) => {
-                    let entry = (!std::mem::replace(&mut reading.told, true)).then_some(reading.entry);
-                    return Ask::Read(reading.cursor.clone(), entry);
+                    let entry = (!std::mem::replace(&mut reading.entry_reported, true)).then_some(reading.entry);
+                    return Request::Read(reading.cursor.clone(), entry);
                 }
                 (Turn::Read, None) => self.search(),
                 (Turn::Rest, _) => {
                     self.rests += 1;
                     self.turn = Turn::Read;
-                    if self.rests.is_multiple_of(RESTS) {
+                    if self.rests.is_multiple_of(RESTS_PER_SEARCH) {
                         self.search();
                     }
-                    return Ask::Rest;
+                    return Request::Rest;
                 }
             }
         }
@@ -232,7 +232,7 @@ impl Log {
     /// unreachable.
     pub(crate) fn is_sure_of_none(&self, now: Duration) -> bool {
         self.knows_none()
-            && self.silent.is_empty()
+            && self.unreachable.is_empty()
             && self.searches.is_power_of_two()
             && now.saturating_sub(self.progress) >= OVER_AFTER
     }
@@ -241,21 +241,21 @@ impl Log {
     /// growing intervals.
     fn search(&mut self) {
         self.searches += 1;
-        let told = || self.candidates.first().map(|known| known.agent);
-        self.first = self.reading.as_ref().map(|reading| reading.cursor.agent).or_else(told).unwrap_or(0);
+        let known_agent = || self.candidates.first().map(|known| known.agent);
+        self.first = self.reading.as_ref().map(|reading| reading.cursor.agent).or_else(known_agent).unwrap_or(0);
         let all = (0..self.agents).map(|agent| (agent + self.first) % self.agents);
         if self.searches.is_power_of_two() {
             self.unasked = all.collect();
-            (self.silent, self.heard) = (BTreeSet::new(), BTreeSet::new());
+            (self.unreachable, self.responsive) = (BTreeSet::new(), BTreeSet::new());
         } else {
             self.unasked = all.take(1).collect();
         }
-        self.look_again();
+        self.probe_again();
     }
 
     /// Marks pieces for another probe if they failed, may have grown, or were probed for a different position.
-    fn look_again(&mut self) {
-        (self.turn, self.looks) = (Turn::Search, 0);
+    fn probe_again(&mut self) {
+        (self.turn, self.probes) = (Turn::Search, 0);
         let sought = self.need.tail.last().copied();
         let agents = self.agents;
         let may_have_it = |known: &&mut Candidate| {
@@ -263,7 +263,7 @@ impl Log {
             is_unseen || known.piece.end.is_none() || known.behind.is_some() && known.sought != sought
         };
         for known in self.candidates.iter_mut().filter(may_have_it) {
-            (known.looked, known.tries, known.behind) = (false, 0, None);
+            (known.probed, known.tries, known.behind) = (false, 0, None);
         }
     }
 
@@ -276,9 +276,11 @@ impl Log {
             let may_follow = reading.is_none_or(|piece| match known.piece.node == piece.node {
                 true => !known.piece.is_same_run(piece) && successor == Some(known.piece.start),
                 // A piece that ended before the current piece began cannot continue it.
-                false => known.piece.end.is_none_or(|end| known.piece.here(end) > piece.here(piece.start)),
+                false => {
+                    known.piece.end.is_none_or(|end| known.piece.to_local_time(end) > piece.to_local_time(piece.start))
+                }
             });
-            !known.looked && may_follow
+            !known.probed && may_follow
         });
         open.min_by_key(|known| (known.piece.distance(last), std::cmp::Reverse(known.piece.start)))
     }
@@ -288,7 +290,7 @@ impl Log {
     fn successor(&self) -> Option<&Candidate> {
         let piece = &self.reading.as_ref()?.cursor.piece;
         let later = self.candidates.iter().filter(|known| {
-            let is_empty = known.looked && known.behind.is_none() && known.piece.end.is_some();
+            let is_empty = known.probed && known.behind.is_none() && known.piece.end.is_some();
             known.piece.node == piece.node
                 && known.piece.start > piece.start
                 && !known.piece.is_same_run(piece)
@@ -299,15 +301,15 @@ impl Log {
 
     /// Merges an agent's list of recordings. `asked` and `came` are the local times of the request and the response.
     pub(crate) fn listed(&mut self, agent: usize, view: &RecordingsView, asked: Duration, came: Duration) {
-        self.silent.extend(view.unanswered.iter().map(|unanswered| unanswered.node.clone()));
+        self.unreachable.extend(view.unanswered.iter().map(|unanswered| unanswered.node.clone()));
         let pieces = Piece::all(view, asked, came);
-        let heard: BTreeSet<NodeId> = pieces.iter().map(|piece| piece.node.clone()).collect();
+        let responsive: BTreeSet<NodeId> = pieces.iter().map(|piece| piece.node.clone()).collect();
         let mut before = std::mem::take(&mut self.candidates);
         let places: Vec<Option<usize>> = {
             let ids: BTreeMap<_, usize> = before.iter().enumerate().map(|(at, known)| (known.piece.id(), at)).collect();
             pieces.iter().map(|piece| ids.get(&piece.id()).copied()).collect()
         };
-        let new = |piece| Candidate { agent, piece, tries: 0, waits: false, looked: false, behind: None, sought: None };
+        let new = |piece| Candidate { agent, piece, tries: 0, waits: false, probed: false, behind: None, sought: None };
         self.candidates = pieces.into_iter().map(new).collect();
         for (candidate, place) in self.candidates.iter_mut().zip(places) {
             if let Some(known) = place.and_then(|place| before.get_mut(place)) {
@@ -316,25 +318,25 @@ impl Log {
             }
         }
         // If a node responded, its unlisted pieces were deleted or are far from the position.
-        before.retain(|known| !heard.contains(&known.piece.node));
+        before.retain(|known| !responsive.contains(&known.piece.node));
         self.candidates.append(&mut before);
-        self.heard.extend(heard);
+        self.responsive.extend(responsive);
     }
 
     /// Handles a piece's frame index, and starts reading the piece if it matches the last delivered frames.
-    pub(crate) fn looked(&mut self, agent: usize, piece: &Piece, seen: &[PieceFrame]) {
+    pub(crate) fn on_index(&mut self, agent: usize, piece: &Piece, seen: &[PieceFrame]) {
         let tail = &self.need.tail;
         let Some(last) = tail.last() else { return };
-        let ours: Vec<Mark> = tail.iter().map(HandedOver::mark).collect();
-        let theirs: Vec<Mark> = seen.iter().map(|seen| seen.mark).collect();
-        let by_clock = seen.iter().min_by_key(|seen| piece.here(seen.wall).abs_diff(last.wall));
+        let ours: Vec<FrameSignature> = tail.iter().map(DeliveredFrame::mark).collect();
+        let theirs: Vec<FrameSignature> = seen.iter().map(|seen| seen.mark).collect();
+        let by_clock = seen.iter().min_by_key(|seen| piece.to_local_time(seen.wall).abs_diff(last.wall));
         let rate = f64::from(self.clock_rate);
-        let zero = zero(tail.iter().map(|known| (known.time, known.wall)), rate);
+        let zero = timestamp_offset(tail.iter().map(|known| (known.time, known.wall)), rate);
         let at = |wall: Duration| zero + (wall.as_secs_f64() * rate) as i64;
-        let expected = by_clock.map_or(0, |seen| at(piece.here(seen.wall)) - seen.mark.time);
+        let expected = by_clock.map_or(0, |seen| at(piece.to_local_time(seen.wall)) - seen.mark.time);
         let clocks = Clocks { expected, within: i64::from(self.clock_rate) };
         let rounding = i64::from(self.clock_rate / ROUNDING).max(1);
-        if self.repeating.len() > MOST_REPEATING {
+        if self.repeating.len() > MAX_REPEATING {
             self.repeating.clear();
         }
         self.repeating.extend(
@@ -342,13 +344,13 @@ impl Log {
         );
         let found = offset(&ours, &theirs, clocks, rounding).filter(|found| clocks.agree(*found)).or_else(|| {
             // A match that contradicts the clocks may rely only on frames with unique content.
-            let once = |marks: &[Mark]| -> Vec<Mark> {
+            let once = |marks: &[FrameSignature]| -> Vec<FrameSignature> {
                 marks.iter().filter(|mark| !self.repeating.contains(&mark.hash)).copied().collect()
             };
             offset(&once(&ours), &once(&theirs), clocks, rounding)
         });
         let found = found.and_then(|found| {
-            let same = |seen: &PieceFrame, known: &HandedOver| {
+            let same = |seen: &PieceFrame, known: &DeliveredFrame| {
                 known.hash == seen.mark.hash && (seen.mark.time + found.ticks).abs_diff(known.time) <= rounding as u64
             };
             let known = |seen: &PieceFrame| tail.iter().rev().find(|known| same(seen, known));
@@ -358,7 +360,7 @@ impl Log {
         // matches.
         let found = found.filter(|(at, _, wall)| seen[*at].wall + 2 * DRIFT >= *wall || !self.clocks_agree());
         let Some((at, ticks, wall)) = found else {
-            let there = piece.there(last.wall);
+            let there = piece.to_node_time(last.wall);
             // If this run began after the current run, all its frames are new, even if the current run's timestamps
             // overlap its start.
             let precedes = |reading: &Reading| {
@@ -403,7 +405,7 @@ impl Log {
     /// Returns the earliest listed start of the piece's run, by this machine's clock.
     fn run_start(&self, piece: &Piece) -> Duration {
         let of_run = self.candidates.iter().map(|known| &known.piece).filter(|known| known.is_same_run(piece));
-        piece.here(of_run.map(|known| known.start).fold(piece.start, Duration::min))
+        piece.to_local_time(of_run.map(|known| known.start).fold(piece.start, Duration::min))
     }
 
     fn enter(&mut self, cursor: Cursor, entry: Entry, last: Option<(i64, Duration)>) {
@@ -425,27 +427,27 @@ impl Log {
             .iter()
             .filter(|known| before.is_none_or(|reading| !reading.cursor.piece.is_same_run(&known.piece)));
         let next = open.filter_map(|known| known.behind.as_ref());
-        let next = next.min_by_key(|(cursor, first)| cursor.piece.here(first.wall));
+        let next = next.min_by_key(|(cursor, first)| cursor.piece.to_local_time(first.wall));
         let Some((cursor, first)) = next else { return false };
         let before = before.filter(|reading| reading.cursor.piece.node == cursor.piece.node);
-        let is_short = cursor.piece.here(first.wall) <= self.place() + CHANGES_WITHIN;
+        let is_short = cursor.piece.to_local_time(first.wall) <= self.place() + FAILOVER_TIME;
         // A piece that no agent could index may contain the missing frames, and will be probed again.
         let is_unseen = |known: &Candidate| known.tries >= self.agents && known.piece.start < cursor.piece.start;
-        let patience = match before {
+        let timeout = match before {
             // The same node has started a later run, so there is nothing to wait for.
             Some(_) if !self.candidates.iter().any(is_unseen) => Duration::ZERO,
             Some(_) => OVER_AFTER,
-            None if is_short || self.silent.is_subset(&self.heard) => OVER_AFTER,
-            None => self.patience,
+            None if is_short || self.unreachable.is_subset(&self.responsive) => OVER_AFTER,
+            None => self.timeout,
         };
-        if now.saturating_sub(self.progress) < patience {
+        if now.saturating_sub(self.progress) < timeout {
             return false;
         }
         let clock_ahead = match (before.map(|reading| reading.entry.clock_ahead), cursor.piece.ahead) {
             // The previous run's times followed the camera's clock, whereas live frames use this machine's or the
             // node's clock.
-            (Some(seen), Some(told)) => {
-                let nearest = if seen.abs_diff(told) < seen.unsigned_abs() { told } else { 0 };
+            (Some(seen), Some(reported)) => {
+                let nearest = if seen.abs_diff(reported) < seen.unsigned_abs() { reported } else { 0 };
                 if seen.abs_diff(nearest) <= DRIFT.as_millis() as u64 { nearest } else { seen }
             }
             (seen, told) => seen.or(told).unwrap_or(0),
@@ -456,15 +458,15 @@ impl Log {
             let (ticks, wall) = reading.last?;
             let by_camera = (first.mark.time - ticks) as f64 / rate;
             let by_clock = first.wall.saturating_sub(wall).as_secs_f64();
-            let agree = (by_camera - by_clock).abs() <= CLOCKS_APART + by_clock / 2.0;
+            let agree = (by_camera - by_clock).abs() <= CLOCK_TOLERANCE_S + by_clock / 2.0;
             (by_camera > 0.0 && agree).then_some(reading.entry.offset)
         });
         let offset = counted_on.unwrap_or_else(|| {
-            let zero = zero(self.need.tail.iter().map(|known| (known.time, known.wall)), rate);
+            let zero = timestamp_offset(self.need.tail.iter().map(|known| (known.time, known.wall)), rate);
             let time = zero + (shifted(first.wall, -clock_ahead).as_secs_f64() * rate) as i64;
             // Ignore timestamps that are hours off.
             let is_sane =
-                |known: &&HandedOver| known.time <= time + i64::from(self.clock_rate) * DRIFT.as_secs() as i64 * 2;
+                |known: &&DeliveredFrame| known.time <= time + i64::from(self.clock_rate) * DRIFT.as_secs() as i64 * 2;
             let last = self.need.tail.iter().filter(is_sane).map(|known| known.time).max();
             time.max(last.map_or(i64::MIN, |last| last + 1)) - first.mark.time
         });
@@ -476,12 +478,12 @@ impl Log {
     }
 
     /// Records a new frame that was read from the recording.
-    pub(crate) fn passed(&mut self, mark: Mark, wall: Duration) {
+    pub(crate) fn passed(&mut self, mark: FrameSignature, wall: Duration) {
         let Some(reading) = &mut self.reading else { return };
         reading.passed(mark, wall);
         let time = mark.time + reading.entry.offset;
         let tail = &mut self.need.tail;
-        tail.push(HandedOver { hash: mark.hash, time, wall: shifted(wall, -reading.entry.clock_ahead) });
+        tail.push(DeliveredFrame { hash: mark.hash, time, wall: shifted(wall, -reading.entry.clock_ahead) });
         tail.drain(..tail.len().saturating_sub(TAIL));
     }
 
@@ -497,37 +499,37 @@ impl Log {
         }
         self.failures = 0;
         match has_frames {
-            true if reading.is_level() => self.turn = Turn::Rest,
+            true if reading.is_caught_up() => self.turn = Turn::Rest,
             true => {}
-            false if self.successor().is_some() => self.look_again(),
+            false if self.successor().is_some() => self.probe_again(),
             false => self.turn = Turn::Rest,
         }
     }
 
     /// Records a failed request and moves on to the next agent. Returns true if no agent could index the piece and one
     /// was busy, in which case the caller should pause before retrying.
-    pub(crate) fn failed(&mut self, ask: &Ask, failure: ReadFailure) -> bool {
+    pub(crate) fn failed(&mut self, ask: &Request, failure: ReadFailure) -> bool {
         let is_busy = failure == ReadFailure::Busy;
         match (ask, &mut self.reading) {
-            (Ask::List(agent), _) => {
+            (Request::List(agent), _) => {
                 let next = (agent + 1) % self.agents;
                 if self.unasked.is_empty() && next != self.first {
                     self.unasked.push_back(next);
                 }
             }
-            (Ask::Look(agent, piece), _) => {
+            (Request::Probe(agent, piece), _) => {
                 if let Some(known) = self.candidates.iter_mut().find(|known| known.piece.is_same(piece)) {
                     known.tries += 1;
                     known.waits |= is_busy;
-                    (known.agent, known.looked) = ((agent + 1) % self.agents, known.tries >= self.agents);
-                    if known.looked && std::mem::take(&mut known.waits) {
-                        self.looks = self.looks.saturating_sub(known.tries);
-                        (known.looked, known.tries) = (false, 0);
+                    (known.agent, known.probed) = ((agent + 1) % self.agents, known.tries >= self.agents);
+                    if known.probed && std::mem::take(&mut known.waits) {
+                        self.probes = self.probes.saturating_sub(known.tries);
+                        (known.probed, known.tries) = (false, 0);
                         return true;
                     }
                 }
             }
-            (Ask::Read(..), Some(reading)) => {
+            (Request::Read(..), Some(reading)) => {
                 reading.failed(failure, self.agents);
                 self.failures += 1;
                 if failure == ReadFailure::Slow {
@@ -537,7 +539,7 @@ impl Log {
                 } else if self.failures.is_multiple_of(self.agents) {
                     self.turn = Turn::Rest;
                     // Search again after this rest, unless the agents were only busy.
-                    self.rests = if is_busy { 0 } else { RESTS - 1 };
+                    self.rests = if is_busy { 0 } else { RESTS_PER_SEARCH - 1 };
                 }
             }
             _ => {}

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use mtxfleet_wire::{NodeId, RecordingsView, UnixMillis};
 
-use crate::resume::alignment::Mark;
+use crate::resume::alignment::FrameSignature;
 use crate::resume::shifted;
 
 /// A file that started this long ago is assumed to be complete. By default, MediaMTX segments last one hour at most.
-const LONGEST: Duration = Duration::from_secs(2 * 3_600);
+const MAX_SEGMENT_DURATION: Duration = Duration::from_secs(2 * 3_600);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Piece {
@@ -28,7 +28,7 @@ pub(crate) struct Piece {
 /// One entry in a piece's frame index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PieceFrame {
-    pub mark: Mark,
+    pub mark: FrameSignature,
     pub keyframe: bool,
     /// The capture time, by the node's clock.
     pub wall: Duration,
@@ -63,11 +63,11 @@ impl Piece {
         let segments = view.segments.iter().map(|segment| {
             let (start, of_node) = (time(segment.start), &starts[&segment.node]);
             let next = of_node.get(of_node.partition_point(|other| *other <= segment.start)).copied().map(time);
-            let is_over = clocks.get(&segment.node).is_some_and(|now| start + LONGEST < *now);
+            let is_over = clocks.get(&segment.node).is_some_and(|now| start + MAX_SEGMENT_DURATION < *now);
             Self {
                 node: segment.node.clone(),
                 start,
-                end: next.or(is_over.then_some(start + LONGEST)),
+                end: next.or(is_over.then_some(start + MAX_SEGMENT_DURATION)),
                 segment: Some((segment.run.clone(), segment.number)),
                 ahead: ahead(&segment.node),
             }
@@ -87,12 +87,12 @@ impl Piece {
     }
 
     /// Converts a time from the node's clock to this machine's clock.
-    pub(crate) fn here(&self, time: Duration) -> Duration {
+    pub(crate) fn to_local_time(&self, time: Duration) -> Duration {
         shifted(time, -self.ahead.unwrap_or(0))
     }
 
     /// Converts a time from this machine's clock to the node's clock.
-    pub(crate) fn there(&self, time: Duration) -> Duration {
+    pub(crate) fn to_node_time(&self, time: Duration) -> Duration {
         shifted(time, self.ahead.unwrap_or(0))
     }
 
@@ -117,7 +117,7 @@ impl Piece {
 
     /// Returns the distance between the piece and a local time, or zero if the piece contains that time.
     pub(crate) fn distance(&self, time: Duration) -> Duration {
-        let time = self.there(time);
+        let time = self.to_node_time(time);
         match self.end {
             _ if time < self.start => self.start - time,
             Some(end) => time.saturating_sub(end),
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_as_far_ahead_as_is_certain() {
+    fn clock_offset_is_the_smallest_consistent_value() {
         let ms = Duration::from_millis;
         for (now, asked, came, expected) in
             [(1_000, 990, 1_010, 0), (9_000, 990, 1_010, 7_990), (100, 990, 1_010, -890), (990, 990, 990, 0)]
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn of_an_archives_spans_only_the_newest_may_grow_and_none_lacks_its_first_frame() {
+    fn only_the_newest_span_may_grow() {
         let span = |start| RecordedSpan {
             node: NodeId::new("archive").expect("valid"),
             start: UnixMillis(start),
@@ -180,7 +180,7 @@ mod tests {
 
     /// A quadratic algorithm would take minutes.
     #[test]
-    fn a_hundred_thousand_segments_are_listed_in_a_moment() {
+    fn listing_100_000_segments_is_fast() {
         let node = |number: u64| NodeId::new(format!("i{number}")).expect("valid");
         let now = 50_000 * 30_000;
         let segment = |number: u64| RecordedSegment {
@@ -201,7 +201,11 @@ mod tests {
         assert!(began.elapsed() < Duration::from_secs(20), "it took {:?}", began.elapsed());
         assert_eq!(pieces.len(), 100_000, "the span's node has segments");
         let lasts = |piece: &Piece| piece.end.map(|end| (end - piece.start).as_secs());
-        assert_eq!(pieces[..2].iter().map(lasts).collect::<Vec<_>>(), [None, None], "the newest segments may still grow");
+        assert_eq!(
+            pieces[..2].iter().map(lasts).collect::<Vec<_>>(),
+            [None, None],
+            "the newest segments may still grow"
+        );
         assert!(pieces[2..].iter().all(|piece| lasts(piece) == Some(30)));
     }
 }

@@ -91,7 +91,7 @@ mod tests {
     use crate::segment::tests::{cut, run};
 
     #[test]
-    fn a_frame_of_the_archive_has_one_place_whatever_time_was_asked_for() {
+    fn archive_frame_time_is_independent_of_the_request() {
         let places = [1_000_500, 1_001_500].map(|asked| {
             let mut samples = Samples::of_span(Duration::from_millis(asked));
             samples.push(&cut(&run(), asked, 1_003_900, 1000).into()).expect("a file");
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_of_a_span_has_one_place_whatever_time_was_asked_for() {
+    fn span_frame_time_is_independent_of_the_request() {
         let asked_at = |ms: u64| Samples::of_span(Duration::from_millis(1_797_770_051_573 + ms)).zero(90_000);
         // The same frame is 15 s into the first response and 0.2 s into the second.
         assert_eq!(asked_at(0) + 15 * 90_000, asked_at(14_800) + 18_000);

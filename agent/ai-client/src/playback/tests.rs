@@ -5,13 +5,13 @@ use axum::routing::get;
 
 use super::*;
 use crate::config::StreamConfig;
-use crate::resume::HandedOver;
+use crate::resume::DeliveredFrame;
 
 /// A list with no recordings and one dead node that may have some.
 const LISTED: &str = r#"{"stream":"cam1","spans":[],"unanswered":[{"node":"i1","why":"it is dead"}]}"#;
 
 #[tokio::test]
-async fn agents_are_asked_for_what_lies_around_the_place_and_the_dead_are_not_waited_for_a_second_time() {
+async fn list_is_requested_around_the_gap_and_dead_nodes_are_awaited_once() {
     // Another test may already have installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let asked = Arc::<Mutex<String>>::default();
@@ -25,14 +25,17 @@ async fn agents_are_asked_for_what_lies_around_the_place_and_the_dead_are_not_wa
     tokio::spawn(async move { axum::serve(listener, axum::Router::new().route("/v1/recordings/cam1", list)).await });
     let config = StreamConfig { agents: vec![agent], ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
     let settings = CheckedConfig::try_from(config).expect("valid");
-    let last = HandedOver { hash: 1, time: 0, wall: wall_now().saturating_sub(Duration::from_secs(90)) };
-    for in_vain in [false, true] {
+    let last = DeliveredFrame { hash: 1, time: 0, wall: wall_now().saturating_sub(Duration::from_secs(90)) };
+    for found_none_before in [false, true] {
         let need = Need { filling: 1, tail: vec![last], repeating: Vec::new(), fresh_decoder: false, waits: true };
-        let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, in_vain };
+        let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, found_none_before };
         let mut reading = Reading::start(&settings, reqwest::Client::new(), wanted, need);
         let event = tokio::time::timeout(Duration::from_secs(20), reading.next()).await.expect("it answers");
         let is_given_up = matches!(event, Some(Event::Nothing(_)));
-        assert!(is_given_up == in_vain && (in_vain || matches!(event, Some(Event::Unknown(_)))), "{event:?}");
+        assert!(
+            is_given_up == found_none_before && (found_none_before || matches!(event, Some(Event::Unknown(_)))),
+            "{event:?}"
+        );
     }
     let asked = asked.lock().expect("not poisoned").clone();
     let value = |name: &str| asked.split('&').find_map(|pair| pair.strip_prefix(name)).map(str::to_owned);
@@ -41,7 +44,7 @@ async fn agents_are_asked_for_what_lies_around_the_place_and_the_dead_are_not_wa
 }
 
 #[tokio::test]
-async fn agents_whose_machines_are_gone_do_not_use_up_the_time_for_which_live_frames_wait() {
+async fn dead_agents_do_not_exhaust_the_recording_timeout() {
     // Another test may already have installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let gone = tokio::net::TcpSocket::new_v4().expect("a socket");
@@ -57,19 +60,19 @@ async fn agents_whose_machines_are_gone_do_not_use_up_the_time_for_which_live_fr
     let mut settings = CheckedConfig::try_from(config).expect("valid");
     let agents = [address, address, address, lives.local_addr().expect("bound")];
     settings.agents = agents.map(|agent| format!("http://{agent}").parse().expect("valid")).into();
-    let (tell, mut asked) = mpsc::unbounded_channel();
-    let list = get(async move || tell.send(()).map_or("", |()| LISTED));
+    let (sender, mut asked) = mpsc::unbounded_channel();
+    let list = get(async move || sender.send(()).map_or("", |()| LISTED));
     tokio::spawn(async move { axum::serve(lives, axum::Router::new().route("/v1/recordings/cam1", list)).await });
-    let tail = vec![HandedOver { hash: 1, time: 0, wall: wall_now() }];
+    let tail = vec![DeliveredFrame { hash: 1, time: 0, wall: wall_now() }];
     let need = Need { filling: 1, tail, repeating: Vec::new(), fresh_decoder: false, waits: true };
-    let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, in_vain: false };
+    let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, found_none_before: false };
     let _reading = Reading::start(&settings, reqwest::Client::new(), wanted, need);
     tokio::time::timeout(settings.given.recording_timeout, asked.recv()).await.expect("it is asked in time");
 }
 
 /// A segment can hold an hour of frames, so the index request must be limited.
 #[tokio::test]
-async fn of_a_segment_the_frames_around_the_place_are_asked_for() {
+async fn index_is_requested_around_the_gap() {
     // Another test may already have installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let wall = Duration::from_secs(1_700_000_000);
@@ -90,9 +93,9 @@ async fn of_a_segment_the_frames_around_the_place_are_asked_for() {
     tokio::spawn(async move { axum::serve(listener, agent).await });
     let config = StreamConfig { agents, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
     let settings = CheckedConfig::try_from(config).expect("valid");
-    let tail = vec![HandedOver { hash: 1, time: 0, wall }];
+    let tail = vec![DeliveredFrame { hash: 1, time: 0, wall }];
     let need = Need { filling: 1, tail, repeating: Vec::new(), fresh_decoder: false, waits: true };
-    let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, in_vain: false };
+    let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, found_none_before: false };
     let mut reading = Reading::start(&settings, reqwest::Client::new(), wanted, need);
     tokio::time::timeout(Duration::from_secs(20), reading.next()).await.expect("it answers");
     let asked = asked.lock().expect("not poisoned").replace("%3A", ":");

@@ -7,14 +7,14 @@
 use std::collections::HashMap;
 
 /// This many matching frames with unique content prove an offset. With fewer, the clocks must also agree.
-const ENOUGH: usize = 3;
+const MIN_UNIQUE_MATCHES: usize = 3;
 
 /// An offset that scores at least this fraction of the best score counts as a tie.
-const AS_GOOD: f64 = 0.8;
+const TIE_RATIO: f64 = 0.8;
 
 /// The properties of a frame that alignment compares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct FrameSignature {
     /// The hash of the frame's video content.
     pub hash: u64,
     /// Presentation time in ticks of the track's clock.
@@ -28,7 +28,7 @@ pub(crate) struct Offset {
     /// The number of frames that match at this offset.
     pub votes: usize,
     /// The number of matching frames whose content occurs only once in each list.
-    pub telling: usize,
+    pub unique: usize,
 }
 
 /// The offset that the clocks predict, and its tolerance, in ticks.
@@ -46,29 +46,44 @@ impl Clocks {
 
 /// Returns the best-supported offset, breaking ties by the clocks. Timestamps of the same frame may differ by up to
 /// `rounding` ticks.
-pub(crate) fn offset(ours: &[Mark], theirs: &[Mark], clocks: Clocks, rounding: i64) -> Option<Offset> {
+pub(crate) fn offset(
+    ours: &[FrameSignature],
+    theirs: &[FrameSignature],
+    clocks: Clocks,
+    rounding: i64,
+) -> Option<Offset> {
     best(ours, theirs, clocks, rounding).min_by_key(|offset| offset.ticks.abs_diff(clocks.expected))
 }
 
 /// Like [`offset`], but succeeds only if exactly one of the best offsets agrees with the clocks.
-pub(crate) fn only_offset(ours: &[Mark], theirs: &[Mark], clocks: Clocks, rounding: i64) -> Option<Offset> {
+pub(crate) fn only_offset(
+    ours: &[FrameSignature],
+    theirs: &[FrameSignature],
+    clocks: Clocks,
+    rounding: i64,
+) -> Option<Offset> {
     let mut allowed = best(ours, theirs, clocks, rounding).filter(|offset| clocks.agree(*offset));
     allowed.next().filter(|_| allowed.next().is_none())
 }
 
 /// Returns the offsets that tie for the best score.
-fn best(ours: &[Mark], theirs: &[Mark], clocks: Clocks, rounding: i64) -> impl Iterator<Item = Offset> {
+fn best(
+    ours: &[FrameSignature],
+    theirs: &[FrameSignature],
+    clocks: Clocks,
+    rounding: i64,
+) -> impl Iterator<Item = Offset> {
     let found: Vec<(Offset, f64)> = candidates(ours, theirs, rounding)
         .into_iter()
-        .filter(|offset| offset.telling >= ENOUGH || clocks.agree(*offset))
+        .filter(|offset| offset.unique >= MIN_UNIQUE_MATCHES || clocks.agree(*offset))
         .map(|offset| (offset, weight(offset, ours, theirs, rounding)))
         .collect();
     let most = found.iter().map(|(_, weight)| *weight).fold(f64::MIN, f64::max);
-    found.into_iter().filter(move |(_, weight)| *weight >= most * AS_GOOD).map(|(offset, _)| offset)
+    found.into_iter().filter(move |(_, weight)| *weight >= most * TIE_RATIO).map(|(offset, _)| offset)
 }
 
 /// Returns every offset at which at least one frame matches.
-fn candidates(ours: &[Mark], theirs: &[Mark], rounding: i64) -> Vec<Offset> {
+fn candidates(ours: &[FrameSignature], theirs: &[FrameSignature], rounding: i64) -> Vec<Offset> {
     let mut times: HashMap<u64, Vec<i64>> = HashMap::new();
     ours.iter().for_each(|mark| times.entry(mark.hash).or_default().push(mark.time));
     let mut often: HashMap<u64, usize> = HashMap::new();
@@ -79,16 +94,16 @@ fn candidates(ours: &[Mark], theirs: &[Mark], rounding: i64) -> Vec<Offset> {
     let mut apart: Vec<(i64, bool)> = Vec::new();
     for mark in theirs {
         let Some(times) = times.get(&mark.hash) else { continue };
-        let telling = times.len() == 1 && often.get(&mark.hash) == Some(&1);
-        apart.extend(times.iter().map(|time| (time - mark.time, telling)));
+        let unique = times.len() == 1 && often.get(&mark.hash) == Some(&1);
+        apart.extend(times.iter().map(|time| (time - mark.time, unique)));
     }
     apart.sort_unstable();
     let mut found = Vec::new();
     let mut rest = &apart[..];
     while let Some((first, _)) = rest.first() {
         let (group, after) = rest.split_at(rest.partition_point(|(ticks, _)| ticks - first <= rounding));
-        let telling = group.iter().filter(|(_, telling)| *telling).count();
-        found.push(Offset { ticks: group[group.len() / 2].0, votes: group.len(), telling });
+        let unique = group.iter().filter(|(_, unique)| *unique).count();
+        found.push(Offset { ticks: group[group.len() / 2].0, votes: group.len(), unique });
         rest = after;
     }
     found
@@ -96,7 +111,7 @@ fn candidates(ours: &[Mark], theirs: &[Mark], rounding: i64) -> Vec<Offset> {
 
 /// Scores an offset as the fraction of the first list's frames that match, within the time range where the lists
 /// overlap.
-fn weight(offset: Offset, ours: &[Mark], theirs: &[Mark], rounding: i64) -> f64 {
+fn weight(offset: Offset, ours: &[FrameSignature], theirs: &[FrameSignature], rounding: i64) -> f64 {
     let shown = |by: fn(i64, i64) -> i64| theirs.iter().map(|mark| mark.time + offset.ticks).reduce(by);
     let (Some(first), Some(last)) = (shown(i64::min), shown(i64::max)) else { return 0.0 };
     let within = ours.iter().filter(|mark| (first - rounding..=last + rounding).contains(&mark.time)).count();

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::alignment::Mark;
+use super::alignment::FrameSignature;
 use crate::frame::Discontinuity;
 
 /// The properties of a delivered frame that are needed to find it in a recording.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct HandedOver {
+pub(crate) struct DeliveredFrame {
     pub hash: u64,
     pub time: i64,
     /// The capture time since the Unix epoch. If no plausible time was reported, this is the time at which the frame
@@ -15,9 +15,9 @@ pub(crate) struct HandedOver {
     pub wall: Duration,
 }
 
-impl HandedOver {
-    pub(crate) const fn mark(&self) -> Mark {
-        Mark { hash: self.hash, time: self.time }
+impl DeliveredFrame {
+    pub(crate) const fn mark(&self) -> FrameSignature {
+        FrameSignature { hash: self.hash, time: self.time }
     }
 }
 
@@ -64,12 +64,12 @@ impl<T> Recorded<T> {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Out<T> {
     Live {
-        known: HandedOver,
+        known: DeliveredFrame,
         frame: T,
     },
     /// A frame from a recording. `wall` uses the recording node's clock.
     Recorded {
-        known: HandedOver,
+        known: DeliveredFrame,
         wall: Duration,
         decode_only: bool,
         frame: T,
@@ -83,7 +83,7 @@ pub(crate) struct Need {
     /// The number of the gap that this request is for.
     pub filling: u64,
     /// The most recently delivered frames, oldest first. Never empty.
-    pub tail: Vec<HandedOver>,
+    pub tail: Vec<DeliveredFrame>,
     /// The content hashes that occurred more than once and so cannot identify a position.
     pub repeating: Vec<u64>,
     /// True if reading must start at a keyframe to initialize the decoder.

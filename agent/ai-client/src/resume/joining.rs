@@ -6,28 +6,29 @@ use std::time::Duration;
 
 use mtxfleet_stitch::unevenness;
 
-use super::alignment::{Clocks, Mark, Offset, offset, only_offset};
+use super::alignment::{Clocks, FrameSignature, Offset, offset, only_offset};
 use super::take::ticks;
 use super::{
-    COMPARED, Filling, HandedOver, Live, Located, Out, PICTURES, Splice, TAIL, Undecided, Waiting, steps, zero,
+    COMPARED, DeliveredFrame, Filling, HASH_HISTORY, Live, Located, Out, Splice, TAIL, Undecided, Waiting, steps,
+    timestamp_offset,
 };
 use crate::frame::{Discontinuity, DiscontinuityKind};
 
 /// The number of matching unique frames that aligns live frames with a different timeline, if the clocks agree.
-const TELLING: usize = 3;
+const MIN_UNIQUE_MATCHES: usize = 3;
 
 /// The number of matching unique frames that aligns live frames even if the clocks disagree.
-const MANY: usize = 8;
+const MIN_MATCHES_WITHOUT_CLOCKS: usize = 8;
 
 /// A recorded frame that may match a live frame is held until this many more have arrived. A static scene would
 /// otherwise block it forever.
 const LOOK_AHEAD: usize = 16;
 
 /// Up to one in this many frames may have a bogus timestamp.
-const ODD_ONE_OF: usize = 4;
+const OUTLIER_RATIO: usize = 4;
 
 /// The tolerated clock difference. The camera's arrival jitter is added to it.
-const CLOCKS_APART: Duration = Duration::from_secs(1);
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 impl<T> Splice<T> {
     /// Returns to live frames if the held frames continue from the last delivered frame. Otherwise delivers the
@@ -43,9 +44,9 @@ impl<T> Splice<T> {
             Some(delta) => self.meet(delta),
             None if waits && filling.abandoned => match self.repeats() {
                 Some(delta) => self.meet(delta),
-                None => self.go_on_without(),
+                None => self.skip_gap(),
             },
-            None => self.pass_on(),
+            None => self.deliver_unmatched(),
         }
     }
 
@@ -62,11 +63,12 @@ impl<T> Splice<T> {
     fn live_offset(&self) -> Option<i64> {
         self.waiting().next()?;
         let ahead = self.filling.iter().flat_map(|filling| &filling.ahead).map(|ahead| &ahead.known);
-        let ours: Vec<Mark> = self.tail.iter().chain(ahead).map(|known| known.mark()).collect();
+        let ours: Vec<FrameSignature> = self.tail.iter().chain(ahead).map(|known| known.mark()).collect();
         let mut times: HashMap<u64, Vec<i64>> = HashMap::new();
         ours.iter().for_each(|mark| times.entry(mark.hash).or_default().push(mark.time));
         let common = self.waiting().filter(|live| times.contains_key(&live.hash)).take(COMPARED);
-        let theirs: Vec<Mark> = common.map(|live| Mark { hash: live.hash, time: live.time + self.shift }).collect();
+        let theirs: Vec<FrameSignature> =
+            common.map(|live| FrameSignature { hash: live.hash, time: live.time + self.shift }).collect();
         // If both sides use the camera's clock (modulo 2^32), one frame with equal content and timestamp is proof. Any
         // remaining difference is rounding in the recording.
         let pairs = theirs.iter().flat_map(|mark| times[&mark.hash].iter().map(move |time| time - mark.time));
@@ -82,16 +84,16 @@ impl<T> Splice<T> {
         if !other_line {
             return None;
         }
-        let handed_over = zero(self.tail.iter().map(|known| (known.time, known.wall)), self.clock_rate);
-        let uneven = unevenness(self.came.iter().copied(), self.clock_rate as u32);
+        let handed_over = timestamp_offset(self.tail.iter().map(|known| (known.time, known.wall)), self.clock_rate);
+        let uneven = unevenness(self.arrivals.iter().copied(), self.clock_rate as u32);
         let by = |wall: fn(&Live<T>) -> Duration| {
             let live = self.waiting().take(TAIL).map(|live| (live.time + self.shift, wall(live)));
-            let expected = handed_over - zero(live, self.clock_rate);
-            Clocks { expected, within: ticks(CLOCKS_APART + uneven, self.clock_rate) }
+            let expected = handed_over - timestamp_offset(live, self.clock_rate);
+            Clocks { expected, within: ticks(CLOCK_TOLERANCE + uneven, self.clock_rate) }
         };
         let agreed = |clocks| {
             only_offset(&ours, &theirs, clocks, self.rounding)
-                .filter(|found| found.telling >= self.at_most_all(TELLING))
+                .filter(|found| found.unique >= self.required_matches(MIN_UNIQUE_MATCHES))
         };
         let reported = by(|live| live.wall);
         let found = agreed(reported).or_else(|| filling.by_clock.then(|| agreed(by(|live| live.read)))?);
@@ -100,7 +102,7 @@ impl<T> Splice<T> {
 
     /// Caps `many` at the number of held frames before the next gap, if there is such a gap. Only one or two frames may
     /// lie between two losses.
-    fn at_most_all(&self, many: usize) -> usize {
+    fn required_matches(&self, many: usize) -> usize {
         let count = self.waiting().count();
         if count < self.held.len() { many.min(count) } else { many }
     }
@@ -112,8 +114,8 @@ impl<T> Splice<T> {
         let at = self.waiting().position(|live| live.hash == last.hash)?;
         let times = |hashes: &mut dyn Iterator<Item = u64>| hashes.filter(|hash| *hash == last.hash).count();
         let came_once =
-            times(&mut self.pictures.iter().copied()) == 1 && times(&mut self.waiting().map(|live| live.hash)) == 1;
-        let all_came = self.waiting().take(at).all(|live| self.pictures.contains(&live.hash));
+            times(&mut self.hashes.iter().copied()) == 1 && times(&mut self.waiting().map(|live| live.hash)) == 1;
+        let all_came = self.waiting().take(at).all(|live| self.hashes.contains(&live.hash));
         let time = self.waiting().nth(at)?.time + self.shift;
         (came_once && all_came).then(|| last.time - time)
     }
@@ -123,24 +125,25 @@ impl<T> Splice<T> {
     /// The history must reach back further than the clock difference, because a looping scene would have repeated at
     /// that distance. Once the recording has been read to its end, a full history is enough. If the recording is being
     /// read as it is written, a short history is enough.
-    fn against_clocks(&self, ours: &[Mark], theirs: &[Mark], clocks: Clocks) -> Option<Offset> {
-        let many = self.at_most_all(MANY);
+    fn against_clocks(&self, ours: &[FrameSignature], theirs: &[FrameSignature], clocks: Clocks) -> Option<Offset> {
+        let many = self.required_matches(MIN_MATCHES_WITHOUT_CLOCKS);
         if theirs.len() < many {
             return None;
         }
         let mut often: HashMap<u64, usize> = HashMap::new();
         let ahead = self.filling.iter().flat_map(|filling| &filling.ahead).map(|ahead| ahead.known.hash);
-        self.pictures.iter().copied().chain(ahead).for_each(|hash| *often.entry(hash).or_default() += 1);
-        let once: Vec<Mark> = theirs.iter().filter(|mark| often.get(&mark.hash) == Some(&1)).copied().collect();
-        let found = offset(ours, &once, clocks, self.rounding).filter(|found| found.telling >= many)?;
+        self.hashes.iter().copied().chain(ahead).for_each(|hash| *often.entry(hash).or_default() += 1);
+        let once: Vec<FrameSignature> =
+            theirs.iter().filter(|mark| often.get(&mark.hash) == Some(&1)).copied().collect();
+        let found = offset(ours, &once, clocks, self.rounding).filter(|found| found.unique >= many)?;
         let apart = found.ticks.abs_diff(clocks.expected) / steps::usual(&self.tail).max(1) as u64;
         let most = match self.filling.as_ref()? {
-            Filling { is_of_now: true, .. } => (TAIL + LOOK_AHEAD) as u64,
-            Filling { at_end: Some(_), .. } => PICTURES as u64,
+            Filling { is_current: true, .. } => (TAIL + LOOK_AHEAD) as u64,
+            Filling { at_end: Some(_), .. } => HASH_HISTORY as u64,
             _ => u64::MAX,
         };
         let needed = apart.saturating_add((TAIL + LOOK_AHEAD) as u64).min(most);
-        (self.pictures.len() as u64 >= needed).then_some(found)
+        (self.hashes.len() as u64 >= needed).then_some(found)
     }
 
     /// Applies the offset `delta` to the held frames, and resumes live delivery once the recording and the live frames
@@ -191,10 +194,10 @@ impl<T> Splice<T> {
         };
         if let (true, Some(before)) = (missing, next) {
             let lost_packets = filling.gap.and_then(|gap| gap.lost_packets).filter(|_| untouched);
-            self.tell_gap(before, lost_packets, DiscontinuityKind::Lost);
+            self.report_gap(before, lost_packets, DiscontinuityKind::Lost);
         }
         let lost_packets = (!(missing && lost)).then_some(counted);
-        self.made_up_for(filling.gap.map(|gap| Discontinuity { lost_packets, ..gap }), filling.skipped);
+        self.count_repaired(filling.gap.map(|gap| Discontinuity { lost_packets, ..gap }), filling.skipped);
         self.held.drain(..given);
         self.given_before += given as u64;
         self.shift = shift;
@@ -203,14 +206,14 @@ impl<T> Splice<T> {
     }
 
     /// Counts losses that the stitch reported as repaired by a recording, including losses among skipped frames.
-    pub(super) fn made_up_for(&mut self, gap: Option<Discontinuity>, mut all: Undecided) {
+    pub(super) fn count_repaired(&mut self, gap: Option<Discontinuity>, mut all: Undecided) {
         gap.into_iter().for_each(|gap| all.add(gap));
         self.repaired_packets += all.packets;
         self.repaired_switches += all.switches;
     }
 
     /// Delivers the recorded frames that cannot match any held live frame.
-    fn pass_on(&mut self) {
+    fn deliver_unmatched(&mut self) {
         while let Some(filling) = &self.filling
             && let Some(next) = filling.ahead.front()
             && (filling.ahead.len() > LOOK_AHEAD || !self.held.iter().any(|held| held.holds(next.known.hash)))
@@ -231,7 +234,7 @@ impl<T> Splice<T> {
     ///
     /// Such frames arrived between two outages while nothing was recorded, so no recorded frame will match them. Only
     /// timestamps can show that they come first.
-    fn give_live_before(&mut self, next: HandedOver) -> bool {
+    fn give_live_before(&mut self, next: DeliveredFrame) -> bool {
         let Some(filling) = &self.filling else { return false };
         let (gap, frames) = (filling.gap, filling.frames);
         let mut times: Vec<i64> = self.waiting().map(|live| live.time + self.shift).collect();
@@ -242,7 +245,7 @@ impl<T> Splice<T> {
             // The read time is an upper bound on the capture time.
             let live = self.waiting().map(|live| (live.time + self.shift, live.read));
             let recorded = std::iter::once((next.time, next.wall));
-            (i64::MIN, zero(recorded, self.clock_rate) - zero(live, self.clock_rate))
+            (i64::MIN, timestamp_offset(recorded, self.clock_rate) - timestamp_offset(live, self.clock_rate))
         } else if filling.restarted {
             let apart = times[times.len() / 2] - next.time;
             (self.tail.back().map_or(i64::MAX, |last| last.time), i64::from(apart as i32) - apart)
@@ -252,14 +255,14 @@ impl<T> Splice<T> {
         // Some cameras occasionally timestamp a frame hours off.
         let odd = times.iter().filter(|time| !(after..next.time).contains(&(*time + wraps))).count();
         let is_unproven = gap.is_some_and(|gap| gap.kind == DiscontinuityKind::UnprovenSwitch);
-        if is_unproven || odd > times.len() / ODD_ONE_OF || self.waiting().any(|live| live.hash == next.hash) {
+        if is_unproven || odd > times.len() / OUTLIER_RATIO || self.waiting().any(|live| live.hash == next.hash) {
             return false;
         }
         self.shift += wraps;
         let lost_packets = gap.and_then(|gap| gap.lost_packets).filter(|_| frames == 0);
-        self.tell_gap(before + wraps, lost_packets, DiscontinuityKind::Lost);
+        self.report_gap(before + wraps, lost_packets, DiscontinuityKind::Lost);
         if lost_packets.is_none() {
-            self.made_up_for(gap, Undecided::default());
+            self.count_repaired(gap, Undecided::default());
         }
         let gap = self.give_held();
         self.filling.iter_mut().for_each(|filling| filling.gap = gap);
@@ -269,20 +272,20 @@ impl<T> Splice<T> {
     fn give_recorded(&mut self, located: Located<T>) {
         let Located { known, missing, wall, frame } = located;
         if missing {
-            self.tell_gap(known.time, None, DiscontinuityKind::Lost);
+            self.report_gap(known.time, None, DiscontinuityKind::Lost);
         }
         self.replayed += 1;
         self.remember(known);
         self.out.push_back(Out::Recorded { known, wall, decode_only: false, frame });
     }
 
-    fn tell_gap(&mut self, before: i64, lost_packets: Option<u64>, kind: DiscontinuityKind) {
+    fn report_gap(&mut self, before: i64, lost_packets: Option<u64>, kind: DiscontinuityKind) {
         let after = self.tail.back().map(|last| last.time);
         self.out.push_back(Out::Gap(Discontinuity { track: self.track, after, before, lost_packets, kind }));
     }
 
     /// Reports the gap and resumes live frames, because no recording can fill it.
-    fn go_on_without(&mut self) {
+    fn skip_gap(&mut self) {
         let (Some(filling), Some(first)) = (&self.filling, self.waiting().next()) else { return };
         let (gap, frames, restarted) = (filling.gap, filling.frames, filling.restarted);
         if restarted {
@@ -290,7 +293,7 @@ impl<T> Splice<T> {
         }
         let before = self.waiting().next().map_or(0, |first| first.time + self.shift);
         let lost_packets = gap.and_then(|gap| gap.lost_packets).filter(|_| frames == 0 && !restarted);
-        self.tell_gap(before, lost_packets, gap.map_or(DiscontinuityKind::Lost, |gap| gap.kind));
+        self.report_gap(before, lost_packets, gap.map_or(DiscontinuityKind::Lost, |gap| gap.kind));
         self.release();
     }
 

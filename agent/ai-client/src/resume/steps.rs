@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::HandedOver;
+use super::DeliveredFrame;
 
 /// The intervals, in ticks, between the most recent recorded frames in decode order.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl Steps {
 
     /// Returns whether frames are missing before the newest frame. A lost frame doubles the interval, whereas MediaMTX
     /// produces up to 1.65 intervals at the start of a recording with B-frames.
-    pub(super) fn show_hole(&self, tail: &VecDeque<HandedOver>) -> bool {
+    pub(super) fn show_hole(&self, tail: &VecDeque<DeliveredFrame>) -> bool {
         let [before, step, after] = [self.before, self.step, self.after].map(|step| step as f64);
         // Use the 80th percentile, to allow for cameras with uneven frame intervals.
         let distances = distances(tail);
@@ -38,19 +38,19 @@ impl Steps {
 }
 
 /// Returns whether a frame with timestamp `time` could directly follow the last delivered frame.
-pub(super) fn adjoins(tail: &VecDeque<HandedOver>, time: i64) -> bool {
+pub(super) fn adjoins(tail: &VecDeque<DeliveredFrame>, time: i64) -> bool {
     let last = tail.back().map_or(time, |last| last.time);
     (1..=usual(tail) * 7 / 4).contains(&(time - last))
 }
 
 /// Returns the 80th percentile of the frame interval in ticks, or 0 before the second frame.
-pub(super) fn usual(tail: &VecDeque<HandedOver>) -> i64 {
+pub(super) fn usual(tail: &VecDeque<DeliveredFrame>) -> i64 {
     let distances = distances(tail);
     distances.get(distances.len() * 4 / 5).copied().unwrap_or(0)
 }
 
 /// Returns the intervals between frames in display order, in ticks, sorted ascending.
-fn distances(tail: &VecDeque<HandedOver>) -> Vec<i64> {
+fn distances(tail: &VecDeque<DeliveredFrame>) -> Vec<i64> {
     let mut times: Vec<i64> = tail.iter().map(|known| known.time).collect();
     times.sort_unstable();
     let mut distances: Vec<i64> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();

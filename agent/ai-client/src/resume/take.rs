@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::steps::Steps;
-use super::{Entry, HandedOver, Located, Out, Recorded, Splice, shifted};
+use super::{DeliveredFrame, Entry, Located, Out, Recorded, Splice, shifted};
 
 #[derive(Debug)]
 pub(super) struct Take {
@@ -21,7 +21,7 @@ impl<T> Splice<T> {
             let wanted = filling.number == entry.filling;
             filling.by_clock |= wanted && entry.by_clock;
             filling.promised |= wanted;
-            (filling.at_end, filling.is_of_now) = (None, false);
+            (filling.at_end, filling.is_current) = (None, false);
             filling.take = wanted.then(|| Take { entry, steps: Steps::default(), decodable: false });
         }
     }
@@ -34,9 +34,10 @@ impl<T> Splice<T> {
             take.steps.push(unit.decoded, unit.lasts);
         }
         let (wall, time) = (shifted(unit.wall, -take.entry.clock_ahead), unit.ticks + take.entry.offset);
-        let known = HandedOver { hash: unit.hash, time, wall };
-        let same =
-            |other: &HandedOver| other.hash == known.hash && other.time.abs_diff(known.time) <= self.rounding as u64;
+        let known = DeliveredFrame { hash: unit.hash, time, wall };
+        let same = |other: &DeliveredFrame| {
+            other.hash == known.hash && other.time.abs_diff(known.time) <= self.rounding as u64
+        };
         if unit.lead || self.tail.iter().chain(filling.ahead.iter().map(|ahead| &ahead.known)).any(same) {
             take.decodable |= unit.keyframe;
             if filling.fresh_decoder && take.decodable {
@@ -45,9 +46,9 @@ impl<T> Splice<T> {
             return;
         }
         let missing = std::mem::take(&mut take.entry.after_hole) || take.steps.show_hole(&self.tail);
-        (filling.fresh_decoder, filling.is_of_now) = (false, false);
+        (filling.fresh_decoder, filling.is_current) = (false, false);
         filling.ahead.push_back(Located { known, missing, wall: unit.wall, frame: unit.frame });
-        self.go_on();
+        self.advance();
     }
 }
 

@@ -17,8 +17,8 @@ fn wall(n: u64) -> Duration {
     Duration::from_millis(1_000_000 + 40 * n)
 }
 
-fn known(n: u64) -> HandedOver {
-    HandedOver { hash: hash(n), time: 3600 * n as i64, wall: wall(n) }
+fn known(n: u64) -> DeliveredFrame {
+    DeliveredFrame { hash: hash(n), time: 3600 * n as i64, wall: wall(n) }
 }
 
 fn live(n: u64, offset: i64) -> Live<u64> {
@@ -58,8 +58,8 @@ fn drained(splice: &mut Line) -> Vec<Option<u64>> {
     let mut found = Vec::new();
     while let Some(out) = splice.poll() {
         match out {
-            Out::Live { known: HandedOver { time, .. }, frame }
-            | Out::Recorded { known: HandedOver { time, .. }, frame, decode_only: false, .. } => {
+            Out::Live { known: DeliveredFrame { time, .. }, frame }
+            | Out::Recorded { known: DeliveredFrame { time, .. }, frame, decode_only: false, .. } => {
                 assert!((time - 3600 * frame as i64).abs() <= 4, "frame {frame} has time {time}");
                 found.push(Some(frame));
             }
@@ -83,7 +83,7 @@ fn after(n: u64) -> Line {
 }
 
 #[test]
-fn a_gap_is_filled_to_the_frame_and_live_goes_on() {
+fn gap_is_filled_exactly_and_live_resumes() {
     let mut splice = after(100);
     splice.gap(gap(99, 160, DiscontinuityKind::Lost));
     (160..170).for_each(|n| splice.live(live(n, 0)));
@@ -104,7 +104,7 @@ fn a_gap_is_filled_to_the_frame_and_live_goes_on() {
 }
 
 #[test]
-fn live_frames_that_the_recording_lacks_come_all_the_same() {
+fn live_frames_missing_from_the_recording_are_delivered() {
     // The recording stops at frame 120 and restarts at frame 165.
     let mut splice = after(100);
     splice.gap(gap(99, 160, DiscontinuityKind::Lost));
@@ -115,7 +115,7 @@ fn live_frames_that_the_recording_lacks_come_all_the_same() {
 }
 
 #[test]
-fn a_clock_that_is_apart_counts_for_nothing_but_what_is_shown() {
+fn clock_offset_affects_only_capture_times() {
     let mut splice = after(100);
     splice.gap(gap(99, 140, DiscontinuityKind::Lost));
     splice.live(live(140, 0));
@@ -129,7 +129,7 @@ fn a_clock_that_is_apart_counts_for_nothing_but_what_is_shown() {
 }
 
 #[test]
-fn while_no_leg_delivers_the_recording_is_followed_and_live_joins_wherever_it_is() {
+fn recording_is_followed_until_a_leg_returns() {
     for (until, from) in [(130, 130), (130, 131), (131, 130), (140, 125), (105, 130)] {
         let mut splice = after(100);
         splice.lost_legs();
@@ -143,7 +143,7 @@ fn while_no_leg_delivers_the_recording_is_followed_and_live_joins_wherever_it_is
 }
 
 #[test]
-fn legs_that_come_back_without_a_gap_need_no_recording() {
+fn reconnect_without_a_gap_needs_no_recording() {
     let mut splice = after(100);
     splice.lost_legs();
     assert!(splice.wants_recording());
@@ -153,7 +153,7 @@ fn legs_that_come_back_without_a_gap_need_no_recording() {
 }
 
 #[test]
-fn a_switch_without_proof_is_proven_by_the_recording_and_times_go_on_one_line() {
+fn recording_proves_an_unproven_switch() {
     let mut splice = after(100);
     splice.gap(gap(99, 150, DiscontinuityKind::UnprovenSwitch));
     // The camera was pulled again, so its timestamps are unrelated to the earlier ones.
@@ -165,7 +165,7 @@ fn a_switch_without_proof_is_proven_by_the_recording_and_times_go_on_one_line() 
 }
 
 #[test]
-fn a_picture_that_repeats_leaves_those_beside_it_to_prove_where_a_camera_pulled_anew_goes_on() {
+fn one_repeated_frame_does_not_prevent_alignment() {
     let content = |n: u64| hash(if n == 91 { 90 } else { n });
     let mut splice = Line::new(0, 90_000);
     (0..100).for_each(|n| splice.live(Live { hash: content(n), ..live(n, 0) }));
@@ -178,7 +178,7 @@ fn a_picture_that_repeats_leaves_those_beside_it_to_prove_where_a_camera_pulled_
 }
 
 #[test]
-fn a_clock_that_is_seconds_or_hours_off_keeps_nobody_from_live_while_pictures_differ() {
+fn wrong_clock_does_not_block_live_with_unique_content() {
     // The hash history must either reach back further than the clock difference or be full.
     for (last, apart) in [(250, 3), (1_100, 3 * 3_600)] {
         let mut splice = after(last);
@@ -193,7 +193,7 @@ fn a_clock_that_is_seconds_or_hours_off_keeps_nobody_from_live_while_pictures_di
 }
 
 #[test]
-fn a_worker_that_starts_again_is_live_once_the_recording_grows_at_its_end_however_far_the_clocks_are_apart() {
+fn growing_recording_joins_live_despite_wrong_clocks() {
     let mut splice = Line::new(0, 90_000);
     splice.resume((36..100).map(known));
     let late = |n| Live { wall: wall(n) + Duration::from_secs(5), ..live(n, 123_456) };
@@ -209,11 +209,11 @@ fn a_worker_that_starts_again_is_live_once_the_recording_grows_at_its_end_howeve
 }
 
 #[test]
-fn where_pictures_repeat_clocks_are_trusted_as_far_as_frames_come_evenly() {
+fn clock_tolerance_grows_with_arrival_jitter() {
     // Frames arrive in five-second bursts or one by one. After the switch, the clocks differ by 3 s.
-    for (at_once, expected) in [(125, 320), (1, 300)] {
+    for (burst, expected) in [(125, 320), (1, 300)] {
         let content = |n: u64| hash(n % 150);
-        let received = |n: u64| wall((n / at_once + 1) * at_once);
+        let received = |n: u64| wall((n / burst + 1) * burst);
         let shot = |n: u64, offset| Live { hash: content(n), received: received(n), ..live(n, offset) };
         let mut splice = Line::new(0, 90_000);
         (0..250).for_each(|n| splice.live(shot(n, 0)));
@@ -222,12 +222,12 @@ fn where_pictures_repeat_clocks_are_trusted_as_far_as_frames_come_evenly() {
         (300..320).for_each(|n| splice.live(late(n)));
         enter(&mut splice, false);
         (240..310).for_each(|n| splice.recorded(Recorded { hash: content(n), ..recorded(n) }));
-        assert_eq!(drained(&mut splice), frames(0..expected), "bursts of {at_once}");
+        assert_eq!(drained(&mut splice), frames(0..expected), "bursts of {burst}");
     }
 }
 
 #[test]
-fn live_frames_that_were_skipped_come_from_the_recording_and_live_goes_on_at_its_end() {
+fn skipped_live_frames_come_from_the_recording() {
     let mut splice = after(100);
     splice.gap(gap(99, 160, DiscontinuityKind::Lost));
     (160..170).for_each(|n| splice.live(live(n, 0)));
@@ -248,7 +248,7 @@ fn live_frames_that_were_skipped_come_from_the_recording_and_live_goes_on_at_its
 }
 
 #[test]
-fn a_worker_that_starts_again_gets_the_frames_after_its_checkpoint_behind_those_a_decoder_needs() {
+fn restart_delivers_decode_only_frames_then_new_ones() {
     let mut splice = Line::new(0, 90_000);
     splice.resume((90..=99).map(known));
     assert!(splice.need().is_some_and(|need| need.fresh_decoder));
@@ -268,7 +268,7 @@ fn a_worker_that_starts_again_gets_the_frames_after_its_checkpoint_behind_those_
 }
 
 #[test]
-fn what_no_recording_holds_is_told_with_its_extent() {
+fn unfilled_gap_is_reported_with_its_extent() {
     let mut splice = after(100);
     splice.gap(gap(99, 160, DiscontinuityKind::Lost));
     (160..170).for_each(|n| splice.live(live(n, 0)));
@@ -279,25 +279,25 @@ fn what_no_recording_holds_is_told_with_its_extent() {
 }
 
 #[test]
-fn a_recording_with_a_hole_gives_what_it_has_on_both_sides_of_it() {
+fn recording_with_a_gap_delivers_both_sides() {
     let mut splice = after(100);
     splice.gap(gap(99, 200, DiscontinuityKind::Lost));
     (200..210).for_each(|n| splice.live(live(n, 0)));
     take(&mut splice, 80..120, false);
     take(&mut splice, 150..208, true);
-    let (mut told, mut got) = (Vec::new(), Vec::new());
+    let (mut reported, mut got) = (Vec::new(), Vec::new());
     while let Some(out) = splice.poll() {
         match out {
-            Out::Gap(gap) => told.push((gap.after.map(|after| (after + 5) / 3600), (gap.before + 5) / 3600)),
+            Out::Gap(gap) => reported.push((gap.after.map(|after| (after + 5) / 3600), (gap.before + 5) / 3600)),
             Out::Live { frame, .. } | Out::Recorded { frame, .. } => got.push(frame),
         }
     }
-    assert_eq!(told, [(Some(119), 150)]);
+    assert_eq!(reported, [(Some(119), 150)]);
     assert_eq!(got, (100..120).chain(150..210).collect::<Vec<_>>());
 }
 
 #[test]
-fn what_is_read_for_another_gap_than_the_one_there_is_now_is_passed_over() {
+fn frames_read_for_an_earlier_gap_are_ignored() {
     let mut splice = after(100);
     splice.gap(gap(99, 120, DiscontinuityKind::Lost));
     let old = splice.need().expect("it is read").filling;
@@ -314,7 +314,7 @@ fn what_is_read_for_another_gap_than_the_one_there_is_now_is_passed_over() {
 }
 
 #[test]
-fn in_a_still_scene_times_of_the_camera_tell_the_place() {
+fn camera_timestamps_align_a_still_scene() {
     // All frames except keyframes repeat in a cycle of five.
     let content = |n: u64| if n.is_multiple_of(25) { hash(n) } else { hash(1000 + n % 5) };
     let mut splice = Line::new(0, 90_000);
@@ -328,7 +328,7 @@ fn in_a_still_scene_times_of_the_camera_tell_the_place() {
 }
 
 #[test]
-fn a_still_scene_of_a_camera_pulled_anew_proves_nothing_and_is_joined_with_a_mark() {
+fn still_scene_with_new_timestamps_is_joined_with_a_gap() {
     let mut splice = Line::new(0, 90_000);
     let content = |n: u64| hash(n % 10);
     (0..90).for_each(|n| splice.live(Live { hash: content(n), ..live(n, 0) }));
@@ -345,7 +345,7 @@ fn a_still_scene_of_a_camera_pulled_anew_proves_nothing_and_is_joined_with_a_mar
 }
 
 #[test]
-fn a_worker_that_starts_again_is_told_what_no_recording_gave_it() {
+fn restart_reports_frames_that_no_recording_has() {
     // The camera's timestamps either continue with a different unwrapping, or are unrelated.
     for (offset, exact) in [(5 << 32, true), (77 << 20, false)] {
         let mut splice = Line::new(0, 90_000);
@@ -365,7 +365,7 @@ fn a_worker_that_starts_again_is_told_what_no_recording_gave_it() {
 }
 
 #[test]
-fn a_loss_that_the_recording_shares_is_told_and_not_taken_for_repaired() {
+fn loss_shared_by_the_recording_is_reported() {
     // One or four frames are lost. The stitch counts the loss only if a leg was open.
     for (before, counted) in [(101, true), (104, true), (101, false), (104, false)] {
         let mut splice = after(100);
@@ -380,17 +380,17 @@ fn a_loss_that_the_recording_shares_is_told_and_not_taken_for_repaired() {
             splice.gap(gap(99, 112, DiscontinuityKind::Lost));
             (112..120).for_each(|n| splice.live(live(n, 0)));
         }
-        let told = splice.out.iter().find_map(|out| if let Out::Gap(gap) = out { Some(*gap) } else { None });
-        let told = told.expect("the gap is reported");
-        assert_eq!(told.lost_packets, counted.then_some(7));
-        assert_eq!(told.after, Some(3600 * 99));
+        let reported = splice.out.iter().find_map(|out| if let Out::Gap(gap) = out { Some(*gap) } else { None });
+        let reported = reported.expect("the gap is reported");
+        assert_eq!(reported.lost_packets, counted.then_some(7));
+        assert_eq!(reported.after, Some(3600 * 99));
         assert_eq!(drained(&mut splice), [vec![None], frames(before..120)].concat(), "{before} {counted}");
         assert_eq!(splice.repaired_packets, if counted { 0 } else { 7 });
     }
 }
 
 #[test]
-fn a_worker_that_starts_again_is_told_what_is_missing_inside_of_a_recording() {
+fn restart_reports_gaps_inside_a_recording() {
     let mut splice = Line::new(0, 90_000);
     splice.resume((84..=99).map(known));
     take(&mut splice, (90..130).chain(134..150).chain(151..160), false);
@@ -399,7 +399,7 @@ fn a_worker_that_starts_again_is_told_what_is_missing_inside_of_a_recording() {
 }
 
 #[test]
-fn a_camera_whose_frames_come_unevenly_or_more_slowly_now_has_lost_none() {
+fn uneven_or_lower_frame_rate_is_not_a_gap() {
     let slower: Vec<u64> = (80..110).chain((110..160).step_by(5)).chain(160..180).collect();
     take_is_whole(after(100), &slower);
     // This camera always sends two of every three frames.
@@ -418,7 +418,7 @@ fn take_is_whole(mut splice: Line, recorded: &[u64]) {
 }
 
 #[test]
-fn live_frames_that_have_another_gap_before_they_are_level_with_the_recording_are_joined_behind_it() {
+fn second_gap_while_live_is_behind_the_recording_is_filled() {
     // The recording has reached frame 130. Live frames have reached 110 and resume at 115 or 140.
     for from in [115, 140] {
         let mut splice = after(100);
@@ -439,7 +439,7 @@ fn live_frames_that_have_another_gap_before_they_are_level_with_the_recording_ar
 }
 
 #[test]
-fn a_leg_that_is_lost_before_the_recording_has_come_to_its_frames_leaves_that_to_go_on_behind_them() {
+fn replay_continues_after_the_frames_of_a_lost_leg() {
     let mut splice = after(100);
     splice.lost_legs();
     splice.gap(gap(99, 125, DiscontinuityKind::Lost));
@@ -455,7 +455,7 @@ fn a_leg_that_is_lost_before_the_recording_has_come_to_its_frames_leaves_that_to
 }
 
 #[test]
-fn legs_that_are_lost_while_live_is_behind_the_recording_leave_that_to_go_on() {
+fn replay_resumes_if_legs_are_lost_while_catching_up() {
     // The recording has reached frame 130. Live frames have reached 110 and resume there or at 150.
     for from in [110, 150] {
         let mut splice = after(100);
@@ -478,7 +478,7 @@ fn legs_that_are_lost_while_live_is_behind_the_recording_leave_that_to_go_on() {
 }
 
 #[test]
-fn what_came_live_before_a_second_loss_is_placed_by_the_camera_s_clock_however_often_that_has_wrapped() {
+fn live_frames_before_a_second_loss_are_placed_across_wraps() {
     // A worker restarts at frame 110. The recording lacks frames 130 to 159, of which 140 to 149 arrived live.
     let mut splice = Line::new(0, 90_000);
     splice.resume((90..110).map(known));
@@ -492,7 +492,7 @@ fn what_came_live_before_a_second_loss_is_placed_by_the_camera_s_clock_however_o
 }
 
 #[test]
-fn live_frames_that_are_reported_seconds_too_early_follow_a_recording_placed_by_the_clock_in_order_and_at_once() {
+fn early_capture_times_do_not_delay_or_reorder_live_frames() {
     // A slow clock was corrected in the recording's gap at the checkpoint, and the last sender report predates the
     // correction.
     let mut splice = Line::new(0, 90_000);
@@ -507,7 +507,7 @@ fn live_frames_that_are_reported_seconds_too_early_follow_a_recording_placed_by_
 }
 
 #[test]
-fn two_frames_that_a_recording_placed_by_the_clock_has_given_do_not_come_again_when_live_goes_on_without_it() {
+fn abandoned_replay_does_not_repeat_overlapping_frames() {
     let mut splice = after(100);
     splice.lost_legs();
     let filling = splice.need().expect("a recording is wanted").filling;

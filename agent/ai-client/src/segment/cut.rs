@@ -78,7 +78,9 @@ impl Cut {
                 }
                 continue;
             }
-            let Some(segment) = self.parser.segment() else { return Err(invalid("the file is not a recording segment".to_owned())) };
+            let Some(segment) = self.parser.segment() else {
+                return Err(invalid("the file is not a recording segment".to_owned()));
+            };
             let Some((times, has_keyframe)) = self.parser.extent(&bytes) else { continue };
             let (base, wall) = (i128::from(segment.dts), times.start.as_nanos() as i64);
             let begin = base + i128::from(wall) - i128::from(segment.ntp);

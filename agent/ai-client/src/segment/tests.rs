@@ -19,7 +19,7 @@ fn segment(number: u64, dts: i64, ntp: i64) -> Vec<u8> {
 }
 
 #[test]
-fn a_file_says_which_segment_it_is_whatever_its_name() {
+fn header_identifies_the_segment() {
     let file = segment(7, 90_000_000_000, 1_795_447_353_817_000_000);
     let head = Head::parse(&file).expect("a valid header");
     assert_eq!((head.run, head.number), ("ab".repeat(16), 7));
@@ -32,7 +32,7 @@ fn a_file_says_which_segment_it_is_whatever_its_name() {
 }
 
 #[test]
-fn frames_are_listed_on_the_line_of_the_run_up_to_where_a_file_is_cut_off() {
+fn index_uses_the_run_timeline_and_stops_at_truncation() {
     let file = segment(0, 3_600_000_000_000, 1_000_000_000_000);
     let index = Index::read(&file[..]).expect("a segment");
     assert_eq!(index.frames.len(), 50);
@@ -85,7 +85,7 @@ fn long_segment() -> Vec<u8> {
 }
 
 #[test]
-fn of_a_long_file_only_what_lies_around_a_time_is_read() {
+fn only_part_of_a_long_file_is_indexed() {
     let file = long_segment();
     let head = &file[..end_of(&file, b"moov").expect("it has a moov")];
     let all = Index::read(&file[..]).expect("a segment").frames;
@@ -105,7 +105,7 @@ fn of_a_long_file_only_what_lies_around_a_time_is_read() {
 }
 
 #[test]
-fn what_a_power_cut_leaves_behind_the_last_whole_fragment_is_not_handed_out() {
+fn partial_data_after_the_last_fragment_is_excluded() {
     let file = segment(0, 0, 0);
     let head = end_of(&file, b"moov").expect("it has a moov") as u64;
     let second = Index::read(&file[..]).expect("a segment").frames[49].at;
@@ -146,7 +146,7 @@ pub(crate) fn cut(segments: &[Vec<u8>], from: u64, to: u64, piece: usize) -> Vec
 }
 
 #[test]
-fn a_time_is_cut_out_of_several_segments_as_one_file_from_the_keyframe_before_it_on() {
+fn cut_spans_segments_and_starts_at_a_keyframe() {
     let segments = run();
     let whole: Vec<u64> =
         segments.iter().flat_map(|file| Index::read(&file[..]).expect("it is one").frames).map(|it| it.hash).collect();
@@ -158,7 +158,10 @@ fn a_time_is_cut_out_of_several_segments_as_one_file_from_the_keyframe_before_it
         assert!(frames[0].keyframe && (1_001_000..1_001_200).contains(&frames[0].wall.0), "{:?}", frames[0]);
         assert!((0..10_000).contains(&frames[0].ticks), "timestamps start at 0: {:?}", frames[0]);
         let (before, after) = (frames[24], frames[25]);
-        assert!((0..15_000).contains(&(after.ticks - before.ticks)), "timestamps continue across segments: {before:?} {after:?}");
+        assert!(
+            (0..15_000).contains(&(after.ticks - before.ticks)),
+            "timestamps continue across segments: {before:?} {after:?}"
+        );
     }
     assert_eq!(Index::read(&cut(&segments, 0, 9_999_999, 1000)[..]).expect("a file").frames.len(), 100);
     assert!(cut(&segments, 1_010_000, 1_011_000, 1000).is_empty(), "the range lies after the recording");
@@ -166,7 +169,7 @@ fn a_time_is_cut_out_of_several_segments_as_one_file_from_the_keyframe_before_it
 }
 
 #[test]
-fn a_file_says_when_it_ends_also_one_that_was_cut_off() {
+fn end_time_is_found_even_in_a_truncated_file() {
     let [file, _] = run();
     let head = &file[..end_of(&file, b"moov").expect("it has a moov")];
     let end_of = |file: &[u8]| end(&mut Cursor::new(file), head).map(|end| end.0);
@@ -183,7 +186,7 @@ fn renamed(mut file: Vec<u8>, old: &[u8; 4], nth: usize, new: &[u8; 4]) -> Vec<u
 }
 
 #[test]
-fn what_has_no_picture_that_workers_read_ends_and_is_played_like_the_rest() {
+fn other_codecs_and_audio_only_fragments_are_handled() {
     let [file, _] = run();
     let head = end_of(&file, b"moov").expect("it has a moov");
     let played = |file: &[u8]| cut(&[file.to_vec()], 1_000_500, 1_009_000, 1000);

@@ -16,15 +16,15 @@ use crate::running::Running;
 
 /// A leg counts as silent only after this many frame intervals. This matters for slow cameras, such as three frames per
 /// minute.
-const MISSING_PICTURES: u32 = 3;
+const SILENT_INTERVALS: u32 = 3;
 /// Opening fails after this many consecutive authentication failures. One is not enough, because a server may not know
 /// new credentials yet.
 const REFUSALS: u32 = 2;
 /// The upper limit on a silence timeout derived from frame timestamps, which can be arbitrary.
-const LONGEST_SILENCE: Duration = Duration::from_secs(120);
+const MAX_SILENCE: Duration = Duration::from_secs(120);
 
 /// The maximum number of packets of one frame that are read before other events are handled.
-const AT_ONCE: usize = 64;
+const MAX_PACKET_BATCH: usize = 64;
 
 impl Session {
     pub(super) fn open(&mut self, leg: LegId, target: Target) {
@@ -49,7 +49,7 @@ impl Session {
         let now = self.now();
         if let Some(assembly) = &mut self.assembly {
             // If opening timed out, the server may have been waiting for the camera.
-            assembly.tried_in_vain(now, true);
+            assembly.record_failed_attempt(now, true);
         }
         if let Some((_, opener)) = self.openers.remove(id) {
             opener.abort();
@@ -78,7 +78,7 @@ impl Session {
                 tracing::debug!(leg = %id, %target, %error, "a leg could not be opened");
                 let now = self.now();
                 if let Some(assembly) = &mut self.assembly {
-                    assembly.tried_in_vain(now, error.may_be_off());
+                    assembly.record_failed_attempt(now, error.may_be_off());
                 }
                 if self.ready.is_some() && !std::mem::replace(&mut self.warned, true) {
                     let (stream, why) = (&self.settings.stream, error.to_string());
@@ -117,15 +117,15 @@ impl Session {
             new
         });
         let key = assembly.open_leg(now, &tracks);
-        self.legs.push(Running { id: id.clone(), key, leg, heard: now, flowing: false });
+        self.legs.push(Running { id: id.clone(), key, leg, last_seen: now, flowing: false });
         self.apply(Input::Opened(&id));
         if self.without_packets {
-            self.tell_tracks();
+            self.signal_ready();
         }
     }
 
     /// Completes [`crate::Stream::open`] with the tracks. Only the first call has an effect.
-    fn tell_tracks(&mut self) {
+    fn signal_ready(&mut self) {
         if let (Some(ready), Some(assembly)) = (self.ready.take(), &self.assembly) {
             let _ = ready.send(Ok(assembly.tracks().to_vec()));
         }
@@ -133,10 +133,10 @@ impl Session {
 
     /// Handles `item` and any further packets of the same frame that have already arrived.
     pub(super) fn packets(&mut self, index: usize, mut item: Option<Result<LegItem, LegError>>) {
-        for _ in 1..AT_ONCE {
-            let goes_on = matches!(item, Some(Ok(LegItem::Rtp { marker: false, .. })));
+        for _ in 1..MAX_PACKET_BATCH {
+            let frame_continues = matches!(item, Some(Ok(LegItem::Rtp { marker: false, .. })));
             self.packet(index, item);
-            if !goes_on || !self.may_read() {
+            if !frame_continues || !self.may_read() {
                 return;
             }
             match self.legs[index].leg.poll_item(&mut Context::from_waker(Waker::noop())) {
@@ -156,10 +156,10 @@ impl Session {
             None => return self.lost(index, "the server ended the session".to_owned()),
         };
         // Sender reports also show that the leg is alive. The server sends them even while the camera is idle.
-        running.heard = now;
+        running.last_seen = now;
         let is_media = matches!(item, LegItem::Rtp { .. });
         if is_media {
-            self.outage.heard(now);
+            self.outage.record_packet(now);
         }
         if let Some(assembly) = &mut self.assembly {
             assembly.push(now, running.key, item);
@@ -167,7 +167,7 @@ impl Session {
         if is_media && !std::mem::replace(&mut running.flowing, true) {
             let id = running.id.clone();
             self.apply(Input::Packets(&id));
-            self.tell_tracks();
+            self.signal_ready();
         }
     }
 
@@ -191,8 +191,8 @@ impl Session {
         let is_read = self.may_read();
         if !is_read {
             // While reading is paused, silence does not mean that a leg is dead.
-            self.legs.iter_mut().for_each(|running| running.heard = now);
-            self.outage.heard(now);
+            self.legs.iter_mut().for_each(|running| running.last_seen = now);
+            self.outage.record_packet(now);
         }
         if let Some(assembly) = &mut self.assembly {
             if !is_read {
@@ -201,18 +201,20 @@ impl Session {
             assembly.tick(now);
         }
         let interval = self.assembly.as_ref().map_or(Duration::ZERO, Assembly::interval);
-        let longest_pause = (interval * MISSING_PICTURES).min(LONGEST_SILENCE);
+        let longest_pause = (interval * SILENT_INTERVALS).min(MAX_SILENCE);
         self.leg_changes.set_longest_pause(longest_pause);
         let limit = self.settings.given.silence_timeout.max(longest_pause);
         // The frame interval is unknown before the second frame.
         self.longest_pause = if interval.is_zero() { limit } else { longest_pause };
-        while let Some(index) = self.legs.iter().position(|leg| leg.flowing && now.saturating_sub(leg.heard) >= limit) {
+        while let Some(index) =
+            self.legs.iter().position(|leg| leg.flowing && now.saturating_sub(leg.last_seen) >= limit)
+        {
             self.lost(index, format!("no data received for {limit:?}"));
         }
         self.apply(Input::Tick);
         // A replay delivers frames as fast as the application reads, so a full queue is not lag.
         let excused =
             self.assembly.as_ref().is_some_and(|assembly| assembly.splice.wants_recording()) && self.replay.gains();
-        self.unread.look(now, super::waiting_in(&self.to_app), excused);
+        self.unread.update(now, super::waiting_in(&self.to_app), excused);
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mtxfleet_leader::random::Random;
 
-use super::alignment::Mark;
+use super::alignment::FrameSignature;
 
 /// Ticks of the camera's clock in a second.
 pub(crate) const RATE: i64 = 90_000;
@@ -13,7 +13,7 @@ pub(crate) const RATE: i64 = 90_000;
 pub(crate) const GOP: usize = 25;
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Habits {
+pub(crate) struct Quirks {
     /// The actual frame rate. `stamped` is the frame rate that the timestamps imply.
     pub sent: f64,
     pub stamped: f64,
@@ -26,19 +26,19 @@ pub(crate) struct Habits {
     pub b_frames: bool,
 }
 
-pub(crate) const PLAIN: Habits =
-    Habits { sent: 25.0, stamped: 25.0, burst: Duration::ZERO, odd_every: None, loops: usize::MAX, b_frames: false };
+pub(crate) const PLAIN: Quirks =
+    Quirks { sent: 25.0, stamped: 25.0, burst: Duration::ZERO, odd_every: None, loops: usize::MAX, b_frames: false };
 
 /// One camera for each known quirk.
-pub(crate) const ALL: [(&str, Habits); 8] = [
+pub(crate) const ALL: [(&str, Quirks); 8] = [
     ("plain", PLAIN),
-    ("16 % slow", Habits { sent: 21.0, ..PLAIN }),
-    ("25 % fast", Habits { sent: 31.25, ..PLAIN }),
-    ("bursts", Habits { burst: Duration::from_secs(5), ..PLAIN }),
-    ("odd stamps", Habits { odd_every: Some(50), ..PLAIN }),
-    ("a still scene", Habits { loops: 2 * GOP, ..PLAIN }),
-    ("B-frames", Habits { b_frames: true, ..PLAIN }),
-    ("all quirks combined", Habits { sent: 21.0, odd_every: Some(50), b_frames: true, ..PLAIN }),
+    ("16 % slow", Quirks { sent: 21.0, ..PLAIN }),
+    ("25 % fast", Quirks { sent: 31.25, ..PLAIN }),
+    ("bursts", Quirks { burst: Duration::from_secs(5), ..PLAIN }),
+    ("odd stamps", Quirks { odd_every: Some(50), ..PLAIN }),
+    ("a still scene", Quirks { loops: 2 * GOP, ..PLAIN }),
+    ("B-frames", Quirks { b_frames: true, ..PLAIN }),
+    ("all quirks combined", Quirks { sent: 21.0, odd_every: Some(50), b_frames: true, ..PLAIN }),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,12 +53,12 @@ pub(crate) struct Shot {
 }
 
 impl Shot {
-    pub(crate) const fn mark(&self) -> Mark {
-        Mark { hash: self.hash, time: self.time }
+    pub(crate) const fn mark(&self) -> FrameSignature {
+        FrameSignature { hash: self.hash, time: self.time }
     }
 }
 
-impl Habits {
+impl Quirks {
     pub(crate) fn shot(&self, number: usize) -> Shot {
         let content = number % self.loops;
         let due = Duration::from_secs_f64(number as f64 / self.sent);

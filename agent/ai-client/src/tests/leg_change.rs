@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mtxfleet_wire::{Candidate, EventId, MoveOrder, SCHEMA, UnixMillis};
+use mtxfleet_wire::{Candidate, EventId, MoveCommand, SCHEMA, UnixMillis};
 use proptest::prelude::*;
 
 use super::*;
@@ -119,7 +119,7 @@ impl World {
             reason: MoveReason::NodeLeaves,
         }];
         let drain = id(&format!("d{}", self.drains));
-        self.event(EventKind::DrainMove(MoveOrder { drain, node: id("a"), legs }));
+        self.event(EventKind::DrainMove(MoveCommand { drain, node: id("a"), legs }));
     }
 
     fn event(&mut self, what: EventKind) {
@@ -137,7 +137,7 @@ impl World {
                     assert!(self.ever.insert(leg.clone()), "{leg} is used again");
                     self.alive.insert(leg);
                     let attempt = self.machine.attempt.as_ref();
-                    self.begun += u32::from(attempt.is_some_and(|a| a.order.is_some() && a.errors.is_empty()));
+                    self.begun += u32::from(attempt.is_some_and(|a| a.command.is_some() && a.errors.is_empty()));
                 }
                 Action::Close { leg } => {
                     assert_ne!(Some(&leg), keep.as_ref(), "the leg that delivers was closed");
@@ -151,7 +151,7 @@ impl World {
         assert!(self.machine.current.is_some() || self.machine.attempt.is_some(), "nothing delivers, nothing is tried");
         let wanted: BTreeSet<LegId> = current.into_iter().chain(attempt).collect();
         assert!(self.alive.is_subset(&wanted), "{:?} are open, {wanted:?} wanted", self.alive);
-        assert!(self.machine.orders.len() <= self.drains as usize);
+        assert!(self.machine.commands.len() <= self.drains as usize);
     }
 }
 

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use mtxfleet_ai_client::{CheckpointError, Checkpoints, Error, Frame, Item, Start, Stream, StreamConfig};
-use mtxfleet_tests::lab::wait::wait_for;
+use mtxfleet_tests::cluster::wait::wait_for;
 use mtxfleet_wire::{Checkpoint, RegistryKeys};
 use redis::AsyncCommands as _;
 
 use crate::faults::{BOUND, CAMERA, Scene, WORKER};
-use crate::redis_and_agent::{Redis, a_node};
+use crate::redis_and_agent::{Redis, register_node};
 
 fn key() -> String {
     RegistryKeys::new(&"lab".parse().expect("valid"))
@@ -52,11 +52,11 @@ fn resumed(stream: &Stream) -> Result<(u64, i64)> {
 }
 
 #[tokio::test]
-async fn a_second_copy_takes_over_and_the_first_is_told_and_writes_no_more() -> Result<()> {
+async fn second_instance_supersedes_the_first() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: two copies of one worker").await? else { return Ok(()) };
     let Some(server) = Redis::start(&mut scene).await? else { return Ok(()) };
     let mut redis = server.connect().await?;
-    a_node(&mut redis).await?;
+    register_node(&mut redis).await?;
     let config = StreamConfig { redis: Some(server.url.clone()), checkpoints: Some(often()), ..scene.config.clone() };
     let mut first = scene.stream(config.clone()).await?;
     assert_eq!(first.start(), &Start::Live);
@@ -101,15 +101,15 @@ async fn a_second_copy_takes_over_and_the_first_is_told_and_writes_no_more() -> 
 }
 
 #[tokio::test]
-async fn a_copy_that_never_opens_leaves_the_one_that_reads_alone() -> Result<()> {
+async fn instance_that_fails_to_open_does_not_take_over() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: a copy with a wrong address").await? else { return Ok(()) };
     let Some(server) = Redis::start(&mut scene).await? else { return Ok(()) };
-    a_node(&mut server.connect().await?).await?;
+    register_node(&mut server.connect().await?).await?;
     let config = StreamConfig { redis: Some(server.url.clone()), checkpoints: Some(often()), ..scene.config.clone() };
     let mut first = scene.stream(config.clone()).await?;
     work(&mut first, 30).await?;
-    let nobody = format!("rtsp://{}", scene.fleet.addresses.port()?);
-    let wrong = StreamConfig { url: nobody, open_timeout: Duration::from_secs(1), ..config };
+    let dead_url = format!("rtsp://{}", scene.fleet.addresses.port()?);
+    let wrong = StreamConfig { url: dead_url, open_timeout: Duration::from_secs(1), ..config };
     let refused = Stream::open(wrong).await.err().context("the stream opened at a dead address")?;
     assert!(matches!(refused, Error::NotOpened { .. }), "{refused:?}");
     // The first instance writes checkpoints during this work, so it would notice a takeover.
@@ -119,7 +119,7 @@ async fn a_copy_that_never_opens_leaves_the_one_that_reads_alone() -> Result<()>
 }
 
 #[tokio::test]
-async fn a_record_that_is_damaged_or_newer_is_an_error_and_stays_as_it_is() -> Result<()> {
+async fn invalid_record_is_an_error_and_is_left_unchanged() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: damaged checkpoints").await? else { return Ok(()) };
     let Some(server) = Redis::start(&mut scene).await? else { return Ok(()) };
     let mut redis = server.connect().await?;
@@ -147,7 +147,7 @@ async fn a_record_that_is_damaged_or_newer_is_an_error_and_stays_as_it_is() -> R
 }
 
 #[tokio::test]
-async fn with_redis_away_from_start_to_end_the_journal_has_it_and_redis_gets_it_later() -> Result<()> {
+async fn journal_covers_a_redis_outage_and_redis_catches_up() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: checkpoints without Redis").await? else { return Ok(()) };
     let Some(mut server) = Redis::start(&mut scene).await? else { return Ok(()) };
     server.process.kill();
@@ -184,10 +184,10 @@ async fn with_redis_away_from_start_to_end_the_journal_has_it_and_redis_gets_it_
 }
 
 #[tokio::test]
-async fn a_life_that_ends_before_it_has_written_does_not_make_the_next_one_forget_the_journal() -> Result<()> {
+async fn run_without_a_write_does_not_invalidate_the_journal() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: a run without a checkpoint").await? else { return Ok(()) };
     let Some(server) = Redis::start(&mut scene).await? else { return Ok(()) };
-    a_node(&mut server.connect().await?).await?;
+    register_node(&mut server.connect().await?).await?;
     let folder = tempfile::tempdir()?;
     let checkpoints = Checkpoints { journal: Some(folder.path().to_owned()), ..often() };
     let config =
@@ -206,7 +206,7 @@ async fn a_life_that_ends_before_it_has_written_does_not_make_the_next_one_forge
 }
 
 #[tokio::test]
-async fn of_two_copies_the_one_that_began_last_goes_on_also_when_the_first_began_without_redis() -> Result<()> {
+async fn newer_instance_wins_if_the_older_started_without_redis() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: a copy that began without Redis").await? else {
         return Ok(());
     };
@@ -218,7 +218,7 @@ async fn of_two_copies_the_one_that_began_last_goes_on_also_when_the_first_began
 
     server.process.restart()?;
     let mut redis = wait_for("Redis", BOUND, async || server.connect().await).await?;
-    a_node(&mut redis).await?;
+    register_node(&mut redis).await?;
     let mut second = Stream::open(config).await?;
     // The first instance has nothing to write until now. It may have claimed the checkpoint when Redis returned.
     let ended = async {
@@ -232,8 +232,9 @@ async fn of_two_copies_the_one_that_began_last_goes_on_also_when_the_first_began
         }
     };
     let ended = tokio::time::timeout(BOUND, ended).await.context("the first instance kept reading")?;
-    let told = matches!(ended, Some(Error::Checkpoint(CheckpointError::Superseded { epoch, own, .. })) if own < epoch);
-    assert!(told, "{ended:?}");
+    let is_superseded =
+        matches!(ended, Some(Error::Checkpoint(CheckpointError::Superseded { epoch, own, .. })) if own < epoch);
+    assert!(is_superseded, "{ended:?}");
     work(&mut second, 30).await?;
     second.close().await;
     let text: String = redis.hget(key(), "record").await?;
@@ -242,7 +243,7 @@ async fn of_two_copies_the_one_that_began_last_goes_on_also_when_the_first_began
 }
 
 #[tokio::test]
-async fn a_frame_counts_as_done_when_the_next_is_asked_for_unless_the_application_says_so_itself() -> Result<()> {
+async fn frames_are_acknowledged_automatically_unless_explicit() -> Result<()> {
     let Some(scene) = Scene::start("worker library: when a frame is done").await? else { return Ok(()) };
     for (explicit, expected) in [(false, 10), (true, 4)] {
         let folder = tempfile::tempdir()?;
@@ -264,7 +265,7 @@ async fn a_frame_counts_as_done_when_the_next_is_asked_for_unless_the_applicatio
 }
 
 #[tokio::test]
-async fn a_checkpoint_is_written_after_so_many_frames_or_so_much_time_whichever_comes_first() -> Result<()> {
+async fn checkpoint_is_written_by_frame_count_or_interval() -> Result<()> {
     let Some(scene) = Scene::start("worker library: when checkpoints are written").await? else { return Ok(()) };
     let (never, soon) = (Duration::from_secs(3600), Duration::from_millis(200));
     for (every_frames, every, frames) in [(10, never, 10), (u64::MAX, soon, 3)] {

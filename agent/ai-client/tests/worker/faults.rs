@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use mtxfleet_ai_client::{Error, Item, State, Status, Stream, StreamConfig, Via};
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::camera::{Camera, CameraKind};
-use mtxfleet_tests::lab::wait::wait_for;
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
+use mtxfleet_tests::cluster::wait::wait_for;
 use mtxfleet_tests::stamped::StampedCamera;
-use mtxfleet_wire::{Candidate, EventKind, MoveOrder, NodeId, WorkerReport};
+use mtxfleet_wire::{Candidate, EventKind, MoveCommand, NodeId, WorkerReport};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::reader::Worker;
@@ -17,7 +17,7 @@ use crate::support::{Agent, Balancer, Fleet, Server, TOKEN, camera, media_server
 
 pub const CAMERA: &str = "cam1";
 pub const WORKER: &str = "w-1";
-pub use mtxfleet_tests::lab::wait::PATIENCE as BOUND;
+pub use mtxfleet_tests::cluster::wait::TIMEOUT as BOUND;
 
 /// A fleet with one camera, and a worker configuration whose stable URL leads to node `a`.
 pub struct Scene {
@@ -35,7 +35,7 @@ impl Scene {
         let camera = Some(camera(fleet.ingestion.rtsp, CAMERA).await?);
         let balancer = Balancer::start(&mut fleet.addresses, fleet.nodes["a"].rtsp).await?;
         let agent = Agent::start(&mut fleet.addresses).await?;
-        agent.know(fleet.nodes.values().map(|server| server.rtsp.to_string()));
+        agent.set_members(fleet.nodes.values().map(|server| server.rtsp.to_string()));
         let config = StreamConfig {
             agents: vec![agent.url.clone()],
             worker_token: Some(TOKEN.into()),
@@ -55,13 +55,13 @@ impl Scene {
     }
 
     /// Builds the command that moves the worker's current leg from `a` to `b`.
-    pub fn order(&self, drain: &str, worker: &Worker) -> Result<MoveOrder> {
+    pub fn order(&self, drain: &str, worker: &Worker) -> Result<MoveCommand> {
         Ok(self.fleet.order(drain, "a", &["b"], CAMERA, WORKER, &worker.leg().context("it reads")?))
     }
 }
 
 #[tokio::test]
-async fn a_crash_is_bridged_by_the_stable_url_and_the_gap_is_told() -> Result<()> {
+async fn worker_reconnects_after_a_crash_and_reports_the_gap() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: crash of a node").await? else { return Ok(()) };
     let mut worker = scene.worker(scene.config.clone()).await?;
     worker.wait_for_frames(50).await?;
@@ -78,12 +78,16 @@ async fn a_crash_is_bridged_by_the_stable_url_and_the_gap_is_told() -> Result<()
     let is_counted = counted.lost_packets + counted.missed_frames > 0;
     assert!(is_counted || found.lost == 0, "a loss is counted, as packets or as frames: {found:?}, {counted:?}");
     assert_eq!((found.duplicated, found.out_of_order, found.foreign), (0, 0, 0), "{found:?}");
-    assert_eq!(outcome.got.gaps.is_empty(), found.lost == 0, "a gap is reported exactly when frames are lost: {found:?}");
+    assert_eq!(
+        outcome.got.gaps.is_empty(),
+        found.lost == 0,
+        "a gap is reported exactly when frames are lost: {found:?}"
+    );
     Ok(())
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_is_left() -> Result<()> {
+async fn worker_leaves_a_frozen_node() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: a node that hangs").await? else { return Ok(()) };
     let config = StreamConfig { silence_timeout: Duration::from_secs(1), ..scene.config.clone() };
     let mut worker = scene.worker(config).await?;
@@ -97,12 +101,16 @@ async fn a_node_that_hangs_is_left() -> Result<()> {
     let outcome = worker.finish().await?;
     let found = outcome.comparison;
     assert_eq!((found.duplicated, found.out_of_order, found.foreign), (0, 0, 0), "{found:?}");
-    assert_eq!(outcome.got.gaps.is_empty(), found.lost == 0, "a gap is reported exactly when frames are lost: {found:?}");
+    assert_eq!(
+        outcome.got.gaps.is_empty(),
+        found.lost == 0,
+        "a gap is reported exactly when frames are lost: {found:?}"
+    );
     Ok(())
 }
 
 #[tokio::test]
-async fn a_camera_that_restarts_is_followed_and_one_with_another_codec_is_told() -> Result<()> {
+async fn camera_restart_is_followed_and_codec_change_is_an_error() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: a camera that restarts").await? else { return Ok(()) };
     let to = scene.fleet.ingestion.rtsp.to_string();
     drop(scene.camera.take());
@@ -135,7 +143,10 @@ async fn a_camera_that_restarts_is_followed_and_one_with_another_codec_is_told()
     // The pause is known once the first frame after the gap arrives.
     let paused = status.wait_for(|now| now.last_pause.is_some());
     let pause = tokio::time::timeout(BOUND, paused).await.context("no pause was reported")??.last_pause;
-    assert!(pause.is_some_and(|pause| pause > Duration::from_millis(100)), "{pause:?} is too short for a camera restart");
+    assert!(
+        pause.is_some_and(|pause| pause > Duration::from_millis(100)),
+        "{pause:?} is too short for a camera restart"
+    );
     camera.process.kill();
     let _camera = Camera::start(CAMERA, CameraKind::H265, &to, scene.fleet.logs.path())?;
     let other_tracks = async {
@@ -152,7 +163,7 @@ async fn a_camera_that_restarts_is_followed_and_one_with_another_codec_is_told()
 }
 
 #[tokio::test]
-async fn user_and_password_open_what_is_closed_to_others() -> Result<()> {
+async fn credentials_are_sent_and_wrong_ones_fail_fast() -> Result<()> {
     let Some(binary) = media_server("worker library: RTSP credentials") else { return Ok(()) };
     let (mut addresses, logs) = (Loopback::next(), tempfile::tempdir()?);
     let closed = "authInternalUsers:\n- user: any\n  permissions:\n  - action: publish\n  - action: api\n\
@@ -167,13 +178,13 @@ async fn user_and_password_open_what_is_closed_to_others() -> Result<()> {
     let open_timeout = Duration::from_secs(600);
     let opening = Stream::open(StreamConfig { open_timeout, ..config("ann:wrong@") });
     let refused = tokio::time::timeout(BOUND, opening).await?.expect_err("refused");
-    let said = refused.to_string();
-    assert!(said.starts_with("the stream cannot be opened: the server rejected the user and password (401)"), "{said}");
+    let text = refused.to_string();
+    assert!(text.starts_with("the stream cannot be opened: the server rejected the user and password (401)"), "{text}");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_candidate_that_is_not_there_is_passed_over() -> Result<()> {
+async fn dead_candidate_is_skipped() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: dead candidate").await? else { return Ok(()) };
     let mut worker = scene.worker(scene.config.clone()).await?;
     scene.agent.wait_for_listeners(1).await?;
@@ -184,7 +195,7 @@ async fn a_candidate_that_is_not_there_is_passed_over() -> Result<()> {
     (dead.node, dead.rtsp, dead.warm) =
         (NodeId::new("dead").context("valid")?, scene.fleet.addresses.port()?.to_string(), true);
     order.legs[0].candidates.insert(0, dead);
-    scene.agent.say("a", EventKind::DrainMove(order));
+    scene.agent.send("a", EventKind::DrainMove(order));
     worker.leg_after(&leg).await?;
     let report = scene.agent.report().await?;
     assert!(matches!(&report, WorkerReport::Moved { to: Some(node), .. } if node.as_str() == "b"), "{report:?}");
@@ -207,7 +218,7 @@ async fn silent(address: SocketAddr) -> Result<(TcpListener, Vec<TcpStream>)> {
 }
 
 #[tokio::test]
-async fn a_worker_that_cannot_reach_any_node_itself_moves_through_the_balancer_in_time() -> Result<()> {
+async fn firewalled_worker_moves_through_the_balancer_in_time() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: nodes behind a firewall").await? else { return Ok(()) };
     let address = scene.fleet.addresses.port()?;
     let _silent = silent(address).await?;
@@ -221,7 +232,7 @@ async fn a_worker_that_cannot_reach_any_node_itself_moves_through_the_balancer_i
     order.legs[0].candidates = (0..4).map(|n| Candidate { rtsp: address.to_string(), ..behind(n) }).collect();
     scene.balancer.point_to(scene.fleet.nodes["b"].rtsp);
     let ordered = Instant::now();
-    scene.agent.say("a", EventKind::DrainMove(order));
+    scene.agent.send("a", EventKind::DrainMove(order));
     worker.leg_after(&leg).await?;
     // Trying all candidates in turn would take 40 s, but a drain waits only 30 s.
     assert!(ordered.elapsed() < Duration::from_secs(30), "{:?}", ordered.elapsed());
@@ -232,14 +243,14 @@ async fn a_worker_that_cannot_reach_any_node_itself_moves_through_the_balancer_i
 }
 
 #[tokio::test]
-async fn a_worker_that_sees_only_the_balancer_moves_through_it() -> Result<()> {
+async fn via_stable_url_moves_through_the_balancer() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: move through the stable URL").await? else { return Ok(()) };
     let mut worker = scene.worker(StreamConfig { via: Via::StableUrl, ..scene.config.clone() }).await?;
     scene.agent.wait_for_listeners(1).await?;
     worker.wait_for_frames(50).await?;
     let leg = worker.leg().context("it reads")?;
     scene.balancer.point_to(scene.fleet.nodes["b"].rtsp);
-    scene.agent.say("a", EventKind::DrainMove(scene.order("d1", &worker)?));
+    scene.agent.send("a", EventKind::DrainMove(scene.order("d1", &worker)?));
     let new_leg = worker.leg_after(&leg).await?;
     let report = scene.agent.report().await?;
     assert!(matches!(report, WorkerReport::Moved { to: None, .. }), "{report:?}");
@@ -252,7 +263,7 @@ async fn a_worker_that_sees_only_the_balancer_moves_through_it() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_application_that_is_behind_still_moves_and_loses_nothing() -> Result<()> {
+async fn slow_application_moves_without_loss() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: slow application").await? else { return Ok(()) };
     let config = StreamConfig { buffer: 4, silence_timeout: Duration::from_secs(8), ..scene.config.clone() };
     // The camera may need a moment; opening waits for it.
@@ -262,7 +273,7 @@ async fn an_application_that_is_behind_still_moves_and_loses_nothing() -> Result
     let leg = stream.leg().context("it reads")?;
     // The application stops reading here. The resulting pause must not be mistaken for a dead leg.
     let order = scene.fleet.order("d1", "a", &["b"], CAMERA, WORKER, &leg);
-    scene.agent.say("a", notice(&order));
+    scene.agent.send("a", notice(&order));
     let report = scene.agent.report().await?;
     assert!(matches!(report, WorkerReport::Acknowledged { .. }), "{report:?}");
     let mut status = stream.watch();
@@ -270,7 +281,7 @@ async fn an_application_that_is_behind_still_moves_and_loses_nothing() -> Result
     let gives_up = tokio::time::timeout(Duration::from_secs(10), gives_up).await;
     assert!(gives_up.is_err(), "the leg was given up while the application was behind");
     // The node must still be able to drain.
-    scene.agent.say("a", EventKind::DrainMove(order));
+    scene.agent.send("a", EventKind::DrainMove(order));
     let report = scene.agent.report().await?;
     assert!(matches!(report, WorkerReport::Moved { .. }), "{report:?}");
     // Read more frames than can be queued, so that they include the handover.
@@ -286,7 +297,7 @@ async fn an_application_that_is_behind_still_moves_and_loses_nothing() -> Result
 }
 
 #[tokio::test]
-async fn an_application_that_is_behind_has_a_leg_again_after_all_were_lost() -> Result<()> {
+async fn slow_application_reconnects_after_losing_all_legs() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: slow application, lost legs").await? else { return Ok(()) };
     let config = StreamConfig { buffer: 4, leg_timeout: Duration::from_secs(3), ..scene.config.clone() };
     let mut stream = Stream::open(config).await?;
@@ -298,7 +309,7 @@ async fn an_application_that_is_behind_has_a_leg_again_after_all_were_lost() -> 
     let order = scene.fleet.order("d1", "a", &["b"], CAMERA, WORKER, &leg);
     scene.balancer.point_to(scene.fleet.nodes["b"].rtsp);
     scene.fleet.nodes.get_mut("b").context("a node")?.process.freeze();
-    scene.agent.say("a", EventKind::DrainMove(order));
+    scene.agent.send("a", EventKind::DrainMove(order));
     let frames_wait = |now: &Status| now.state == State::Moving && now.counters.frames > 20;
     tokio::time::timeout(BOUND, status.wait_for(frames_wait)).await??;
     scene.fleet.nodes.get_mut("a").context("a node")?.process.kill();
@@ -311,12 +322,12 @@ async fn an_application_that_is_behind_has_a_leg_again_after_all_were_lost() -> 
 }
 
 #[tokio::test]
-async fn a_stream_that_never_comes_is_a_clear_error_in_time() -> Result<()> {
+async fn open_times_out_with_a_clear_error() -> Result<()> {
     let mut addresses = Loopback::next();
-    let nobody = addresses.port()?;
+    let dead_address = addresses.port()?;
     let config = StreamConfig {
         open_timeout: Duration::from_millis(700),
-        ..StreamConfig::new(CAMERA, WORKER, format!("rtsp://{nobody}"), "lab")
+        ..StreamConfig::new(CAMERA, WORKER, format!("rtsp://{dead_address}"), "lab")
     };
     let begun = Instant::now();
     let error = Stream::open(config).await.expect_err("nothing listens at this address");
@@ -328,7 +339,7 @@ async fn a_stream_that_never_comes_is_a_clear_error_in_time() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_stream_that_goes_for_good_ends_when_asked_to() -> Result<()> {
+async fn stream_ends_after_give_up_after() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: giving up").await? else { return Ok(()) };
     let config = StreamConfig { give_up_after: Some(Duration::from_secs(1)), ..scene.config.clone() };
     let mut stream = Stream::open(config).await?;

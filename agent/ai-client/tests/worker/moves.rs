@@ -2,12 +2,12 @@
 
 use anyhow::{Context as _, Result};
 use mtxfleet_ai_client::StreamConfig;
-use mtxfleet_tests::lab::camera::{Camera, CameraKind};
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
+use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_wire::{EventKind, WorkerReport};
 
 use crate::reader::{Outcome, Worker};
-use crate::support::{Agent, Balancer, Fleet, TOKEN, back, media_server, notice};
+use crate::support::{Agent, Balancer, Fleet, TOKEN, back_in_service, media_server, notice};
 
 /// The number of frames (40 ms each) received between two moves.
 const BETWEEN: usize = 40;
@@ -51,30 +51,30 @@ async fn move_to(
     let leg = worker.leg().context("it reads")?;
     let name = worker_name(stream);
     let order = fleet.order(&format!("{name}-{n}"), from, &[to], stream, &name, &leg);
-    agent.say(from, notice(&order));
+    agent.send(from, notice(&order));
     let report = agent.report().await?;
     assert!(matches!(&report, WorkerReport::Acknowledged { leg: of, .. } if *of == leg), "{report:?}");
     assert_eq!(worker.leg().as_ref(), Some(&leg), "a notice alone moves nothing");
-    agent.say(from, EventKind::DrainMove(order));
+    agent.send(from, EventKind::DrainMove(order));
     let new_leg = worker.leg_after(&leg).await?;
     let report = agent.report().await?;
     let WorkerReport::Moved { leg: old, new_leg: reported, to: node, extra_pause_ms, .. } = report else {
         panic!("{report:?}");
     };
     assert_eq!((old, reported, node.as_ref().map(|node| node.as_str())), (leg.clone(), new_leg.clone(), Some(to)));
-    wait_for("the old leg to be closed", PATIENCE, async || {
+    wait_for("the old leg to be closed", TIMEOUT, async || {
         let readers = fleet.nodes[from].readers().await.map_err(|e| e.to_string())?;
         if readers.iter().any(|query| query.contains(leg.as_str())) { Err(readers.join(" ")) } else { Ok(()) }
     })
     .await?;
-    agent.say(from, back());
+    agent.send(from, back_in_service());
     let readers = fleet.nodes[to].readers().await?;
     assert!(readers.contains(&format!("worker={name}&leg={new_leg}")), "{readers:?}");
     Ok(extra_pause_ms)
 }
 
 #[tokio::test]
-async fn moves_there_and_back_lose_nothing_whatever_the_camera_sends() -> Result<()> {
+async fn repeated_moves_lose_nothing_for_any_camera() -> Result<()> {
     let Some(binary) = media_server("worker library: planned moves") else { return Ok(()) };
     let mut fleet = Fleet::start(&binary).await?;
     let kinds = [CameraKind::H264WithAudio, CameraKind::H265, CameraKind::H264WithBFrames, CameraKind::H264Slices];

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use mtxfleet_ai_client::{Error, Item, LegId, Stream, StreamConfig};
-use mtxfleet_tests::lab::address::Loopback;
+use mtxfleet_tests::cluster::address::Loopback;
 use mtxfleet_tests::plain_reader::VideoCodec;
 use mtxfleet_tests::publisher::{Media, Packetiser};
 use mtxfleet_tests::scripted_server::{Script, ScriptedServer};
-use mtxfleet_tests::stamped::{counter_of_picture, picture, picture_packets};
+use mtxfleet_tests::stamped::{frame, frame_counter, frame_packets};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -27,12 +27,12 @@ fn video() -> Media {
 }
 
 /// A scripted live camera. The `sends` callback returns each frame's timestamp and may alter the packetizer.
-pub struct Odd {
+pub struct ScriptedCamera {
     server: Arc<ScriptedServer>,
     task: JoinHandle<()>,
 }
 
-impl Odd {
+impl ScriptedCamera {
     pub async fn start(sends: impl FnMut(u64, &mut Packetiser) -> u32 + Send + 'static, copies: usize) -> Result<Self> {
         Self::with_interval(INTERVAL, sends, copies).await
     }
@@ -53,8 +53,8 @@ impl Odd {
             for number in 0.. {
                 due.tick().await;
                 let timestamp = sends(number, &mut packets);
-                let nal = picture(VideoCodec::H264, number);
-                for packet in picture_packets(VideoCodec::H264, &nal, timestamp, &mut packets) {
+                let nal = frame(VideoCodec::H264, number);
+                for packet in frame_packets(VideoCodec::H264, &nal, timestamp, &mut packets) {
                     (0..copies).for_each(|_| sending.send(0, &packet));
                 }
             }
@@ -72,7 +72,7 @@ impl Odd {
     }
 }
 
-impl Drop for Odd {
+impl Drop for ScriptedCamera {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -89,20 +89,23 @@ async fn read_until(stream: &mut Stream, end: u64) -> Result<u64> {
 
 /// Reads while the callback returns true, and returns the number of missing frames. Checks that frames are intact,
 /// unique and in order, and that gaps are reported.
-async fn read_while(stream: &mut Stream, mut goes_on: impl FnMut(u64) -> bool) -> Result<u64> {
-    let (mut before, mut told, mut missing): (Option<u64>, bool, u64) = (None, false, 0);
+async fn read_while(stream: &mut Stream, mut keep_reading: impl FnMut(u64) -> bool) -> Result<u64> {
+    let (mut before, mut reported, mut missing): (Option<u64>, bool, u64) = (None, false, 0);
     loop {
         match tokio::time::timeout(BOUND, stream.next()).await.context("no frame")?.context("the stream is over")?? {
-            Item::Discontinuity(_) => told = true,
+            Item::Discontinuity(_) => reported = true,
             Item::Frame(frame) => {
                 let bytes = frame.data.annex_b().context("H.264")?;
-                let number = counter_of_picture(bytes).context("a damaged frame")?;
+                let number = frame_counter(bytes).context("a damaged frame")?;
                 let expected = before.map_or(number, |before| before + 1);
                 anyhow::ensure!(number >= expected, "{number} after {before:?}");
-                anyhow::ensure!(number == expected || told, "frames {expected} to {number} are missing without a discontinuity");
+                anyhow::ensure!(
+                    number == expected || reported,
+                    "frames {expected} to {number} are missing without a discontinuity"
+                );
                 missing += number - expected;
-                (before, told) = (Some(number), false);
-                if !goes_on(number) {
+                (before, reported) = (Some(number), false);
+                if !keep_reading(number) {
                     return Ok(missing);
                 }
             }
@@ -111,8 +114,8 @@ async fn read_while(stream: &mut Stream, mut goes_on: impl FnMut(u64) -> bool) -
 }
 
 #[tokio::test]
-async fn a_camera_that_sends_every_packet_twice_is_read_on_one_connection() -> Result<()> {
-    let camera = Odd::start(|number, _| steady(number), 2).await?;
+async fn duplicate_packets_do_not_cause_a_reconnect() -> Result<()> {
+    let camera = ScriptedCamera::start(|number, _| steady(number), 2).await?;
     let mut stream = camera.open().await?;
     let leg: Option<LegId> = stream.leg();
     assert_eq!(read_until(&mut stream, 120).await?, 0);
@@ -123,27 +126,27 @@ async fn a_camera_that_sends_every_packet_twice_is_read_on_one_connection() -> R
 
 /// Proxies a connection to a scripted server and inserts a Latin-1 character into the SDP's session name.
 async fn carry(client: TcpStream, server: SocketAddr) -> Result<()> {
-    let (mut asks, mut hears) = client.into_split();
-    let (mut says, mut asked) = TcpStream::connect(server).await?.into_split();
-    let asking = tokio::spawn(async move { tokio::io::copy(&mut asks, &mut asked).await });
-    let mut said = vec![0; 64 << 10];
+    let (mut from_client, mut to_client) = client.into_split();
+    let (mut from_server, mut to_server) = TcpStream::connect(server).await?.into_split();
+    let asking = tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_server).await });
+    let mut data = vec![0; 64 << 10];
     loop {
-        let said = match says.read(&mut said).await? {
+        let data = match from_server.read(&mut data).await? {
             0 => break,
-            length => &mut said[..length],
+            length => &mut data[..length],
         };
-        if let Some(title) = said.windows(8).position(|part| part == b"s=a test") {
-            said[title + 5] = 0xfc;
+        if let Some(title) = data.windows(8).position(|part| part == b"s=a test") {
+            data[title + 5] = 0xfc;
         }
-        hears.write_all(said).await?;
+        to_client.write_all(data).await?;
     }
     asking.abort();
     Ok(())
 }
 
 #[tokio::test]
-async fn a_camera_that_names_itself_in_latin_1_is_read() -> Result<()> {
-    let camera = Odd::start(|number, _| steady(number), 1).await?;
+async fn latin_1_sdp_is_accepted() -> Result<()> {
+    let camera = ScriptedCamera::start(|number, _| steady(number), 1).await?;
     let (listener, server) = (TcpListener::bind("127.0.0.1:0").await?, camera.server.address);
     let url = format!("rtsp://{}", listener.local_addr()?);
     let carrying = tokio::spawn(async move {
@@ -160,9 +163,9 @@ async fn a_camera_that_names_itself_in_latin_1_is_read() -> Result<()> {
 /// A scaled-down version of a time-lapse camera that sends three frames per minute, against the default
 /// `silence_timeout` of 6 s.
 #[tokio::test]
-async fn a_camera_with_long_pauses_between_its_pictures_is_not_taken_for_dead() -> Result<()> {
+async fn slow_camera_is_not_considered_dead() -> Result<()> {
     let interval = Duration::from_millis(300);
-    let camera = Odd::with_interval(interval, |number, _| 27_000 * number as u32, 1).await?;
+    let camera = ScriptedCamera::with_interval(interval, |number, _| 27_000 * number as u32, 1).await?;
     let mut stream = Stream::open(StreamConfig { silence_timeout: interval / 2, ..camera.config() }).await?;
     // Read until the library has learned the frame interval.
     read_until(&mut stream, 6).await?;
@@ -178,9 +181,9 @@ async fn a_camera_with_long_pauses_between_its_pictures_is_not_taken_for_dead() 
 
 /// A scaled-down version of a time-lapse camera, against the default `open_timeout` of 15 s.
 #[tokio::test]
-async fn a_stream_whose_next_picture_comes_late_is_opened_all_the_same() -> Result<()> {
+async fn open_waits_longer_for_a_slow_camera() -> Result<()> {
     let interval = Duration::from_secs(2);
-    let camera = Odd::with_interval(interval, |number, _| 180_000 * number as u32, 1).await?;
+    let camera = ScriptedCamera::with_interval(interval, |number, _| 180_000 * number as u32, 1).await?;
     // The first frame is sent before the stream connects, so the stream must wait for the second.
     let mut stream = Stream::open(StreamConfig { open_timeout: interval / 2, ..camera.config() }).await?;
     assert_eq!(read_until(&mut stream, 2).await?, 0);
@@ -188,7 +191,7 @@ async fn a_stream_whose_next_picture_comes_late_is_opened_all_the_same() -> Resu
 }
 
 #[tokio::test]
-async fn a_clock_that_jumps_back_or_ahead_costs_no_frame() -> Result<()> {
+async fn clock_jumps_lose_no_frames() -> Result<()> {
     let jumps = |number: u64, _: &mut Packetiser| match number {
         0..40 => steady(number),
         40..80 => steady(number).wrapping_sub(900_000),
@@ -196,14 +199,14 @@ async fn a_clock_that_jumps_back_or_ahead_costs_no_frame() -> Result<()> {
         // The clock almost stops and then runs at a different rate.
         _ => 7 + number as u32,
     };
-    let camera = Odd::start(jumps, 1).await?;
+    let camera = ScriptedCamera::start(jumps, 1).await?;
     let mut stream = camera.open().await?;
     assert_eq!(read_until(&mut stream, 150).await?, 0);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_camera_that_changes_its_ssrc_or_counts_anew_is_followed_and_what_is_missed_is_told() -> Result<()> {
+async fn ssrc_and_sequence_changes_are_followed() -> Result<()> {
     const CHANGES: [fn(&mut Packetiser); 4] = [
         |packets| packets.ssrc = 2,
         |packets| packets.sequence = packets.sequence.wrapping_sub(20_000),
@@ -223,7 +226,7 @@ async fn a_camera_that_changes_its_ssrc_or_counts_anew_is_followed_and_what_is_m
         }
         steady(number)
     };
-    let camera = Odd::start(changes, 1).await?;
+    let camera = ScriptedCamera::start(changes, 1).await?;
     let mut stream = camera.open().await?;
     let all = read_while(&mut stream, |number| {
         read.store(number, Relaxed);
@@ -235,7 +238,7 @@ async fn a_camera_that_changes_its_ssrc_or_counts_anew_is_followed_and_what_is_m
 }
 
 #[tokio::test]
-async fn a_server_that_never_answers_or_never_plays_is_a_clear_error_in_time() -> Result<()> {
+async fn unresponsive_server_times_out_with_a_clear_error() -> Result<()> {
     let mut addresses = Loopback::next();
     for (script, expected) in [(Script::Mute, "no answer"), (Script::Plays(vec![video()]), "no packet")] {
         let server = ScriptedServer::start(addresses.port()?, script).await?;

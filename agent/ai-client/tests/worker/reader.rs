@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_ai_client::{Codec, Discontinuity, Item, LegId, Status, Stream, StreamConfig};
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_tests::compare::{Arrival, Comparison, compare, vcl_hash_annex_b};
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
 use mtxfleet_tests::plain_reader::{PacketReader, PlainReader, SeenPacket, VideoCodec};
 use mtxfleet_wire::StitchCounters;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 /// How long to wait for the reference readers to receive the worker's last frame.
-const LEVEL_WITHIN: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Everything that the worker received.
 #[derive(Default)]
@@ -50,7 +50,7 @@ pub struct Outcome {
 impl Worker {
     /// Opens the stream once the camera is seen at the ingestion node.
     pub async fn start(config: StreamConfig, truth_url: &str) -> Result<Self> {
-        let truth = wait_for("the camera", PATIENCE, async || {
+        let truth = wait_for("the camera", TIMEOUT, async || {
             // A plain reader does not retry, so create a new one for each attempt.
             let reader = PlainReader::start(truth_url);
             let there = reader.wait_for(5, Duration::from_secs(5)).await;
@@ -58,7 +58,7 @@ impl Worker {
         })
         .await?;
         let truth_packets = PacketReader::start_packets(truth_url);
-        ensure!(truth_packets.wait_for(1, PATIENCE).await, "no packets: {:?}", truth_packets.ended());
+        ensure!(truth_packets.wait_for(1, TIMEOUT).await, "no packets: {:?}", truth_packets.ended());
         let mut stream = Stream::open(config).await?;
         let status = stream.watch();
         let got = Arc::new(Mutex::new(Got::default()));
@@ -80,7 +80,7 @@ impl Worker {
     }
 
     pub async fn wait_for_frames(&self, count: usize) -> Result<()> {
-        wait_for("frames", PATIENCE, async || {
+        wait_for("frames", TIMEOUT, async || {
             let got = self.got.lock().expect("unpoisoned");
             match (got.video.len(), &got.error) {
                 (_, Some(error)) => Err(error.clone()),
@@ -105,7 +105,7 @@ impl Worker {
     /// Fails if the old leg is still delivering after [`PATIENCE`].
     pub async fn leg_after(&mut self, old: &LegId) -> Result<LegId> {
         let other = |status: &Status| status.leg.as_ref().is_some_and(|leg| leg != old);
-        let waited = tokio::time::timeout(PATIENCE, self.status.wait_for(other)).await;
+        let waited = tokio::time::timeout(TIMEOUT, self.status.wait_for(other)).await;
         waited.context("no other leg")??.leg.clone().context("a leg")
     }
 
@@ -117,7 +117,7 @@ impl Worker {
             let got = self.got.lock().expect("unpoisoned");
             (got.video.last().map(|arrival| arrival.hash), got.audio.last().map(|time| *time as u32))
         };
-        let level = wait_for("the camera's own readers", LEVEL_WITHIN, async || {
+        let level = wait_for("the camera's own readers", CATCH_UP_TIMEOUT, async || {
             let video = last.0.is_none_or(|hash| self.truth.frames().iter().rev().any(|frame| frame.hash == hash));
             let is_last = |packet: &SeenPacket| packet.track == 1 && Some(packet.rtp_timestamp) == last.1;
             let audio = last.1.is_none() || self.truth_packets.packets().iter().rev().any(is_last);

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use mtxfleet_ai_client::StreamConfig;
-use mtxfleet_tests::lab::wait::wait_for;
+use mtxfleet_tests::cluster::wait::wait_for;
 use tokio::net::TcpListener;
 
 use crate::faults::{BOUND, Scene};
@@ -70,7 +70,7 @@ async fn agent(fault: Fault, port: std::net::SocketAddr) -> Result<String> {
 }
 
 #[tokio::test]
-async fn a_recording_that_cannot_be_had_delays_live_frames_for_a_bounded_time_and_the_gap_is_told() -> Result<()> {
+async fn unavailable_recording_causes_a_bounded_delay_and_a_gap() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: unavailable recordings").await? else { return Ok(()) };
     let faults = [
         Fault::Nothing,

@@ -3,15 +3,15 @@
 
 use anyhow::{Context as _, Result};
 use mtxfleet_ai_client::StreamConfig;
-use mtxfleet_tests::lab::process::{Process, Recipe};
-use mtxfleet_tests::lab::programs;
-use mtxfleet_tests::lab::wait::wait_for;
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
+use mtxfleet_tests::cluster::programs;
+use mtxfleet_tests::cluster::wait::wait_for;
 use mtxfleet_wire::{EventKind, FleetEvent, RegistryKeys, WorkerRecord, WorkerReport};
 use redis::AsyncCommands as _;
 use redis::streams::StreamRangeReply;
 
 use crate::faults::{BOUND, CAMERA, Scene, WORKER};
-use crate::support::{back, event, notice};
+use crate::support::{back_in_service, event, notice};
 
 pub(crate) struct Redis {
     pub process: Process,
@@ -45,7 +45,7 @@ impl Redis {
         let (folder, nodes) = (scene.fleet.logs.path(), format!("nodes-{port}.conf"));
         let args =
             ["--bind", &ip, "--port", &port, "--save", "", "--appendonly", "no", "--cluster-config-file", &nodes];
-        let recipe = Recipe::new("redis", program)
+        let recipe = ProcessSpec::new("redis", program)
             .args(["--user".to_owned()])
             .args(worker_user())
             .args(args)
@@ -63,7 +63,7 @@ impl Redis {
 
 /// Registers a node in Redis. Without one, workers assume that no agent uses this Redis, so they report to agents and
 /// delay their first start.
-pub(crate) async fn a_node(redis: &mut redis::aio::MultiplexedConnection) -> Result<()> {
+pub(crate) async fn register_node(redis: &mut redis::aio::MultiplexedConnection) -> Result<()> {
     let _: () = redis.hset(RegistryKeys::new(&"lab".parse()?).nodes(), "a", "{}").await?;
     Ok(())
 }
@@ -96,26 +96,26 @@ async fn subscribers(redis: &mut redis::aio::MultiplexedConnection, keys: &Regis
 }
 
 #[tokio::test]
-async fn notices_come_by_an_agent_and_by_redis_once_none_takes_listeners() -> Result<()> {
+async fn notices_fall_back_from_agent_to_redis() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: an agent, and Redis in its place").await? else {
         return Ok(());
     };
     let Some(mut server) = Redis::start(&mut scene).await? else { return Ok(()) };
     let (mut redis, keys) = (server.connect().await?, RegistryKeys::new(&"lab".parse()?));
-    a_node(&mut redis).await?;
+    register_node(&mut redis).await?;
     let mut worker = scene.worker(StreamConfig { redis: Some(server.url.clone()), ..scene.config.clone() }).await?;
     worker.wait_for_frames(25).await?;
     let leg = worker.leg().context("it reads")?;
 
     scene.agent.wait_for_listeners(1).await?;
     let order = scene.order("d1", &worker)?;
-    scene.agent.say("a", notice(&order));
-    let told = reports(&mut redis, &keys, 1).await?;
-    assert!(matches!(&told[0], WorkerReport::Acknowledged { leg: of, .. } if *of == leg), "{told:?}");
-    scene.agent.say("a", EventKind::DrainMove(order));
+    scene.agent.send("a", notice(&order));
+    let received = reports(&mut redis, &keys, 1).await?;
+    assert!(matches!(&received[0], WorkerReport::Acknowledged { leg: of, .. } if *of == leg), "{received:?}");
+    scene.agent.send("a", EventKind::DrainMove(order));
     let leg = worker.leg_after(&leg).await?;
-    let told = reports(&mut redis, &keys, 2).await?;
-    assert!(matches!(&told[1], WorkerReport::Moved { new_leg, .. } if *new_leg == leg), "{told:?}");
+    let received = reports(&mut redis, &keys, 2).await?;
+    assert!(matches!(&received[1], WorkerReport::Moved { new_leg, .. } if *new_leg == leg), "{received:?}");
     let record: WorkerRecord = wait_for("the worker's record", BOUND, async || {
         let text: Option<String> =
             redis.hget(keys.workers(), format!("{WORKER}/{CAMERA}")).await.map_err(|e| e.to_string())?;
@@ -126,30 +126,33 @@ async fn notices_come_by_an_agent_and_by_redis_once_none_takes_listeners() -> Re
     assert_eq!((record.worker.as_str(), record.stream.as_str()), (WORKER, CAMERA));
 
     // Deliver a notice through pub/sub.
-    scene.agent.take_listeners(false);
+    scene.agent.accept_listeners(false);
     wait_for("the worker to subscribe", BOUND, async || {
         let count = subscribers(&mut redis, &keys).await?;
         anyhow::ensure!(count > 0, "no subscribers");
         Ok(())
     })
     .await?;
-    let _: u32 = redis.publish(keys.events(), json(&event("a", back()))?).await?;
+    let _: u32 = redis.publish(keys.events(), json(&event("a", back_in_service()))?).await?;
     let order = scene.fleet.order("d2", "b", &["a"], CAMERA, WORKER, &leg);
     let _: u32 = redis.publish(keys.events(), json(&event("b", notice(&order)))?).await?;
-    let told = reports(&mut redis, &keys, 3).await?;
-    assert!(matches!(&told[2], WorkerReport::Acknowledged { leg: of, .. } if *of == leg), "{told:?}");
+    let received = reports(&mut redis, &keys, 3).await?;
+    assert!(matches!(&received[2], WorkerReport::Acknowledged { leg: of, .. } if *of == leg), "{received:?}");
     // Deliver a command only through the log, as if the worker had been disconnected when it was published.
     let _: String =
         redis.xadd(keys.event_log(), "*", &[("event", json(&event("b", EventKind::DrainMove(order)))?)]).await?;
     let leg = worker.leg_after(&leg).await?;
-    let told = reports(&mut redis, &keys, 4).await?;
-    assert!(matches!(&told[3], WorkerReport::Moved { new_leg, to: Some(_), .. } if *new_leg == leg), "{told:?}");
+    let received = reports(&mut redis, &keys, 4).await?;
+    assert!(
+        matches!(&received[3], WorkerReport::Moved { new_leg, to: Some(_), .. } if *new_leg == leg),
+        "{received:?}"
+    );
 
     // Without Redis, reports go to the agent.
     server.process.kill();
-    scene.agent.take_listeners(true);
+    scene.agent.accept_listeners(true);
     scene.agent.wait_for_listeners(2).await?;
-    scene.agent.say("a", notice(&scene.fleet.order("d3", "a", &["b"], CAMERA, WORKER, &leg)));
+    scene.agent.send("a", notice(&scene.fleet.order("d3", "a", &["b"], CAMERA, WORKER, &leg)));
     let report = scene.agent.report().await?;
     assert!(matches!(&report, WorkerReport::Acknowledged { leg: of, .. } if *of == leg), "{report:?}");
     worker.wait_for_frames(worker.frames() + 25).await?;
@@ -160,14 +163,14 @@ async fn notices_come_by_an_agent_and_by_redis_once_none_takes_listeners() -> Re
 }
 
 #[tokio::test]
-async fn who_has_a_redis_for_checkpoints_alone_reports_to_the_agents() -> Result<()> {
+async fn reports_go_to_agents_if_redis_has_no_nodes() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: a Redis that no agent uses").await? else { return Ok(()) };
     let Some(server) = Redis::start(&mut scene).await? else { return Ok(()) };
     let worker = scene.worker(StreamConfig { redis: Some(server.url.clone()), ..scene.config.clone() }).await?;
     worker.wait_for_frames(25).await?;
     let leg = worker.leg().context("it reads")?;
     scene.agent.wait_for_listeners(1).await?;
-    scene.agent.say("a", notice(&scene.order("d1", &worker)?));
+    scene.agent.send("a", notice(&scene.order("d1", &worker)?));
     let report = scene.agent.report().await?;
     assert!(matches!(&report, WorkerReport::Acknowledged { leg: of, .. } if *of == leg), "{report:?}");
     assert!(worker.finish().await?.comparison.is_perfect());
@@ -175,35 +178,38 @@ async fn who_has_a_redis_for_checkpoints_alone_reports_to_the_agents() -> Result
 }
 
 #[tokio::test]
-async fn an_order_by_redis_leads_to_no_node_that_the_agent_does_not_know() -> Result<()> {
+async fn command_from_redis_never_leads_to_an_unknown_node() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: a command that no agent confirms").await? else {
         return Ok(());
     };
     let Some(server) = Redis::start(&mut scene).await? else { return Ok(()) };
     let (mut redis, keys) = (server.connect().await?, RegistryKeys::new(&"lab".parse()?));
-    a_node(&mut redis).await?;
-    scene.agent.take_listeners(false);
+    register_node(&mut redis).await?;
+    scene.agent.accept_listeners(false);
     let mut worker = scene.worker(StreamConfig { redis: Some(server.url.clone()), ..scene.config.clone() }).await?;
     worker.wait_for_frames(25).await?;
     let leg = worker.leg().context("it reads")?;
     // This listener must never receive a connection, which would expose the worker's credentials.
-    let stranger = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let impostor = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let mut order = scene.order("d1", &worker)?;
-    order.legs[0].candidates[0].rtsp = stranger.local_addr()?.to_string();
+    order.legs[0].candidates[0].rtsp = impostor.local_addr()?.to_string();
     scene.balancer.point_to(scene.fleet.nodes["b"].rtsp);
     let _: String =
         redis.xadd(keys.event_log(), "*", &[("event", json(&event("a", EventKind::DrainMove(order)))?)]).await?;
     let new_leg = worker.leg_after(&leg).await?;
-    let told = reports(&mut redis, &keys, 1).await?;
-    assert!(matches!(&told[0], WorkerReport::Moved { new_leg: of, to: None, .. } if *of == new_leg), "{told:?}");
-    let came = tokio::time::timeout(std::time::Duration::from_millis(100), stranger.accept()).await;
+    let received = reports(&mut redis, &keys, 1).await?;
+    assert!(
+        matches!(&received[0], WorkerReport::Moved { new_leg: of, to: None, .. } if *of == new_leg),
+        "{received:?}"
+    );
+    let came = tokio::time::timeout(std::time::Duration::from_millis(100), impostor.accept()).await;
     assert!(came.is_err(), "the worker connected to the unknown node");
     assert!(worker.finish().await?.comparison.is_perfect());
     Ok(())
 }
 
 #[tokio::test]
-async fn of_a_cluster_any_server_may_be_named() -> Result<()> {
+async fn any_redis_cluster_member_can_be_configured() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: Redis in cluster mode").await? else { return Ok(()) };
     let in_a_cluster = ["--cluster-enabled", "yes"];
     let Some(named) = Redis::start_with(&mut scene, &in_a_cluster).await? else { return Ok(()) };
@@ -224,27 +230,27 @@ async fn of_a_cluster_any_server_may_be_named() -> Result<()> {
     .await?;
 
     let keys = RegistryKeys::new(&"lab".parse()?);
-    a_node(&mut at_other).await?;
-    scene.agent.take_listeners(false);
+    register_node(&mut at_other).await?;
+    scene.agent.accept_listeners(false);
     let worker = scene.worker(StreamConfig { redis: Some(named.url.clone()), ..scene.config.clone() }).await?;
     worker.wait_for_frames(25).await?;
     let leg = worker.leg().context("it reads")?;
     let notice = json(&event("a", notice(&scene.order("d1", &worker)?)))?;
     let _: String = at_other.xadd(keys.event_log(), "*", &[("event", notice)]).await?;
-    let told = reports(&mut at_other, &keys, 1).await?;
-    assert!(matches!(&told[0], WorkerReport::Acknowledged { leg: of, .. } if *of == leg), "{told:?}");
+    let received = reports(&mut at_other, &keys, 1).await?;
+    assert!(matches!(&received[0], WorkerReport::Acknowledged { leg: of, .. } if *of == leg), "{received:?}");
     assert!(worker.finish().await?.comparison.is_perfect());
     Ok(())
 }
 
 #[tokio::test]
-async fn reports_that_every_agent_refuses_are_dropped_and_reading_goes_on() -> Result<()> {
+async fn rejected_reports_are_dropped_and_reading_continues() -> Result<()> {
     let Some(mut scene) = Scene::start("worker library: a wrong token").await? else { return Ok(()) };
     let mut worker = scene.worker(StreamConfig { worker_token: Some("wrong".into()), ..scene.config.clone() }).await?;
     scene.agent.wait_for_listeners(1).await?;
     worker.wait_for_frames(25).await?;
     let leg = worker.leg().context("it reads")?;
-    scene.agent.say("a", EventKind::DrainMove(scene.order("d1", &worker)?));
+    scene.agent.send("a", EventKind::DrainMove(scene.order("d1", &worker)?));
     worker.leg_after(&leg).await?;
     wait_for("the report to be refused", BOUND, async || {
         let refused = scene.agent.refused();

@@ -5,24 +5,24 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use mtxfleet_ai_client::{Item, Lag, Stream, StreamConfig};
-use mtxfleet_tests::stamped::counter_of_picture;
+use mtxfleet_tests::stamped::frame_counter;
 
 use crate::faults::BOUND;
-use crate::odd_cameras::{Odd, steady};
+use crate::odd_cameras::{ScriptedCamera, steady};
 
 /// The simulated processing time per frame, which is several frame intervals.
 const WORK: Duration = Duration::from_millis(60);
 
 #[tokio::test]
-async fn who_asks_for_the_newest_goes_on_at_keyframes_and_every_frame_is_given_or_counted() -> Result<()> {
-    let camera = Odd::start(|number, _| steady(number), 1).await?;
+async fn latest_resumes_at_keyframes_and_counts_skipped_frames() -> Result<()> {
+    let camera = ScriptedCamera::start(|number, _| steady(number), 1).await?;
     let latest = Some(Duration::from_millis(300));
     let mut stream = Stream::open(StreamConfig { latest, ..camera.config() }).await?;
     let (mut before, mut skipped) = (None, 0);
     while skipped < 100 {
         let item = tokio::time::timeout(BOUND, stream.next()).await?.context("the stream is over")??;
         let Item::Frame(frame) = item else { panic!("{item:?}, though nothing is missing") };
-        let number = counter_of_picture(frame.data.annex_b().context("H.264")?).context("a damaged frame")?;
+        let number = frame_counter(frame.data.annex_b().context("H.264")?).context("a damaged frame")?;
         if let Some(before) = before {
             assert_eq!(number, before + 1 + frame.skipped, "after {before}");
         }
@@ -36,8 +36,8 @@ async fn who_asks_for_the_newest_goes_on_at_keyframes_and_every_frame_is_given_o
 }
 
 #[tokio::test]
-async fn who_does_not_ask_gets_every_frame_and_is_said_to_fall_behind() -> Result<()> {
-    let camera = Odd::start(|number, _| steady(number), 1).await?;
+async fn default_delivers_every_frame_and_reports_lag() -> Result<()> {
+    let camera = ScriptedCamera::start(|number, _| steady(number), 1).await?;
     let mut stream = Stream::open(camera.config()).await?;
     let mut lag = stream.watch_lag();
     let mut behind = std::pin::pin!(tokio::time::timeout(BOUND, lag.wait_for(|lag| !lag.behind.is_zero())));
@@ -52,7 +52,7 @@ async fn who_does_not_ask_gets_every_frame_and_is_said_to_fall_behind() -> Resul
         }
         let item = tokio::time::timeout(BOUND, stream.next()).await?.context("the stream is over")??;
         let Item::Frame(frame) = item else { panic!("{item:?}, though nothing is missing") };
-        let number = counter_of_picture(frame.data.annex_b().context("H.264")?).context("a damaged frame")?;
+        let number = frame_counter(frame.data.annex_b().context("H.264")?).context("a damaged frame")?;
         assert!(before.is_none_or(|before| number == before + 1), "{number} after {before:?}");
         before = Some(number);
     }

@@ -6,23 +6,23 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::process::{Process, Recipe};
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_tests::plain_reader::VideoCodec;
 use mtxfleet_tests::server_binary;
-use mtxfleet_tests::stamped::{Begin, Kind, StampedCamera};
-use mtxfleet_wire::{Candidate, LegId, LegNotice, MoveOrder, MoveReason, NodeId, StreamName, WorkerId};
+use mtxfleet_tests::stamped::{Kind, RtpStart, StampedCamera};
+use mtxfleet_wire::{Candidate, LegId, LegNotice, MoveCommand, MoveReason, NodeId, StreamName, WorkerId};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinHandle;
 
-pub use mtxfleet_tests::scripted_agent::{Agent, TOKEN, back, event, notice};
+pub use mtxfleet_tests::scripted_agent::{Agent, TOKEN, back_in_service, event, notice};
 
 /// Finds MediaMTX, or else the mock server. If neither exists, reports the test as skipped.
 pub fn media_server(what: &str) -> Option<server_binary::ServerBinary> {
     let found = server_binary::find_real().unwrap_or_else(|error| panic!("{error:#}"));
-    let found = found.or_else(|_| server_binary::find_stand_in());
+    let found = found.or_else(|_| server_binary::find_mock());
     match &found {
         Ok(found) => mtxfleet_tests::notes::ran(&format!("{what}, on {}", found.kind)),
         Err(error) => mtxfleet_tests::notes::skipped(what, &format!("{error:#}")),
@@ -54,7 +54,7 @@ impl Server {
         );
         let file = logs.join(format!("{name}.yml"));
         std::fs::write(&file, text)?;
-        let recipe = Recipe::new(name, &binary.path).args([file.to_string_lossy()]);
+        let recipe = ProcessSpec::new(name, &binary.path).args([file.to_string_lossy()]);
         Ok(Self { rtsp, api, process: recipe.start(logs)? })
     }
 
@@ -71,8 +71,8 @@ impl Server {
 /// Starts a camera with a keyframe every second. That is twice as often as the ffmpeg test cameras, because most tests
 /// wait for keyframes.
 pub async fn camera(server: SocketAddr, path: &str) -> Result<StampedCamera> {
-    let kind = Kind { codec: VideoCodec::H264, b_frames: false, sound: false, metadata: false };
-    StampedCamera::start(server, path, kind, Begin { sequence: 65_000, timestamp: u32::MAX - 90_000 }).await
+    let kind = Kind { codec: VideoCodec::H264, b_frames: false, audio: false, metadata: false };
+    StampedCamera::start(server, path, kind, RtpStart { sequence: 65_000, timestamp: u32::MAX - 90_000 }).await
 }
 
 /// One ingestion server and the two distribution servers `a` and `b`.
@@ -97,13 +97,13 @@ impl Fleet {
         );
         let nodes = BTreeMap::from([("a", start("a", &pull)?), ("b", start("b", &pull)?)]);
         for server in nodes.values().chain([&ingestion]) {
-            wait_for("a media server's API", PATIENCE, async || server.readers().await.map(drop)).await?;
+            wait_for("a media server's API", TIMEOUT, async || server.readers().await.map(drop)).await?;
         }
         Ok(Self { addresses, ingestion, nodes, logs })
     }
 
     /// Builds the command that moves `leg` from node `from` to one of the nodes `to`.
-    pub fn order(&self, drain: &str, from: &str, to: &[&str], stream: &str, worker: &str, leg: &LegId) -> MoveOrder {
+    pub fn order(&self, drain: &str, from: &str, to: &[&str], stream: &str, worker: &str, leg: &LegId) -> MoveCommand {
         let candidate = |node: &&str| Candidate {
             node: NodeId::new(*node).expect("valid"),
             rtsp: self.nodes[node].rtsp.to_string(),
@@ -116,7 +116,7 @@ impl Fleet {
             candidates: to.iter().map(candidate).collect(),
             reason: MoveReason::NodeLeaves,
         }];
-        MoveOrder { drain: drain.parse().expect("valid"), node: NodeId::new(from).expect("valid"), legs }
+        MoveCommand { drain: drain.parse().expect("valid"), node: NodeId::new(from).expect("valid"), legs }
     }
 }
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_ai_client::{Credentials, Stream, StreamConfig, Tls, Trust};
-use mtxfleet_tests::lab::address::Loopback;
-use mtxfleet_tests::lab::programs;
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::programs;
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_tests::stamped::StampedCamera;
 use mtxfleet_wire::{
-    Candidate, EventKind, LegId, LegNotice, MoveOrder, MoveReason, NodeId, StreamName, WorkerId, WorkerReport,
+    Candidate, EventKind, LegId, LegNotice, MoveCommand, MoveReason, NodeId, StreamName, WorkerId, WorkerReport,
 };
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -80,7 +80,7 @@ impl Scene {
             servers.push(start(name, &more, &mut addresses)?);
         }
         for server in servers.iter().chain([&ingestion]) {
-            wait_for("a media server's API", PATIENCE, async || server.readers().await.map(drop)).await?;
+            wait_for("a media server's API", TIMEOUT, async || server.readers().await.map(drop)).await?;
         }
         let camera = camera(ingestion.rtsp, CAMERA).await?;
         Ok(Self { addresses, ingestion, nodes, fingerprint, logs, _servers: servers, _camera: camera })
@@ -99,7 +99,7 @@ impl Scene {
     }
 
     /// Builds the command that moves `leg` from `a` to `b`.
-    fn order(&self, leg: LegId) -> Result<MoveOrder> {
+    fn order(&self, leg: LegId) -> Result<MoveCommand> {
         let b = Candidate { node: NodeId::new("b")?, rtsp: self.nodes[1].to_string(), warm: false };
         let legs = vec![LegNotice {
             leg,
@@ -108,19 +108,19 @@ impl Scene {
             candidates: vec![b],
             reason: MoveReason::NodeLeaves,
         }];
-        Ok(MoveOrder { drain: "d1".parse()?, node: NodeId::new("a")?, legs })
+        Ok(MoveCommand { drain: "d1".parse()?, node: NodeId::new("a")?, legs })
     }
 }
 
 #[tokio::test]
-async fn a_self_signed_certificate_made_as_documented_is_trusted_in_an_agent_too() -> Result<()> {
+async fn documented_self_signed_certificate_is_trusted_for_agents() -> Result<()> {
     if let Err(error) = programs::find("openssl") {
         mtxfleet_tests::notes::skipped("worker library: an agent behind HTTPS", &format!("{error:#}"));
         return Ok(());
     }
     let _ = rustls::crypto::ring::default_provider().install_default();
     let (mut addresses, folder) = (Loopback::next(), tempfile::tempdir()?);
-    let (agent, nobody) = (TcpListener::bind(addresses.port()?).await?, addresses.port()?);
+    let (agent, dead_address) = (TcpListener::bind(addresses.port()?).await?, addresses.port()?);
     let address = agent.local_addr()?;
     let marks = "-addext basicConstraints=critical,CA:FALSE -addext subjectAltName=IP";
     let names = format!("-days 2 -subj /CN=agent {marks}:{}", address.ip());
@@ -134,20 +134,20 @@ async fn a_self_signed_certificate_made_as_documented_is_trusted_in_an_agent_too
     let config = StreamConfig {
         agents: vec![format!("https://{address}")],
         trust: Trust::Authorities(file("own.crt")),
-        ..StreamConfig::new(CAMERA, WORKER, format!("rtsp://{nobody}"), "lab")
+        ..StreamConfig::new(CAMERA, WORKER, format!("rtsp://{dead_address}"), "lab")
     };
     let worker = tokio::spawn(Stream::open(config));
     let trusted = async {
         while acceptor.accept(agent.accept().await?.0).await.is_err() {}
         anyhow::Ok(())
     };
-    tokio::time::timeout(PATIENCE, trusted).await.context("the agent is not trusted")??;
+    tokio::time::timeout(TIMEOUT, trusted).await.context("the agent is not trusted")??;
     worker.abort();
     Ok(())
 }
 
 #[tokio::test]
-async fn through_tls_a_worker_moves_without_loss_and_what_is_not_trusted_is_a_clear_error() -> Result<()> {
+async fn tls_moves_lose_nothing_and_failures_are_clear() -> Result<()> {
     const WHAT: &str = "worker library: RTSPS and digest authentication";
     let binary = match (server_binary::find_real()?, programs::find("openssl")) {
         (Ok(binary), Ok(_)) => binary,
@@ -164,14 +164,14 @@ async fn through_tls_a_worker_moves_without_loss_and_what_is_not_trusted_is_a_cl
     let config = StreamConfig {
         agents: vec![agent.url.clone()],
         worker_token: Some(TOKEN.into()),
-        open_timeout: PATIENCE,
+        open_timeout: TIMEOUT,
         ..scene.config(scene.authority())
     };
     let mut worker = Worker::start(config, &format!("rtsp://{}/{CAMERA}", scene.ingestion.rtsp)).await?;
     agent.wait_for_listeners(1).await?;
     worker.wait_for_frames(25).await?;
     let leg = worker.leg().context("it reads")?;
-    agent.say("a", EventKind::DrainMove(scene.order(leg.clone())?));
+    agent.send("a", EventKind::DrainMove(scene.order(leg.clone())?));
     worker.leg_after(&leg).await?;
     let report = agent.report().await?;
     assert!(matches!(&report, WorkerReport::Moved { to: Some(node), .. } if node.as_str() == "b"), "{report:?}");
@@ -186,8 +186,8 @@ async fn through_tls_a_worker_moves_without_loss_and_what_is_not_trusted_is_a_cl
     let mut order = scene.order(leg.clone())?;
     (order.drain, order.node) = ("d2".parse()?, NodeId::new("b")?);
     order.legs[0].candidates = vec![candidate("c", plain.local_addr()?)?, candidate("d", scene.nodes[0])?];
-    agent.say("b", EventKind::DrainMove(order));
-    drop(tokio::time::timeout(PATIENCE, plain.accept()).await??);
+    agent.send("b", EventKind::DrainMove(order));
+    drop(tokio::time::timeout(TIMEOUT, plain.accept()).await??);
     worker.leg_after(&leg).await?;
     let report = agent.report().await?;
     assert!(matches!(&report, WorkerReport::Moved { to: None, .. }), "{report:?}");
@@ -202,7 +202,10 @@ async fn through_tls_a_worker_moves_without_loss_and_what_is_not_trusted_is_a_cl
     let trusted = |certificate: &str| std::fs::copy(scene.logs.path().join(certificate), &file);
     trusted("server.crt")?;
     let tls = Tls::new(&Trust::Authorities(file.clone()), &host).map_err(anyhow::Error::msg)?;
-    ensure!(tls.tunnel(&host, scene.nodes[0].port()).await.is_err(), "the certificate must not be trusted without its CA");
+    ensure!(
+        tls.tunnel(&host, scene.nodes[0].port()).await.is_err(),
+        "the certificate must not be trusted without its CA"
+    );
     trusted("ca.crt")?;
     tls.tunnel(&host, scene.nodes[0].port()).await.context("the updated CA file is used without a restart")?;
 

@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_ai_client::{Discontinuity, Item, State, Stream, StreamConfig};
-use mtxfleet_tests::lab::camera::{Camera, CameraKind};
-use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
+use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
+use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
 use mtxfleet_tests::plain_reader::{PacketReader, SeenPacket, VideoCodec, payload_hash};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
-use mtxfleet_tests::stamped::{Begin, Kind, StampedCamera};
+use mtxfleet_tests::stamped::{Kind, RtpStart, StampedCamera};
 use mtxfleet_wire::{EventKind, WorkerReport};
 
-use crate::support::{Agent, Balancer, Fleet, TOKEN, back, notice};
+use crate::support::{Agent, Balancer, Fleet, TOKEN, back_in_service, notice};
 
 /// The payload hashes that a worker received on each track, in order.
 type Tracks = Vec<Vec<u64>>;
@@ -32,7 +32,7 @@ struct Reading {
 impl Reading {
     async fn start(fleet: &Fleet, stream: &str, balancer: Balancer, agent: Agent) -> Result<Self> {
         let url = format!("rtsp://{}/{stream}", fleet.ingestion.rtsp);
-        let truth = wait_for("the camera", PATIENCE, async || {
+        let truth = wait_for("the camera", TIMEOUT, async || {
             let reader = PacketReader::start_packets(&url);
             let there = reader.wait_for(5, std::time::Duration::from_secs(5)).await;
             if there { Ok(reader) } else { Err(reader.ended().unwrap_or_default()) }
@@ -42,7 +42,7 @@ impl Reading {
             agents: vec![agent.url.clone()],
             worker_token: Some(TOKEN.into()),
             rtp_packets: true,
-            open_timeout: PATIENCE,
+            open_timeout: TIMEOUT,
             ..StreamConfig::new(stream, format!("w-{stream}"), format!("rtsp://{}", balancer.address), "lab")
         };
         let mut frames = Stream::open(config).await?;
@@ -78,7 +78,7 @@ impl Reading {
 
     async fn move_to(&mut self, fleet: &Fleet, n: usize, to: &str) -> Result<()> {
         let (from, enough) = (if to == "a" { "b" } else { "a" }, self.packets() + 40);
-        wait_for(format!("packets of {}", self.stream), PATIENCE, async || {
+        wait_for(format!("packets of {}", self.stream), TIMEOUT, async || {
             let now = self.packets();
             if now >= enough { Ok(()) } else { Err(format!("{now} of {enough}")) }
         })
@@ -86,23 +86,23 @@ impl Reading {
         let leg = self.status.borrow().leg.clone().context("it reads")?;
         let name = format!("w-{}", self.stream);
         let order = fleet.order(&format!("{name}-{n}"), from, &[to], &self.stream, &name, &leg);
-        self.agent.say(from, notice(&order));
-        self.agent.say(from, EventKind::DrainMove(order));
+        self.agent.send(from, notice(&order));
+        self.agent.send(from, EventKind::DrainMove(order));
         let moved = |now: &mtxfleet_ai_client::Status| {
             now.state == State::Live && now.leg.as_ref().is_some_and(|now| *now != leg)
         };
-        tokio::time::timeout(PATIENCE, self.status.wait_for(moved)).await.context("no other leg")??;
+        tokio::time::timeout(TIMEOUT, self.status.wait_for(moved)).await.context("no other leg")??;
         while !matches!(self.agent.report().await?, WorkerReport::Moved { .. }) {}
-        self.agent.say(from, back());
+        self.agent.send(from, back_in_service());
         Ok(())
     }
 
     /// Checks the received packets against the camera's, and returns the packet count of each track.
-    async fn held_against_the_camera(self) -> Result<Vec<usize>> {
+    async fn verify(self) -> Result<Vec<usize>> {
         let _ = self.stop.send(());
         self.task.await??;
         // The reference reader may not have received the worker's last packets yet.
-        self.truth.wait_for(self.truth.packets().len() + 50, PATIENCE).await;
+        self.truth.wait_for(self.truth.packets().len() + 50, TIMEOUT).await;
         let sent: Vec<SeenPacket> = self.truth.packets();
         let (got, gaps) = std::mem::take(&mut *self.got.lock().expect("unpoisoned"));
         ensure!(gaps.is_empty(), "{}: gaps were reported: {gaps:?}", self.stream);
@@ -130,11 +130,11 @@ async fn every_kind_of_track_moves_whole(binary: &ServerBinary) -> Result<()> {
         .map(|kind| Camera::start(&format!("{kind:?}").to_lowercase(), *kind, &to.to_string(), fleet.logs.path()))
         .collect::<Result<_>>()?;
     // This camera sends metadata every 3.2 s, so that track is idle during the moves.
-    let begin = Begin { sequence: 65_500, timestamp: u32::MAX - 90_000 };
-    let onvif = Kind { sound: true, metadata: true, ..Kind::nth(0) };
+    let begin = RtpStart { sequence: 65_500, timestamp: u32::MAX - 90_000 };
+    let onvif = Kind { audio: true, metadata: true, ..Kind::nth(0) };
     let _stamped = StampedCamera::start(to, "onvif", onvif, begin).await?;
     // Use pre-encoded H.265, because live encoding can take minutes to start on a busy machine.
-    let h265 = Kind { codec: VideoCodec::H265, sound: true, metadata: false, b_frames: false };
+    let h265 = Kind { codec: VideoCodec::H265, audio: true, metadata: false, b_frames: false };
     let _h265 = StampedCamera::start(to, "h265", h265, begin).await?;
     let mut around = Vec::new();
     for stream in cameras.iter().map(|camera| camera.name.as_str()).chain(["onvif", "h265"]) {
@@ -152,11 +152,11 @@ async fn every_kind_of_track_moves_whole(binary: &ServerBinary) -> Result<()> {
         // Wait for the next metadata document, which arrives with the last leg's numbering.
         let documents = || reading.got.lock().expect("unpoisoned").0.get(2).map_or(3, Vec::len);
         let before = documents();
-        wait_for("metadata after the moves", PATIENCE, async || {
+        wait_for("metadata after the moves", TIMEOUT, async || {
             if stream != "onvif" || documents() > before { Ok(()) } else { Err(documents().to_string()) }
         })
         .await?;
-        let packets = reading.held_against_the_camera().await?;
+        let packets = reading.verify().await?;
         eprintln!("{stream}: packets of each track {packets:?}");
         let tracks = if stream == "onvif" { 3 } else { 2 };
         assert!(packets.len() == tracks && packets.iter().all(|count| *count > 0), "{stream}: {packets:?}");
@@ -180,8 +180,8 @@ mod soak {
     use super::*;
 
     #[tokio::test]
-    async fn every_kind_of_track_moves_whole_on_the_stand_in() -> Result<()> {
-        match server_binary::find_stand_in() {
+    async fn every_kind_of_track_moves_whole_on_the_mock_server() -> Result<()> {
+        match server_binary::find_mock() {
             Ok(binary) => every_kind_of_track_moves_whole(&binary).await,
             Err(error) => {
                 mtxfleet_tests::notes::skipped("worker library: every kind of track", &format!("{error:#}"));

@@ -19,7 +19,7 @@ use aws_smithy_http_client::tls::Provider;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_types::SdkConfig;
 use jiff::Timestamp;
-use mtxfleet_leader::cloud::{CALL_WITHIN, CloudError};
+use mtxfleet_leader::cloud::{CALL_TIMEOUT, CloudError};
 use mtxfleet_wire::{ClusterName, Role, UnixMillis};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
@@ -55,30 +55,30 @@ pub(crate) struct Inner {
     settings: AwsSettings,
     metadata: Metadata,
     http: SharedHttpClient,
-    kept: Mutex<Option<Kept>>,
+    cached: Mutex<Option<CachedCredentials>>,
     /// The name of this instance's Auto Scaling group, if it had to be looked up because the metadata lacks it.
     pub(crate) group: OnceLock<String>,
     /// The group's launch hooks, fetched on first use. `at_termination` holds its termination hooks.
     pub(crate) at_launch: OnceCell<Hooks>,
-    pub(crate) at_end: OnceCell<Hooks>,
+    pub(crate) at_termination: OnceCell<Hooks>,
     /// Whether zone rebalancing has been suspended, or a request to suspend it is in flight or was refused.
-    pub(crate) is_steady: AtomicBool,
+    pub(crate) rebalancing_handled: AtomicBool,
     /// Distribution instances that were terminated because they were dead, so that no agent will complete their hooks.
     /// Ingestion instances are left to wait for the hook's timeout, because they may hold the only copy of recordings,
     /// which a restarted agent could still upload.
-    pub(crate) ended_as_dead: Mutex<BTreeSet<String>>,
+    pub(crate) terminated_as_dead: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Debug, Clone)]
-struct Kept {
+struct CachedCredentials {
     credentials: Credentials,
-    ends: UnixMillis,
+    expires: UnixMillis,
 }
 
 /// The credentials in the metadata service's format. They must never be logged.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Given {
+struct CredentialsResponse {
     access_key_id: String,
     secret_access_key: String,
     token: String,
@@ -93,12 +93,12 @@ impl Aws {
             settings,
             metadata,
             http,
-            kept: Mutex::default(),
+            cached: Mutex::default(),
             group: OnceLock::new(),
             at_launch: OnceCell::new(),
-            at_end: OnceCell::new(),
-            is_steady: AtomicBool::new(false),
-            ended_as_dead: Mutex::default(),
+            at_termination: OnceCell::new(),
+            rebalancing_handled: AtomicBool::new(false),
+            terminated_as_dead: Mutex::default(),
         }))
     }
 
@@ -126,7 +126,7 @@ impl Aws {
             .identity_cache(IdentityCache::no_cache())
             .http_client(self.0.http.clone())
             .retry_config(RetryConfig::disabled())
-            .timeout_config(TimeoutConfig::builder().operation_timeout(CALL_WITHIN).build());
+            .timeout_config(TimeoutConfig::builder().operation_timeout(CALL_TIMEOUT).build());
         config.set_endpoint_url(endpoint.clone());
         Ok(config.build())
     }
@@ -140,50 +140,50 @@ impl Aws {
         if error.code().is_some_and(errors::is_stale) {
             self.forget_credentials();
         }
-        errors::read(action, &error)
+        errors::classify(action, &error)
     }
 
     /// Discards the cached credentials after AWS has rejected them, so that the next call fetches new ones.
     pub(crate) fn forget_credentials(&self) {
-        *self.kept() = None;
+        *self.cached() = None;
     }
 
-    fn kept(&self) -> std::sync::MutexGuard<'_, Option<Kept>> {
-        self.0.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cached(&self) -> std::sync::MutexGuard<'_, Option<CachedCredentials>> {
+        self.0.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the instance role's credentials. If renewal fails, the cached ones are used until they expire.
     pub(crate) async fn credentials(&self) -> Result<Credentials, CloudError> {
         let now = (self.settings().wall)();
-        let kept = self.kept().clone().filter(|kept| kept.ends > now);
-        if let Some(kept) = &kept
-            && kept.ends.since(now) > RENEWED_BEFORE
+        let cached = self.cached().clone().filter(|cached| cached.expires > now);
+        if let Some(cached) = &cached
+            && cached.expires.since(now) > RENEWED_BEFORE
         {
-            return Ok(kept.credentials.clone());
+            return Ok(cached.credentials.clone());
         }
-        match (self.ask_credentials().await, kept) {
-            (Ok(new), _) => Ok(self.kept().insert(new).credentials.clone()),
+        match (self.fetch_credentials().await, cached) {
+            (Ok(new), _) => Ok(self.cached().insert(new).credentials.clone()),
             (Err(_), Some(old)) => Ok(old.credentials),
             (Err(error), None) => Err(CloudError::Failed(format!("cannot get AWS credentials: {error}"))),
         }
     }
 
-    async fn ask_credentials(&self) -> Result<Kept, MetadataError> {
-        let folder = "meta-data/iam/security-credentials";
-        let roles = self.metadata().get(&format!("{folder}/")).await?.unwrap_or_default();
+    async fn fetch_credentials(&self) -> Result<CachedCredentials, MetadataError> {
+        let base_path = "meta-data/iam/security-credentials";
+        let roles = self.metadata().get(&format!("{base_path}/")).await?.unwrap_or_default();
         let Some(role) = roles.lines().next().map(str::trim).filter(|role| !role.is_empty()) else {
             let none = "IAM role for this instance; give its launch template an instance profile";
             return Err(MetadataError::Missing(none.to_owned()));
         };
-        let text = self.metadata().need(&format!("{folder}/{role}")).await?;
+        let text = self.metadata().require(&format!("{base_path}/{role}")).await?;
         // Leave the response out of the error, because it contains secrets.
         let unreadable = || MetadataError::Missing(format!("readable credentials for the role {role}"));
-        let given: Given = serde_json::from_str(&text).map_err(|_| unreadable())?;
-        let ends: Timestamp = given.expiration.parse().map_err(|_| unreadable())?;
-        let (key, secret, token) = (given.access_key_id, given.secret_access_key, Some(given.token));
-        Ok(Kept {
+        let response: CredentialsResponse = serde_json::from_str(&text).map_err(|_| unreadable())?;
+        let expires: Timestamp = response.expiration.parse().map_err(|_| unreadable())?;
+        let (key, secret, token) = (response.access_key_id, response.secret_access_key, Some(response.token));
+        Ok(CachedCredentials {
             credentials: Credentials::new(key, secret, token, None, "instance metadata"),
-            ends: UnixMillis(ends.as_millisecond().max(0).cast_unsigned()),
+            expires: UnixMillis(expires.as_millisecond().max(0).cast_unsigned()),
         })
     }
 }

@@ -58,7 +58,7 @@ impl Resolved {
     pub(crate) fn other(&self, real: &str) -> Result<String, EndpointError> {
         match &self.others {
             Some(url) => Ok(url.clone()),
-            None if is_true(GUARD, of_process) => Err(EndpointError::Real(GUARD, SERVICES_URL)),
+            None if is_true(GUARD, process_env) => Err(EndpointError::Real(GUARD, SERVICES_URL)),
             None => Ok(real.to_owned()),
         }
     }
@@ -70,7 +70,7 @@ impl Endpoints {
     /// # Errors
     /// Returns an [`EndpointError`] without sending any request.
     pub fn resolve(self) -> Result<Resolved, EndpointError> {
-        self.resolve_by(of_process)
+        self.resolve_by(process_env)
     }
 
     fn resolve_by(self, variable: impl Fn(&str) -> Option<String>) -> Result<Resolved, EndpointError> {
@@ -83,7 +83,7 @@ impl Endpoints {
         let no_metadata = guard.or(is_true(NO_METADATA, &variable).then_some(NO_METADATA));
         let checked_by = |guard: Option<&'static str>, key, url: Option<Url>| match (guard, url) {
             (Some(guard), None) => Err(EndpointError::Real(guard, key)),
-            (Some(guard), Some(url)) if !is_here(&url) => Err(EndpointError::Elsewhere(guard, key, url)),
+            (Some(guard), Some(url)) if !is_loopback(&url) => Err(EndpointError::Elsewhere(guard, key, url)),
             (_, url) => Ok(url.map(|url| url.as_str().trim_end_matches('/').to_owned())),
         };
         let checked = |key, url| checked_by(guard, key, url);
@@ -106,15 +106,15 @@ impl Endpoints {
 /// # Errors
 /// Fails if tests are restricted to loopback and the URL points elsewhere.
 pub(crate) fn check(key: &'static str, url: &Url) -> Result<(), EndpointError> {
-    check_by(key, url, of_process)
+    check_by(key, url, process_env)
 }
 
 fn check_by(key: &'static str, url: &Url, variable: impl Fn(&str) -> Option<String>) -> Result<(), EndpointError> {
-    let is_refused = is_true(GUARD, variable) && !is_here(url);
+    let is_refused = is_true(GUARD, variable) && !is_loopback(url);
     if is_refused { Err(EndpointError::Elsewhere(GUARD, key, url.clone())) } else { Ok(()) }
 }
 
-fn of_process(name: &str) -> Option<String> {
+fn process_env(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
@@ -122,7 +122,7 @@ fn is_true(name: &str, variable: impl Fn(&str) -> Option<String>) -> bool {
     variable(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-fn is_here(url: &Url) -> bool {
+fn is_loopback(url: &Url) -> bool {
     match url.host() {
         Some(Host::Ipv4(ip)) => ip.is_loopback(),
         Some(Host::Ipv6(ip)) => ip.is_loopback(),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_tests_and_forgets_an_endpoint_is_refused_before_anything_is_sent() {
+    fn guard_rejects_missing_and_remote_endpoints() {
         let all = Endpoints {
             metadata: url("http://127.0.0.1:1/"),
             autoscaling: url("http://127.0.0.1:2"),
@@ -157,13 +157,13 @@ mod tests {
         };
         let resolved = all.clone().resolve_by(guarded).expect("all on this machine");
         assert_eq!(resolved.metadata, "http://127.0.0.1:1");
-        for forgetful in [
+        for incomplete in [
             Endpoints::default(),
             Endpoints { metadata: None, ..all.clone() },
             Endpoints { autoscaling: None, ..all.clone() },
             Endpoints { elb: None, ..all.clone() },
         ] {
-            assert!(matches!(forgetful.resolve_by(guarded), Err(EndpointError::Real(GUARD, _))));
+            assert!(matches!(incomplete.resolve_by(guarded), Err(EndpointError::Real(GUARD, _))));
         }
         assert_eq!(resolved.other("https://secretsmanager.example/"), Err(EndpointError::Real(GUARD, SERVICES_URL)));
         for real in [METADATA, "http://[fd00:ec2::254]", "https://autoscaling.example"] {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn who_disables_the_metadata_service_has_storage_and_services_elsewhere_all_the_same() {
+    fn disabling_metadata_still_allows_remote_services() {
         let elsewhere = || url("https://storage.example/recordings");
         assert_eq!(check_by("archive.url", &elsewhere().expect("given"), off_aws), Ok(()));
         let named = Endpoints { metadata: url("http://127.0.0.1:1"), elb: elsewhere(), ..Endpoints::default() };
@@ -184,12 +184,12 @@ mod tests {
     }
 
     #[test]
-    fn cargo_sets_that_variable_for_all_tests() {
+    fn cargo_enables_the_guard_for_all_tests() {
         assert!(matches!(Endpoints::default().resolve(), Err(EndpointError::Real(GUARD, _))));
     }
 
     #[test]
-    fn the_variables_of_the_sdk_stand_in_for_what_is_not_configured() {
+    fn sdk_variables_fill_in_unconfigured_endpoints() {
         let variable = |name: &str| match name {
             METADATA_URL => Some("http://127.0.0.1:1".to_owned()),
             SERVICES_URL => Some("http://127.0.0.1:2".to_owned()),

@@ -37,7 +37,7 @@ pub(crate) fn is_stale(code: &str) -> bool {
 }
 
 /// Classifies an SDK error. `action` is the IAM action name, such as `autoscaling:SetDesiredCapacity`.
-pub(crate) fn read<E, R>(action: &str, error: &SdkError<E, R>) -> CloudError
+pub(crate) fn classify<E, R>(action: &str, error: &SdkError<E, R>) -> CloudError
 where
     E: ProvideErrorMetadata + std::error::Error + 'static,
     R: std::fmt::Debug + 'static,
@@ -51,9 +51,9 @@ where
     let message = error.message().unwrap_or("no reason given");
     match code {
         code if BUSY.contains(&code) => CloudError::Throttled(format!("{message} ({action})")),
-        code if DENIED.contains(&code) => {
-            CloudError::Refused(format!("the instance's role lacks the permission {action}; add it to the role's policy"))
-        }
+        code if DENIED.contains(&code) => CloudError::Refused(format!(
+            "the instance's role lacks the permission {action}; add it to the role's policy"
+        )),
         code if REFUSED.contains(&code) => CloudError::Refused(message.to_owned()),
         code => CloudError::Failed(format!("{action}: {message} ({code})")),
     }

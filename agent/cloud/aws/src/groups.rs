@@ -9,7 +9,7 @@
 use std::sync::atomic::Ordering;
 
 use aws_sdk_autoscaling::types::{AutoScalingGroup, Filter, Instance as Listed};
-use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError, Group, Instance, InstanceState};
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse, Group, Instance, InstanceState};
 use mtxfleet_wire::{InstanceId, Role};
 
 use crate::aws::Aws;
@@ -22,7 +22,7 @@ pub const ROLE: &str = "mtxfleet:role";
 const REBALANCE: &str = "AZRebalance";
 
 /// The maximum number of instances per SetInstanceProtection call.
-const PROTECTED_AT_ONCE: usize = 50;
+const PROTECTION_BATCH_SIZE: usize = 50;
 
 /// An instance's Auto Scaling group and lifecycle state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,13 +37,13 @@ impl Aws {
     ///
     /// # Errors
     /// Returns a [`CloudError`] if an AWS request fails.
-    pub async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
+    pub async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError> {
         match call {
-            CloudCall::Describe => self.list(role).await.map(CloudAnswer::Group),
+            CloudCall::Describe => self.list(role).await.map(CloudResponse::Group),
             CloudCall::SetDesired { desired } => self.set_desired(role, *desired).await,
             CloudCall::End { instance, decrement } => {
                 if role == Role::Distribution && *instance != self.settings().machine.instance {
-                    self.ended_as_dead().insert(instance.to_string());
+                    self.terminated_as_dead().insert(instance.to_string());
                 }
                 self.end(instance, *decrement).await
             }
@@ -56,20 +56,21 @@ impl Aws {
         if let Some(status) = group.status() {
             return Err(CloudError::Failed(format!("the group {name} is being deleted ({status})")));
         }
-        let bare = group.instances().iter().filter(|instance| {
+        let unprotected = group.instances().iter().filter(|instance| {
             state(instance) == InstanceState::InService && instance.protected_from_scale_in() == Some(false)
         });
-        let bare: Vec<String> = bare.filter_map(|instance| instance.instance_id().map(str::to_owned)).collect();
-        if !bare.is_empty() {
+        let unprotected: Vec<String> =
+            unprotected.filter_map(|instance| instance.instance_id().map(str::to_owned)).collect();
+        if !unprotected.is_empty() {
             let aws = self.clone();
-            tokio::spawn(async move { aws.protect(&name, bare).await });
+            tokio::spawn(async move { aws.protect(&name, unprotected).await });
         }
-        let evens_out = group.suspended_processes().iter().all(|process| process.process_name() != Some(REBALANCE));
-        if evens_out && !self.0.is_steady.swap(true, Ordering::Relaxed) {
+        let rebalances = group.suspended_processes().iter().all(|process| process.process_name() != Some(REBALANCE));
+        if rebalances && !self.0.rebalancing_handled.swap(true, Ordering::Relaxed) {
             let (aws, name) = (self.clone(), name_of(&group)?.to_owned());
             tokio::spawn(async move {
                 let is_steady = aws.suspend_rebalancing(&name).await;
-                aws.0.is_steady.store(is_steady, Ordering::Relaxed);
+                aws.0.rebalancing_handled.store(is_steady, Ordering::Relaxed);
             });
         }
         if role == Role::Distribution {
@@ -85,34 +86,37 @@ impl Aws {
             min: number("minimum", group.min_size())?,
             max: number("maximum", group.max_size())?,
             instances: group.instances().iter().map(read).collect::<Result<_, _>>()?,
-            keeps: None,
+            termination_blocker: None,
         })
     }
 
     /// Raises the group's desired size. A value that is not higher comes from a late call and is ignored, because AWS
     /// would apply it.
-    async fn set_desired(&self, role: Role, desired: u32) -> Result<CloudAnswer, CloudError> {
+    async fn set_desired(&self, role: Role, desired: u32) -> Result<CloudResponse, CloudError> {
         let group = self.group(role).await?;
         if group.desired_capacity().is_some_and(|present| i64::from(present) >= i64::from(desired)) {
-            return Ok(CloudAnswer::Done);
+            return Ok(CloudResponse::Done);
         }
-        let wanted = i32::try_from(desired).map_err(|_| CloudError::Refused(format!("a desired size of {desired} is too large")))?;
+        let wanted = i32::try_from(desired)
+            .map_err(|_| CloudError::Refused(format!("a desired size of {desired} is too large")))?;
         let call = self.autoscaling().await?.set_desired_capacity();
         let call = call.auto_scaling_group_name(name_of(&group)?).desired_capacity(wanted).honor_cooldown(false);
         let answer = call.send().await.map_err(|error| self.failed("autoscaling:SetDesiredCapacity", error));
-        answer.map(|_| CloudAnswer::Done)
+        answer.map(|_| CloudResponse::Done)
     }
 
     /// Terminates an instance after checking its state. AWS does not document whether a repeated call would decrement
     /// the group again.
-    async fn end(&self, instance: &InstanceId, decrement: bool) -> Result<CloudAnswer, CloudError> {
+    async fn end(&self, instance: &InstanceId, decrement: bool) -> Result<CloudResponse, CloudError> {
         let known = self.in_group(instance).await?;
         let decrement = match known.as_ref().map(|known| known.state.as_str()) {
             // The group retains the instance for inspection and no longer counts it.
             Some("Terminating:Retained") => false,
-            Some(state) if state.starts_with("Terminat") => return Ok(CloudAnswer::Done),
+            Some(state) if state.starts_with("Terminat") => return Ok(CloudResponse::Done),
             Some(state) if state.starts_with("Detach") => {
-                return Err(CloudError::Refused("the instance is detached from its group and keeps running".to_owned()));
+                return Err(CloudError::Refused(
+                    "the instance is detached from its group and keeps running".to_owned(),
+                ));
             }
             Some("Standby" | "EnteringStandby") => {
                 return Err(CloudError::Refused("the instance has been put in standby".to_owned()));
@@ -120,26 +124,28 @@ impl Aws {
             Some(_) => decrement,
             // This instance is evidently still running, so it is not gone but outside any group.
             None if *instance == self.settings().machine.instance => {
-                return Err(CloudError::Refused("the instance is not in an Auto Scaling group; terminate it manually".to_owned()));
+                return Err(CloudError::Refused(
+                    "the instance is not in an Auto Scaling group; terminate it manually".to_owned(),
+                ));
             }
-            None => return Ok(CloudAnswer::Done),
+            None => return Ok(CloudResponse::Done),
         };
         self.terminate(instance, decrement).await
     }
 
-    pub(crate) async fn terminate(&self, instance: &InstanceId, decrement: bool) -> Result<CloudAnswer, CloudError> {
+    pub(crate) async fn terminate(&self, instance: &InstanceId, decrement: bool) -> Result<CloudResponse, CloudError> {
         let call = self.autoscaling().await?.terminate_instance_in_auto_scaling_group();
         let call = call.instance_id(instance.as_str()).should_decrement_desired_capacity(decrement);
         match call.send().await.map_err(|error| self.failed("autoscaling:TerminateInstanceInAutoScalingGroup", error)) {
-            Err(CloudError::Refused(why)) if why.contains("Instance Id not found") => Ok(CloudAnswer::Done),
-            answer => answer.map(|_| CloudAnswer::Done),
+            Err(CloudError::Refused(why)) if why.contains("Instance Id not found") => Ok(CloudResponse::Done),
+            answer => answer.map(|_| CloudResponse::Done),
         }
     }
 
     /// Enables scale-in protection on instances that entered service without it. Failures are retried after the next
     /// listing.
     async fn protect(&self, group: &str, instances: Vec<String>) {
-        for some in instances.chunks(PROTECTED_AT_ONCE) {
+        for some in instances.chunks(PROTECTION_BATCH_SIZE) {
             let Ok(client) = self.autoscaling().await else { return };
             let call = client.set_instance_protection().auto_scaling_group_name(group).protected_from_scale_in(true);
             let done = call.set_instance_ids(Some(some.to_vec())).send().await;
@@ -254,7 +260,7 @@ fn state(listed: &Listed) -> InstanceState {
     match listed.lifecycle_state().map(|state| state.as_str()).unwrap_or_default() {
         state if state.starts_with("Pending") => InstanceState::Launching,
         state if ["Terminat", "Detach", "Standby", "EnteringStandby"].iter().any(|of| state.starts_with(of)) => {
-            InstanceState::Ending
+            InstanceState::Terminating
         }
         _ => InstanceState::InService,
     }

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use aws_sdk_autoscaling::types::{AutoScalingGroup, LifecycleHook};
 use mtxfleet_leader::cloud::CloudError;
-use mtxfleet_leader::lifecycle::{Hook, HookAnswer, HookAsk, Word};
+use mtxfleet_leader::lifecycle::{Hook, HookAction, HookRequest, HookResponse};
 use mtxfleet_wire::InstanceId;
 
 use crate::aws::Aws;
 
 /// The name prefix of the fleet's lifecycle hooks.
-pub const OURS: &str = "mtxfleet";
+pub const HOOK_PREFIX: &str = "mtxfleet";
 
 const TERMINATING: &str = "autoscaling:EC2_INSTANCE_TERMINATING";
 
@@ -49,60 +49,63 @@ impl Aws {
     /// # Errors
     /// Returns a [`CloudError`] if a request fails. The action may still have been accepted, which the next call
     /// detects.
-    pub async fn answer_hook(&self, ask: &HookAsk) -> Result<HookAnswer, CloudError> {
-        self.answer(ask.hook, ask.word, false).await
+    pub async fn answer_hook(&self, request: &HookRequest) -> Result<HookResponse, CloudError> {
+        self.answer(request.hook, request.action, false).await
     }
 
     /// Completes a hook for an instance in the warm pool, so that it settles in the pool or terminates.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::answer_hook`].
-    pub async fn answer_in_warm_pool(&self, hook: Hook) -> Result<HookAnswer, CloudError> {
-        self.answer(hook, Word::Continue, true).await
+    pub async fn answer_in_warm_pool(&self, hook: Hook) -> Result<HookResponse, CloudError> {
+        self.answer(hook, HookAction::Continue, true).await
     }
 
-    async fn answer(&self, hook: Hook, word: Word, is_warm: bool) -> Result<HookAnswer, CloudError> {
-        let Some(group) = self.own_group().await? else { return Ok(HookAnswer::Over) };
+    async fn answer(&self, hook: Hook, action: HookAction, is_warm: bool) -> Result<HookResponse, CloudError> {
+        let Some(group) = self.own_group().await? else { return Ok(HookResponse::Over) };
         let hooks = self.hooks(&group, hook).await?;
         let instance = &self.settings().machine.instance;
-        if let Some(answer) = self.say_to_all(&group, instance.as_str(), &hooks.ours, word).await? {
+        if let Some(answer) = self.send_to_all(&group, instance.as_str(), &hooks.ours, action).await? {
             return Ok(answer);
         }
         // During a drain, it does not matter whether the hook has not opened yet or is already complete.
-        if (hook, word) == (Hook::End, Word::Wait) && !hooks.ours.is_empty() {
-            return Ok(HookAnswer::NotYet);
+        if (hook, action) == (Hook::Terminate, HookAction::Wait) && !hooks.ours.is_empty() {
+            return Ok(HookResponse::NotYet);
         }
         let known = self.in_group(instance).await?;
         match stage(hook, is_warm, known.as_ref().map(|known| known.state.as_str())) {
-            Stage::After => return Ok(HookAnswer::Over),
+            Stage::After => return Ok(HookResponse::Over),
             Stage::Open if hooks.ours.is_empty() => {
                 tracing::warn!(
                     group, hooks = ?hooks.others, "this instance is waiting for lifecycle hooks that mtxfleet does not complete; it \
-                     completes only hooks whose name starts with {OURS}"
+                     completes only hooks whose name starts with {HOOK_PREFIX}"
                 );
-                return Ok(HookAnswer::Over);
+                return Ok(HookResponse::Over);
             }
             // Nothing else will terminate a retained instance. Terminating it again reopens its hooks, which are then
             // completed.
-            Stage::Retained if word == Word::Continue => {
-                tracing::warn!(group, "a lifecycle hook was abandoned and the group retains this instance; terminating it again");
+            Stage::Retained if action == HookAction::Continue => {
+                tracing::warn!(
+                    group,
+                    "a lifecycle hook was abandoned and the group retains this instance; terminating it again"
+                );
                 self.terminate(instance, false).await?;
             }
             Stage::Before | Stage::Open | Stage::Retained => {}
         }
-        Ok(HookAnswer::NotYet)
+        Ok(HookResponse::NotYet)
     }
 
-    pub(crate) fn ended_as_dead(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.0.ended_as_dead.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn terminated_as_dead(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.terminated_as_dead.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the set of dead instances whose hooks this node completes. `replaced` adds instances that other
     /// orchestrators terminated. `live` removes instances whose agent is running and completes its own hooks.
-    pub fn heard(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
-        let mut ended_as_dead = self.ended_as_dead();
-        ended_as_dead.extend(replaced.iter().map(ToString::to_string));
-        ended_as_dead.retain(|id| live.iter().all(|instance| instance.as_str() != id));
+    pub fn update_dead_instances(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
+        let mut terminated_as_dead = self.terminated_as_dead();
+        terminated_as_dead.extend(replaced.iter().map(ToString::to_string));
+        terminated_as_dead.retain(|id| live.iter().all(|instance| instance.as_str() != id));
     }
 
     /// Completes the termination hooks of dead distribution instances that `listed` shows as waiting. Failures are
@@ -113,14 +116,14 @@ impl Aws {
             let found = listed.instances().iter().find(|instance| instance.instance_id() == Some(id));
             found.and_then(|instance| instance.lifecycle_state()).map(|state| state.as_str())
         };
-        let mut ended_as_dead = self.ended_as_dead();
-        ended_as_dead.retain(|id| state(id).is_some());
-        for instance in ended_as_dead.iter().filter(|id| state(id) == Some("Terminating:Wait")) {
+        let mut terminated_as_dead = self.terminated_as_dead();
+        terminated_as_dead.retain(|id| state(id).is_some());
+        for instance in terminated_as_dead.iter().filter(|id| state(id) == Some("Terminating:Wait")) {
             let (aws, group, instance) = (self.clone(), group.to_owned(), instance.clone());
             tokio::spawn(async move {
                 let answered = async {
-                    let hooks = aws.ask_hooks(&group, TERMINATING).await?;
-                    aws.say_to_all(&group, &instance, &hooks.ours, Word::Continue).await
+                    let hooks = aws.fetch_hooks(&group, TERMINATING).await?;
+                    aws.send_to_all(&group, &instance, &hooks.ours, HookAction::Continue).await
                 };
                 if let Err(error) = answered.await {
                     tracing::warn!(%error, instance, "cannot complete a dead instance's lifecycle hook; the instance is billed until the \
@@ -131,36 +134,36 @@ impl Aws {
     }
 
     /// Sends an action to all of the fleet's hooks. Returns `None` if none of them is waiting for this instance.
-    async fn say_to_all(
+    async fn send_to_all(
         &self,
         group: &str,
         instance: &str,
         ours: &[LifecycleHook],
-        word: Word,
-    ) -> Result<Option<HookAnswer>, CloudError> {
-        let (mut patience, mut is_heard, mut failed) = (HEARTBEAT, false, None);
+        action: HookAction,
+    ) -> Result<Option<HookResponse>, CloudError> {
+        let (mut min_timeout, mut accepted, mut failed) = (HEARTBEAT, false, None);
         for hook in ours {
             let name = hook.lifecycle_hook_name().unwrap_or_default();
             let timeout = hook.heartbeat_timeout().and_then(|seconds| u64::try_from(seconds).ok());
-            patience = patience.min(timeout.map_or(HEARTBEAT, Duration::from_secs));
-            match self.say(group, instance, name, word).await {
-                Ok(()) => is_heard = true,
+            min_timeout = min_timeout.min(timeout.map_or(HEARTBEAT, Duration::from_secs));
+            match self.send_action(group, instance, name, action).await {
+                Ok(()) => accepted = true,
                 // One of several hooks may already be complete.
                 Err(CloudError::Refused(why)) if why.contains("No active Lifecycle Action") => {}
                 Err(error) => failed = Some(error),
             }
         }
-        let answer = if word == Word::Wait { HookAnswer::Waits(patience) } else { HookAnswer::Over };
-        failed.map_or(Ok(is_heard.then_some(answer)), Err)
+        let answer = if action == HookAction::Wait { HookResponse::Waits(min_timeout) } else { HookResponse::Over };
+        failed.map_or(Ok(accepted.then_some(answer)), Err)
     }
 
     /// Whether the group has one of the fleet's termination hooks, which delays termination for a drain.
     ///
     /// # Errors
     /// Returns a [`CloudError`] if a request fails.
-    pub async fn is_held_at_end(&self) -> Result<bool, CloudError> {
+    pub async fn has_termination_hook(&self) -> Result<bool, CloudError> {
         let Some(group) = self.own_group().await? else { return Ok(false) };
-        Ok(!self.hooks(&group, Hook::End).await?.ours.is_empty())
+        Ok(!self.hooks(&group, Hook::Terminate).await?.ours.is_empty())
     }
 
     /// Whether the group has finished launching this instance. Another party's hook can delay that after the fleet's
@@ -174,38 +177,39 @@ impl Aws {
     }
 
     async fn hooks(&self, group: &str, hook: Hook) -> Result<&Hooks, CloudError> {
-        let (kept, transition) = match hook {
+        let (cache, transition) = match hook {
             Hook::Launch => (&self.0.at_launch, "autoscaling:EC2_INSTANCE_LAUNCHING"),
-            Hook::End => (&self.0.at_end, TERMINATING),
+            Hook::Terminate => (&self.0.at_termination, TERMINATING),
         };
-        kept.get_or_try_init(|| self.ask_hooks(group, transition)).await
+        cache.get_or_try_init(|| self.fetch_hooks(group, transition)).await
     }
 
-    async fn ask_hooks(&self, group: &str, transition: &str) -> Result<Hooks, CloudError> {
+    async fn fetch_hooks(&self, group: &str, transition: &str) -> Result<Hooks, CloudError> {
         let call = self.autoscaling().await?.describe_lifecycle_hooks().auto_scaling_group_name(group);
         let answer = call.send().await.map_err(|error| self.failed("autoscaling:DescribeLifecycleHooks", error))?;
         let all = answer.lifecycle_hooks.unwrap_or_default().into_iter();
         let of_transition = all.filter(|hook| hook.lifecycle_transition() == Some(transition));
-        let is_ours = |hook: &LifecycleHook| hook.lifecycle_hook_name().is_some_and(|name| name.starts_with(OURS));
+        let is_ours =
+            |hook: &LifecycleHook| hook.lifecycle_hook_name().is_some_and(|name| name.starts_with(HOOK_PREFIX));
         let (ours, others): (Vec<_>, Vec<_>) = of_transition.partition(is_ours);
         Ok(Hooks { ours, others: others.into_iter().filter_map(|hook| hook.lifecycle_hook_name).collect() })
     }
 
-    async fn say(&self, group: &str, instance: &str, hook: &str, word: Word) -> Result<(), CloudError> {
+    async fn send_action(&self, group: &str, instance: &str, hook: &str, action: HookAction) -> Result<(), CloudError> {
         let client = self.autoscaling().await?;
-        let result = match word {
-            Word::Wait => {
+        let result = match action {
+            HookAction::Wait => {
                 let call = client.record_lifecycle_action_heartbeat().lifecycle_hook_name(hook);
-                let said = call.auto_scaling_group_name(group).instance_id(instance).send().await;
-                let said = said.map_err(|error| self.failed("autoscaling:RecordLifecycleActionHeartbeat", error));
-                return said.map(|_| ());
+                let sent = call.auto_scaling_group_name(group).instance_id(instance).send().await;
+                let sent = sent.map_err(|error| self.failed("autoscaling:RecordLifecycleActionHeartbeat", error));
+                return sent.map(|_| ());
             }
-            Word::Continue => "CONTINUE",
-            Word::Abandon => "ABANDON",
+            HookAction::Continue => "CONTINUE",
+            HookAction::Abandon => "ABANDON",
         };
         let call = client.complete_lifecycle_action().lifecycle_hook_name(hook).lifecycle_action_result(result);
-        let said = call.auto_scaling_group_name(group).instance_id(instance).send().await;
-        said.map_err(|error| self.failed("autoscaling:CompleteLifecycleAction", error))?;
+        let sent = call.auto_scaling_group_name(group).instance_id(instance).send().await;
+        sent.map_err(|error| self.failed("autoscaling:CompleteLifecycleAction", error))?;
         tracing::info!(hook, instance, result, "completed the lifecycle hook");
         Ok(())
     }
@@ -225,11 +229,11 @@ fn stage(hook: Hook, is_warm: bool, state: Option<&str>) -> Stage {
     };
     match (hook, state) {
         (Hook::Launch, "Pending") => Stage::Before,
-        (Hook::Launch, "Pending:Wait") | (Hook::End, "Terminating:Wait") => Stage::Open,
+        (Hook::Launch, "Pending:Wait") | (Hook::Terminate, "Terminating:Wait") => Stage::Open,
         (Hook::Launch, _) => Stage::After,
-        (Hook::End, "Terminating:Retained") => Stage::Retained,
-        (Hook::End, "Terminating:Proceed" | "Terminated") => Stage::After,
-        (Hook::End, _) => Stage::Before,
+        (Hook::Terminate, "Terminating:Retained") => Stage::Retained,
+        (Hook::Terminate, "Terminating:Proceed" | "Terminated") => Stage::After,
+        (Hook::Terminate, _) => Stage::Before,
     }
 }
 
@@ -238,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hook_is_answered_in_its_wait_and_not_before_or_after() {
+    fn hook_is_open_only_in_its_wait_state() {
         for (state, launch, end) in [
             (None, Stage::Before, Stage::After),
             (Some("Pending"), Stage::Before, Stage::Before),
@@ -251,12 +255,16 @@ mod tests {
             (Some("Terminating:Retained"), Stage::After, Stage::Retained),
             (Some("SomethingNew"), Stage::After, Stage::Before),
         ] {
-            assert_eq!((stage(Hook::Launch, false, state), stage(Hook::End, false, state)), (launch, end), "{state:?}");
+            assert_eq!(
+                (stage(Hook::Launch, false, state), stage(Hook::Terminate, false, state)),
+                (launch, end),
+                "{state:?}"
+            );
         }
     }
 
     #[test]
-    fn what_is_listed_of_a_warm_pool_says_nothing_of_a_machine_that_has_left_it() {
+    fn warm_pool_states_apply_only_to_instances_in_the_pool() {
         for (state, in_pool) in [
             ("Warmed:Pending:Wait", Stage::Open),
             ("Warmed:Running", Stage::After),

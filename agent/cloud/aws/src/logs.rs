@@ -8,9 +8,9 @@ use crate::aws::Aws;
 
 /// The maximum number of lines per PutLogEvents call. The call is also limited to `MAX_BYTES`, and each line counts 26
 /// extra bytes ([AWS](https://docs.aws.amazon.com/AmazonCloudWatchLogs/latest/APIReference/API_PutLogEvents.html)).
-pub const MOST_LINES: usize = 10_000;
-pub const MOST_BYTES: usize = 1_048_576;
-pub const BYTES_BESIDE: usize = 26;
+pub const MAX_LINES: usize = 10_000;
+pub const MAX_BYTES: usize = 1_048_576;
+pub const BYTES_PER_LINE_OVERHEAD: usize = 26;
 
 impl Aws {
     /// Creates the log stream `stream` in `group`, unless it already exists.
@@ -35,6 +35,6 @@ impl Aws {
     }
 
     async fn log(&self, action: &str, body: &Value) -> Result<(), CloudError> {
-        self.ask_json(&format!("logs:{action}"), &format!("Logs_20140328.{action}"), body).await.map(|_| ())
+        self.post_json(&format!("logs:{action}"), &format!("Logs_20140328.{action}"), body).await.map(|_| ())
     }
 }

@@ -21,16 +21,16 @@ impl Machine {
     ///
     /// # Errors
     /// Returns a [`MetadataError`] if a request fails or a required value is missing.
-    pub async fn ask(metadata: &Metadata) -> Result<Self, MetadataError> {
-        let instance = metadata.need("meta-data/instance-id").await?;
+    pub async fn fetch(metadata: &Metadata) -> Result<Self, MetadataError> {
+        let instance = metadata.require("meta-data/instance-id").await?;
         let address = match metadata.get("meta-data/local-ipv4").await? {
             Some(address) => address.trim().to_owned(),
-            None => metadata.need("meta-data/ipv6").await?,
+            None => metadata.require("meta-data/ipv6").await?,
         };
         Ok(Self {
             instance: InstanceId::new(instance).map_err(|error| MetadataError::Missing(error.to_string()))?,
-            region: metadata.need("meta-data/placement/region").await?,
-            zone: metadata.need("meta-data/placement/availability-zone").await?,
+            region: metadata.require("meta-data/placement/region").await?,
+            zone: metadata.require("meta-data/placement/availability-zone").await?,
             address,
             group: metadata.get("meta-data/tags/instance/aws:autoscaling:groupName").await?,
         })

@@ -9,20 +9,22 @@ use tokio::sync::Mutex;
 use crate::endpoints::Resolved;
 
 /// The request timeout. The service is local and normally responds within a millisecond.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum token lifetime. An expired token causes a 401 response, after which a new token is fetched.
 const TOKEN_SECONDS: &str = "21600";
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataError {
     #[error("the metadata service is not responding: {0}")]
-    Away(String),
-    #[error("the metadata service returned no token (HTTP {0}); it seems to support only IMDSv1, but IMDSv2 is required")]
+    Unreachable(String),
+    #[error(
+        "the metadata service returned no token (HTTP {0}); it seems to support only IMDSv1, but IMDSv2 is required"
+    )]
     NoToken(u16),
     #[error("the metadata service is disabled for this instance; launch it with HttpEndpoint=enabled")]
     Off,
     #[error("the metadata service returned HTTP {status} for {path}")]
-    Odd { status: u16, path: String },
+    UnexpectedStatus { status: u16, path: String },
     /// A required value is missing.
     #[error("the metadata service has no {0}")]
     Missing(String),
@@ -40,7 +42,7 @@ impl Metadata {
     /// # Errors
     /// Fails if the HTTP client cannot be created.
     pub fn new(endpoints: &Resolved) -> reqwest::Result<Self> {
-        let client = Client::builder().timeout(ANSWERS_WITHIN).no_proxy().build()?;
+        let client = Client::builder().timeout(TIMEOUT).no_proxy().build()?;
         Ok(Self { client, url: endpoints.metadata.clone(), token: Mutex::default() })
     }
 
@@ -56,19 +58,19 @@ impl Metadata {
                 Some(valid) => valid.clone(),
                 None => {
                     is_new = true;
-                    token.insert(self.ask_token().await?).clone()
+                    token.insert(self.fetch_token().await?).clone()
                 }
             };
             let request = self.client.get(format!("{}/latest/{path}", self.url));
-            let answer = request.header("X-aws-ec2-metadata-token", valid).send().await.map_err(away)?;
+            let answer = request.header("X-aws-ec2-metadata-token", valid).send().await.map_err(unreachable_error)?;
             match answer.status() {
-                StatusCode::OK => return answer.text().await.map(Some).map_err(away),
+                StatusCode::OK => return answer.text().await.map(Some).map_err(unreachable_error),
                 StatusCode::NOT_FOUND => return Ok(None),
                 StatusCode::FORBIDDEN => return Err(MetadataError::Off),
                 StatusCode::UNAUTHORIZED if !is_new => *token = None,
                 status => {
                     *token = None;
-                    return Err(MetadataError::Odd { status: status.as_u16(), path: path.to_owned() });
+                    return Err(MetadataError::UnexpectedStatus { status: status.as_u16(), path: path.to_owned() });
                 }
             }
         }
@@ -78,17 +80,20 @@ impl Metadata {
     ///
     /// # Errors
     /// Returns the errors of [`Metadata::get`], or [`MetadataError::Missing`].
-    pub async fn need(&self, path: &str) -> Result<String, MetadataError> {
+    pub async fn require(&self, path: &str) -> Result<String, MetadataError> {
         let text = self.get(path).await?.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
         text.ok_or_else(|| MetadataError::Missing(path.to_owned()))
     }
 
-    async fn ask_token(&self) -> Result<String, MetadataError> {
+    async fn fetch_token(&self) -> Result<String, MetadataError> {
         let request = self.client.put(format!("{}/latest/api/token", self.url));
-        let answer =
-            request.header("X-aws-ec2-metadata-token-ttl-seconds", TOKEN_SECONDS).send().await.map_err(away)?;
+        let answer = request
+            .header("X-aws-ec2-metadata-token-ttl-seconds", TOKEN_SECONDS)
+            .send()
+            .await
+            .map_err(unreachable_error)?;
         match answer.status() {
-            StatusCode::OK => answer.text().await.map_err(away),
+            StatusCode::OK => answer.text().await.map_err(unreachable_error),
             StatusCode::FORBIDDEN => Err(MetadataError::Off),
             status => Err(MetadataError::NoToken(status.as_u16())),
         }
@@ -96,6 +101,6 @@ impl Metadata {
 }
 
 /// Converts a request error. The URL is removed because it would be repeated in every error.
-fn away(error: reqwest::Error) -> MetadataError {
-    MetadataError::Away(mtxfleet_wire::with_causes(&error.without_url()))
+fn unreachable_error(error: reqwest::Error) -> MetadataError {
+    MetadataError::Unreachable(mtxfleet_wire::with_causes(&error.without_url()))
 }

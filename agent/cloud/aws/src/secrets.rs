@@ -11,7 +11,7 @@ const ACTION: &str = "secretsmanager:GetSecretValue";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Given {
+struct SecretResponse {
     secret_string: String,
 }
 
@@ -21,8 +21,8 @@ impl Aws {
     /// # Errors
     /// Returns a [`CloudError`], which never contains the secret.
     pub async fn secret(&self, id: &str) -> Result<String, CloudError> {
-        let text = self.ask_json(ACTION, "secretsmanager.GetSecretValue", &json!({ "SecretId": id })).await?;
-        let given = serde_json::from_str(&text).map(|given: Given| given.secret_string);
-        given.map_err(|_| CloudError::Failed(format!("{ACTION}: the secret has no string value")))
+        let text = self.post_json(ACTION, "secretsmanager.GetSecretValue", &json!({ "SecretId": id })).await?;
+        let response = serde_json::from_str(&text).map(|response: SecretResponse| response.secret_string);
+        response.map_err(|_| CloudError::Failed(format!("{ACTION}: the secret has no string value")))
     }
 }

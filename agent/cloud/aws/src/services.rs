@@ -2,7 +2,7 @@
 //! linked.
 
 use aws_sdk_autoscaling::config::endpoint::{DefaultResolver, Params, ResolveEndpoint};
-use mtxfleet_leader::cloud::{CALL_WITHIN, CloudError};
+use mtxfleet_leader::cloud::{CALL_TIMEOUT, CloudError};
 use mtxfleet_wire::with_causes;
 use reqwest::Method;
 use serde_json::Value;
@@ -14,9 +14,9 @@ use crate::storage::element;
 
 impl Aws {
     /// Calls a service that uses the JSON protocol. `target` is the value of the `X-Amz-Target` header.
-    pub(crate) async fn ask_json(&self, action: &str, target: &str, body: &Value) -> Result<String, CloudError> {
+    pub(crate) async fn post_json(&self, action: &str, target: &str, body: &Value) -> Result<String, CloudError> {
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", target)];
-        self.ask(action, &headers, body.to_string()).await
+        self.post(action, &headers, body.to_string()).await
     }
 
     /// Sends a signed POST request and returns the response body. `action` is the IAM action name, whose prefix selects
@@ -24,18 +24,23 @@ impl Aws {
     ///
     /// # Errors
     /// Returns a [`CloudError`] if the request fails or is rejected. The error never contains `body`.
-    pub(crate) async fn ask(&self, action: &str, headers: &[(&str, &str)], body: String) -> Result<String, CloudError> {
+    pub(crate) async fn post(
+        &self,
+        action: &str,
+        headers: &[(&str, &str)],
+        body: String,
+    ) -> Result<String, CloudError> {
         let failed = |why: String| CloudError::Failed(format!("{action}: {why}"));
         let settings = self.settings();
         let (region, service) = (&settings.machine.region, action.split(':').next().unwrap_or_default());
         let real = address(service, region).await.map_err(failed)?;
         let url = settings.endpoints.other(&real).map_err(|error| failed(error.to_string()))?;
         let signer = Signer { credentials: self.credentials().await?, region, service, now: (settings.wall)() };
-        let away = |error: reqwest::Error| failed(with_causes(&error.without_url()));
+        let request_error = |error: reqwest::Error| failed(with_causes(&error.without_url()));
         let request =
             signer.request(&self.metadata().client, Method::POST, &url, headers, Some(&body)).map_err(failed)?;
-        let answer = request.timeout(CALL_WITHIN).body(body).send().await.map_err(away)?;
-        let (status, text) = (answer.status(), answer.text().await.map_err(away)?);
+        let answer = request.timeout(CALL_TIMEOUT).body(body).send().await.map_err(request_error)?;
+        let (status, text) = (answer.status(), answer.text().await.map_err(request_error)?);
         if status.is_success() {
             return Ok(text);
         }
@@ -52,9 +57,10 @@ impl Aws {
 /// Returns the URL of a service. The domain depends on the region's partition, so it is taken from the SDK's Auto
 /// Scaling endpoint.
 async fn address(service: &str, region: &str) -> Result<String, String> {
-    let asked = Params::builder().region(region).build().map_err(|error| error.to_string())?;
+    let parameters = Params::builder().region(region).build().map_err(|error| error.to_string())?;
     let known = DefaultResolver::new();
-    let autoscaling = ResolveEndpoint::resolve_endpoint(&known, &asked).await.map_err(|error| error.to_string())?;
+    let autoscaling =
+        ResolveEndpoint::resolve_endpoint(&known, &parameters).await.map_err(|error| error.to_string())?;
     Ok(format!("{}/", autoscaling.url().replacen("autoscaling", service, 1).trim_end_matches('/')))
 }
 
@@ -63,7 +69,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_address_ends_as_those_of_its_partition_do() {
+    async fn address_uses_the_domain_of_its_partition() {
         for (region, ending) in [
             ("eu-central-1", "amazonaws.com"),
             ("us-gov-west-1", "amazonaws.com"),

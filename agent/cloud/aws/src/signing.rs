@@ -38,11 +38,13 @@ impl Signer<'_> {
             settings.uri_path_normalization_mode = UriPathNormalizationMode::Disabled;
         }
         let (identity, time) = (self.credentials.into(), UNIX_EPOCH + Duration::from_millis(self.now.0));
-        let asker = v4::SigningParams::builder().identity(&identity).region(self.region).name(self.service).time(time);
-        let asker = asker.settings(settings).build().map_err(|error| error.to_string())?;
+        let parameters =
+            v4::SigningParams::builder().identity(&identity).region(self.region).name(self.service).time(time);
+        let parameters = parameters.settings(settings).build().map_err(|error| error.to_string())?;
         let body = body.map_or(SignableBody::UnsignedPayload, |body| SignableBody::Bytes(body.as_bytes()));
         let request = SignableRequest::new(method.as_str(), url, headers.iter().copied(), body);
-        let signed = request.and_then(|request| sign(request, &asker.into())).map_err(|error| error.to_string())?;
+        let signed =
+            request.and_then(|request| sign(request, &parameters.into())).map_err(|error| error.to_string())?;
         let (signature, _) = signed.into_parts();
         let headers = headers.iter().copied().chain(signature.headers());
         Ok(headers.fold(client.request(method, url), |request, (name, value)| request.header(name, value)))

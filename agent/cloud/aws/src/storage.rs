@@ -32,7 +32,7 @@ const STALL: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub enum Keys {
     /// The credentials of the instance's IAM role.
-    OfRole(Aws),
+    InstanceRole(Aws),
     Fixed {
         id: String,
         secret: String,
@@ -43,7 +43,7 @@ pub enum Keys {
 #[derive(Debug, Clone)]
 pub struct Storage {
     /// The possible locations of the bucket, most likely first.
-    places: Arc<[Location]>,
+    locations: Arc<[Location]>,
     /// The index of the location at which a listing has succeeded.
     found: Arc<OnceLock<usize>>,
     region: String,
@@ -53,7 +53,7 @@ pub struct Storage {
     puts: reqwest::Client,
     /// Whether the store has rejected an upload without a checksum. Checksums are sent only if needed, because they
     /// require reading the file twice.
-    wants_sums: Arc<AtomicBool>,
+    needs_checksums: Arc<AtomicBool>,
     /// The size of each part of a multipart upload, in bytes.
     part: u64,
     wall: fn() -> UnixMillis,
@@ -77,10 +77,10 @@ pub struct Object {
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     #[error("{0}: the object store is not responding: {1}")]
-    Away(&'static str, String),
+    Unreachable(&'static str, String),
     /// The store rejected a request. The first field is the IAM action name, such as `s3:PutObject`.
     #[error("{0}: the object store returned {1}")]
-    Refused(&'static str, ErrorAnswer),
+    Refused(&'static str, ErrorResponse),
     #[error("cannot get credentials: {0}")]
     NoCredentials(String),
     #[error("cannot sign the request: {0}")]
@@ -92,13 +92,13 @@ pub enum StorageError {
 
 /// An error response from the object store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ErrorAnswer {
+pub struct ErrorResponse {
     pub status: StatusCode,
     /// The error code, such as `AccessDenied`, or an empty string if there is none.
     pub code: String,
 }
 
-impl std::fmt::Display for ErrorAnswer {
+impl std::fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(format!("{} {}", self.status, self.code).trim_end())
     }
@@ -106,7 +106,7 @@ impl std::fmt::Display for ErrorAnswer {
 
 impl StorageError {
     /// Whether the error concerns the store and not the local file.
-    pub const fn is_of_storage(&self) -> bool {
+    pub const fn is_storage_error(&self) -> bool {
         !matches!(self, Self::File(_))
     }
 }
@@ -114,14 +114,14 @@ impl StorageError {
 impl Location {
     fn all(url: &Url) -> Vec<Self> {
         let (mut root, path) = (url.clone(), url.path().trim_matches('/'));
-        let mut place = |bucket: &str, folder: &str| {
+        let mut location = |bucket: &str, directory: &str| {
             root.set_path(bucket);
-            let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
+            let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
             Self { bucket: root.as_str().trim_end_matches('/').to_owned(), prefix }
         };
-        let by_host = place("", path);
-        let (bucket, folder) = path.split_once('/').unwrap_or((path, ""));
-        if bucket.is_empty() { vec![by_host] } else { vec![place(bucket, folder), by_host] }
+        let by_host = location("", path);
+        let (bucket, directory) = path.split_once('/').unwrap_or((path, ""));
+        if bucket.is_empty() { vec![by_host] } else { vec![location(bucket, directory), by_host] }
     }
 }
 
@@ -137,9 +137,9 @@ impl Storage {
         let client = || reqwest::Client::builder().connect_timeout(STALL);
         // A read timeout also runs while the request body is being sent, so the upload client has none.
         let (http, puts) = (client().read_timeout(STALL).build(), client().build());
-        let (places, found, wants_sums) = (Location::all(url).into(), Arc::default(), Arc::default());
+        let (locations, found, needs_checksums) = (Location::all(url).into(), Arc::default(), Arc::default());
         let (http, puts, part) = (http.unwrap_or_default(), puts.unwrap_or_default(), put::PART);
-        Ok(Self { places, found, region, keys, http, puts, wants_sums, part, wall })
+        Ok(Self { locations, found, region, keys, http, puts, needs_checksums, part, wall })
     }
 
     /// Fetches an object, or returns `None` if it does not exist.
@@ -159,12 +159,13 @@ impl Storage {
     ///
     /// # Errors
     /// Returns a [`StorageError`] if the request fails.
-    pub async fn list(&self, folder: &str, after: &str) -> Result<Vec<Object>, StorageError> {
+    pub async fn list(&self, directory: &str, after: &str) -> Result<Vec<Object>, StorageError> {
         let known = self.found.get().copied();
         let mut refused = None;
-        for (number, place) in self.places.iter().enumerate().filter(|(number, _)| known.is_none_or(|it| it == *number))
+        for (number, location) in
+            self.locations.iter().enumerate().filter(|(number, _)| known.is_none_or(|it| it == *number))
         {
-            match self.list_at(place, folder, after).await {
+            match self.list_at(location, directory, after).await {
                 Ok(objects) => {
                     _ = self.found.set(number);
                     return Ok(objects);
@@ -176,22 +177,23 @@ impl Storage {
         Err(refused.unwrap_or_else(|| StorageError::Unsigned("no bucket location is known".to_owned())))
     }
 
-    async fn list_at(&self, place: &Location, folder: &str, after: &str) -> Result<Vec<Object>, StorageError> {
+    async fn list_at(&self, location: &Location, directory: &str, after: &str) -> Result<Vec<Object>, StorageError> {
         const LIST: &str = "s3:ListBucket";
-        let mut url: Url = place.bucket.parse().map_err(|_| StorageError::Unsigned(place.bucket.clone()))?;
-        let (prefix, after) = (format!("{}{folder}/", place.prefix), format!("{}{after}", place.prefix));
-        let asked = [("delimiter", "/"), ("list-type", "2"), ("prefix", &prefix), ("start-after", &after)];
-        url.query_pairs_mut().extend_pairs(asked);
+        let mut url: Url = location.bucket.parse().map_err(|_| StorageError::Unsigned(location.bucket.clone()))?;
+        let (prefix, after) = (format!("{}{directory}/", location.prefix), format!("{}{after}", location.prefix));
+        let parameters = [("delimiter", "/"), ("list-type", "2"), ("prefix", &prefix), ("start-after", &after)];
+        url.query_pairs_mut().extend_pairs(parameters);
         let answer = self.call(LIST, Method::GET, url.as_str(), |request| request.timeout(STALL)).await?;
         let status = answer.status();
-        let text = answer.text().await.map_err(|error| away(LIST, error))?;
-        let none = || StorageError::Refused(LIST, ErrorAnswer { status, code: "without a bucket listing".to_owned() });
-        objects(&text, &place.prefix).ok_or_else(none)
+        let text = answer.text().await.map_err(|error| unreachable_error(LIST, error))?;
+        let none =
+            || StorageError::Refused(LIST, ErrorResponse { status, code: "without a bucket listing".to_owned() });
+        objects(&text, &location.prefix).ok_or_else(none)
     }
 
     /// Returns an object's URL. Stream and recording names contain no characters that need escaping.
     fn url_of(&self, key: &str) -> String {
-        let Location { bucket, prefix } = &self.places[self.found.get().copied().unwrap_or_default()];
+        let Location { bucket, prefix } = &self.locations[self.found.get().copied().unwrap_or_default()];
         format!("{bucket}/{prefix}{key}")
     }
 
@@ -207,13 +209,15 @@ impl Storage {
         let mut is_again = false;
         loop {
             let request = with(self.signed(method.clone(), url).await?);
-            let answer = request.send().await.map_err(|error| away(action, error))?;
+            let answer = request.send().await.map_err(|error| unreachable_error(action, error))?;
             if answer.status().is_success() {
                 return Ok(answer);
             }
             let refusal = refused(answer).await;
             match &self.keys {
-                Keys::OfRole(aws) if errors::is_stale(&refusal.code) && !std::mem::replace(&mut is_again, true) => {
+                Keys::InstanceRole(aws)
+                    if errors::is_stale(&refusal.code) && !std::mem::replace(&mut is_again, true) =>
+                {
                     aws.forget_credentials();
                 }
                 _ => return Err(StorageError::Refused(action, refusal)),
@@ -224,7 +228,7 @@ impl Storage {
     async fn signed(&self, method: Method, url: &str) -> Result<RequestBuilder, StorageError> {
         let credentials = match &self.keys {
             Keys::Fixed { id, secret } => Credentials::new(id, secret, None, None, "configuration"),
-            Keys::OfRole(aws) => {
+            Keys::InstanceRole(aws) => {
                 aws.credentials().await.map_err(|error| StorageError::NoCredentials(error.to_string()))?
             }
         };
@@ -258,14 +262,14 @@ fn objects(text: &str, prefix: &str) -> Option<Vec<Object>> {
     Some(objects)
 }
 
-fn away(action: &'static str, error: reqwest::Error) -> StorageError {
-    StorageError::Away(action, with_causes(&error.without_url()))
+fn unreachable_error(action: &'static str, error: reqwest::Error) -> StorageError {
+    StorageError::Unreachable(action, with_causes(&error.without_url()))
 }
 
-async fn refused(answer: Response) -> ErrorAnswer {
+async fn refused(answer: Response) -> ErrorResponse {
     let status = answer.status();
     let text = answer.text().await.unwrap_or_default();
-    ErrorAnswer { status, code: element(&text, "Code").unwrap_or_default().to_owned() }
+    ErrorResponse { status, code: element(&text, "Code").unwrap_or_default().to_owned() }
 }
 
 /// Returns the text of the first XML element with this name.

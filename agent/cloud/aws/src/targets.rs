@@ -64,7 +64,7 @@ impl Aws {
     ///
     /// # Errors
     /// Returns a [`CloudError`] if the request fails.
-    pub async fn place(&self, group: &TargetGroup) -> Result<Registration, CloudError> {
+    pub async fn registration(&self, group: &TargetGroup) -> Result<Registration, CloudError> {
         let call = self.elb().await?.describe_target_health().target_group_arn(&group.arn).targets(self.target(group));
         let answer = match call.send().await {
             Ok(answer) => answer,

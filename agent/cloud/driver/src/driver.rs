@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use mtxfleet_agent_check::LoadBalancer;
-use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError};
-use mtxfleet_leader::lifecycle::{HookAnswer, HookAsk};
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse};
+use mtxfleet_leader::lifecycle::{HookRequest, HookResponse};
 use mtxfleet_node::event::Event;
 use mtxfleet_wire::{ClusterName, InstanceId, Role};
 use tokio::sync::mpsc;
@@ -20,7 +20,7 @@ use crate::settings::CloudDriver;
 #[async_trait]
 pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
     /// Lists the group, sets its size or terminates an instance. Dropping the future must leave nothing running.
-    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError>;
+    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError>;
 
     /// Returns true if calls may take minutes rather than seconds.
     fn is_slow(&self) -> bool {
@@ -28,8 +28,8 @@ pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
     }
 
     /// Answers a lifecycle hook. This is only called on a driver that has reported a hook to the node.
-    async fn answer_hook(&self, _: HookAsk) -> Result<HookAnswer, CloudError> {
-        Ok(HookAnswer::Over)
+    async fn answer_hook(&self, _: HookRequest) -> Result<HookResponse, CloudError> {
+        Ok(HookResponse::Over)
     }
 
     /// Returns the cloud's own load balancer, in which this instance is registered while it serves.
@@ -39,7 +39,7 @@ pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
 
     /// Receives the instances whose agents are alive and answer their own hooks, and the replaced instances that have
     /// no agent to do so.
-    fn set_heard(&self, _live: &BTreeSet<InstanceId>, _replaced: &BTreeSet<InstanceId>) {}
+    fn set_known_instances(&self, _live: &BTreeSet<InstanceId>, _replaced: &BTreeSet<InstanceId>) {}
 }
 
 /// Creates the configured driver. `events` receives the cloud's own notifications, such as termination notices.

@@ -3,7 +3,7 @@
 
 use std::process::Stdio;
 
-use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError};
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse};
 use mtxfleet_wire::{ClusterName, Role};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Serialize;
@@ -16,9 +16,9 @@ use super::{Driver, Listing};
 const VERSION: u32 = 1;
 
 /// The maximum size of a command's output, which is enough for several thousand instances.
-const ANSWER_MAX: u64 = 1 << 20;
+const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 /// The amount of standard error that is kept.
-const ERROR_MAX: u64 = 16 << 10;
+const MAX_STDERR_BYTES: u64 = 16 << 10;
 
 /// `EX_TEMPFAIL` and `EX_NOPERM` of sysexits(3).
 const THROTTLED: i32 = 75;
@@ -34,7 +34,7 @@ pub(super) struct Exec {
 
 /// The JSON request that a command receives on standard input.
 #[derive(Debug, Serialize)]
-struct Asked<'a> {
+struct CommandRequest<'a> {
     version: u32,
     cluster: &'a ClusterName,
     role: Role,
@@ -43,7 +43,7 @@ struct Asked<'a> {
 }
 
 /// The exit code and output of a command.
-struct Ran {
+struct CommandResult {
     code: Option<i32>,
     output: Vec<u8>,
     error: String,
@@ -55,7 +55,7 @@ impl Driver for Exec {
         true
     }
 
-    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
+    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError> {
         // Name the command by its configuration key. Errors appear in public decisions, and the arguments may contain a
         // secret.
         let (shown, command) = match call {
@@ -63,7 +63,7 @@ impl Driver for Exec {
             CloudCall::SetDesired { .. } => ("cloud.grow", &self.grow),
             CloudCall::End { .. } => ("cloud.end", &self.end),
         };
-        let asked = Asked { version: VERSION, cluster: &self.cluster, role, call };
+        let asked = CommandRequest { version: VERSION, cluster: &self.cluster, role, call };
         let mut line = serde_json::to_vec(&asked).map_err(|error| CloudError::Failed(error.to_string()))?;
         line.push(b'\n');
         let ran = run(command, &line).await.map_err(|error| CloudError::Failed(format!("{shown}: {error}")))?;
@@ -71,18 +71,18 @@ impl Driver for Exec {
             tracing::warn!(command = shown, "{}", ran.error.trim_end());
         }
         let last = ran.error.lines().map(str::trim).rfind(|line| !line.is_empty());
-        let said = last.map_or_else(|| format!("{shown} gave no reason"), str::to_owned);
+        let reason = last.map_or_else(|| format!("{shown} gave no reason"), str::to_owned);
         match ran.code {
             Some(0) => {}
-            Some(THROTTLED) => return Err(CloudError::Throttled(said)),
-            Some(REFUSED) => return Err(CloudError::Refused(said)),
-            Some(code) => return Err(CloudError::Failed(format!("{said} (exit code {code})"))),
+            Some(THROTTLED) => return Err(CloudError::Throttled(reason)),
+            Some(REFUSED) => return Err(CloudError::Refused(reason)),
+            Some(code) => return Err(CloudError::Failed(format!("{reason} (exit code {code})"))),
             None => return Err(CloudError::Failed(format!("{shown} was killed"))),
         }
         if *call != CloudCall::Describe {
-            return Ok(CloudAnswer::Done);
+            return Ok(CloudResponse::Done);
         }
-        if ran.output.len() as u64 > ANSWER_MAX {
+        if ran.output.len() as u64 > MAX_OUTPUT_BYTES {
             return Err(CloudError::Failed(format!("{shown} printed more than 1 MiB")));
         }
         // The command was called for one role, so its output may omit the role.
@@ -94,7 +94,7 @@ impl Driver for Exec {
         let listing: Listing = serde_json::from_value(answer).map_err(|error| {
             CloudError::Failed(format!("the output of {shown} does not match the format in docs/ref/cloud.md: {error}"))
         })?;
-        listing.whole(role)
+        listing.validate(role)
     }
 }
 
@@ -109,7 +109,7 @@ impl Drop for Guard {
     }
 }
 
-async fn run(command: &[String], input: &[u8]) -> std::io::Result<Ran> {
+async fn run(command: &[String], input: &[u8]) -> std::io::Result<CommandResult> {
     let (program, args) = command.split_first().ok_or(std::io::ErrorKind::InvalidInput)?;
     let mut child = Command::new(program)
         .args(args)
@@ -121,16 +121,20 @@ async fn run(command: &[String], input: &[u8]) -> std::io::Result<Ran> {
         .spawn()?;
     let mut guard = Guard(child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())));
     let (mut stdin, output, error) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-    let tell = async {
+    let send_input = async {
         if let Some(stdin) = &mut stdin {
             // Ignore errors, because a command does not have to read its input.
             _ = stdin.write_all(input).await;
         }
         drop(stdin);
     };
-    let ((), output, error, code) =
-        tokio::join!(tell, bounded(output, ANSWER_MAX + 1), bounded(error, ERROR_MAX), ended(&mut child, &mut guard));
-    Ok(Ran { code: code?, output: output?, error: String::from_utf8_lossy(&error?).into_owned() })
+    let ((), output, error, code) = tokio::join!(
+        send_input,
+        bounded(output, MAX_OUTPUT_BYTES + 1),
+        bounded(error, MAX_STDERR_BYTES),
+        ended(&mut child, &mut guard)
+    );
+    Ok(CommandResult { code: code?, output: output?, error: String::from_utf8_lossy(&error?).into_owned() })
 }
 
 async fn ended(child: &mut Child, guard: &mut Guard) -> std::io::Result<Option<i32>> {
@@ -141,10 +145,10 @@ async fn ended(child: &mut Child, guard: &mut Guard) -> std::io::Result<Option<i
 }
 
 /// Reads to the end of the stream and keeps the first `max_bytes`.
-async fn bounded(from: Option<impl AsyncRead + Unpin>, most: u64) -> std::io::Result<Vec<u8>> {
+async fn bounded(from: Option<impl AsyncRead + Unpin>, max_bytes: u64) -> std::io::Result<Vec<u8>> {
     let mut kept = Vec::new();
     let Some(mut from) = from else { return Ok(kept) };
-    (&mut from).take(most).read_to_end(&mut kept).await?;
+    (&mut from).take(max_bytes).read_to_end(&mut kept).await?;
     // Discard the rest, or the command would block on a full pipe.
     tokio::io::copy(&mut from, &mut tokio::io::sink()).await?;
     Ok(kept)

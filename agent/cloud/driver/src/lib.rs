@@ -28,8 +28,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_agent_check::LoadBalancer;
-use mtxfleet_leader::cloud::{CALL_WITHIN, CloudAnswer, CloudAsk, CloudCall, CloudError, Group};
-use mtxfleet_leader::lifecycle::{HookAnswer, HookAsk};
+use mtxfleet_leader::cloud::{CALL_TIMEOUT, CloudCall, CloudError, CloudRequest, CloudResponse, Group};
+use mtxfleet_leader::lifecycle::{HookRequest, HookResponse};
 use mtxfleet_node::event::Event;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{ClusterName, InstanceId, Role};
@@ -39,18 +39,18 @@ use tokio::sync::{mpsc, watch};
 use crate::settings::{CloudDriver, Machine};
 pub use aws::{secret, send_logs, user_data};
 use driver::Driver;
-pub use stats::{CloudStats, FIGURES};
+pub use stats::{CloudStats, METRICS};
 
 /// The timeout of the `exec` driver's list command.
-const COMMAND_WITHIN: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Commands that grow the group or terminate an instance get this multiple of the timeout, because a provider's tools
 /// may wait for completion.
-const TIMES_TO_ACT: u32 = 10;
+const ACTION_TIMEOUT_FACTOR: u32 = 10;
 /// How often the node is notified that a command is still running.
-const GOES_ON_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The capacity of the event channel.
-const EVENTS_WAITING: usize = 64;
+const EVENT_CAPACITY: usize = 64;
 
 /// A group listing from the `local` or `exec` driver. It is only used if it is marked as complete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,10 +62,12 @@ pub struct Listing {
 }
 
 impl Listing {
-    fn whole(self, role: Role) -> Result<CloudAnswer, CloudError> {
+    fn validate(self, role: Role) -> Result<CloudResponse, CloudError> {
         if !self.complete {
             let some = self.group.instances.len();
-            return Err(CloudError::Incomplete(format!("the listing is not marked as complete (instances listed: {some})")));
+            return Err(CloudError::Incomplete(format!(
+                "the listing is not marked as complete (instances listed: {some})"
+            )));
         }
         let mut ids: Vec<_> = self.group.instances.iter().map(|instance| &instance.id).collect();
         ids.sort();
@@ -75,7 +77,7 @@ impl Listing {
         if self.group.role != role {
             return Err(CloudError::Failed(format!("the listing is for the {} group", self.group.role)));
         }
-        Ok(CloudAnswer::Group(self.group))
+        Ok(CloudResponse::Group(self.group))
     }
 }
 
@@ -124,8 +126,8 @@ pub struct CloudHandle {
     stats: Arc<CloudStats>,
     events: mpsc::Sender<Event>,
     /// Whether this node is the orchestrator of its role.
-    acts: watch::Sender<bool>,
-    command_within: Duration,
+    is_orchestrator: watch::Sender<bool>,
+    command_timeout: Duration,
 }
 
 impl CloudHandle {
@@ -137,15 +139,16 @@ impl CloudHandle {
         role: Role,
         clock: Clock,
     ) -> anyhow::Result<(Self, mpsc::Receiver<Event>)> {
-        let (events, receiver) = mpsc::channel(EVENTS_WAITING);
+        let (events, receiver) = mpsc::channel(EVENT_CAPACITY);
         let driver = driver::start(driver, cluster, role, events.clone())?;
-        let acts = watch::channel(false).0;
-        let cloud = Self { driver, clock, stats: Arc::default(), events, acts, command_within: COMMAND_WITHIN };
+        let is_orchestrator = watch::channel(false).0;
+        let cloud =
+            Self { driver, clock, stats: Arc::default(), events, is_orchestrator, command_timeout: COMMAND_TIMEOUT };
         Ok((cloud, receiver))
     }
 
     /// Starts a call. It always results in one [`Event::CloudAnswered`].
-    pub fn ask(&self, ask: CloudAsk) {
+    pub fn ask(&self, ask: CloudRequest) {
         let cloud = self.clone();
         tokio::spawn(async move {
             let (number, call) = (ask.number, ask.call.clone());
@@ -163,13 +166,13 @@ impl CloudHandle {
         });
     }
 
-    /// Answers a lifecycle hook. The result arrives within [`CALL_WITHIN`] as [`Event::HookAnswered`].
-    pub fn answer_hook(&self, ask: HookAsk) {
+    /// Answers a lifecycle hook. The result arrives within [`CALL_TIMEOUT`] as [`Event::HookAnswered`].
+    pub fn answer_hook(&self, ask: HookRequest) {
         let Self { driver, events, .. } = self.clone();
         tokio::spawn(async move {
             let number = ask.number;
-            let answer = tokio::time::timeout(CALL_WITHIN, driver.answer_hook(ask)).await;
-            let answer: Result<HookAnswer, _> = answer.unwrap_or(Err(CloudError::TimedOut));
+            let answer = tokio::time::timeout(CALL_TIMEOUT, driver.answer_hook(ask)).await;
+            let answer: Result<HookResponse, _> = answer.unwrap_or(Err(CloudError::TimedOut));
             if let Err(error) = &answer {
                 tracing::warn!(%error, "cannot answer the group's lifecycle hook; retrying");
             }
@@ -178,8 +181,8 @@ impl CloudHandle {
     }
 
     /// Sets whether this node is the orchestrator. Commands that require the lease are killed when it is lost.
-    pub fn set_acts(&self, acts: bool) {
-        self.acts.send_replace(acts);
+    pub fn set_orchestrator(&self, is_orchestrator: bool) {
+        self.is_orchestrator.send_replace(is_orchestrator);
     }
 
     /// Returns the cloud's own load balancer, if the driver has one.
@@ -189,45 +192,45 @@ impl CloudHandle {
 
     /// Passes on the instances whose agents are alive and answer their own hooks, and the replaced instances that have
     /// no agent to do so.
-    pub fn set_heard(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
-        self.driver.set_heard(live, replaced);
+    pub fn set_known_instances(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
+        self.driver.set_known_instances(live, replaced);
     }
 
     pub const fn stats(&self) -> &Arc<CloudStats> {
         &self.stats
     }
 
-    async fn call(&self, ask: CloudAsk) -> Result<CloudAnswer, CloudError> {
+    async fn call(&self, ask: CloudRequest) -> Result<CloudResponse, CloudError> {
         // Check the lease again, because this process may have been paused since the call was requested.
-        if ask.not_after.is_some_and(|limit| self.clock.mono() + CALL_WITHIN > limit) {
+        if ask.not_after.is_some_and(|limit| self.clock.mono() + CALL_TIMEOUT > limit) {
             return Err(CloudError::TooLate);
         }
-        let CloudAsk { number, role, call, not_after } = ask;
-        let within = self.command_within * if call == CloudCall::Describe { 1 } else { TIMES_TO_ACT };
+        let CloudRequest { number, role, call, not_after } = ask;
+        let timeout = self.command_timeout * if call == CloudCall::Describe { 1 } else { ACTION_TIMEOUT_FACTOR };
         let called = self.driver.call(role, &call);
         if !self.driver.is_slow() {
-            return tokio::time::timeout(CALL_WITHIN, called).await.unwrap_or(Err(CloudError::TimedOut));
+            return tokio::time::timeout(CALL_TIMEOUT, called).await.unwrap_or(Err(CloudError::TimedOut));
         }
         // Dropping the call kills the command and all of its child processes.
         tokio::select! {
             answer = called => answer,
-            why = self.patience_ends(number, within, not_after.is_some()) => {
+            why = self.supervise(number, timeout, not_after.is_some()) => {
                 Err(CloudError::Failed(format!("the command was killed: {why}")))
             }
         }
     }
 
     /// Reports progress to the node until the command times out or the lease is lost. Returns the reason.
-    async fn patience_ends(&self, number: u64, within: Duration, needs_lease: bool) -> String {
-        let mut acts = self.acts.subscribe();
-        let until = tokio::time::Instant::now() + within;
+    async fn supervise(&self, number: u64, timeout: Duration, needs_lease: bool) -> String {
+        let mut is_orchestrator = self.is_orchestrator.subscribe();
+        let until = tokio::time::Instant::now() + timeout;
         loop {
             tokio::select! {
-                () = tokio::time::sleep_until(until) => return format!("it took longer than {within:?}"),
-                Ok(()) = acts.changed(), if needs_lease => if !*acts.borrow_and_update() {
+                () = tokio::time::sleep_until(until) => return format!("it took longer than {timeout:?}"),
+                Ok(()) = is_orchestrator.changed(), if needs_lease => if !*is_orchestrator.borrow_and_update() {
                     return "the orchestrator that started it lost its lease".to_owned();
                 },
-                () = tokio::time::sleep(GOES_ON_EVERY) => drop(self.events.send(Event::CloudGoesOn { number }).await),
+                () = tokio::time::sleep(PROGRESS_INTERVAL) => drop(self.events.send(Event::CloudCallPending { number }).await),
             }
         }
     }

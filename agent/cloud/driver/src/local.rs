@@ -1,6 +1,6 @@
 //! The `local` driver, which calls the HTTP API of `mtxfleet local-cloud`.
 
-use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError};
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse};
 use mtxfleet_wire::Role;
 use reqwest::{Client, StatusCode};
 use serde::Deserialize;
@@ -31,7 +31,7 @@ impl Local {
 
 #[async_trait::async_trait]
 impl Driver for Local {
-    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
+    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError> {
         let group = format!("{}/v1/groups/{role}", self.url);
         let request = match call {
             CloudCall::Describe => self.client.get(group),
@@ -51,8 +51,8 @@ impl Driver for Local {
             return match call {
                 CloudCall::Describe => serde_json::from_str::<Listing>(&body)
                     .map_err(|error| CloudError::Failed(format!("cannot parse the local cloud's listing: {error}")))?
-                    .whole(role),
-                _ => Ok(CloudAnswer::Done),
+                    .validate(role),
+                _ => Ok(CloudResponse::Done),
             };
         }
         let why = serde_json::from_str::<ErrorBody>(&body).map_or_else(|_| status.to_string(), |refusal| refusal.error);

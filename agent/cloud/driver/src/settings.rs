@@ -69,7 +69,7 @@ pub struct Machine {
 impl Machine {
     /// Returns placeholder metadata, for commands that only read the file. Its loopback address lets them find the
     /// local agent.
-    pub fn not_asked() -> Self {
+    pub fn placeholder() -> Self {
         let instance = InstanceId::new("its-instance").expect("valid");
         let (region, zone, address) = (String::new(), String::new(), "127.0.0.1".to_owned());
         Self { instance, region, zone, address, public: None, group: None, image: None }
@@ -92,12 +92,17 @@ pub fn is_aws(document: &DeTable<'_>) -> bool {
 
 /// Reads `[cloud]`. Returns `None` if no driver is set or there is an error. `machine` is the instance metadata on AWS.
 pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> {
-    section.about("The [cloud driver](cloud.md) that launches and terminates instances. Without one, the fleet can drain \
-     nodes but does not add or replace them.");
+    section.about(
+        "The [cloud driver](cloud.md) that launches and terminates instances. Without one, the fleet can drain \
+     nodes but does not add or replace them.",
+    );
     let drivers = [("local", Driver::Local), ("exec", Driver::Exec), ("aws", Driver::Aws)];
     let driver = section
-        .key("driver", "`local` runs processes on this machine, `exec` runs your own commands, and `aws` uses Auto Scaling \
-         groups.")
+        .key(
+            "driver",
+            "`local` runs processes on this machine, `exec` runs your own commands, and `aws` uses Auto Scaling \
+         groups.",
+        )
         .optional_choice(&drivers);
     let is_aws = driver == Some(Driver::Aws);
     let url = section
@@ -105,25 +110,35 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
         .optional("http://127.0.0.1:8770", http_url);
     let list = section
         .key("list", "Program and arguments that list a group's instances, for the `exec` driver.")
-        .list(&["/usr/local/bin/list"], word);
-    let grow = section.key("grow", "Program and arguments that set a group's size, for the `exec` driver.").list(&["/usr/local/bin/grow"], word);
-    let end = section.key("end", "Program and arguments that terminate an instance, for the `exec` driver.").list(&["/usr/local/bin/end"], word);
+        .list(&["/usr/local/bin/list"], argument);
+    let grow = section
+        .key("grow", "Program and arguments that set a group's size, for the `exec` driver.")
+        .list(&["/usr/local/bin/grow"], argument);
+    let end = section
+        .key("end", "Program and arguments that terminate an instance, for the `exec` driver.")
+        .list(&["/usr/local/bin/end"], argument);
     let poll_every = section
         .key("poll_every", "How often the orchestrator lists its group. With the `aws` driver the default is 15 s.")
         .duration("5s", "100ms"..="10m");
     // Poll less often on AWS, whose rate limits apply to the whole account. The group is always listed again before it
     // grows.
-    let poll_every = if is_aws && !section.has("poll_every") { AWS_POLL_EVERY } else { poll_every };
+    let poll_every = if is_aws && !section.has("poll_every") { AWS_POLL_INTERVAL } else { poll_every };
     let boot_deadline = section
-        .key("boot_deadline", "How long an instance may take to join the fleet. An instance that has no node by then is replaced.")
+        .key(
+            "boot_deadline",
+            "How long an instance may take to join the fleet. An instance that has no node by then is replaced.",
+        )
         .duration("10m", "1s"..="1d");
     let at_most = section
-        .key("replace_at_most", "Maximum number of instances to replace in ten minutes. If more fail, new instances are unlikely to \
-         fix the cause.")
+        .key(
+            "replace_at_most",
+            "Maximum number of instances to replace in ten minutes. If more fail, new instances are unlikely to \
+         fix the cause.",
+        )
         .integer(3, 1..=1_000) as u32;
     let aws = aws(&section.table("aws"), machine);
 
-    if !section.are_good(&["driver"]) {
+    if !section.are_valid(&["driver"]) {
         return None;
     }
     for (name, its_driver) in drivers {
@@ -145,9 +160,11 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
         }
         Driver::Exec => {
             for (key, command) in COMMANDS.iter().zip([&list, &grow, &end]) {
-                if command.is_empty() && section.are_good(&[key]) {
-                    section
-                        .absent_key(key, &format!("is missing; set it, for example {key} = [\"/usr/local/bin/{key}\"]"));
+                if command.is_empty() && section.are_valid(&[key]) {
+                    section.absent_key(
+                        key,
+                        &format!("is missing; set it, for example {key} = [\"/usr/local/bin/{key}\"]"),
+                    );
                 }
             }
             CloudDriver::Exec { list, grow, end }
@@ -156,8 +173,8 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
     };
     Some(Cloud {
         driver,
-        growing: CloudSettings { poll_every, boot_deadline },
-        replacing: ReplaceSettings { boot_deadline, at_most, ..ReplaceSettings::default() },
+        growing: CloudSettings { poll_interval: poll_every, boot_deadline },
+        replacing: ReplaceSettings { boot_deadline, max_replacements: at_most, ..ReplaceSettings::default() },
     })
 }
 
@@ -168,25 +185,37 @@ fn aws(section: &Section<'_>, machine: Option<&Machine>) -> AwsCloud {
     );
     let url = |key, meaning| section.key(key, meaning).optional("http://127.0.0.1:8771", http_url);
     AwsCloud {
-        metadata_url: url("metadata_url", "Overrides the URL of the metadata service. You can also set `AWS_EC2_METADATA_SERVICE_ENDPOINT`."),
-        autoscaling_url: url("autoscaling_url", "Overrides the region's Auto Scaling endpoint. You can also set `AWS_ENDPOINT_URL`."),
-        elb_url: url("elb_url", "Overrides the region's Elastic Load Balancing endpoint. You can also set `AWS_ENDPOINT_URL`."),
+        metadata_url: url(
+            "metadata_url",
+            "Overrides the URL of the metadata service. You can also set `AWS_EC2_METADATA_SERVICE_ENDPOINT`.",
+        ),
+        autoscaling_url: url(
+            "autoscaling_url",
+            "Overrides the region's Auto Scaling endpoint. You can also set `AWS_ENDPOINT_URL`.",
+        ),
+        elb_url: url(
+            "elb_url",
+            "Overrides the region's Elastic Load Balancing endpoint. You can also set `AWS_ENDPOINT_URL`.",
+        ),
         target_groups: section
-            .key("target_groups", "ARNs of target groups to register this node in, in addition to those attached to its Auto \
-             Scaling group.")
+            .key(
+                "target_groups",
+                "ARNs of target groups to register this node in, in addition to those attached to its Auto \
+             Scaling group.",
+            )
             .list(&["arn:aws:elasticloadbalancing:..."], |text| match text.starts_with("arn:") {
                 true => Ok(text.to_owned()),
                 false => Err(format!("{text:?} is not an ARN; use the full form, arn:aws:elasticloadbalancing:...")),
             }),
-        machine: machine.cloned().unwrap_or_else(Machine::not_asked),
+        machine: machine.cloned().unwrap_or_else(Machine::placeholder),
     }
 }
 
-const AWS_POLL_EVERY: Duration = Duration::from_secs(15);
+const AWS_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 const COMMANDS: [&str; 3] = ["list", "grow", "end"];
 
-fn word(text: &str) -> Result<String, String> {
+fn argument(text: &str) -> Result<String, String> {
     if text.is_empty() {
         Err("contains an empty string; list the program followed by its arguments".to_owned())
     } else {

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError, InstanceState};
-use mtxfleet_leader::growing::LaunchTimes;
-use mtxfleet_sys::figures;
-use mtxfleet_sys::figures::{Collector, Sample};
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse, InstanceState};
+use mtxfleet_leader::scaler::LaunchTimes;
+use mtxfleet_sys::metrics;
+use mtxfleet_sys::metrics::{Collector, Sample};
 
-figures! {
-    FIGURES;
+metrics! {
+    METRICS;
     counter CALLS = "mtxfleet_cloud_calls_total",
         "Calls to the cloud. The outcome `too_late` means that the call was skipped because the lease might \
          have expired first. Labels: `call`: `describe`, `set_desired`, `end`; `outcome`: `done`, \
@@ -38,12 +38,12 @@ struct Inner {
 
 impl CloudStats {
     /// Records a call and its outcome.
-    pub fn called(&self, call: &CloudCall, answer: &Result<CloudAnswer, CloudError>) {
+    pub fn called(&self, call: &CloudCall, answer: &Result<CloudResponse, CloudError>) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         *inner.calls.entry((super::name(call), outcome(answer))).or_default() += 1;
-        if let Ok(CloudAnswer::Group(group)) = answer {
+        if let Ok(CloudResponse::Group(group)) = answer {
             let of = |state| group.instances.iter().filter(|instance| instance.state == state).count() as u32;
-            let instances = [InstanceState::Launching, InstanceState::InService, InstanceState::Ending].map(of);
+            let instances = [InstanceState::Launching, InstanceState::InService, InstanceState::Terminating].map(of);
             inner.groups.insert(group.role.as_str(), (group.desired, instances));
         }
     }
@@ -82,7 +82,7 @@ impl CloudStats {
     }
 }
 
-const fn outcome(answer: &Result<CloudAnswer, CloudError>) -> &'static str {
+const fn outcome(answer: &Result<CloudResponse, CloudError>) -> &'static str {
     match answer {
         Ok(_) => "done",
         Err(CloudError::Refused(_)) => "refused",
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_and_launches_are_shown_once_there_were_any() {
+    fn samples_appear_only_after_calls_and_launches() {
         let stats = Arc::new(CloudStats::default());
         let shown = || stats.samples().len();
         assert_eq!(shown(), 0);
@@ -107,7 +107,7 @@ mod tests {
         stats.called(&CloudCall::Describe, &Err(CloudError::TimedOut));
         assert_eq!(shown(), 1);
         let group = serde_json::from_str(r#"{"role": "ingestion", "desired": 1, "min": 1, "max": 1, "instances": []}"#);
-        stats.called(&CloudCall::Describe, &Ok(CloudAnswer::Group(group.expect("a group"))));
+        stats.called(&CloudCall::Describe, &Ok(CloudResponse::Group(group.expect("a group"))));
         let instance = mtxfleet_wire::InstanceId::new("i-1").expect("valid");
         let second = Some(Duration::from_secs(1));
         stats.launched(&[LaunchTimes { instance, joined: second, serving: second, first_reader: None }]);

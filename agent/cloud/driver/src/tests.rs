@@ -10,16 +10,16 @@ use mtxfleet_wire::{InstanceId, Mono};
 
 use super::*;
 
-fn asking(call: CloudCall) -> CloudAsk {
-    CloudAsk { number: 7, role: Role::Distribution, call, not_after: None }
+fn asking(call: CloudCall) -> CloudRequest {
+    CloudRequest { number: 7, role: Role::Distribution, call, not_after: None }
 }
 
-struct Asker {
+struct TestClient {
     cloud: CloudHandle,
     events: mpsc::Receiver<Event>,
 }
 
-impl Asker {
+impl TestClient {
     fn new(driver: &CloudDriver) -> Self {
         mtxfleet_sys::tls::install_crypto();
         let cluster = ClusterName::new("prod").expect("valid");
@@ -27,16 +27,16 @@ impl Asker {
         Self { cloud, events }
     }
 
-    async fn ask(&mut self, call: CloudCall) -> Result<CloudAnswer, CloudError> {
+    async fn ask(&mut self, call: CloudCall) -> Result<CloudResponse, CloudError> {
         self.cloud.ask(asking(call));
         self.answer().await
     }
 
-    async fn answer(&mut self) -> Result<CloudAnswer, CloudError> {
+    async fn answer(&mut self) -> Result<CloudResponse, CloudError> {
         loop {
             match self.events.recv().await {
                 Some(Event::CloudAnswered { number: 7, answer }) => return answer,
-                Some(Event::CloudGoesOn { .. }) => {}
+                Some(Event::CloudCallPending { .. }) => {}
                 other => panic!("no answer: {other:?}"),
             }
         }
@@ -44,8 +44,8 @@ impl Asker {
 
     async fn group(&mut self) -> Group {
         match self.ask(CloudCall::Describe).await.expect("a listing") {
-            CloudAnswer::Group(group) => group,
-            CloudAnswer::Done => panic!("no listing"),
+            CloudResponse::Group(group) => group,
+            CloudResponse::Done => panic!("no listing"),
         }
     }
 
@@ -68,7 +68,7 @@ fn running(group: &Group) -> usize {
 
 /// Starts a local cloud whose instances are sleeping shells. The test runtime has one thread, which matters because
 /// child processes die with their parent thread.
-async fn local_cloud(dir: &Path) -> (Asker, String, tokio::task::JoinHandle<anyhow::Result<()>>) {
+async fn local_cloud(dir: &Path) -> (TestClient, String, tokio::task::JoinHandle<anyhow::Result<()>>) {
     let address = mtxfleet_test_support::real_server::free_address();
     let text = format!(
         r#"
@@ -102,10 +102,10 @@ place = "four"
     let settings = LocalCloudSettings::parse(&text, Path::new("cloud.toml")).expect("valid");
     let task = tokio::spawn(local_cloud::run(settings, std::future::pending()));
     let url = format!("http://{address}");
-    let mut asker = Asker::new(&CloudDriver::Local { url: url.parse().expect("a URL") });
+    let mut cloud_client = TestClient::new(&CloudDriver::Local { url: url.parse().expect("a URL") });
     for _ in 0..100 {
-        if asker.ask(CloudCall::Describe).await.is_ok() {
-            return (asker, url, task);
+        if cloud_client.ask(CloudCall::Describe).await.is_ok() {
+            return (cloud_client, url, task);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -113,43 +113,43 @@ place = "four"
 }
 
 #[tokio::test]
-async fn the_local_cloud_starts_what_is_missing_and_ends_what_is_told() {
+async fn local_cloud_launches_and_terminates_instances() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (mut asker, _, task) = local_cloud(dir.path()).await;
-    let group = asker.until(|group| running(group) == 1).await;
+    let (mut cloud_client, _, task) = local_cloud(dir.path()).await;
+    let group = cloud_client.until(|group| running(group) == 1).await;
     assert_eq!((group.desired, group.min, group.max), (1, 1, 3));
-    assert_eq!(asker.ask(CloudCall::SetDesired { desired: 3 }).await, Ok(CloudAnswer::Done));
-    let group = asker.until(|group| running(group) == 3).await;
+    assert_eq!(cloud_client.ask(CloudCall::SetDesired { desired: 3 }).await, Ok(CloudResponse::Done));
+    let group = cloud_client.until(|group| running(group) == 3).await;
     assert_eq!(
         std::fs::read_to_string(dir.path().join("distribution-2/copy")).expect("there"),
         "distribution-2 in two"
     );
-    let refused = asker.ask(CloudCall::SetDesired { desired: 9 }).await;
+    let refused = cloud_client.ask(CloudCall::SetDesired { desired: 9 }).await;
     assert!(matches!(refused, Err(CloudError::Refused(why)) if why.contains("outside this group's range of 1 to 3")));
 
     let first = group.instances[0].id.clone();
     let end = CloudCall::End { instance: first.clone(), decrement: true };
-    assert_eq!(asker.ask(end.clone()).await, Ok(CloudAnswer::Done));
-    assert_eq!(asker.ask(end).await, Ok(CloudAnswer::Done), "terminating is idempotent");
-    let group = asker.until(|group| group.instances.len() == 2).await;
+    assert_eq!(cloud_client.ask(end.clone()).await, Ok(CloudResponse::Done));
+    assert_eq!(cloud_client.ask(end).await, Ok(CloudResponse::Done), "terminating is idempotent");
+    let group = cloud_client.until(|group| group.instances.len() == 2).await;
     assert_eq!(group.desired, 2);
     assert!(!dir.path().join("distribution-1").exists());
     let log = std::fs::read_to_string(dir.path().join("logs/distribution-1-sleeper.log")).expect("a log");
     assert_eq!(log, "distribution-1 in one i-distribution-1\n");
 
     let second = group.instances[0].id.clone();
-    assert!(asker.ask(CloudCall::End { instance: second.clone(), decrement: false }).await.is_ok());
-    let group = asker.until(|group| running(group) == 2 && group.instance(&second).is_none()).await;
+    assert!(cloud_client.ask(CloudCall::End { instance: second.clone(), decrement: false }).await.is_ok());
+    let group = cloud_client.until(|group| running(group) == 2 && group.instance(&second).is_none()).await;
     assert_eq!(group.desired, 2, "a replacement was launched");
     let (third, fourth) = (group.instances[0].id.clone(), group.instances[1].id.clone());
-    assert!(asker.ask(CloudCall::End { instance: third, decrement: true }).await.is_ok());
-    let last = asker.ask(CloudCall::End { instance: fourth, decrement: true }).await;
+    assert!(cloud_client.ask(CloudCall::End { instance: third, decrement: true }).await.is_ok());
+    let last = cloud_client.ask(CloudCall::End { instance: fourth, decrement: true }).await;
     assert!(matches!(last, Err(CloudError::Refused(why)) if why.contains("minimum size")));
     task.abort();
 }
 
 #[tokio::test]
-async fn the_local_cloud_starts_again_what_has_ended_and_kills_what_does_not_end() {
+async fn local_cloud_restarts_programs_and_kills_those_that_ignore_sigterm() {
     let dir = tempfile::tempdir().expect("a directory");
     let text = format!(
         r#"
@@ -181,48 +181,48 @@ slot = [{{}}]
 }
 
 #[tokio::test]
-async fn a_local_cloud_that_misbehaves_is_seen_to() {
+async fn injected_faults_map_to_driver_errors() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (mut asker, url, task) = local_cloud(dir.path()).await;
-    asker.until(|group| running(group) == 1).await;
+    let (mut cloud_client, url, task) = local_cloud(dir.path()).await;
+    cloud_client.until(|group| running(group) == 1).await;
     let client = reqwest::Client::new();
-    let tell = async |faults: Faults| {
-        let told = client.put(format!("{url}/v1/faults")).json(&faults).send().await.expect("an answer");
-        assert!(told.status().is_success());
+    let inject = async |faults: Faults| {
+        let response = client.put(format!("{url}/v1/faults")).json(&faults).send().await.expect("an answer");
+        assert!(response.status().is_success());
     };
-    tell(Faults { fail: 1, throttle: 1, ..Faults::default() }).await;
-    assert!(matches!(asker.ask(CloudCall::Describe).await, Err(CloudError::Failed(_))));
-    assert!(matches!(asker.ask(CloudCall::Describe).await, Err(CloudError::Throttled(_))));
-    assert!(asker.ask(CloudCall::Describe).await.is_ok());
-    tell(Faults { half_list: true, ..Faults::default() }).await;
-    assert!(matches!(asker.ask(CloudCall::Describe).await, Err(CloudError::Incomplete(_))));
-    tell(Faults { refuse_end: Some("suspended".into()), ..Faults::default() }).await;
-    let instance = asker.group().await.instances[0].id.clone();
-    let refused = asker.ask(CloudCall::End { instance, decrement: false }).await;
+    inject(Faults { fail: 1, throttle: 1, ..Faults::default() }).await;
+    assert!(matches!(cloud_client.ask(CloudCall::Describe).await, Err(CloudError::Failed(_))));
+    assert!(matches!(cloud_client.ask(CloudCall::Describe).await, Err(CloudError::Throttled(_))));
+    assert!(cloud_client.ask(CloudCall::Describe).await.is_ok());
+    inject(Faults { half_list: true, ..Faults::default() }).await;
+    assert!(matches!(cloud_client.ask(CloudCall::Describe).await, Err(CloudError::Incomplete(_))));
+    inject(Faults { refuse_end: Some("suspended".into()), ..Faults::default() }).await;
+    let instance = cloud_client.group().await.instances[0].id.clone();
+    let refused = cloud_client.ask(CloudCall::End { instance, decrement: false }).await;
     assert_eq!(refused, Err(CloudError::Refused("suspended".into())));
-    tell(Faults { answer_after_ms: 10_000, ..Faults::default() }).await;
-    assert_eq!(asker.ask(CloudCall::SetDesired { desired: 2 }).await, Err(CloudError::TimedOut));
-    tell(Faults::default()).await;
-    assert_eq!(asker.group().await.desired, 2, "the call took effect despite the timeout");
+    inject(Faults { answer_after_ms: 10_000, ..Faults::default() }).await;
+    assert_eq!(cloud_client.ask(CloudCall::SetDesired { desired: 2 }).await, Err(CloudError::TimedOut));
+    inject(Faults::default()).await;
+    assert_eq!(cloud_client.group().await.desired, 2, "the call took effect despite the timeout");
     task.abort();
 }
 
 #[tokio::test]
 async fn a_call_that_could_outlast_its_lease_is_not_made() {
-    let mut asker = Asker::new(&exec(Path::new("/nowhere"), "x"));
-    let in_a_moment = Some(Mono(CALL_WITHIN));
-    asker.cloud.ask(CloudAsk { not_after: in_a_moment, ..asking(CloudCall::SetDesired { desired: 3 }) });
-    assert_eq!(asker.answer().await, Err(CloudError::TooLate));
+    let mut cloud_client = TestClient::new(&exec(Path::new("/nowhere"), "x"));
+    let in_a_moment = Some(Mono(CALL_TIMEOUT));
+    cloud_client.cloud.ask(CloudRequest { not_after: in_a_moment, ..asking(CloudCall::SetDesired { desired: 3 }) });
+    assert_eq!(cloud_client.answer().await, Err(CloudError::TooLate));
 }
 
 /// Returns an `exec` driver whose three commands all run this script.
-fn exec(folder: &Path, script: &str) -> CloudDriver {
-    let path: PathBuf = folder.join("cloud.sh");
-    if folder.exists() {
-        std::fs::write(&path, format!("cat > {}/asked\n{script}\n", folder.display())).expect("written");
+fn exec(dir: &Path, script: &str) -> CloudDriver {
+    let path: PathBuf = dir.join("cloud.sh");
+    if dir.exists() {
+        std::fs::write(&path, format!("cat > {}/asked\n{script}\n", dir.display())).expect("written");
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("set");
     }
-    let command = |word: &str| vec!["sh".to_owned(), path.display().to_string(), word.to_owned()];
+    let command = |argument: &str| vec!["sh".to_owned(), path.display().to_string(), argument.to_owned()];
     CloudDriver::Exec { list: command("list"), grow: command("grow"), end: command("end") }
 }
 
@@ -230,38 +230,38 @@ const LISTED: &str = r#"echo '{"complete": true, "desired": 2, "min": 1, "max": 
     {"id": "i-1", "state": "in_service", "age_seconds": 60}, {"id": "i-2", "state": "launching"}]}'"#;
 
 #[tokio::test]
-async fn a_program_is_told_in_json_and_its_listing_is_read() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let mut asker = Asker::new(&exec(folder.path(), LISTED));
-    let asked = || std::fs::read_to_string(folder.path().join("asked")).expect("asked");
-    let group = asker.group().await;
+async fn command_receives_json_and_its_listing_is_parsed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut cloud_client = TestClient::new(&exec(dir.path(), LISTED));
+    let asked = || std::fs::read_to_string(dir.path().join("asked")).expect("asked");
+    let group = cloud_client.group().await;
     assert_eq!((group.desired, group.instances.len(), group.role), (2, 2, Role::Distribution));
     assert_eq!(asked(), "{\"version\":1,\"cluster\":\"prod\",\"role\":\"distribution\",\"action\":\"describe\"}\n");
-    assert_eq!(asker.ask(CloudCall::SetDesired { desired: 4 }).await, Ok(CloudAnswer::Done));
+    assert_eq!(cloud_client.ask(CloudCall::SetDesired { desired: 4 }).await, Ok(CloudResponse::Done));
     assert!(asked().ends_with("\"action\":\"set_desired\",\"desired\":4}\n"), "{}", asked());
     let instance = InstanceId::new("i-2").expect("valid");
-    assert_eq!(asker.ask(CloudCall::End { instance, decrement: true }).await, Ok(CloudAnswer::Done));
+    assert_eq!(cloud_client.ask(CloudCall::End { instance, decrement: true }).await, Ok(CloudResponse::Done));
     assert!(asked().ends_with("\"action\":\"end\",\"instance\":\"i-2\",\"decrement\":true}\n"), "{}", asked());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_may_take_minutes_while_the_lease_lasts_that_allows_it() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let mut asker = Asker::new(&exec(folder.path(), "sleep 1000"));
+async fn command_may_run_for_minutes_while_the_lease_is_held() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut cloud_client = TestClient::new(&exec(dir.path(), "sleep 1000"));
     let until = Some(Mono(Duration::from_secs(1_000)));
-    asker.cloud.ask(CloudAsk { not_after: until, ..asking(CloudCall::SetDesired { desired: 3 }) });
+    cloud_client.cloud.ask(CloudRequest { not_after: until, ..asking(CloudCall::SetDesired { desired: 3 }) });
     for _ in 0..150 {
-        assert!(matches!(asker.events.recv().await, Some(Event::CloudGoesOn { number: 7 })));
+        assert!(matches!(cloud_client.events.recv().await, Some(Event::CloudCallPending { number: 7 })));
     }
-    asker.cloud.set_acts(true);
-    asker.cloud.set_acts(false);
+    cloud_client.cloud.set_orchestrator(true);
+    cloud_client.cloud.set_orchestrator(false);
     let why = "the command was killed: the orchestrator that started it lost its lease";
-    assert_eq!(asker.answer().await, Err(CloudError::Failed(why.to_owned())));
+    assert_eq!(cloud_client.answer().await, Err(CloudError::Failed(why.to_owned())));
 }
 
 #[tokio::test]
-async fn what_a_program_does_wrong_is_an_error_with_its_reason() {
-    let folder = tempfile::tempdir().expect("a directory");
+async fn command_failures_become_errors_with_reasons() {
+    let dir = tempfile::tempdir().expect("a directory");
     let half = LISTED.replace("\"complete\": true, ", "");
     let twice = LISTED.replace("i-2", "i-1");
     let other = LISTED.replace("{\"complete\"", "{\"role\": \"ingestion\", \"complete\"");
@@ -276,9 +276,9 @@ async fn what_a_program_does_wrong_is_an_error_with_its_reason() {
         (other, CloudError::Failed("the listing is for the ingestion group".into())),
         (text("sleep 30 & sleep 30"), CloudError::Failed("the command was killed: it took longer than 1s".into())),
     ] {
-        let mut asker = Asker::new(&exec(folder.path(), &script));
-        asker.cloud.command_within = Duration::from_secs(if script.starts_with("sleep") { 1 } else { 60 });
-        assert_eq!(asker.ask(CloudCall::Describe).await, Err(wanted), "{script}");
+        let mut cloud_client = TestClient::new(&exec(dir.path(), &script));
+        cloud_client.cloud.command_timeout = Duration::from_secs(if script.starts_with("sleep") { 1 } else { 60 });
+        assert_eq!(cloud_client.ask(CloudCall::Describe).await, Err(wanted), "{script}");
     }
     for (script, part) in [
         (text("echo '{}'"), "does not match the format in docs/ref/cloud.md"),
@@ -286,14 +286,14 @@ async fn what_a_program_does_wrong_is_an_error_with_its_reason() {
         (long, "printed more than 1 MiB"),
         (text("kill -9 $$"), "was killed"),
     ] {
-        let mut asker = Asker::new(&exec(folder.path(), &script));
-        let Err(CloudError::Failed(why)) = asker.ask(CloudCall::Describe).await else { panic!("{script}") };
+        let mut cloud_client = TestClient::new(&exec(dir.path(), &script));
+        let Err(CloudError::Failed(why)) = cloud_client.ask(CloudCall::Describe).await else { panic!("{script}") };
         assert!(why.contains(part), "{script}: {why}");
-        let folder = folder.path().display().to_string();
-        assert!(why.contains("cloud.list") && !why.contains(&folder), "arguments may hold a secret: {why}");
+        let dir = dir.path().display().to_string();
+        assert!(why.contains("cloud.list") && !why.contains(&dir), "arguments may hold a secret: {why}");
     }
-    let mut asker = Asker::new(&exec(Path::new("/nowhere"), ""));
-    assert!(asker.ask(CloudCall::Describe).await.is_err());
+    let mut cloud_client = TestClient::new(&exec(Path::new("/nowhere"), ""));
+    assert!(cloud_client.ask(CloudCall::Describe).await.is_err());
 }
 
 /// A deadline far in the future: the largest 32-bit Unix time.
@@ -301,7 +301,7 @@ const GONE: (u64, &str) = (2_147_483_647, "Tue, 19 Jan 2038 03:14:07 GMT");
 
 /// Starts a mock of Azure's metadata service for the machine `node_3`, with one event that preempts it. Request bodies
 /// are appended to `received`.
-async fn azure(resources: &str, told: Arc<std::sync::Mutex<String>>) -> String {
+async fn azure(resources: &str, received: Arc<std::sync::Mutex<String>>) -> String {
     let event = |id, kind, resources: &str| {
         format!(
             r#"{{"EventId": "{id}", "EventType": "{kind}", "Resources": {resources}, "EventStatus": "Scheduled", "NotBefore": "{}"}}"#,
@@ -312,7 +312,7 @@ async fn azure(resources: &str, told: Arc<std::sync::Mutex<String>>) -> String {
     let events = format!(r#"{{"DocumentIncarnation": 1, "Events": [{others},{}]}}"#, event("c", "Preempt", resources));
     let answer = move |uri: axum::http::Uri, headers: axum::http::HeaderMap, body: String| {
         assert_eq!(headers["metadata"], "true");
-        told.lock().expect("no panic").push_str(&body);
+        received.lock().expect("no panic").push_str(&body);
         let is_name = uri.path().ends_with("/compute/name");
         std::future::ready(if is_name { "node_3".to_owned() } else { events.clone() })
     };
@@ -323,23 +323,23 @@ async fn azure(resources: &str, told: Arc<std::sync::Mutex<String>>) -> String {
 }
 
 #[tokio::test]
-async fn the_script_for_azure_drains_in_the_time_that_is_left_and_lets_the_machine_go() {
+async fn azure_script_drains_within_the_deadline_and_approves_the_event() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/ref/azure_events.py");
     let alone = r#"["node_3"]"#;
-    for (resources, said, goes) in [
+    for (resources, drain_output, goes) in [
         (alone, r#"{"outcome": "completed"}"#, true),
         (alone, r#"{"refused": "already_offline"}"#, true),
         (r#"["node_3", "node_4"]"#, r#"{"outcome": "completed"}"#, false),
     ] {
-        let folder = tempfile::tempdir().expect("a directory");
-        let (program, ordered) = (folder.path().join("mtxfleet"), folder.path().join("ordered"));
-        let stand_in = format!("#!/bin/sh\necho \"$@\" >{}\necho '{said}'\n", ordered.display());
-        std::fs::write(&program, stand_in).expect("written");
+        let dir = tempfile::tempdir().expect("a directory");
+        let (program, ordered) = (dir.path().join("mtxfleet"), dir.path().join("ordered"));
+        let mock_script = format!("#!/bin/sh\necho \"$@\" >{}\necho '{drain_output}'\n", ordered.display());
+        std::fs::write(&program, mock_script).expect("written");
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).expect("set");
-        let told = Arc::default();
+        let received = Arc::default();
         let mut command = tokio::process::Command::new("python3");
-        command.args([script, &azure(resources, Arc::clone(&told)).await]).kill_on_drop(true);
-        command.env("PATH", format!("{}:{}", folder.path().display(), std::env::var("PATH").expect("set")));
+        command.args([script, &azure(resources, Arc::clone(&received)).await]).kill_on_drop(true);
+        command.env("PATH", format!("{}:{}", dir.path().display(), std::env::var("PATH").expect("set")));
         let ran =
             tokio::time::timeout(Duration::from_secs(60), command.output()).await.expect("in time").expect("it runs");
         assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
@@ -349,6 +349,6 @@ async fn the_script_for_azure_drains_in_the_time_that_is_left_and_lets_the_machi
         let seconds: u64 = seconds.expect("as it is to be").0.parse().expect("a number");
         assert!(seconds.abs_diff(GONE.0 - Clock::wall().0 / 1_000) < 60, "{ordered}");
         let wanted = if goes { r#"{"StartRequests": [{"EventId": "c"}]}"# } else { "" };
-        assert_eq!(*told.lock().expect("no panic"), wanted, "{resources}");
+        assert_eq!(*received.lock().expect("no panic"), wanted, "{resources}");
     }
 }

@@ -33,7 +33,7 @@ pub struct Faults {
 
 impl Faults {
     /// Consumes one injected failure or throttling response, if any are left.
-    pub(super) fn strike(&mut self) -> Result<(), CallError> {
+    pub(super) fn next_failure(&mut self) -> Result<(), CallError> {
         if self.fail > 0 {
             self.fail -= 1;
             return Err(CallError::Failed);
@@ -46,7 +46,7 @@ impl Faults {
     }
 
     /// Returns the reason for refusing to terminate this instance, if there is one.
-    pub(super) fn keeps(&self, instance: &InstanceId) -> Option<&String> {
+    pub(super) fn termination_refusal(&self, instance: &InstanceId) -> Option<&String> {
         let meant = self.refuse_end_of.as_ref().is_none_or(|kept| kept == instance);
         self.refuse_end.as_ref().filter(|_| meant)
     }

@@ -12,7 +12,7 @@ use super::{CallError, Faults, GroupSettings};
 
 /// The initial delay after a failed launch. It doubles with each consecutive failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// An instance whose processes are to be started.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Stage {
         match self {
             Self::Waiting { .. } | Self::Starting => InstanceState::Launching,
             Self::Running => InstanceState::InService,
-            Self::Ending => InstanceState::Ending,
+            Self::Ending => InstanceState::Terminating,
         }
     }
 }
@@ -63,7 +63,7 @@ pub(super) struct Group {
     launched: u64,
     failures: u32,
     not_before: Mono,
-    full_said: bool,
+    full_logged: bool,
 }
 
 impl Group {
@@ -76,12 +76,12 @@ impl Group {
             launched: 0,
             failures: 0,
             not_before: Mono::default(),
-            full_said: false,
+            full_logged: false,
         }
     }
 
     /// Launches missing instances, and returns those whose launch delay has passed.
-    pub(super) fn pass_time(&mut self, now: Mono, faults: &Faults) -> Vec<Launch> {
+    pub(super) fn tick(&mut self, now: Mono, faults: &Faults) -> Vec<Launch> {
         let mut due = Vec::new();
         for machine in self.machines.values_mut() {
             if let Stage::Waiting { until } = machine.stage
@@ -107,12 +107,12 @@ impl Group {
     fn launch(&mut self, now: Mono) -> bool {
         let free = self.slots.iter().enumerate().filter_map(|(at, since)| Some((since.as_ref()?.0, at))).min();
         let Some((_, slot)) = free else {
-            if !std::mem::replace(&mut self.full_said, true) {
+            if !std::mem::replace(&mut self.full_logged, true) {
                 tracing::warn!(role = %self.settings.role, "no slot is free; further instances are launched when slots are released");
             }
             return false;
         };
-        self.full_said = false;
+        self.full_logged = false;
         self.launched += 1;
         let number = self.launched.to_string();
         let instance = InstanceId::new(format!("i-{}-{number}", self.settings.role));
@@ -142,7 +142,7 @@ impl Group {
         if why.is_some() {
             let pause = FIRST_PAUSE * 2_u32.pow(self.failures.min(10));
             self.failures += 1;
-            self.not_before = now + pause.min(LONGEST_PAUSE);
+            self.not_before = now + pause.min(MAX_PAUSE);
         }
     }
 
@@ -163,7 +163,10 @@ impl Group {
         let Some(machine) = machine else { return Ok(false) };
         if decrement {
             if self.desired <= self.settings.min {
-                let why = format!("cannot lower the desired size of {}, because the group's minimum size is {}", self.desired, self.settings.min);
+                let why = format!(
+                    "cannot lower the desired size of {}, because the group's minimum size is {}",
+                    self.desired, self.settings.min
+                );
                 return Err(CallError::Refused(why));
             }
             self.desired -= 1;
@@ -189,7 +192,7 @@ impl Group {
         let mut instances: Vec<Instance> = self.machines.values().map(instance).collect();
         instances.sort_by_key(|instance| std::cmp::Reverse(instance.age));
         let GroupSettings { role, min, max, .. } = *self.settings;
-        Listing { role, desired: self.desired, min, max, instances, keeps: None }
+        Listing { role, desired: self.desired, min, max, instances, termination_blocker: None }
     }
 }
 
@@ -219,7 +222,7 @@ mod tests {
     /// Advances time to `until`, letting every launch succeed.
     fn settle(group: &mut Group, until: u64, faults: &Faults) {
         for second in 0..=until {
-            for launch in group.pass_time(at(second), faults) {
+            for launch in group.tick(at(second), faults) {
                 group.runs(&launch.instance);
             }
         }
@@ -230,15 +233,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_launched_and_runs_after_the_delay_and_no_more() {
+    fn missing_instances_are_launched_after_the_delay() {
         let mut group = group(2, 4, 6);
-        assert_eq!(group.pass_time(at(1), &Faults::default()), []);
+        assert_eq!(group.tick(at(1), &Faults::default()), []);
         assert_eq!(states(&group), [InstanceState::Launching; 2]);
-        assert_eq!(
-            starts(&group.pass_time(at(6), &Faults::default())),
-            [("i-distribution-1", 0), ("i-distribution-2", 1)]
-        );
-        assert_eq!(group.pass_time(at(7), &Faults::default()), []);
+        assert_eq!(starts(&group.tick(at(6), &Faults::default())), [("i-distribution-1", 0), ("i-distribution-2", 1)]);
+        assert_eq!(group.tick(at(7), &Faults::default()), []);
         group.runs(&InstanceId::new("i-distribution-1").expect("valid"));
         let listing = group.listing(at(8));
         assert_eq!(listing.instances[0].age, Some(Duration::from_secs(7)));
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_number_ends_nobody_and_an_instance_ends_once_and_never_below_the_least() {
+    fn termination_is_explicit_idempotent_and_respects_the_minimum() {
         let mut group = group(1, 4, 4);
         group.set_desired(3).expect("in range");
         settle(&mut group, 10, &Faults::default());
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_one_instances_alone_and_a_launch_that_fails_is_tried_again_with_a_pause() {
+    fn slots_are_exclusive_and_failed_launches_back_off() {
         let mut group = group(2, 3, 3);
         group.set_desired(3).expect("in range");
         settle(&mut group, 10, &Faults::default());
@@ -289,18 +289,18 @@ mod tests {
         settle(&mut group, 20, &Faults::default());
         assert_eq!(states(&group).len(), 3, "a terminating instance still occupies its slot");
         group.gone(at(20), &first, None);
-        group.pass_time(at(20), &Faults::default());
-        assert_eq!(starts(&group.pass_time(at(25), &Faults::default())), [("i-distribution-4", 0)]);
+        group.tick(at(20), &Faults::default());
+        assert_eq!(starts(&group.tick(at(25), &Faults::default())), [("i-distribution-4", 0)]);
         let fourth = InstanceId::new("i-distribution-4").expect("valid");
         group.gone(at(25), &fourth, Some("no such program"));
-        group.pass_time(at(25), &Faults::default());
+        group.tick(at(25), &Faults::default());
         assert_eq!(states(&group).len(), 2, "the retry is delayed");
-        group.pass_time(at(26), &Faults::default());
-        assert_eq!(starts(&group.pass_time(at(31), &Faults::default())), [("i-distribution-5", 0)]);
+        group.tick(at(26), &Faults::default());
+        assert_eq!(starts(&group.tick(at(31), &Faults::default())), [("i-distribution-5", 0)]);
     }
 
     #[test]
-    fn told_to_misbehave_it_launches_nothing_or_twice() {
+    fn injected_faults_launch_nothing_or_twice() {
         let mut group = group(2, 6, 9);
         settle(&mut group, 10, &Faults { launch_nothing: true, ..Faults::default() });
         assert_eq!(states(&group).len(), 0);

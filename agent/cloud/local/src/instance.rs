@@ -20,12 +20,12 @@ use super::group::Launch;
 use super::settings::{GroupSettings, LocalCloudSettings, Program, Step, fill};
 
 /// The timeout of each `prepare` command.
-const PREPARED_WITHIN: Duration = Duration::from_secs(30);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The initial delay before a program is restarted. It doubles while the program keeps exiting quickly.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(15);
+const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// A program that ran for this long started successfully, which resets the restart delay.
-const RAN: Duration = Duration::from_secs(10);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// A status update from an instance's task.
 #[derive(Debug)]
@@ -56,12 +56,12 @@ impl Plan {
         Self { group, launch, dir, logs: settings.logs(), placeholders }
     }
 
-    fn filled(&self, words: &[String]) -> Vec<String> {
-        words.iter().map(|word| fill(word, &self.placeholders)).collect()
+    fn filled(&self, argv: &[String]) -> Vec<String> {
+        argv.iter().map(|argument| fill(argument, &self.placeholders)).collect()
     }
 
-    fn command(&self, words: &[String]) -> anyhow::Result<Command> {
-        let Some((program, args)) = words.split_first() else { bail!("the command is empty") };
+    fn command(&self, argv: &[String]) -> anyhow::Result<Command> {
+        let Some((program, args)) = argv.split_first() else { bail!("the command is empty") };
         let mut command = Command::new(program);
         command.args(args).current_dir(&self.dir).env(INSTANCE, self.launch.instance.as_str());
         command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
@@ -76,9 +76,9 @@ impl Plan {
     }
 
     fn spawn(&self, program: &Program) -> anyhow::Result<Child> {
-        let (log, words) = (self.log(&program.name)?, self.filled(&program.command));
-        let started = self.command(&words)?.stdout(log.try_clone()?).stderr(log).spawn();
-        started.with_context(|| format!("cannot run {}", words.join(" ")))
+        let (log, argv) = (self.log(&program.name)?, self.filled(&program.command));
+        let started = self.command(&argv)?.stdout(log.try_clone()?).stderr(log).spawn();
+        started.with_context(|| format!("cannot run {}", argv.join(" ")))
     }
 
     async fn prepare(&self) -> anyhow::Result<()> {
@@ -89,13 +89,13 @@ impl Plan {
             write(&self.dir.join(&file.name), fill(&file.text, &self.placeholders).as_bytes())?;
         }
         for Step { command, output } in &self.group.prepare {
-            let words = self.filled(command);
-            let shown = words.join(" ");
+            let argv = self.filled(command);
+            let shown = argv.join(" ");
             // Avoid `output()`, which would capture stderr instead of sending it to the log.
-            let started = self.command(&words)?.stdout(Stdio::piped()).stderr(self.log("prepare")?).spawn();
+            let started = self.command(&argv)?.stdout(Stdio::piped()).stderr(self.log("prepare")?).spawn();
             let started = started.with_context(|| format!("cannot run {shown}"))?;
-            let ran = tokio::time::timeout(PREPARED_WITHIN, started.wait_with_output()).await;
-            let done = ran.with_context(|| format!("{shown}: timed out after {PREPARED_WITHIN:?}"))?;
+            let ran = tokio::time::timeout(PREPARE_TIMEOUT, started.wait_with_output()).await;
+            let done = ran.with_context(|| format!("{shown}: timed out after {PREPARE_TIMEOUT:?}"))?;
             let done = done.with_context(|| format!("cannot run {shown}"))?;
             if !done.status.success() {
                 bail!("{shown}: {}; see {}-prepare.log", done.status, self.launch.node);
@@ -108,7 +108,7 @@ impl Plan {
     }
 
     /// Restarts the program whenever it exits. Returns on the first exit if `restart` is off.
-    async fn tend(&self, program: &Program, child: &mut Child) {
+    async fn supervise(&self, program: &Program, child: &mut Child) {
         let (instance, mut pause) = (&self.launch.instance, FIRST_PAUSE);
         loop {
             let since = Instant::now();
@@ -117,12 +117,12 @@ impl Plan {
             if !program.restart {
                 return;
             }
-            if since.elapsed() > RAN {
+            if since.elapsed() > STABLE_AFTER {
                 pause = FIRST_PAUSE;
             }
             *child = loop {
                 tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(LONGEST_PAUSE);
+                pause = (pause * 2).min(MAX_PAUSE);
                 match self.spawn(program) {
                     Ok(child) => break child,
                     Err(error) => tracing::warn!(%instance, "{error:#}"),
@@ -146,7 +146,7 @@ pub(super) async fn run(plan: Plan, mut stop: watch::Receiver<bool>, reports: mp
             children.push(plan.spawn(program)?);
         }
         _ = reports.send(Report::Runs(instance.clone())).await;
-        join_all(programs.iter().zip(&mut children).map(|(program, child)| plan.tend(program, child))).await;
+        join_all(programs.iter().zip(&mut children).map(|(program, child)| plan.supervise(program, child))).await;
         anyhow::Ok(())
     };
     let why = tokio::select! {
@@ -161,11 +161,11 @@ pub(super) async fn run(plan: Plan, mut stop: watch::Receiver<bool>, reports: mp
 }
 
 /// Sends SIGTERM, waits up to `timeout`, and then sends SIGKILL.
-async fn end(mut child: Child, within: Duration) {
+async fn end(mut child: Child, timeout: Duration) {
     signal(&child, Signal::TERM);
     // A stopped process only handles SIGTERM after it is resumed.
     signal(&child, Signal::CONT);
-    _ = tokio::time::timeout(within, child.wait()).await;
+    _ = tokio::time::timeout(timeout, child.wait()).await;
     signal(&child, Signal::KILL);
     _ = child.wait().await;
 }

@@ -90,10 +90,10 @@ pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -
             () = &mut stop => break,
             // The client may have disconnected.
             Some(Request { role, call, answer }) = requests.recv() => drop(answer.send(cloud.call(role, call))),
-            Some(report) = reports.recv() => cloud.hear(report),
+            Some(report) = reports.recv() => cloud.on_report(report),
             _ = tick.tick() => {}
         }
-        cloud.pass_time();
+        cloud.tick();
     }
     tracing::info!(instances = cloud.stops.len(), "stopping all instances");
     for stop in cloud.stops.values() {
@@ -102,7 +102,7 @@ pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -
     let ended = async {
         while !cloud.stops.is_empty() {
             let Some(report) = reports.recv().await else { return };
-            cloud.hear(report);
+            cloud.on_report(report);
         }
     };
     // Any remaining processes are killed when this process exits.
@@ -121,9 +121,9 @@ struct Cloud {
 }
 
 impl Cloud {
-    fn pass_time(&mut self) {
+    fn tick(&mut self) {
         for group in self.groups.values_mut() {
-            for launch in group.pass_time(self.clock.mono(), &self.faults.borrow()) {
+            for launch in group.tick(self.clock.mono(), &self.faults.borrow()) {
                 tracing::info!(instance = %launch.instance, node = %launch.node, "starting");
                 let (stop, stopped) = watch::channel(false);
                 self.stops.insert(launch.instance.clone(), stop);
@@ -133,7 +133,7 @@ impl Cloud {
         }
     }
 
-    fn hear(&mut self, report: Report) {
+    fn on_report(&mut self, report: Report) {
         let now = self.clock.mono();
         match report {
             Report::Runs(instance) => self.groups.values_mut().for_each(|group| group.runs(&instance)),
@@ -162,7 +162,7 @@ impl Cloud {
                 group.set_desired(desired)?;
             }
             CloudCall::End { instance, decrement } => {
-                if let Some(why) = faults.keeps(&instance) {
+                if let Some(why) = faults.termination_refusal(&instance) {
                     return Err(CallError::Refused(why.clone()));
                 }
                 if group.end(&instance, decrement)?

@@ -80,9 +80,9 @@ async fn set_faults(api: State<Api>, Json(faults): Json<Faults>) -> Json<Faults>
 
 impl Api {
     async fn call(&self, role: Role, call: CloudCall) -> Result<Option<Group>, CallError> {
-        let mut struck = Ok(());
-        self.faults.send_modify(|faults| struck = faults.strike());
-        struck?;
+        let mut injected = Ok(());
+        self.faults.send_modify(|faults| injected = faults.next_failure());
+        injected?;
         let (answer, answered) = oneshot::channel();
         // If sending fails, the reply channel is dropped and the next line reports the shutdown.
         _ = self.requests.send(Request { role, call, answer }).await;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mtxfleet_config_reader::units;
-use mtxfleet_wire::{InstanceId, NodeId, Role, text_of};
+use mtxfleet_wire::{InstanceId, NodeId, Role, decode_text};
 use serde::{Deserialize, Deserializer};
 
 /// All errors in the file, one per line.
@@ -91,7 +91,7 @@ impl LocalCloudSettings {
     /// Fails with every error in the file.
     pub fn load(path: &Path) -> Result<Self, SettingsError> {
         let text = std::fs::read(path)
-            .and_then(text_of)
+            .and_then(decode_text)
             .map_err(|error| SettingsError(vec![format!("{}: cannot be read: {error}", path.display())]))?;
         Self::parse(&text, path)
     }
@@ -104,12 +104,14 @@ impl LocalCloudSettings {
         let shown = file.display();
         let mut settings: Self = toml::from_str(text)
             .map_err(|error| SettingsError(vec![format!("{shown}: {}", error.to_string().trim())]))?;
-        let folder = file.parent().unwrap_or(Path::new(""));
+        let base_dir = file.parent().unwrap_or(Path::new(""));
         let mut errors = Vec::new();
         if !settings.listen.ip().is_loopback() {
             let listen = settings.listen;
-            errors.push(format!("listen: {listen} is not on loopback, but anyone who reaches it can start processes; use \
-             127.0.0.1 or [::1]"));
+            errors.push(format!(
+                "listen: {listen} is not on loopback, but anyone who reaches it can start processes; use \
+             127.0.0.1 or [::1]"
+            ));
         }
         if settings.groups.is_empty() {
             errors.push("group: none is defined; add a [[group]] with role, min, max, program and slot".to_owned());
@@ -119,7 +121,7 @@ impl LocalCloudSettings {
             if settings.groups[..at].iter().any(|other| other.role == role) {
                 errors.push(format!("group: {role} is defined twice; remove one"));
             }
-            settings.groups[at].complete(folder, &mut errors);
+            settings.groups[at].complete(base_dir, &mut errors);
         }
         // Use an absolute path, because each program runs in its instance's directory.
         if let Ok(absolute) = std::path::absolute(&settings.dir) {
@@ -139,7 +141,7 @@ impl LocalCloudSettings {
 
 impl GroupSettings {
     /// Applies defaults, reads the templates, and checks that every slot defines every placeholder.
-    fn complete(&mut self, folder: &Path, errors: &mut Vec<String>) {
+    fn complete(&mut self, base_dir: &Path, errors: &mut Vec<String>) {
         let role = self.role;
         let mut refuse = |problem: String| errors.push(format!("group {role}: {problem}"));
         if self.desired == unset() {
@@ -163,7 +165,7 @@ impl GroupSettings {
         }
         for file in &mut self.files {
             if let Some(template) = &file.template {
-                let path = folder.join(template);
+                let path = base_dir.join(template);
                 match std::fs::read_to_string(&path) {
                     Ok(text) => file.text = text,
                     Err(error) => refuse(format!("file {}: cannot read {}: {error}", file.name, path.display())),
@@ -174,7 +176,9 @@ impl GroupSettings {
             self.files.iter().map(|file| &file.name).chain(self.prepare.iter().filter_map(|step| step.output.as_ref()));
         for name in names.chain(self.programs.iter().map(|program| &program.name)) {
             if name.is_empty() || name.contains('/') || name.starts_with('.') {
-                refuse(format!("{name:?} is not a valid name; use one without slashes or a leading dot, such as \"agent.toml\""));
+                refuse(format!(
+                    "{name:?} is not a valid name; use one without slashes or a leading dot, such as \"agent.toml\""
+                ));
             }
         }
         let commands = self.prepare.iter().map(|step| &step.command).chain(self.programs.iter().map(|p| &p.command));
@@ -279,7 +283,7 @@ ip = "127.77.0.1"
 ip = "127.77.0.2"
 "#;
 
-    fn said(from: &str, to: &str) -> String {
+    fn error_after_replacing(from: &str, to: &str) -> String {
         assert!(GOOD.contains(from), "{from}");
         LocalCloudSettings::parse(&GOOD.replace(from, to), Path::new("c.toml")).expect_err("wrong").to_string()
     }
@@ -296,16 +300,19 @@ ip = "127.77.0.2"
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_what_to_write() {
-        assert!(said("127.0.0.1:8770", "0.0.0.0:8770").contains("is not on loopback"));
-        assert!(said("max = 2", "max = 3").contains("max is 3, but the number of slots is 2"));
-        assert!(said("min = 1", "min = 3").contains("must be between min"));
-        assert!(said("{ip}", "{rtsp}").contains("slot 0 does not define \"rtsp\", which the placeholder {rtsp} needs"));
-        assert!(said("\"agent.toml\"", "\"../agent.toml\"").contains("without slashes"));
-        assert!(said("role = \"distribution\"", "role = \"other\"").contains("c.toml"));
-        assert!(said("min = 1", "mni = 1").contains("mni"));
-        assert!(said("max = 2", "max = 2\nlaunch_delay = \"5\"").contains("has no unit"));
-        let both = said("max = 2", "max = 3\nnode = \"dist\"");
+    fn errors_say_how_to_fix_them() {
+        assert!(error_after_replacing("127.0.0.1:8770", "0.0.0.0:8770").contains("is not on loopback"));
+        assert!(error_after_replacing("max = 2", "max = 3").contains("max is 3, but the number of slots is 2"));
+        assert!(error_after_replacing("min = 1", "min = 3").contains("must be between min"));
+        assert!(
+            error_after_replacing("{ip}", "{rtsp}")
+                .contains("slot 0 does not define \"rtsp\", which the placeholder {rtsp} needs")
+        );
+        assert!(error_after_replacing("\"agent.toml\"", "\"../agent.toml\"").contains("without slashes"));
+        assert!(error_after_replacing("role = \"distribution\"", "role = \"other\"").contains("c.toml"));
+        assert!(error_after_replacing("min = 1", "mni = 1").contains("mni"));
+        assert!(error_after_replacing("max = 2", "max = 2\nlaunch_delay = \"5\"").contains("has no unit"));
+        let both = error_after_replacing("max = 2", "max = 3\nnode = \"dist\"");
         assert_eq!(both.lines().count(), 2, "all errors are reported together: {both}");
     }
 }

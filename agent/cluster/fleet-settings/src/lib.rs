@@ -21,7 +21,7 @@ use mtxfleet_wire::{SettingsId, SettingsReport, SettingsVersion, UnixMillis, fnv
 use serde::{Deserialize, Serialize, Serializer};
 
 /// The number of versions that a history keeps.
-pub const KEPT: usize = 50;
+pub const MAX_VERSIONS: usize = 50;
 
 /// One version of the fleet settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,22 +115,22 @@ impl History {
     }
 
     /// Adds versions from a peer. Returns false if the history is unchanged.
-    pub fn take(&mut self, versions: impl IntoIterator<Item = Arc<Version>>) -> bool {
-        let before = self.known();
+    pub fn merge(&mut self, versions: impl IntoIterator<Item = Arc<Version>>) -> bool {
+        let before = self.digest();
         self.put(versions);
-        self.known() != before
+        self.digest() != before
     }
 
     fn put(&mut self, versions: impl IntoIterator<Item = Arc<Version>>) {
         self.versions.extend(versions);
         self.versions.sort_by(|a, b| (a.number, a.at, &a.id).cmp(&(b.number, b.at, &b.id)));
         self.versions.dedup_by(|a, b| a.id == b.id);
-        self.versions.drain(..self.versions.len().saturating_sub(KEPT));
+        self.versions.drain(..self.versions.len().saturating_sub(MAX_VERSIONS));
     }
 
     /// Returns the versions that are not in `has`, newest first, up to a total of `bytes` of text. The first is
     /// included even if it is larger.
-    pub fn lacking(&self, has: &BTreeSet<SettingsId>, bytes: usize) -> Vec<Arc<Version>> {
+    pub fn missing_from(&self, has: &BTreeSet<SettingsId>, bytes: usize) -> Vec<Arc<Version>> {
         let mut bytes_left = bytes;
         let fits = |version: &&Arc<Version>| {
             let fits = bytes_left == bytes || version.text.len() <= bytes_left;
@@ -141,7 +141,7 @@ impl History {
     }
 
     /// Returns a digest of the version IDs. It is equal on nodes that know the same versions.
-    pub fn known(&self) -> u64 {
+    pub fn digest(&self) -> u64 {
         let ids: Vec<&str> = self.versions.iter().map(|version| version.id.as_str()).collect();
         fnv1a(ids.join(" ").as_bytes())
     }
@@ -152,10 +152,10 @@ impl History {
 
     /// Returns the last version of each branch that lost a conflict and has not been resolved.
     pub fn lost(&self) -> impl Iterator<Item = &Arc<Version>> {
-        let led_on: BTreeSet<&SettingsId> = self.versions.iter().filter_map(|version| version.from.as_ref()).collect();
+        let parents: BTreeSet<&SettingsId> = self.versions.iter().filter_map(|version| version.from.as_ref()).collect();
         let settled: BTreeSet<&SettingsId> = self.versions.iter().flat_map(|version| &version.settles).collect();
         let before_newest = self.versions.iter().rev().skip(1);
-        before_newest.filter(move |version| !led_on.contains(&version.id) && !settled.contains(&version.id))
+        before_newest.filter(move |version| !parents.contains(&version.id) && !settled.contains(&version.id))
     }
 
     pub fn has(&self, id: &SettingsId) -> bool {
@@ -166,13 +166,13 @@ impl History {
     /// version.
     pub fn find(&self, name: &str) -> Option<&Arc<Version>> {
         let number = name.parse::<u64>().ok();
-        let of_line = self.line().find(|version| Some(version.number) == number);
+        let of_line = self.lineage().find(|version| Some(version.number) == number);
         of_line
             .or_else(|| self.versions().find(|version| version.id.as_str() == name || Some(version.number) == number))
     }
 
     /// Returns the current version and its ancestors.
-    fn line(&self) -> impl Iterator<Item = &Arc<Version>> {
+    fn lineage(&self) -> impl Iterator<Item = &Arc<Version>> {
         let mut next = self.newest().map(|newest| &newest.id);
         self.versions().filter(move |version| {
             let is_next = next == Some(&version.id);
@@ -187,7 +187,7 @@ impl History {
     pub fn report(&self) -> SettingsReport {
         SettingsReport {
             version: self.newest().map(|newest| newest.id.clone()),
-            known: self.known(),
+            known: self.digest(),
             ..SettingsReport::default()
         }
     }

@@ -9,7 +9,7 @@ fn change(history: &mut History, text: &str, random: u32) -> Arc<Version> {
 }
 
 #[test]
-fn a_change_of_what_does_not_hold_any_more_is_refused_and_names_what_does() {
+fn outdated_change_is_rejected_and_names_the_current_version() {
     let mut history = History::default();
     let first = change(&mut history, "a", 1);
     let second = change(&mut history, "b", 2);
@@ -24,16 +24,16 @@ fn a_change_of_what_does_not_hold_any_more_is_refused_and_names_what_does() {
 }
 
 #[test]
-fn the_way_back_is_by_number_and_a_lost_change_is_told_until_it_is_settled() {
+fn versions_are_found_by_number_and_lost_changes_are_reported_until_resolved() {
     let (mut here, mut there) = (History::default(), History::default());
     change(&mut here, "a", 1);
-    there.take(here.versions().cloned());
+    there.merge(here.versions().cloned());
     change(&mut there, "theirs", 9);
     for (text, random) in [("b", 2), ("c", 3)] {
         change(&mut here, text, random);
     }
-    assert!(here.take(there.versions().cloned()) && !here.take(there.versions().cloned()));
-    assert!(there.take(here.versions().cloned()));
+    assert!(here.merge(there.versions().cloned()) && !here.merge(there.versions().cloned()));
+    assert!(there.merge(here.versions().cloned()));
     assert_eq!(here, there);
     let text = |name: &str| here.find(name).map(|found| found.text.clone());
     assert_eq!((text("2").as_deref(), text("2-00000009").as_deref(), text("7")), (Some("b"), Some("theirs"), None));
@@ -51,26 +51,26 @@ fn the_way_back_is_by_number_and_a_lost_change_is_told_until_it_is_settled() {
 }
 
 #[test]
-fn what_another_lacks_comes_newest_first_and_in_pieces() {
+fn missing_versions_are_sent_newest_first_in_batches() {
     let mut history = History::default();
     (1..=4).for_each(|n| drop(change(&mut history, &n.to_string().repeat(100), n)));
     let mut other = History::default();
     let mut rounds = 0;
     while other != history {
-        let piece = history.lacking(&other.ids(), 250);
-        assert!(other.take(piece));
+        let piece = history.missing_from(&other.ids(), 250);
+        assert!(other.merge(piece));
         assert_eq!(other.newest(), history.newest(), "the current version is sent first");
         rounds += 1;
     }
     assert_eq!(rounds, 2);
-    assert_eq!(history.lacking(&BTreeSet::new(), 1).len(), 1, "an oversized version is sent alone");
+    assert_eq!(history.missing_from(&BTreeSet::new(), 1).len(), 1, "an oversized version is sent alone");
 }
 
 #[test]
-fn a_history_is_bounded_and_survives_the_disk() {
+fn history_is_bounded_and_round_trips_through_json() {
     let mut history = History::default();
-    (1..=KEPT as u32 + 20).for_each(|n| drop(change(&mut history, &n.to_string(), n)));
-    assert_eq!(history.versions().count(), KEPT);
+    (1..=MAX_VERSIONS as u32 + 20).for_each(|n| drop(change(&mut history, &n.to_string(), n)));
+    assert_eq!(history.versions().count(), MAX_VERSIONS);
     let saved = serde_json::to_string(&history).expect("written");
     assert_eq!(serde_json::from_str::<History>(&saved).expect("read"), history);
 }

@@ -65,7 +65,7 @@ impl World {
             0..=3 => self.change(at),
             4..=8 => {
                 let other = self.random.below(self.nodes.len());
-                self.meet(at, other);
+                self.sync(at, other);
             }
             9 => {
                 self.nodes[at].side = self.random.below(3);
@@ -99,14 +99,14 @@ impl World {
     }
 
     /// Node `at` fetches versions from `other` until it has them all.
-    fn meet(&mut self, at: usize, other: usize) {
+    fn sync(&mut self, at: usize, other: usize) {
         if self.nodes[at].side != self.nodes[other].side {
             return;
         }
-        while self.nodes[at].history.known() != self.nodes[other].history.known() {
-            let piece = self.nodes[other].history.lacking(&self.nodes[at].history.ids(), 40);
+        while self.nodes[at].history.digest() != self.nodes[other].history.digest() {
+            let piece = self.nodes[other].history.missing_from(&self.nodes[at].history.ids(), 40);
             let node = &mut self.nodes[at];
-            if !node.history.take(piece) {
+            if !node.history.merge(piece) {
                 break;
             }
             node.disk = serde_json::to_string(&node.history).expect("written");
@@ -118,12 +118,12 @@ impl World {
         self.nodes.iter_mut().for_each(|node| node.side = 0);
         for _ in 0..2 {
             for at in 0..self.nodes.len() {
-                (0..self.nodes.len()).for_each(|other| self.meet(at, other));
+                (0..self.nodes.len()).for_each(|other| self.sync(at, other));
             }
         }
     }
 
-    fn judge(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), String> {
         let first = &self.nodes[0].history;
         if let Some(at) = self.nodes.iter().position(|node| node.history != *first) {
             return Err(format!("0 and {at} disagree"));
@@ -151,14 +151,14 @@ impl World {
 }
 
 #[test]
-fn all_agree_in_the_end_and_nothing_is_lost_without_a_word() {
+fn nodes_converge_and_report_every_lost_change() {
     let again = std::env::var("MTXFLEET_SETTINGS_SEED").ok().map(|seed| seed.parse().expect("a number"));
     let seeds = again.map_or(0..SCHEDULES, |seed| seed..seed + 1);
     for seed in seeds {
         let mut world = World::new(seed);
         (0..STEPS).for_each(|_| world.step());
         world.heal();
-        let judged = world.judge();
+        let judged = world.check();
         if again.is_some() {
             println!("{}", world.log.join("\n"));
         }

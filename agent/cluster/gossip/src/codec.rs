@@ -5,7 +5,7 @@ use std::io;
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
 use zstd::bulk::{Compressor, Decompressor};
 
-use super::counters::Refusal;
+use super::counters::RejectReason;
 
 /// The maximum message size, compressed or not. A delta is at most 65,507 bytes, and a digest has about 60 bytes per
 /// node.
@@ -56,12 +56,12 @@ impl Codec {
     /// # Errors
     /// Returns [`RejectReason::Oversize`], without decompressing, if the message exceeds [`MAX_MESSAGE`] bytes. Returns
     /// [`RejectReason::Unreadable`] if it cannot be decoded.
-    pub fn decode(&mut self, bytes: &[u8], raw_length: u32) -> Result<ChitchatMessage, Refusal> {
+    pub fn decode(&mut self, bytes: &[u8], raw_length: u32) -> Result<ChitchatMessage, RejectReason> {
         let mut raw = bytes;
         if raw_length > 0 {
             let raw_length = raw_length as usize;
             if raw_length > MAX_MESSAGE {
-                return Err(Refusal::Oversize);
+                return Err(RejectReason::Oversize);
             }
             if self.raw.len() < raw_length {
                 self.raw.resize(raw_length, 0);
@@ -69,10 +69,10 @@ impl Codec {
             let buffer = &mut self.raw[..raw_length];
             match self.decompressor.decompress_to_buffer(bytes, buffer) {
                 Ok(length) if length == raw_length => raw = &self.raw[..raw_length],
-                _ => return Err(Refusal::Unreadable),
+                _ => return Err(RejectReason::Unreadable),
             }
         }
-        ChitchatMessage::deserialize(&mut raw).map_err(|_| Refusal::Unreadable)
+        ChitchatMessage::deserialize(&mut raw).map_err(|_| RejectReason::Unreadable)
     }
 }
 
@@ -82,7 +82,7 @@ impl Codec {
 /// peers do. chitchat would then send those peers the dead nodes' state first in every handshake, leaving no room in
 /// the delta for live nodes. A peer that has never seen the dead nodes learns their IDs from this node's digest and
 /// lists them in the next round.
-pub fn withhold_the_dead(message: &mut ChitchatMessage, dead: &[ChitchatId]) -> Result<(), Refusal> {
+pub fn withhold_dead_nodes(message: &mut ChitchatMessage, dead: &[ChitchatId]) -> Result<(), RejectReason> {
     if let ChitchatMessage::Syn { digest, .. } | ChitchatMessage::SynAck { digest, .. } = message
         && !dead.is_empty()
     {
@@ -90,14 +90,14 @@ pub fn withhold_the_dead(message: &mut ChitchatMessage, dead: &[ChitchatId]) -> 
         // the later entry wins.
         let listed = digest.serialize_to_vec();
         let count = usize::from(u16::from_le_bytes([listed[0], listed[1]])) + dead.len();
-        let mut bytes = u16::try_from(count).map_err(|_| Refusal::Oversize)?.serialize_to_vec();
+        let mut bytes = u16::try_from(count).map_err(|_| RejectReason::Oversize)?.serialize_to_vec();
         for id in dead {
             id.serialize(&mut bytes);
             // The fields are the heartbeat, the last garbage-collected version and the maximum version.
-            [0, 0, u64::MAX].iter().for_each(|figure| figure.serialize(&mut bytes));
+            [0, 0, u64::MAX].iter().for_each(|field| field.serialize(&mut bytes));
         }
         bytes.extend(&listed[2..]);
-        *digest = Deserializable::deserialize(&mut &bytes[..]).map_err(|_| Refusal::Unreadable)?;
+        *digest = Deserializable::deserialize(&mut &bytes[..]).map_err(|_| RejectReason::Unreadable)?;
     }
     Ok(())
 }
@@ -117,8 +117,8 @@ pub(super) mod tests {
         for node in 0..nodes {
             let address = ([10, 0, (node >> 8) as u8, node as u8], 7946).into();
             ChitchatId::new(format!("distribution-{node}"), 1_700_000_000_000 + node, address).serialize(&mut bytes);
-            for figure in [node * 7_919 % 100_003, 0, node] {
-                figure.serialize(&mut bytes);
+            for field in [node * 7_919 % 100_003, 0, node] {
+                field.serialize(&mut bytes);
             }
         }
         "fleet".serialize(&mut bytes);
@@ -126,7 +126,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_fits_one_datagram_is_not_compressed_and_what_does_not_is() {
+    fn only_messages_larger_than_a_datagram_are_compressed() {
         let mut codec = Codec::new().unwrap();
         for (nodes, compressed) in [(1, false), (10, false), (30, true), (1_000, true)] {
             let message = syn(nodes);
@@ -140,17 +140,17 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_length_over_the_limit_is_refused_before_anything_is_decompressed() {
+    fn oversize_message_is_rejected_before_decompression() {
         let mut codec = Codec::new().unwrap();
         let bomb = zstd::bulk::compress(&vec![0; 100 * MAX_MESSAGE], 1).unwrap();
-        assert_eq!(codec.decode(&bomb, u32::MAX), Err(Refusal::Oversize));
-        assert_eq!(codec.decode(&bomb, MAX_MESSAGE as u32 + 1), Err(Refusal::Oversize));
+        assert_eq!(codec.decode(&bomb, u32::MAX), Err(RejectReason::Oversize));
+        assert_eq!(codec.decode(&bomb, MAX_MESSAGE as u32 + 1), Err(RejectReason::Oversize));
         // Decompression stops at the declared length if the data is longer.
-        assert_eq!(codec.decode(&bomb, 1_000), Err(Refusal::Unreadable));
+        assert_eq!(codec.decode(&bomb, 1_000), Err(RejectReason::Unreadable));
         assert!(codec.raw.capacity() <= MAX_MESSAGE);
         // Data that is shorter than the declared length is rejected too.
         let short = zstd::bulk::compress(&[0; 10], 1).unwrap();
-        assert_eq!(codec.decode(&short, 11), Err(Refusal::Unreadable));
+        assert_eq!(codec.decode(&short, 11), Err(RejectReason::Unreadable));
         // The codec still works after these errors.
         let (bytes, raw_length) = codec.encode(&syn(30), 100);
         let bytes = bytes.to_vec();
@@ -159,7 +159,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn bytes_that_are_no_message_never_panic(
+        fn arbitrary_bytes_never_panic(
             mut bytes in prop::collection::vec(any::<u8>(), 0..300),
             raw_length in prop_oneof![Just(0), any::<u32>(), 0..2_000_u32],
             kind in 0..5_u8,

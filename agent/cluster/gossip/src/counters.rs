@@ -6,11 +6,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use chitchat::ChitchatId;
 use tokio::sync::{SetOnce, watch};
 
-use super::strangers::Strangers;
+use super::rejected_senders::RejectedSenders;
 
 /// The reason why a datagram, or the message in it, was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Refusal {
+pub enum RejectReason {
     /// Authentication failed. The datagram is forged or corrupt, or its sender has the wrong key.
     Forged,
     /// The datagram belongs to a cluster with a different name.
@@ -25,14 +25,14 @@ pub enum Refusal {
     OwnName,
     /// The datagram comes from an older generation of its sender at a different address. Either two agents share a node
     /// ID, or the node has just moved.
-    IdTwice,
+    DuplicateId,
     /// The fragments of a message were inconsistent or did not all arrive in time.
     Reassembly,
     /// The datagram is authentic, but this version cannot parse the message.
     Unreadable,
 }
 
-impl Refusal {
+impl RejectReason {
     pub const ALL: [Self; 9] = [
         Self::Forged,
         Self::OtherCluster,
@@ -40,7 +40,7 @@ impl Refusal {
         Self::Truncated,
         Self::Oversize,
         Self::OwnName,
-        Self::IdTwice,
+        Self::DuplicateId,
         Self::Reassembly,
         Self::Unreadable,
     ];
@@ -54,7 +54,7 @@ impl Refusal {
             Self::Truncated => "truncated",
             Self::Oversize => "oversize",
             Self::OwnName => "own_name",
-            Self::IdTwice => "id_twice",
+            Self::DuplicateId => "id_twice",
             Self::Reassembly => "reassembly",
             Self::Unreadable => "unreadable",
         }
@@ -65,19 +65,19 @@ impl Refusal {
 #[derive(Debug, Default)]
 pub struct GossipCounters {
     /// All metrics except the rejection counts, which are in `refused`.
-    figures: Mutex<GossipFigures>,
+    metrics: Mutex<GossipMetrics>,
     /// The number of handshakes that this node started and completed by sending the peer its missing values.
     pub(super) handshakes: AtomicU64,
     /// The number of urgent handshakes that must not be skipped, regardless of the fleet's size.
-    pub(super) to_tell: AtomicU64,
+    pub(super) urgent_handshakes: AtomicU64,
     /// How many handshakes to skip for each one that is sent, as set by the latest poll.
-    pub(super) left_out: AtomicU64,
+    pub(super) handshakes_to_skip: AtomicU64,
     /// Whether this node has published anything other than routine metrics since the last poll.
-    pub(super) has_news: AtomicBool,
+    pub(super) has_updates: AtomicBool,
     /// The nodes that chitchat considered dead at the last poll.
     pub(super) dead: watch::Sender<Vec<ChitchatId>>,
-    refused: [AtomicU64; Refusal::ALL.len()],
-    pub strangers: Strangers,
+    refused: [AtomicU64; RejectReason::ALL.len()],
+    pub rejected_senders: RejectedSenders,
     /// Set if peers know an earlier run of this agent with a higher generation, which happens if the clock went
     /// backwards. Peers accept this agent only if it uses a generation above this value.
     pub later_start: SetOnce<u64>,
@@ -85,24 +85,24 @@ pub struct GossipCounters {
 
 impl GossipCounters {
     /// Counts a rejection and returns the new total for that reason.
-    pub(super) fn refuse(&self, why: Refusal) -> u64 {
+    pub(super) fn refuse(&self, why: RejectReason) -> u64 {
         self.refused[why as usize].fetch_add(1, Relaxed) + 1
     }
 
     /// Locks the metrics for an update. Hold the lock only briefly.
-    pub(super) fn figures(&self) -> MutexGuard<'_, GossipFigures> {
-        self.figures.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn metrics(&self) -> MutexGuard<'_, GossipMetrics> {
+        self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn snapshot(&self) -> GossipFigures {
-        let refused = Refusal::ALL.map(|why| (why, self.refused[why as usize].load(Relaxed))).into();
-        GossipFigures { refused, ..*self.figures() }
+    pub fn snapshot(&self) -> GossipMetrics {
+        let refused = RejectReason::ALL.map(|why| (why, self.refused[why as usize].load(Relaxed))).into();
+        GossipMetrics { refused, ..*self.metrics() }
     }
 }
 
 /// A snapshot of the gossip metrics. All are counters except `streams_not_gossiped`, which is a gauge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GossipFigures {
+pub struct GossipMetrics {
     /// All received datagrams, including rejected ones. The byte counts measure UDP payload.
     pub datagrams_in: u64,
     pub bytes_in: u64,
@@ -111,7 +111,7 @@ pub struct GossipFigures {
     /// The number of liveness probes and probe responses sent.
     pub probes: u64,
     /// How often this node asked its peers to probe a node that did not respond directly.
-    pub doubts: u64,
+    pub indirect_probes: u64,
     /// Datagrams that were decrypted with a key other than this node's first key. Once this stops growing on every
     /// node, the old key can be removed.
     pub opened_with_old_key: u64,
@@ -126,11 +126,11 @@ pub struct GossipFigures {
     pub streams_not_gossiped: u64,
     pub seed_lookup_failures: u64,
     /// The number of rejected datagrams for each reason. [`RejectReason::Unreadable`] counts messages instead.
-    pub refused: Vec<(Refusal, u64)>,
+    pub refused: Vec<(RejectReason, u64)>,
 }
 
-impl GossipFigures {
-    pub fn refused(&self, why: Refusal) -> u64 {
+impl GossipMetrics {
+    pub fn refused(&self, why: RejectReason) -> u64 {
         self.refused[why as usize].1
     }
 }

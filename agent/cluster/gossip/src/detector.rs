@@ -16,36 +16,36 @@ use mtxfleet_leader::random::Random;
 use mtxfleet_wire::NodeId;
 
 use super::pace::Pace;
-use super::probe::{Nonce, Probe, Received, Subject};
-use super::silence::{Act, Silence};
+use super::probe::{NodeRun, Nonce, Probe, Received};
+use super::silence::{ProbeAction, Silence};
 
 /// The interval at which peers' heartbeats are polled.
-pub const LOOK_EVERY: Duration = Duration::from_millis(100);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A node is probed after this many gossip rounds without a heartbeat.
 const QUIET_ROUNDS: u32 = 2;
 /// A poll is late if it comes this long after the previous one.
 const LATE: Duration = Duration::from_millis(250);
 /// If every poll is late, one in this many still counts.
-const OF_LATE_ONES: u32 = 3;
+const LATE_POLLS_PER_COUNT: u32 = 3;
 /// The maximum number of peers that are asked to probe an unresponsive node, or are notified about it. At 25 % packet
 /// loss, the chance of losing all of these messages is negligible.
-const ASKED_AT_MOST: usize = 32;
+const MAX_HELPERS: usize = 32;
 /// The number of peers that are asked to recheck a node that has been unresponsive for a while.
-const ASKED_AGAIN: usize = 3;
+const RECHECK_HELPERS: usize = 3;
 /// The detector is *strained* if more than this many peers, and more than a quarter of all peers, are unresponsive at
 /// once. A partition or an overload is then more likely than that many crashes. While strained, the detector counts
 /// polls at a quarter of the rate, asks few peers for help and ignores their failure reports, so that probes do not add
 /// to the overload.
-const FEW: usize = 2;
+const STRAIN_THRESHOLD: usize = 2;
 const STRAINED_PACE: Duration = Duration::from_millis(400);
 /// The maximum number of nodes probed on behalf of other peers between two polls.
-const CALLED_AT_MOST: usize = 16;
+const MAX_RELAYED_PROBES: usize = 16;
 /// The maximum number of probes sent between two polls. If every peer seems unresponsive, more probes would not help.
 const MAX_TO_SEND: usize = 512;
 
 /// The gossiped state of one generation of a peer, at the time of a poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Heard {
+pub struct PeerHeartbeat {
     pub generation: u64,
     pub address: SocketAddr,
     pub heartbeat: u64,
@@ -54,21 +54,21 @@ pub struct Heard {
 }
 
 struct Watched {
-    heard: Heard,
+    latest: PeerHeartbeat,
     silence: Silence<SocketAddr>,
     /// The nonce of the probes about the peer's current silence, or 0 if there are none.
     nonce: Nonce,
-    look: u64,
+    last_poll: u64,
 }
 
 impl Watched {
     const fn is_live(&self) -> bool {
-        self.silence.alive() && !self.heard.left
+        self.silence.alive() && !self.latest.left
     }
 }
 
 pub struct Detector {
-    me: Subject,
+    me: NodeRun,
     quiet_at: u32,
     pub pace: Pace,
     /// The one peer that this node keeps probing while the fleet is idle.
@@ -76,56 +76,56 @@ pub struct Detector {
     /// Generates nonces. It has a random seed, so that an outsider cannot predict them.
     random: Random,
     watched: BTreeMap<NodeId, Watched>,
-    looks: u64,
+    polls: u64,
     /// The number of consecutive late polls.
     late: u32,
     since_counted: Duration,
     counts: bool,
     is_strained: bool,
-    called: usize,
-    doubts: u64,
-    acts: Vec<(NodeId, Act)>,
+    relayed_probes: usize,
+    indirect_probes: u64,
+    acts: Vec<(NodeId, ProbeAction)>,
     to_send: Vec<(SocketAddr, Probe)>,
 }
 
 /// Returns the number of polls without a heartbeat after which a node is probed. `round` is the time between
 /// heartbeats.
-pub fn quiet_looks(round: Duration) -> u32 {
-    ((round * QUIET_ROUNDS).as_millis().div_ceil(LOOK_EVERY.as_millis()) as u32).max(2)
+pub fn quiet_polls(round: Duration) -> u32 {
+    ((round * QUIET_ROUNDS).as_millis().div_ceil(POLL_INTERVAL.as_millis()) as u32).max(2)
 }
 
 impl Detector {
     /// Creates a detector. `round` is the time between heartbeats, and `random` seeds the nonces that responses must
     /// echo.
-    pub fn new(me: Subject, round: Duration, random: u64) -> Self {
+    pub fn new(me: NodeRun, round: Duration, random: u64) -> Self {
         Self {
             me,
-            quiet_at: quiet_looks(round),
-            pace: Pace::new(quiet_looks(round)),
+            quiet_at: quiet_polls(round),
+            pace: Pace::new(quiet_polls(round)),
             next: None,
             random: Random::new(random),
             watched: BTreeMap::new(),
-            looks: 0,
+            polls: 0,
             late: 0,
             since_counted: Duration::ZERO,
             counts: true,
             is_strained: false,
-            called: 0,
-            doubts: 0,
+            relayed_probes: 0,
+            indirect_probes: 0,
             acts: Vec::new(),
             to_send: Vec::new(),
         }
     }
 
     /// Starts a poll. `since_last` is the time since the previous poll.
-    pub fn begin_look(&mut self, since_last: Duration) {
-        self.looks += 1;
-        self.called = 0;
-        let asked = self.watched.values().filter(|watched| watched.silence.is_asked() && !watched.heard.left).count();
-        self.is_strained = asked > FEW.max(self.watched.len() / 4);
+    pub fn begin_poll(&mut self, since_last: Duration) {
+        self.polls += 1;
+        self.relayed_probes = 0;
+        let asked = self.watched.values().filter(|watched| watched.silence.is_asked() && !watched.latest.left).count();
+        self.is_strained = asked > STRAIN_THRESHOLD.max(self.watched.len() / 4);
         self.late = if since_last > LATE { self.late + 1 } else { 0 };
         self.since_counted += since_last;
-        let is_late = !self.late.is_multiple_of(OF_LATE_ONES);
+        let is_late = !self.late.is_multiple_of(LATE_POLLS_PER_COUNT);
         // Use elapsed time instead of counting every fourth poll, because the fourth poll could be the late one every
         // time.
         self.counts = !is_late && (!self.is_strained || self.since_counted >= STRAINED_PACE);
@@ -133,49 +133,49 @@ impl Detector {
             self.since_counted = Duration::ZERO;
         }
         // After a stall, this node may have missed a probe request, so leave the idle mode.
-        if self.late > 0 || self.somebody_fell_silent() {
+        if self.late > 0 || self.has_recent_failure() {
             self.pace.wake();
         }
         let live = || self.watched.iter().filter(|(_, watched)| watched.is_live()).map(|(node, _)| node);
-        self.pace.look(live().count());
+        self.pace.poll(live().count());
         self.next = live().find(|node| **node > self.me.node).or_else(|| live().next()).cloned();
     }
 
     /// Records one peer's state in the current poll. Returns true if the peer's liveness changed.
-    pub fn see(&mut self, node: &NodeId, heard: Heard) -> bool {
-        let is_same = |known: &Heard| known.generation == heard.generation && known.address == heard.address;
-        if !self.watched.get(node).is_some_and(|watched| is_same(&watched.heard)) {
+    pub fn observe(&mut self, node: &NodeId, latest: PeerHeartbeat) -> bool {
+        let is_same = |known: &PeerHeartbeat| known.generation == latest.generation && known.address == latest.address;
+        if !self.watched.get(node).is_some_and(|watched| is_same(&watched.latest)) {
             let mut silence = Silence::new(self.quiet_at);
             let old = self.watched.remove(node);
             // A higher generation means that the peer has restarted, which is a sign of life.
-            if old.as_ref().is_some_and(|old| heard.generation > old.heard.generation) {
+            if old.as_ref().is_some_and(|old| latest.generation > old.latest.generation) {
                 silence.heartbeat();
             }
             let changed = old.is_some_and(|old| old.silence.alive()) != silence.alive();
-            self.watched.insert(node.clone(), Watched { heard, silence, nonce: 0, look: self.looks });
+            self.watched.insert(node.clone(), Watched { latest, silence, nonce: 0, last_poll: self.polls });
             return changed;
         }
         let Some(watched) = self.watched.get_mut(node) else { return false };
         let was = watched.silence.alive();
-        let has_risen = heard.heartbeat > watched.heard.heartbeat;
-        watched.heard = heard;
-        watched.look = self.looks;
+        let has_risen = latest.heartbeat > watched.latest.heartbeat;
+        watched.latest = latest;
+        watched.last_poll = self.polls;
         let is_next = self.next.as_ref() == Some(node);
         let act = if !has_risen {
-            watched.silence.look(self.counts, self.pace.rests() && !is_next)
+            watched.silence.poll(self.counts, self.pace.is_idle() && !is_next)
         } else if self.pace.are_heartbeats_old() && (is_next || watched.silence.is_in_question()) {
             watched.silence.old_heartbeat(self.counts)
         } else {
             watched.silence.heartbeat()
         };
-        self.acts.extend(act.filter(|_| !heard.left).map(|act| (node.clone(), act)));
+        self.acts.extend(act.filter(|_| !latest.left).map(|act| (node.clone(), act)));
         watched.silence.alive() != was
     }
 
     /// Ends the poll. Peers that were not observed are forgotten, and the due probes are queued.
-    pub fn end_look(&mut self) {
-        let look = self.looks;
-        self.watched.retain(|_, watched| watched.look == look);
+    pub fn end_poll(&mut self) {
+        let last_poll = self.polls;
+        self.watched.retain(|_, watched| watched.last_poll == last_poll);
         for (node, act) in std::mem::take(&mut self.acts) {
             self.act(&node, act);
         }
@@ -186,13 +186,13 @@ impl Detector {
     }
 
     /// Whether a peer became unresponsive so recently that other nodes are still waiting to confirm its death.
-    pub fn somebody_fell_silent(&self) -> bool {
-        self.watched.values().any(|watched| watched.silence.silent_lately() && !watched.heard.left)
+    pub fn has_recent_failure(&self) -> bool {
+        self.watched.values().any(|watched| watched.silence.is_recently_silent() && !watched.latest.left)
     }
 
     /// Returns how often this node asked its peers to probe a node that did not respond directly.
-    pub const fn doubts(&self) -> u64 {
-        self.doubts
+    pub const fn indirect_probes(&self) -> u64 {
+        self.indirect_probes
     }
 
     /// Removes and returns the queued probes, each with its destination.
@@ -205,62 +205,62 @@ impl Detector {
         let Received { from, probe } = received;
         match probe {
             Probe::Ping { .. } => false,
-            Probe::Pong { nonce } => self.vouched(&from.node, nonce, Some(from.generation)),
-            Probe::Vouch { nonce, node } => self.vouched(&node, nonce, None),
-            Probe::Doubt { nonce, about } if about.node == self.me.node => {
+            Probe::Pong { nonce } => self.on_ack(&from.node, nonce, Some(from.generation)),
+            Probe::IndirectAck { nonce, node } => self.on_ack(&node, nonce, None),
+            Probe::PingRequest { nonce, about } if about.node == self.me.node => {
                 if about.generation == self.me.generation {
-                    self.to_send.push((from.address, Probe::Vouch { nonce, node: about.node }));
+                    self.to_send.push((from.address, Probe::IndirectAck { nonce, node: about.node }));
                 }
                 false
             }
-            Probe::Doubt { nonce, about } => {
-                self.called(from.address, nonce, &about);
+            Probe::PingRequest { nonce, about } => {
+                self.on_probe_request(from.address, nonce, &about);
                 false
             }
-            Probe::Silent { about } => self.told(&about),
+            Probe::Silent { about } => self.on_failure_report(&about),
         }
     }
 
-    fn vouched(&mut self, node: &NodeId, nonce: Nonce, generation: Option<u64>) -> bool {
+    fn on_ack(&mut self, node: &NodeId, nonce: Nonce, generation: Option<u64>) -> bool {
         let Some(watched) = self.watched.get_mut(node) else { return false };
-        if watched.nonce != nonce || generation.is_some_and(|generation| generation != watched.heard.generation) {
+        if watched.nonce != nonce || generation.is_some_and(|generation| generation != watched.latest.generation) {
             return false;
         }
         let was = watched.silence.alive();
         watched.nonce = 0;
-        let askers = watched.silence.vouched();
+        let askers = watched.silence.on_ack();
         let changed = watched.silence.alive() != was;
-        let vouch = |(asker, nonce)| (asker, Probe::Vouch { nonce, node: node.clone() });
-        self.to_send.extend(askers.into_iter().map(vouch));
+        let ack = |(asker, nonce)| (asker, Probe::IndirectAck { nonce, node: node.clone() });
+        self.to_send.extend(askers.into_iter().map(ack));
         changed
     }
 
     /// Returns the state of the peer generation that a probe refers to, if this node tracks it.
-    fn about(&mut self, about: &Subject) -> Option<&mut Watched> {
+    fn about(&mut self, about: &NodeRun) -> Option<&mut Watched> {
         let watched = self.watched.get_mut(&about.node)?;
-        (watched.heard.generation == about.generation && !watched.heard.left).then_some(watched)
+        (watched.latest.generation == about.generation && !watched.latest.left).then_some(watched)
     }
 
-    fn called(&mut self, asker: SocketAddr, nonce: Nonce, about: &Subject) {
-        if self.called >= CALLED_AT_MOST {
+    fn on_probe_request(&mut self, asker: SocketAddr, nonce: Nonce, about: &NodeRun) {
+        if self.relayed_probes >= MAX_RELAYED_PROBES {
             return;
         }
         let Some(watched) = self.about(about) else { return };
-        let ask = watched.silence.called(asker, nonce);
+        let ask = watched.silence.on_probe_request(asker, nonce);
         if watched.is_live() {
-            self.pace.doubt();
+            self.pace.on_suspicion();
         }
-        self.called += 1;
+        self.relayed_probes += 1;
         if ask {
             self.ping(&about.node);
         }
     }
 
-    fn told(&mut self, about: &Subject) -> bool {
+    fn on_failure_report(&mut self, about: &NodeRun) -> bool {
         let believed = !self.is_strained;
         let Some(watched) = self.about(about) else { return false };
         let was = watched.silence.alive();
-        let ask = watched.silence.told(believed);
+        let ask = watched.silence.on_failure_report(believed);
         let changed = watched.silence.alive() != was;
         if ask {
             self.ping(&about.node);
@@ -268,22 +268,22 @@ impl Detector {
         changed
     }
 
-    fn act(&mut self, node: &NodeId, act: Act) {
+    fn act(&mut self, node: &NodeId, act: ProbeAction) {
         match act {
-            Act::Ping => self.ping(node),
-            Act::Doubt => {
-                self.doubts += 1;
-                self.pace.doubt();
+            ProbeAction::Ping => self.ping(node),
+            ProbeAction::AskHelpers => {
+                self.indirect_probes += 1;
+                self.pace.on_suspicion();
                 self.ping(node);
-                let at_most = if self.is_strained { ASKED_AGAIN } else { ASKED_AT_MOST };
-                self.tell(node, at_most, |nonce, about| Probe::Doubt { nonce, about });
+                let limit = if self.is_strained { RECHECK_HELPERS } else { MAX_HELPERS };
+                self.send_to_peers(node, limit, |nonce, about| Probe::PingRequest { nonce, about });
             }
-            Act::Recheck => {
+            ProbeAction::Recheck => {
                 self.ping(node);
-                self.tell(node, ASKED_AGAIN, |nonce, about| Probe::Doubt { nonce, about });
+                self.send_to_peers(node, RECHECK_HELPERS, |nonce, about| Probe::PingRequest { nonce, about });
             }
-            Act::Tell if self.is_strained => {}
-            Act::Tell => self.tell(node, ASKED_AT_MOST, |_, about| Probe::Silent { about }),
+            ProbeAction::ReportFailure if self.is_strained => {}
+            ProbeAction::ReportFailure => self.send_to_peers(node, MAX_HELPERS, |_, about| Probe::Silent { about }),
         }
     }
 
@@ -293,22 +293,22 @@ impl Detector {
             watched.nonce = self.random.next().max(1);
         }
         let ping = Probe::Ping { nonce: watched.nonce, node: node.clone() };
-        self.to_send.push((watched.heard.address, ping));
+        self.to_send.push((watched.latest.address, ping));
     }
 
     /// Sends a message about `node` to up to `limit` other live peers, starting at a random peer.
-    fn tell(&mut self, node: &NodeId, at_most: usize, probe: impl Fn(Nonce, Subject) -> Probe) {
+    fn send_to_peers(&mut self, node: &NodeId, limit: usize, probe: impl Fn(Nonce, NodeRun) -> Probe) {
         let Some(watched) = self.watched.get(node) else { return };
         let nonce = watched.nonce;
-        let about = Subject { node: node.clone(), generation: watched.heard.generation };
+        let about = NodeRun { node: node.clone(), generation: watched.latest.generation };
         let others: Vec<SocketAddr> = self
             .watched
             .iter()
             .filter(|(other, watched)| *other != node && watched.is_live())
-            .map(|(_, watched)| watched.heard.address)
+            .map(|(_, watched)| watched.latest.address)
             .collect();
         let start = self.random.next() as usize % others.len().max(1);
-        for address in others.iter().cycle().skip(start).take(at_most.min(others.len())) {
+        for address in others.iter().cycle().skip(start).take(limit.min(others.len())) {
             if self.to_send.len() >= MAX_TO_SEND {
                 break;
             }

@@ -11,7 +11,7 @@ use mtxfleet_wire::NodeId;
 use tokio::time::Instant;
 
 use super::codec::MAX_MESSAGE;
-use super::counters::{GossipCounters, Refusal};
+use super::counters::{GossipCounters, RejectReason};
 use super::replay::ReplayWindow;
 use super::seal::Opened;
 
@@ -27,14 +27,14 @@ const MAX_PARTIAL_BYTES: usize = 4 * MAX_MESSAGE;
 const MAX_AGE: Duration = Duration::from_secs(2);
 /// If two agents share a node ID, the older one is accepted again once the newer one has sent nothing for this long.
 /// Nodes gossip five times a second.
-const TWIN_GONE: Duration = Duration::from_secs(10);
+const DUPLICATE_ID_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of fragments per message. Every fragment except the last carries at least 984 bytes, which is the
 /// case for a 128-character node ID and IPv6.
 const MAX_PARTS: u16 = (MAX_MESSAGE / 984 + 1) as u16;
 
 /// A reassembled message. It is still compressed if `raw_length` is not 0.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Whole {
+pub struct Reassembled {
     pub bytes: Vec<u8>,
     pub raw_length: u32,
 }
@@ -55,7 +55,7 @@ struct Origin {
     generation: u64,
     address: SocketAddr,
     window: ReplayWindow,
-    heard_at: Instant,
+    last_seen: Instant,
 }
 
 #[derive(Debug)]
@@ -84,15 +84,15 @@ impl Senders {
         datagram: &Opened<'_>,
         now: Instant,
         counters: &GossipCounters,
-    ) -> Result<Option<Whole>, Refusal> {
+    ) -> Result<Option<Reassembled>, RejectReason> {
         self.refuse_replay(datagram, now)?;
         let part = datagram.part;
-        let message = part.message().filter(|_| part.count <= MAX_PARTS).ok_or(Refusal::Reassembly)?;
+        let message = part.message().filter(|_| part.count <= MAX_PARTS).ok_or(RejectReason::Reassembly)?;
         if part.count == 1 {
-            return Ok(Some(Whole { bytes: datagram.body.to_vec(), raw_length: part.raw_length }));
+            return Ok(Some(Reassembled { bytes: datagram.body.to_vec(), raw_length: part.raw_length }));
         }
         while self.partial.first().is_some_and(|oldest| now.duration_since(oldest.started) > MAX_AGE) {
-            self.give_up(0, counters);
+            self.evict(0, counters);
         }
         let at = match self.find(datagram, message) {
             Some(at) => at,
@@ -101,16 +101,16 @@ impl Senders {
         let partial = &mut self.partial[at];
         if (partial.count, partial.raw_length) != (part.count, part.raw_length) {
             self.partial.remove(at);
-            return Err(Refusal::Reassembly);
+            return Err(RejectReason::Reassembly);
         }
         partial.parts.insert(part.index, datagram.body.to_vec());
         partial.bytes += datagram.body.len() + size_of::<(u16, Vec<u8>)>();
         if partial.parts.len() == usize::from(part.count) {
             let parts: Vec<Vec<u8>> = self.partial.remove(at).parts.into_values().collect();
-            return Ok(Some(Whole { bytes: parts.concat(), raw_length: part.raw_length }));
+            return Ok(Some(Reassembled { bytes: parts.concat(), raw_length: part.raw_length }));
         }
         while self.partial.iter().map(|partial| partial.bytes).sum::<usize>() > MAX_PARTIAL_BYTES {
-            self.give_up(0, counters);
+            self.evict(0, counters);
         }
         Ok(None)
     }
@@ -119,7 +119,7 @@ impl Senders {
     ///
     /// # Errors
     /// Returns [`RejectReason::Replayed`] or [`RejectReason::DuplicateId`].
-    pub fn refuse_replay(&mut self, datagram: &Opened<'_>, now: Instant) -> Result<(), Refusal> {
+    pub fn refuse_replay(&mut self, datagram: &Opened<'_>, now: Instant) -> Result<(), RejectReason> {
         let sender = &datagram.sender;
         let counter = datagram.part.counter;
         if let Some(known) = self.known.get_mut(&sender.node) {
@@ -127,27 +127,27 @@ impl Senders {
                 let is_same = sender.address == known.address;
                 // If two agents share an ID and the newer one has stopped, accept the older one again without requiring
                 // a restart.
-                if is_same || now.duration_since(known.heard_at) < TWIN_GONE {
-                    return Err(if is_same { Refusal::Replayed } else { Refusal::IdTwice });
+                if is_same || now.duration_since(known.last_seen) < DUPLICATE_ID_TIMEOUT {
+                    return Err(if is_same { RejectReason::Replayed } else { RejectReason::DuplicateId });
                 }
             }
             if sender.generation != known.generation {
                 (known.generation, known.address) = (sender.generation, sender.address);
                 known.window = ReplayWindow::starting_with(counter);
             } else if !known.window.accept(counter) {
-                return Err(Refusal::Replayed);
+                return Err(RejectReason::Replayed);
             }
-            known.heard_at = now;
+            known.last_seen = now;
             return Ok(());
         }
         if self.known.len() >= MAX_SENDERS {
-            let oldest = self.known.iter().min_by_key(|(_, known)| known.heard_at).map(|(node, _)| node.clone());
+            let oldest = self.known.iter().min_by_key(|(_, known)| known.last_seen).map(|(node, _)| node.clone());
             if let Some(oldest) = oldest {
                 self.known.remove(&oldest);
             }
         }
         let window = ReplayWindow::starting_with(counter);
-        let known = Origin { generation: sender.generation, address: sender.address, window, heard_at: now };
+        let known = Origin { generation: sender.generation, address: sender.address, window, last_seen: now };
         self.known.insert(sender.node.clone(), known);
         Ok(())
     }
@@ -162,13 +162,13 @@ impl Senders {
 
     fn begin(&mut self, datagram: &Opened<'_>, message: u64, now: Instant, counters: &GossipCounters) -> usize {
         let of_sender = |partial: &Partial| partial.sender == datagram.sender.node;
-        let gives_way = if self.partial.iter().filter(|p| of_sender(p)).count() >= MAX_PARTIAL_PER_SENDER {
+        let evicted = if self.partial.iter().filter(|p| of_sender(p)).count() >= MAX_PARTIAL_PER_SENDER {
             self.partial.iter().position(of_sender)
         } else {
             (self.partial.len() >= MAX_PARTIAL).then_some(0)
         };
-        if let Some(at) = gives_way {
-            self.give_up(at, counters);
+        if let Some(at) = evicted {
+            self.evict(at, counters);
         }
         self.partial.push(Partial {
             sender: datagram.sender.node.clone(),
@@ -183,9 +183,9 @@ impl Senders {
         self.partial.len() - 1
     }
 
-    fn give_up(&mut self, at: usize, counters: &GossipCounters) {
+    fn evict(&mut self, at: usize, counters: &GossipCounters) {
         self.partial.remove(at);
-        counters.refuse(Refusal::Reassembly);
+        counters.refuse(RejectReason::Reassembly);
     }
 }
 

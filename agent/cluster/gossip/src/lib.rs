@@ -20,6 +20,7 @@ mod pace;
 mod peers;
 mod probe;
 mod publish;
+mod rejected_senders;
 mod replay;
 mod reporting;
 mod seal;
@@ -27,7 +28,6 @@ mod sealed_transport;
 mod seeds;
 pub mod settings;
 mod silence;
-mod strangers;
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -44,7 +44,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-pub use counters::{GossipCounters, GossipFigures, Refusal};
+pub use counters::{GossipCounters, GossipMetrics, RejectReason};
 pub use seeds::{InvalidSeed, Seed};
 
 use codec::Codec;
@@ -52,16 +52,16 @@ use peers::View;
 use publish::{TooLong, encode};
 use reporting::report_peers;
 use seal::{Opener, Sealer, Sender};
-use sealed_transport::{Outlet, SealedSocket, SealedTransport, SimulatedLoss};
+use sealed_transport::{DatagramSender, SealedSocket, SealedTransport, SimulatedLoss};
 use seeds::Seeder;
 
 /// The capacity of the queue of received probes. Further probes are dropped.
-const PROBES_WAITING: usize = 256;
+const PROBE_QUEUE_CAPACITY: usize = 256;
 /// The number of peers that receive an urgent update directly. They spread it to the rest.
-const TOLD_AT_ONCE: usize = 8;
+const PUSH_FANOUT: usize = 8;
 /// The number of completed handshakes that [`Gossip::flush`] waits for.
-const HEARD_ENOUGH: u64 = 3;
-const HEARD_EVERY: Duration = Duration::from_millis(5);
+const FLUSH_HANDSHAKES: u64 = 3;
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
@@ -170,10 +170,11 @@ impl Gossip {
         let me = Sender { node: settings.node.clone(), address: advertised, generation: generation.0 };
         let nonces = u64::from_le_bytes(random_bytes()?);
         let sealer = Sealer::new(&settings.cluster, first_key, &me, random_bytes()?);
-        let out = Outlet::new(socket, sealer, Arc::clone(&counters));
+        let out = DatagramSender::new(socket, sealer, Arc::clone(&counters));
         let opener = Opener::new(&settings.cluster, &settings.keys);
-        let codec = Codec::new().map_err(|error| GossipError::Start(format!("cannot allocate the zstd context: {error}")))?;
-        let (probes_in, probes) = mpsc::channel(PROBES_WAITING);
+        let codec =
+            Codec::new().map_err(|error| GossipError::Start(format!("cannot allocate the zstd context: {error}")))?;
+        let (probes_in, probes) = mpsc::channel(PROBE_QUEUE_CAPACITY);
         let mut sealed = SealedSocket::new(out.clone(), me.clone(), opener, codec, probes_in);
         let in_1000 = settings.lose_in_1000.into();
         sealed.loss = (in_1000 > 0).then(|| SimulatedLoss { in_1000, random: Random::new(nonces) });
@@ -211,7 +212,7 @@ impl Gossip {
         self.advertised
     }
 
-    pub fn figures(&self) -> GossipFigures {
+    pub fn metrics(&self) -> GossipMetrics {
         self.counters.snapshot()
     }
 
@@ -248,26 +249,26 @@ impl Gossip {
             }
         };
         let value = value.transpose().map_err(|TooLong(bytes)| {
-            self.counters.figures().oversize_values += 1;
+            self.counters.metrics().oversize_values += 1;
             GossipError::TooLong { key, bytes }
         })?;
         let is_new = set(self.handle.chitchat().lock().await.self_node_state(), key, value);
-        self.counters.has_news.fetch_or(is_new && ![publish::LOAD, publish::DECISIONS].contains(&key), Relaxed);
+        self.counters.has_updates.fetch_or(is_new && ![publish::LOAD, publish::DECISIONS].contains(&key), Relaxed);
         Ok(())
     }
 
     /// Publishes all of this node's streams. If a shard is too large, some of its streams are published without all
     /// their legs. Returns the number of such streams.
     pub async fn set_streams(&self, streams: &[StreamReport]) -> usize {
-        let (shards, not_whole) = publish::encode_streams(streams);
-        self.counters.figures().streams_not_gossiped = not_whole as u64;
+        let (shards, truncated) = publish::encode_streams(streams);
+        self.counters.metrics().streams_not_gossiped = truncated as u64;
         let chitchat = self.handle.chitchat();
         let mut chitchat = chitchat.lock().await;
         let state = chitchat.self_node_state();
         for (key, value) in publish::STREAMS.iter().zip(shards) {
-            self.counters.has_news.fetch_or(set(state, key, value), Relaxed);
+            self.counters.has_updates.fetch_or(set(state, key, value), Relaxed);
         }
-        not_whole
+        truncated
     }
 
     /// Stops gossip without announcing a departure. Other nodes see this node as unresponsive until it returns.
@@ -281,7 +282,7 @@ impl Gossip {
 
     /// Gossips with several peers immediately, so that the latest values spread without waiting for the next round.
     /// Returns the number of peers contacted.
-    pub async fn tell(&self) -> usize {
+    pub async fn push(&self) -> usize {
         let peers: Vec<SocketAddr> = {
             let chitchat = self.handle.chitchat();
             let chitchat = chitchat.lock().await;
@@ -292,43 +293,45 @@ impl Gossip {
             let (sure, unsure): (Vec<_>, Vec<_>) =
                 chitchat.node_states().keys().filter(|id| *id != me).partition(|id| live.contains(id));
             let others = sure.into_iter().chain(unsure);
-            others.map(|id| id.gossip_advertise_addr).take(TOLD_AT_ONCE).collect()
+            others.map(|id| id.gossip_advertise_addr).take(PUSH_FANOUT).collect()
         };
-        self.counters.to_tell.fetch_add(peers.len() as u64, Relaxed);
+        self.counters.urgent_handshakes.fetch_add(peers.len() as u64, Relaxed);
         peers.iter().take_while(|peer| self.handle.gossip(**peer).is_ok()).count()
     }
 
     /// Waits until a few peers have been sent this node's latest values in a completed handshake. Returns false if
     /// there are no peers, or after [`STOP_TIMEOUT`].
-    pub async fn be_heard(&self) -> bool {
+    pub async fn flush(&self) -> bool {
         let handshakes = || self.counters.handshakes.load(Relaxed);
         let before = handshakes();
-        let heard = async {
-            let mut looks = tokio::time::interval(HEARD_EVERY);
+        let flushed = async {
+            let mut ticks = tokio::time::interval(FLUSH_POLL_INTERVAL);
             let mut again = Instant::now();
-            let mut enough = HEARD_ENOUGH;
+            let mut enough = FLUSH_HANDSHAKES;
             while handshakes() - before < enough {
                 if Instant::now() >= again {
                     again = Instant::now() + self.round;
-                    enough = match self.tell().await {
+                    enough = match self.push().await {
                         0 => return false,
-                        told => HEARD_ENOUGH.min(told as u64),
+                        contacted => FLUSH_HANDSHAKES.min(contacted as u64),
                     };
                 }
-                looks.tick().await;
+                ticks.tick().await;
             }
             true
         };
-        tokio::time::timeout(STOP_TIMEOUT, heard).await.unwrap_or(false)
+        tokio::time::timeout(STOP_TIMEOUT, flushed).await.unwrap_or(false)
     }
 
     /// Leaves the fleet permanently. Other nodes remove this node without suspecting it first. Waits until the
     /// announcement has been sent.
     pub async fn leave(self) {
         self.handle.chitchat().lock().await.self_node_state().set(publish::LEFT, "");
-        if !self.be_heard().await {
-            tracing::warn!("could not confirm that other nodes received this node's departure; they may report it as \
-             unresponsive");
+        if !self.flush().await {
+            tracing::warn!(
+                "could not confirm that other nodes received this node's departure; they may report it as \
+             unresponsive"
+            );
         }
         self.stop().await;
     }
@@ -342,7 +345,8 @@ impl std::fmt::Debug for Gossip {
 
 fn random_bytes<const N: usize>() -> Result<[u8; N], GossipError> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|error| GossipError::Start(format!("cannot generate random numbers: {error}")))?;
+    getrandom::fill(&mut bytes)
+        .map_err(|error| GossipError::Start(format!("cannot generate random numbers: {error}")))?;
     Ok(bytes)
 }
 

@@ -9,10 +9,10 @@
 const LARGE: usize = 16;
 
 /// The number of quiet periods (0.4 s each) without updates after which the node goes idle.
-const RESTS_AFTER: u32 = 5;
+const IDLE_AFTER_PERIODS: u32 = 5;
 /// The number of quiet periods after waking in which no handshake is skipped, because idle peers are slow to ask for
 /// updates.
-const HASTE: u32 = 1;
+const CATCH_UP_PERIODS: u32 = 1;
 /// The number of quiet periods after waking in which delayed heartbeats may still arrive.
 const OLD_HEARTBEATS: u32 = 3;
 
@@ -21,50 +21,50 @@ pub struct Pace {
     /// The number of polls in one quiet period.
     quiet: u32,
     is_large: bool,
-    since_news: u32,
-    since_doubt: u32,
-    since_rest: u32,
+    since_update: u32,
+    since_suspicion: u32,
+    since_idle: u32,
 }
 
 impl Pace {
     pub const fn new(quiet: u32) -> Self {
-        Self { quiet, is_large: false, since_news: 0, since_doubt: 0, since_rest: u32::MAX }
+        Self { quiet, is_large: false, since_update: 0, since_suspicion: 0, since_idle: u32::MAX }
     }
 
-    pub const fn look(&mut self, live_peers: usize) {
+    pub const fn poll(&mut self, live_peers: usize) {
         self.is_large = live_peers >= LARGE;
-        self.since_news = self.since_news.saturating_add(1);
-        self.since_doubt = self.since_doubt.saturating_add(1);
-        self.since_rest = if self.rests() { 0 } else { self.since_rest.saturating_add(1) };
+        self.since_update = self.since_update.saturating_add(1);
+        self.since_suspicion = self.since_suspicion.saturating_add(1);
+        self.since_idle = if self.is_idle() { 0 } else { self.since_idle.saturating_add(1) };
     }
 
     pub const fn wake(&mut self) {
-        self.since_news = 0;
+        self.since_update = 0;
     }
 
     /// Records that some node has requested indirect probes of a live node. If this is the first such request in a
     /// while, other nodes may have been idle even if this node was not.
-    pub const fn doubt(&mut self) {
-        if self.is_large && self.since_doubt >= RESTS_AFTER * self.quiet {
-            self.since_rest = 0;
+    pub const fn on_suspicion(&mut self) {
+        if self.is_large && self.since_suspicion >= IDLE_AFTER_PERIODS * self.quiet {
+            self.since_idle = 0;
         }
-        (self.since_news, self.since_doubt) = (0, 0);
+        (self.since_update, self.since_suspicion) = (0, 0);
     }
 
-    pub const fn rests(&self) -> bool {
-        self.is_large && self.since_news >= RESTS_AFTER * self.quiet
+    pub const fn is_idle(&self) -> bool {
+        self.is_large && self.since_update >= IDLE_AFTER_PERIODS * self.quiet
     }
 
     /// Whether newly received heartbeats may be too old to prove that their node is still alive.
     pub const fn are_heartbeats_old(&self) -> bool {
-        self.since_rest < OLD_HEARTBEATS * self.quiet
+        self.since_idle < OLD_HEARTBEATS * self.quiet
     }
 
     /// Returns how many handshakes to skip for each one that is sent.
-    pub const fn left_out(&self) -> u64 {
-        if self.rests() {
+    pub const fn handshakes_to_skip(&self) -> u64 {
+        if self.is_idle() {
             8
-        } else if self.is_large && self.since_rest >= HASTE * self.quiet {
+        } else if self.is_large && self.since_idle >= CATCH_UP_PERIODS * self.quiet {
             1
         } else {
             0
@@ -76,42 +76,42 @@ impl Pace {
 mod tests {
     use super::*;
 
-    fn left_out(pace: &mut Pace, live_peers: usize, looks: usize) -> Vec<u64> {
-        let look = |_| {
-            pace.look(live_peers);
-            pace.left_out()
+    fn handshakes_to_skip(pace: &mut Pace, live_peers: usize, polls: usize) -> Vec<u64> {
+        let poll = |_| {
+            pace.poll(live_peers);
+            pace.handshakes_to_skip()
         };
-        (0..looks).map(look).collect()
+        (0..polls).map(poll).collect()
     }
 
     #[test]
-    fn a_large_fleet_rests_two_seconds_after_its_last_news_and_hurries_when_there_is_more() {
+    fn large_fleet_idles_after_two_seconds_and_catches_up_on_updates() {
         let mut pace = Pace::new(4);
-        assert_eq!(left_out(&mut pace, 29, 22), [[1; 19].as_slice(), &[8; 3]].concat());
+        assert_eq!(handshakes_to_skip(&mut pace, 29, 22), [[1; 19].as_slice(), &[8; 3]].concat());
         pace.wake();
-        assert_eq!(left_out(&mut pace, 29, 6), [0, 0, 0, 1, 1, 1]);
+        assert_eq!(handshakes_to_skip(&mut pace, 29, 6), [0, 0, 0, 1, 1, 1]);
         pace.wake();
-        assert_eq!(left_out(&mut pace, 29, 2), [1, 1], "continuous updates do not trigger a catch-up");
+        assert_eq!(handshakes_to_skip(&mut pace, 29, 2), [1, 1], "continuous updates do not trigger a catch-up");
     }
 
     #[test]
-    fn a_first_doubt_ends_a_rest_of_the_others_too_and_doubts_all_the_time_do_not() {
+    fn only_the_first_suspicion_marks_heartbeats_as_old() {
         let mut pace = Pace::new(4);
         for is_first in [true, false] {
             for _ in 0..if is_first { 20 } else { 12 } {
                 pace.wake();
-                pace.look(29);
+                pace.poll(29);
             }
             assert!(!pace.are_heartbeats_old());
-            pace.doubt();
+            pace.on_suspicion();
             assert_eq!(pace.are_heartbeats_old(), is_first);
         }
     }
 
     #[test]
-    fn a_small_fleet_leaves_nothing_out() {
+    fn small_fleet_skips_no_handshakes() {
         let mut pace = Pace::new(4);
-        assert_eq!(left_out(&mut pace, LARGE - 1, 50), [0; 50]);
+        assert_eq!(handshakes_to_skip(&mut pace, LARGE - 1, 50), [0; 50]);
         assert!(!pace.are_heartbeats_old());
     }
 }

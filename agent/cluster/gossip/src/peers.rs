@@ -16,27 +16,27 @@ use mtxfleet_wire::{Control, LoadReport, NodeId, STREAM_SHARDS, StreamReport};
 use serde::de::DeserializeOwned;
 
 use super::counters::GossipCounters;
-use super::detector::{Detector, Heard};
-use super::probe::{Received, Subject};
+use super::detector::{Detector, PeerHeartbeat};
+use super::probe::{NodeRun, Received};
 use super::publish::{CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LEFT, LOAD, MOVES, PLAN, SETTINGS, STREAMS, TERMS};
 
 /// Another run of this node has ended if its heartbeat does not advance for this many polls (5 s).
-const OVER: u64 = 50;
+const RUN_ENDED_POLLS: u64 = 50;
 
 /// The most important change that a poll found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
     None,
     /// Only routine metrics changed, such as a load report or stream bitrates.
-    Figures,
+    Metrics,
     /// A node joined, left or stopped responding, or its state, streams, facts or drain changed.
-    Matters,
+    Significant,
 }
 
 pub struct View {
     pub detector: Detector,
     known: BTreeMap<NodeId, ParsedPeer>,
-    looks: u64,
+    polls: u64,
     counters: Arc<GossipCounters>,
     warned_of_clock: bool,
     /// The generation and heartbeat of the newest other run of this node that peers know, and the poll since which they
@@ -71,14 +71,14 @@ struct Reading<'a> {
 impl View {
     /// Creates an empty view. `random` seeds the nonces that probe responses must echo.
     pub fn new(me: NodeId, my_generation: u64, round: Duration, random: u64, counters: Arc<GossipCounters>) -> Self {
-        let detector = Detector::new(Subject { node: me, generation: my_generation }, round, random);
-        Self { detector, known: BTreeMap::new(), looks: 0, counters, warned_of_clock: false, later: None }
+        let detector = Detector::new(NodeRun { node: me, generation: my_generation }, round, random);
+        Self { detector, known: BTreeMap::new(), polls: 0, counters, warned_of_clock: false, later: None }
     }
 
     /// Reads what has changed in chitchat's state. `since_last` is the time since the previous poll.
-    pub fn look(&mut self, chitchat: &Chitchat, since_last: Duration) -> Change {
-        self.detector.begin_look(since_last);
-        self.looks += 1;
+    pub fn poll(&mut self, chitchat: &Chitchat, since_last: Duration) -> Change {
+        self.detector.begin_poll(since_last);
+        self.polls += 1;
         let me = chitchat.self_chitchat_id();
         // This linear search runs only for nodes with several generations, which is rare.
         let lives = |id: &ChitchatId| chitchat.live_nodes().any(|live| live == id);
@@ -100,20 +100,20 @@ impl View {
             }
             let Some((id, state)) = best.take() else { continue };
             let Ok(node) = NodeId::new(&*id.node_id) else { continue };
-            change = change.max(self.look_at(&node, id, state));
+            change = change.max(self.poll_peer(&node, id, state));
         }
         let before = self.known.len();
-        let looks = self.looks;
-        self.known.retain(|_, known| known.seen_at == looks);
-        self.detector.end_look();
-        self.counters.figures().doubts = self.detector.doubts();
+        let polls = self.polls;
+        self.known.retain(|_, known| known.seen_at == polls);
+        self.detector.end_poll();
+        self.counters.metrics().indirect_probes = self.detector.indirect_probes();
         if self.known.len() < before {
-            change = Change::Matters;
+            change = Change::Significant;
         }
-        if self.counters.has_news.swap(false, Relaxed) || change == Change::Matters {
+        if self.counters.has_updates.swap(false, Relaxed) || change == Change::Significant {
             self.detector.pace.wake();
         }
-        self.counters.left_out.store(self.detector.pace.left_out(), Relaxed);
+        self.counters.handshakes_to_skip.store(self.detector.pace.handshakes_to_skip(), Relaxed);
         self.counters.dead.send_replace(chitchat.dead_nodes().cloned().collect());
         change
     }
@@ -126,29 +126,29 @@ impl View {
 
     /// Handles a probe message from another node.
     pub fn receive(&mut self, received: Received) -> Change {
-        if self.detector.receive(received) { Change::Matters } else { Change::None }
+        if self.detector.receive(received) { Change::Significant } else { Change::None }
     }
 
-    fn look_at(&mut self, node: &NodeId, id: &ChitchatId, state: &NodeState) -> Change {
+    fn poll_peer(&mut self, node: &NodeId, id: &ChitchatId, state: &NodeState) -> Change {
         let mut change = Change::None;
         if self.known.get(node).is_none_or(|known| known.id != *id) {
-            change = Change::Matters;
+            change = Change::Significant;
             self.known.insert(node.clone(), ParsedPeer::new(node.clone(), id.clone()));
         }
         let Some(known) = self.known.get_mut(node) else { return change };
-        known.seen_at = self.looks;
+        known.seen_at = self.polls;
         let version = (state.last_gc_version(), state.max_version());
         if known.version != version {
             known.version = version;
             change = change.max(known.read(node, state, &self.counters));
         }
-        let heard = Heard {
+        let latest = PeerHeartbeat {
             generation: id.generation_id,
             address: id.gossip_advertise_addr,
             heartbeat: state.heartbeat().into(),
             left: known.left,
         };
-        if self.detector.see(node, heard) { Change::Matters } else { change }
+        if self.detector.observe(node, latest) { Change::Significant } else { change }
     }
 
     /// Detects that peers know a higher generation of this node, which makes them reject its messages. If that
@@ -173,13 +173,13 @@ impl View {
         let now = (mine.generation_id, heartbeat);
         match self.later {
             Some((seen, since)) if seen == now => {
-                if self.looks - since >= OVER {
+                if self.polls - since >= RUN_ENDED_POLLS {
                     // Only the first call sets the value.
                     _ = self.counters.later_start.set(mine.generation_id);
                 }
             }
             Some((seen, _)) if seen > now => {}
-            _ => self.later = Some((now, self.looks)),
+            _ => self.later = Some((now, self.polls)),
         }
     }
 }
@@ -192,16 +192,16 @@ impl ParsedPeer {
 
     fn read(&mut self, node: &NodeId, state: &NodeState, counters: &GossipCounters) -> Change {
         let (mut reading, peer) = (Reading { node, state, versions: &mut self.versions, counters }, &mut self.peer);
-        let mut matters = std::mem::replace(&mut self.left, state.contains_key(LEFT)) != self.left;
-        matters |= reading.update(FACTS, &mut peer.facts);
-        matters |= reading.update(DRAIN, &mut peer.drain);
-        matters |= reading.update(MOVES, &mut peer.moves);
-        matters |= reading.update(TERMS, &mut peer.terms);
-        matters |= reading.update(PLAN, &mut peer.plan);
-        matters |= reading.update(CAMERAS, &mut peer.cameras);
-        matters |= reading.update(SETTINGS, &mut peer.settings);
+        let mut significant = std::mem::replace(&mut self.left, state.contains_key(LEFT)) != self.left;
+        significant |= reading.update(FACTS, &mut peer.facts);
+        significant |= reading.update(DRAIN, &mut peer.drain);
+        significant |= reading.update(MOVES, &mut peer.moves);
+        significant |= reading.update(TERMS, &mut peer.terms);
+        significant |= reading.update(PLAN, &mut peer.plan);
+        significant |= reading.update(CAMERAS, &mut peer.cameras);
+        significant |= reading.update(SETTINGS, &mut peer.settings);
         if reading.update(CONTROLS, &mut self.controls) {
-            (peer.controls, matters) = (self.controls.clone().unwrap_or_default(), true);
+            (peer.controls, significant) = (self.controls.clone().unwrap_or_default(), true);
         }
         let mut streams_changed = false;
         for (shard, key) in self.shards.iter_mut().zip(STREAMS) {
@@ -210,15 +210,15 @@ impl ParsedPeer {
         if streams_changed {
             let before =
                 std::mem::replace(&mut peer.streams, self.shards.iter().flatten().flatten().cloned().collect());
-            matters |= !before.iter().map(without_rate).eq(peer.streams.iter().map(without_rate));
+            significant |= !before.iter().map(without_rate).eq(peer.streams.iter().map(without_rate));
         }
-        let words = |load: &Option<LoadReport>| load.as_ref().map(|load| (load.state, load.server.clone()));
-        let before = words(&peer.load);
-        let figures = reading.update(LOAD, &mut peer.load) | reading.update(DECISIONS, &mut peer.decisions);
-        if matters || before != words(&peer.load) {
-            Change::Matters
-        } else if figures || streams_changed {
-            Change::Figures
+        let status = |load: &Option<LoadReport>| load.as_ref().map(|load| (load.state, load.server.clone()));
+        let before = status(&peer.load);
+        let metrics_changed = reading.update(LOAD, &mut peer.load) | reading.update(DECISIONS, &mut peer.decisions);
+        if significant || before != status(&peer.load) {
+            Change::Significant
+        } else if metrics_changed || streams_changed {
+            Change::Metrics
         } else {
             Change::None
         }
@@ -240,7 +240,7 @@ impl Reading<'_> {
             return false;
         }
         let unreadable = |error: &serde_json::Error| {
-            self.counters.figures().unreadable_values += 1;
+            self.counters.metrics().unreadable_values += 1;
             tracing::debug!(node = %self.node, key, %error, "cannot parse a peer's report");
         };
         let found = found.filter(|value| !value.is_deleted());

@@ -11,7 +11,7 @@ pub type Nonce = u64;
 
 /// Identifies one run of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subject {
+pub struct NodeRun {
     pub node: NodeId,
     pub generation: u64,
 }
@@ -24,11 +24,13 @@ pub enum Probe {
     /// The response to a ping.
     Pong { nonce: Nonce },
     /// Asks the receiver to ping `about`, which is not responding to the sender, and to report a response.
-    Doubt { nonce: Nonce, about: Subject },
+    #[serde(rename = "doubt")]
+    PingRequest { nonce: Nonce, about: NodeRun },
     /// The response to a ping request. It reports that `node` responded to the sender.
-    Vouch { nonce: Nonce, node: NodeId },
+    #[serde(rename = "vouch")]
+    IndirectAck { nonce: Nonce, node: NodeId },
     /// Reports that `about` responded to neither the sender nor its helpers.
-    Silent { about: Subject },
+    Silent { about: NodeRun },
 }
 
 /// A received probe and its sender.

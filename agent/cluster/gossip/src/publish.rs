@@ -60,13 +60,13 @@ pub fn encode_streams(streams: &[StreamReport]) -> ([Option<String>; STREAM_SHAR
     for stream in sorted {
         shards[usize::from(stream_shard(&stream.name))].push(stream);
     }
-    let mut not_whole = 0;
+    let mut truncated = 0;
     let values = shards.map(|streams| {
         let (value, cut) = encode_shard(&streams);
-        not_whole += cut;
+        truncated += cut;
         value
     });
-    (values, not_whole)
+    (values, truncated)
 }
 
 fn encode_shard(streams: &[&StreamReport]) -> (Option<String>, usize) {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn every_stream_comes_back_from_its_shard() {
+    fn streams_round_trip_through_their_shards() {
         let streams: Vec<_> = (0..200).map(|n| stream(format!("site/cam{n}"), n % 2 == 0, 3)).collect();
         let (shards, left_out) = encode_streams(&streams);
         assert_eq!(left_out, 0);
@@ -147,28 +147,28 @@ mod tests {
     }
 
     #[test]
-    fn no_streams_are_no_values() {
+    fn no_streams_give_no_values() {
         assert_eq!(encode_streams(&[]), ([const { None }; 16], 0));
     }
 
     #[test]
-    fn what_does_not_fit_is_counted_and_costs_legs_and_no_stream() {
+    fn full_shard_drops_legs_before_streams() {
         // A leg takes about 100 bytes, so 300 legs fill half a shard.
         let mut streams: Vec<_> = (0..120).map(|n| stream(format!("a{n}"), false, 300)).collect();
         streams.extend((0..16).map(|n| stream(format!("z{n}"), true, 1)));
-        let (shards, not_whole) = encode_streams(&streams);
+        let (shards, truncated) = encode_streams(&streams);
         let mut kept = Vec::new();
         for value in shards.iter().flatten() {
             assert!(value.len() <= MAX_GOSSIP_VALUE);
             kept.extend(serde_json::from_str::<Vec<StreamReport>>(value).unwrap());
         }
         assert_eq!(kept.len(), streams.len(), "every stream is present, although some lose legs");
-        assert_eq!(not_whole, kept.iter().filter(|stream| !stream.owned && stream.legs.len() < 300).count());
-        assert!(not_whole > 0 && kept.iter().filter(|stream| stream.owned).all(|stream| stream.legs.len() == 1));
+        assert_eq!(truncated, kept.iter().filter(|stream| !stream.owned && stream.legs.len() < 300).count());
+        assert!(truncated > 0 && kept.iter().filter(|stream| stream.owned).all(|stream| stream.legs.len() == 1));
     }
 
     #[test]
-    fn some_6000_streams_of_a_node_are_told_of_its_own_cameras_first_and_the_rest_is_counted() {
+    fn about_6000_streams_fit_and_owned_streams_come_first() {
         let of = |n: usize| StreamReport {
             pushed: true,
             since: UnixMillis(1_760_000_000_000),
@@ -178,29 +178,29 @@ mod tests {
         };
         let streams: Vec<StreamReport> = (0..9_000).map(of).collect();
         let (shards, left_out) = encode_streams(&streams);
-        let told = |value: &String| serde_json::from_str::<Vec<StreamReport>>(value).unwrap();
-        let told: Vec<StreamReport> = shards.iter().flatten().flat_map(told).collect();
-        assert!((6_000..7_000).contains(&told.len()), "{}", told.len());
-        assert_eq!(told.len() + left_out, streams.len());
-        assert_eq!(told.iter().filter(|stream| stream.owned).count(), 4_000);
+        let published = |value: &String| serde_json::from_str::<Vec<StreamReport>>(value).unwrap();
+        let published: Vec<StreamReport> = shards.iter().flatten().flat_map(published).collect();
+        assert!((6_000..7_000).contains(&published.len()), "{}", published.len());
+        assert_eq!(published.len() + left_out, streams.len());
+        assert_eq!(published.iter().filter(|stream| stream.owned).count(), 4_000);
     }
 
     /// Uses the longest allowed IDs, which are 128 characters for a worker and 64 for a leg.
     #[test]
-    fn a_stream_with_hundreds_of_readers_stays() {
+    fn stream_with_hundreds_of_legs_is_still_published() {
         let mut popular = stream("gate".to_owned(), true, 350);
         for (n, leg) in popular.legs.iter_mut().enumerate() {
             (leg.worker, leg.leg) =
                 (WorkerId::new(format!("{n:0128}")).unwrap(), LegId::new(format!("{n:064}")).unwrap());
         }
-        let (shards, not_whole) = encode_streams(&[popular]);
+        let (shards, truncated) = encode_streams(&[popular]);
         let back: Vec<StreamReport> =
             serde_json::from_str(shards.iter().flatten().next().expect("it is there")).unwrap();
-        assert!(not_whole == 1 && back[0].owned && back[0].legs.len() > 200, "{}", back[0].legs.len());
+        assert!(truncated == 1 && back[0].owned && back[0].legs.len() > 200, "{}", back[0].legs.len());
     }
 
     #[test]
-    fn a_value_too_long_is_refused_before_it_is_set() {
+    fn oversize_value_is_rejected() {
         assert_eq!(encode(&"x".repeat(MAX_GOSSIP_VALUE - 2)).map(|text| text.len()), Ok(MAX_GOSSIP_VALUE));
         assert_eq!(encode(&"x".repeat(MAX_GOSSIP_VALUE - 1)), Err(TooLong(MAX_GOSSIP_VALUE + 1)));
     }

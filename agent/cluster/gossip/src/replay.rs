@@ -58,7 +58,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_agrees_with_a_set_of_all_counters_seen(
+        fn window_matches_a_reference_set(
             start in 0..5_000_u64,
             counters in prop::collection::vec(prop_oneof![0..8_000_u64, 3_000..3_400_u64], 1..400),
         ) {

@@ -8,46 +8,46 @@ use mtxfleet_leader::Peer;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::PROBES_WAITING;
-use super::detector::LOOK_EVERY;
+use super::PROBE_QUEUE_CAPACITY;
+use super::detector::POLL_INTERVAL;
 use super::peers::{Change, View};
 use super::probe::Received;
-use super::sealed_transport::Outlet;
+use super::sealed_transport::DatagramSender;
 
 /// The minimum interval between peer lists when only metrics changed. Every node updates its load each second, so these
 /// changes are batched.
-const FIGURES_EVERY: Duration = Duration::from_secs(1);
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between peer lists while a peer has recently failed, so that the node can declare it dead on time.
-const WATCHED_EVERY: Duration = Duration::from_millis(250);
+const SUSPECT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Polls chitchat's state, probes unresponsive peers, and sends the peer list to `to_node` whenever it changes.
 pub(super) async fn report_peers(
     handle: Arc<ChitchatHandle>,
     mut view: View,
     mut probes: mpsc::Receiver<Received>,
-    mut out: Outlet,
+    mut out: DatagramSender,
     to_node: mpsc::Sender<Vec<Peer>>,
 ) {
     let ended = handle.termination_watcher();
     let report = async {
-        let mut looks = tokio::time::interval(LOOK_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut polls = tokio::time::interval(POLL_INTERVAL);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut pending = Change::None;
         let mut sent = Instant::now();
-        let mut looked = Instant::now();
+        let mut polled_at = Instant::now();
         loop {
             let change = tokio::select! {
                 Some(received) = probes.recv() => view.receive(received),
-                _ = looks.tick() => {
-                    let since_last = looked.elapsed();
-                    looked = Instant::now();
+                _ = polls.tick() => {
+                    let since_last = polled_at.elapsed();
+                    polled_at = Instant::now();
                     // Handle queued responses first, so that they count in this poll.
                     let mut change = Change::None;
-                    for _ in 0..PROBES_WAITING {
+                    for _ in 0..PROBE_QUEUE_CAPACITY {
                         let Ok(received) = probes.try_recv() else { break };
                         change = change.max(view.receive(received));
                     }
-                    change.max(handle.with_chitchat(|chitchat| view.look(chitchat, since_last)).await)
+                    change.max(handle.with_chitchat(|chitchat| view.poll(chitchat, since_last)).await)
                 }
             };
             for (to, probe) in view.detector.take_probes() {
@@ -55,12 +55,12 @@ pub(super) async fn report_peers(
             }
             pending = pending.max(change);
             let due = match pending {
-                Change::None | Change::Figures if view.detector.somebody_fell_silent() => {
-                    sent.elapsed() >= WATCHED_EVERY
+                Change::None | Change::Metrics if view.detector.has_recent_failure() => {
+                    sent.elapsed() >= SUSPECT_INTERVAL
                 }
                 Change::None => false,
-                Change::Figures => sent.elapsed() >= FIGURES_EVERY,
-                Change::Matters => true,
+                Change::Metrics => sent.elapsed() >= METRICS_INTERVAL,
+                Change::Significant => true,
             };
             if !due {
                 continue;

@@ -26,7 +26,7 @@ use mtxfleet_gossip_cipher::{Cipher, NONCE, TAG};
 use mtxfleet_wire::{ClusterName, NodeId};
 use sha2::{Digest, Sha256};
 
-use super::counters::Refusal;
+use super::counters::RejectReason;
 
 /// The maximum UDP payload, in bytes. It fits the minimum IPv6 MTU of 1,280 bytes with room for a tunnel, and matches
 /// QUIC's minimum (RFC 9000, section 14).
@@ -155,27 +155,27 @@ impl Opener {
     /// Returns [`RejectReason::Truncated`], [`RejectReason::Oversize`], [`RejectReason::OtherCluster`] or
     /// [`RejectReason::Forged`] without parsing the encrypted part. Returns [`RejectReason::Unreadable`] if the
     /// datagram is authentic but its header is malformed.
-    pub fn open<'a>(&self, datagram: &'a mut [u8]) -> Result<Opened<'a>, Refusal> {
+    pub fn open<'a>(&self, datagram: &'a mut [u8]) -> Result<Opened<'a>, RejectReason> {
         if datagram.len() > MAX_DATAGRAM {
-            return Err(Refusal::Oversize);
+            return Err(RejectReason::Oversize);
         }
         if datagram.len() < MIN_DATAGRAM || datagram[0] != VERSION {
-            return Err(Refusal::Truncated);
+            return Err(RejectReason::Truncated);
         }
         let (clear, rest) = datagram.split_at_mut(CLEAR);
         if *clear != self.cluster.clear {
-            return Err(Refusal::OtherCluster);
+            return Err(RejectReason::OtherCluster);
         }
-        let (nonce, rest) = rest.split_first_chunk_mut::<NONCE>().ok_or(Refusal::Truncated)?;
-        let (sealed, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(Refusal::Truncated)?;
+        let (nonce, rest) = rest.split_first_chunk_mut::<NONCE>().ok_or(RejectReason::Truncated)?;
+        let (sealed, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(RejectReason::Truncated)?;
         // The cipher verifies the tag before decrypting, so trying a wrong key leaves the bytes unchanged.
         let key = self
             .ciphers
             .iter()
             .position(|cipher| cipher.open(nonce, &self.cluster.associated, sealed, tag))
-            .ok_or(Refusal::Forged)?;
-        let counter = u64::from_be_bytes(nonce[16..].try_into().map_err(|_| Refusal::Truncated)?);
-        let (sender, part, body) = decode(counter, sealed).ok_or(Refusal::Unreadable)?;
+            .ok_or(RejectReason::Forged)?;
+        let counter = u64::from_be_bytes(nonce[16..].try_into().map_err(|_| RejectReason::Truncated)?);
+        let (sender, part, body) = decode(counter, sealed).ok_or(RejectReason::Unreadable)?;
         Ok(Opened { sender, part, body, key })
     }
 }

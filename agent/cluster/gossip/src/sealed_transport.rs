@@ -19,8 +19,8 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::codec::{Codec, withhold_the_dead};
-use super::counters::{GossipCounters, Refusal};
+use super::codec::{Codec, withhold_dead_nodes};
+use super::counters::{GossipCounters, RejectReason};
 use super::fragments::Senders;
 use super::probe::{Probe, Received};
 use super::seal::{MAX_DATAGRAM, Opener, Part, Sealer, Sender};
@@ -42,14 +42,14 @@ impl Transport for SealedTransport {
 /// Encrypts, sends and counts datagrams on the gossip socket. Probes are sent through a clone, so they take the same
 /// network path as gossip.
 #[derive(Clone)]
-pub struct Outlet {
+pub struct DatagramSender {
     socket: Arc<UdpSocket>,
     sealer: Sealer,
     counters: Arc<GossipCounters>,
     datagram: Vec<u8>,
 }
 
-impl Outlet {
+impl DatagramSender {
     pub fn new(socket: UdpSocket, sealer: Sealer, counters: Arc<GossipCounters>) -> Self {
         Self { socket: Arc::new(socket), sealer, counters, datagram: Vec::new() }
     }
@@ -61,7 +61,7 @@ impl Outlet {
         let part = Part { counter: self.sealer.take_counters(1), index: 0, count: 0, raw_length: 0 };
         self.sealer.seal(part, &body, &mut self.datagram);
         if self.count(to, self.socket.try_send_to(&self.datagram, to)) {
-            self.counters.figures().probes += 1;
+            self.counters.metrics().probes += 1;
         }
     }
 
@@ -69,7 +69,7 @@ impl Outlet {
     async fn message(&mut self, to: SocketAddr, bytes: &[u8], raw_length: u32) {
         let bodies = bytes.chunks(self.sealer.max_body());
         let Ok(count) = u16::try_from(bodies.len()) else {
-            self.counters.figures().send_failures += 1;
+            self.counters.metrics().send_failures += 1;
             return;
         };
         let first = self.sealer.take_counters(count);
@@ -86,12 +86,12 @@ impl Outlet {
     fn count(&self, to: SocketAddr, sent: io::Result<usize>) -> bool {
         match &sent {
             Ok(length) => {
-                let mut figures = self.counters.figures();
-                figures.datagrams_out += 1;
-                figures.bytes_out += *length as u64;
+                let mut metrics = self.counters.metrics();
+                metrics.datagrams_out += 1;
+                metrics.bytes_out += *length as u64;
             }
             Err(error) => {
-                self.counters.figures().send_failures += 1;
+                self.counters.metrics().send_failures += 1;
                 tracing::debug!(%to, %error, "cannot send a gossip datagram");
             }
         }
@@ -106,7 +106,7 @@ pub struct SimulatedLoss {
 }
 
 pub struct SealedSocket {
-    out: Outlet,
+    out: DatagramSender,
     me: Sender,
     opener: Opener,
     senders: Senders,
@@ -121,57 +121,58 @@ pub struct SealedSocket {
 
 impl SealedSocket {
     /// Creates the socket. Received probes go to `probes`, and are dropped if that channel is full.
-    pub fn new(out: Outlet, me: Sender, opener: Opener, codec: Codec, probes: mpsc::Sender<Received>) -> Self {
+    pub fn new(out: DatagramSender, me: Sender, opener: Opener, codec: Codec, probes: mpsc::Sender<Received>) -> Self {
         // The extra byte distinguishes an oversize datagram from one of exactly the maximum size.
         let inbound = vec![0; MAX_DATAGRAM + 1].into();
         let (senders, counters) = (Senders::default(), Arc::clone(&out.counters));
         Self { out, me, opener, senders, codec, probes, loss: None, begun: 0, counters, inbound }
     }
 
-    fn is_left_out(&mut self, message: &ChitchatMessage) -> bool {
+    fn should_skip(&mut self, message: &ChitchatMessage) -> bool {
         if !matches!(message, ChitchatMessage::Syn { .. }) {
             return false;
         }
-        if self.counters.to_tell.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
+        if self.counters.urgent_handshakes.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
             return false;
         }
         self.begun += 1;
-        !self.begun.is_multiple_of(self.counters.left_out.load(Relaxed) + 1)
+        !self.begun.is_multiple_of(self.counters.handshakes_to_skip.load(Relaxed) + 1)
     }
 
     /// Processes the datagram in `inbound`. Returns `Ok(None)` for a probe or for a message that is still incomplete.
-    fn read(&mut self, length: usize) -> Result<Option<(SocketAddr, ChitchatMessage)>, Refusal> {
+    fn read(&mut self, length: usize) -> Result<Option<(SocketAddr, ChitchatMessage)>, RejectReason> {
         let datagram = self.opener.open(&mut self.inbound[..length])?;
-        let strangers = &self.counters.strangers;
-        let note =
-            |why: &Refusal, sender: &Sender| strangers.note(Instant::now(), *why, sender.address, Some(&sender.node));
+        let rejected_senders = &self.counters.rejected_senders;
+        let note = |why: &RejectReason, sender: &Sender| {
+            rejected_senders.note(Instant::now(), *why, sender.address, Some(&sender.node))
+        };
         if datagram.sender.node == self.me.node {
             if datagram.sender.address != self.me.address {
-                note(&Refusal::OwnName, &datagram.sender);
+                note(&RejectReason::OwnName, &datagram.sender);
             }
-            return Err(Refusal::OwnName);
+            return Err(RejectReason::OwnName);
         }
-        let note_twin = |why: &Refusal| {
-            if *why == Refusal::IdTwice {
+        let note_duplicate = |why: &RejectReason| {
+            if *why == RejectReason::DuplicateId {
                 note(why, &datagram.sender);
             }
         };
         if datagram.key > 0 {
-            self.counters.figures().opened_with_old_key += 1;
+            self.counters.metrics().opened_with_old_key += 1;
         }
         if datagram.part.is_probe() {
-            self.senders.refuse_replay(&datagram, Instant::now()).inspect_err(note_twin)?;
-            let probe = serde_json::from_slice(datagram.body).map_err(|_| Refusal::Unreadable)?;
+            self.senders.refuse_replay(&datagram, Instant::now()).inspect_err(note_duplicate)?;
+            let probe = serde_json::from_slice(datagram.body).map_err(|_| RejectReason::Unreadable)?;
             let received = Received { from: datagram.sender, probe };
             self.take_probe(received);
             return Ok(None);
         }
-        let taken = self.senders.take(&datagram, Instant::now(), &self.counters).inspect_err(note_twin)?;
+        let taken = self.senders.take(&datagram, Instant::now(), &self.counters).inspect_err(note_duplicate)?;
         let Some(whole) = taken else { return Ok(None) };
         // Reply to the address in the authenticated header, because the UDP source address can be spoofed.
         let from = datagram.sender.address;
         let mut message = self.codec.decode(&whole.bytes, whole.raw_length)?;
-        withhold_the_dead(&mut message, &self.counters.dead.borrow())?;
+        withhold_dead_nodes(&mut message, &self.counters.dead.borrow())?;
         Ok(Some((from, message)))
     }
 
@@ -189,10 +190,10 @@ impl SealedSocket {
         }
     }
 
-    fn refuse(&self, why: Refusal, from: SocketAddr) {
+    fn refuse(&self, why: RejectReason, from: SocketAddr) {
         let so_far = self.counters.refuse(why);
-        if matches!(why, Refusal::Forged | Refusal::OtherCluster) {
-            self.counters.strangers.note(Instant::now(), why, from, None);
+        if matches!(why, RejectReason::Forged | RejectReason::OtherCluster) {
+            self.counters.rejected_senders.note(Instant::now(), why, from, None);
         }
         // Log only at powers of two, so that a flood cannot fill the log.
         if so_far.is_power_of_two() {
@@ -202,25 +203,31 @@ impl SealedSocket {
     }
 }
 
-fn advice(why: Refusal) -> &'static str {
+fn advice(why: RejectReason) -> &'static str {
     match why {
-        Refusal::Forged => {
+        RejectReason::Forged => {
             "it is not encrypted with this cluster's key; if the sender is one of your nodes, give it the \
              same key"
         }
-        Refusal::OtherCluster => "it belongs to a cluster with a different name; check the seeds of both nodes",
-        Refusal::Replayed => {
+        RejectReason::OtherCluster => "it belongs to a cluster with a different name; check the seeds of both nodes",
+        RejectReason::Replayed => {
             "it is a duplicate, or its sender restarted with its clock set back; if that node does not \
              join, correct its clock and restart it"
         }
-        Refusal::Truncated | Refusal::Oversize => "it is not mtxfleet gossip; another program is sending to this port",
-        Refusal::OwnName => "it carries this node's own ID; if another machine has the same ID, give it a unique one",
-        Refusal::IdTwice => {
+        RejectReason::Truncated | RejectReason::Oversize => {
+            "it is not mtxfleet gossip; another program is sending to this port"
+        }
+        RejectReason::OwnName => {
+            "it carries this node's own ID; if another machine has the same ID, give it a unique one"
+        }
+        RejectReason::DuplicateId => {
             "its sender has the same ID as a node that started later at another address; if both are \
              running, give each a unique ID"
         }
-        Refusal::Reassembly => "fragments of a message were lost; this is harmless unless it persists",
-        Refusal::Unreadable => "its sender runs an incompatible version of mtxfleet; upgrade both to the same version",
+        RejectReason::Reassembly => "fragments of a message were lost; this is harmless unless it persists",
+        RejectReason::Unreadable => {
+            "its sender runs an incompatible version of mtxfleet; upgrade both to the same version"
+        }
     }
 }
 
@@ -230,7 +237,7 @@ impl Socket for SealedSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         // chitchat treats an earlier run of this node as a separate member with the same address, so skip messages to
         // that address.
-        if to == self.me.address || self.is_left_out(&message) {
+        if to == self.me.address || self.should_skip(&message) {
             return Ok(());
         }
         let (bytes, raw_length) = self.codec.encode(&message, self.out.sealer.max_body());
@@ -247,7 +254,7 @@ impl Socket for SealedSocket {
             let (length, from) = match self.out.socket.recv_from(&mut self.inbound).await {
                 Ok(received) => received,
                 Err(error) => {
-                    self.counters.figures().receive_failures += 1;
+                    self.counters.metrics().receive_failures += 1;
                     tracing::debug!(%error, "cannot receive on the gossip socket");
                     tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                     continue;
@@ -256,8 +263,8 @@ impl Socket for SealedSocket {
             if self.loss.as_mut().is_some_and(|loss| loss.random.in_1000(loss.in_1000)) {
                 continue;
             }
-            self.counters.figures().datagrams_in += 1;
-            self.counters.figures().bytes_in += length as u64;
+            self.counters.metrics().datagrams_in += 1;
+            self.counters.metrics().bytes_in += length as u64;
             match self.read(length) {
                 Ok(Some(received)) => return Ok(received),
                 Ok(None) => {}
@@ -282,26 +289,26 @@ mod tests {
         let (probes, _) = mpsc::channel(1);
         let opener = Opener::new(&cluster, &[[7; 32]]);
         let codec = Codec::new().unwrap();
-        (SealedSocket::new(Outlet::new(udp, sealer, Arc::default()), me, opener, codec, probes), address)
+        (SealedSocket::new(DatagramSender::new(udp, sealer, Arc::default()), me, opener, codec, probes), address)
     }
 
     /// Starts twelve handshakes and returns how many were sent.
-    async fn sent_of_twelve(left_out: u64, to_tell: u64) -> u64 {
+    async fn sent_of_twelve(skip: u64, urgent: u64) -> u64 {
         let (mut socket, _) = socket().await;
         let (_other, to) = self::socket().await;
-        socket.counters.to_tell.store(to_tell, Relaxed);
-        socket.counters.left_out.store(left_out, Relaxed);
+        socket.counters.urgent_handshakes.store(urgent, Relaxed);
+        socket.counters.handshakes_to_skip.store(skip, Relaxed);
         let mut sent = 0;
         for _ in 0..12 {
-            let before = socket.counters.figures().datagrams_out;
+            let before = socket.counters.metrics().datagrams_out;
             socket.send(to, syn(30)).await.unwrap();
-            sent += u64::from(socket.counters.figures().datagrams_out > before);
+            sent += u64::from(socket.counters.metrics().datagrams_out > before);
         }
         sent
     }
 
     #[tokio::test]
-    async fn handshakes_are_left_out_as_the_pace_says_but_not_those_that_cannot_wait() {
+    async fn regular_handshakes_are_skipped_but_urgent_ones_are_not() {
         assert_eq!(sent_of_twelve(0, 0).await, 12);
         assert_eq!(sent_of_twelve(5, 0).await, 2);
         assert_eq!(sent_of_twelve(5, 12).await, 12);

@@ -83,10 +83,10 @@ pub struct Seeder {
 impl Seeder {
     pub async fn run(self, handle: Arc<ChitchatHandle>) {
         let (looked_up, names) = watch::channel(BTreeSet::new());
-        tokio::join!(self.look_up_for_ever(looked_up), self.speak_for_ever(&handle, names));
+        tokio::join!(self.refresh_names(looked_up), self.contact_seeds(&handle, names));
     }
 
-    async fn speak_for_ever(&self, handle: &ChitchatHandle, names: watch::Receiver<BTreeSet<SocketAddr>>) {
+    async fn contact_seeds(&self, handle: &ChitchatHandle, names: watch::Receiver<BTreeSet<SocketAddr>>) {
         let mut last = None;
         loop {
             let live: BTreeSet<SocketAddr> = handle
@@ -118,7 +118,7 @@ impl Seeder {
         self.seeds.iter().filter_map(address).collect()
     }
 
-    async fn look_up_for_ever(&self, found: watch::Sender<BTreeSet<SocketAddr>>) {
+    async fn refresh_names(&self, found: watch::Sender<BTreeSet<SocketAddr>>) {
         if self.seeds.iter().all(|seed| matches!(seed, Seed::Address(_))) {
             return;
         }
@@ -132,8 +132,8 @@ impl Seeder {
             {
                 found.send_replace(addresses.into_iter().take(MAX_ADDRESSES).collect());
             }
-            let nobody = found.borrow().is_empty();
-            let pause = if nobody { self.refresh.min(LOOKUP_TIMEOUT) } else { self.refresh };
+            let is_empty = found.borrow().is_empty();
+            let pause = if is_empty { self.refresh.min(LOOKUP_TIMEOUT) } else { self.refresh };
             tokio::time::sleep_until(begun + pause.max(Duration::from_secs(1))).await;
         }
     }
@@ -152,7 +152,7 @@ impl Seeder {
     }
 
     fn failed(&self, seed: &dyn std::fmt::Debug, why: &str) {
-        self.counters.figures().seed_lookup_failures += 1;
+        self.counters.metrics().seed_lookup_failures += 1;
         tracing::debug!(?seed, %why, "cannot resolve a seed; will retry");
     }
 }
@@ -236,7 +236,7 @@ mod tests {
         }
     }
 
-    fn asking(socket: &UdpSocket) -> TokioResolver {
+    fn resolver_for(socket: &UdpSocket) -> TokioResolver {
         let mut connection = ConnectionConfig::udp();
         connection.port = socket.local_addr().unwrap().port();
         let server = NameServerConfig::new([127, 0, 0, 1].into(), true, vec![connection]);
@@ -247,9 +247,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_among_the_seeds_is_no_answer_that_replaces_the_last_one() {
+    async fn literal_address_does_not_mask_failed_lookups() {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let resolver = asking(&socket);
+        let resolver = resolver_for(&socket);
         let seeder = Seeder {
             seeds: ["127.0.0.1:7946", "nobody.fleet.test.:7946"].map(|seed| seed.parse().unwrap()).into(),
             added: watch::channel(Vec::new()).1,
@@ -265,9 +265,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn services_and_hosts_are_looked_up_with_both_families_and_the_records_ports() {
+    async fn names_resolve_to_ipv4_and_ipv6_with_srv_ports() {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let resolver = asking(&socket);
+        let resolver = resolver_for(&socket);
         let look_up = async |seed: &str| {
             let found = look_up(&resolver, &seed.parse().unwrap()).await;
             found.map(|found| found.into_iter().collect::<BTreeSet<_>>())
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn every_seed_has_its_turn() {
+    fn seeds_are_chosen_round_robin() {
         let seed = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
         let all: BTreeSet<_> = [1, 2, 3, 4, 5].map(seed).into();
         assert_eq!(next_in_turn(&all, None, 3), [1, 2, 3].map(seed));

@@ -59,7 +59,10 @@ impl GossipSection {
 pub fn gossip(section: &Section<'_>, node: Option<&str>) -> GossipSection {
     section.about("How nodes discover each other and detect failures.");
     let listen = section
-        .key("listen", "The UDP address to listen on. If `node.advertise` is an IPv6 address, the default host is `[::]`.")
+        .key(
+            "listen",
+            "The UDP address to listen on. If `node.advertise` is an IPv6 address, the default host is `[::]`.",
+        )
         .text(&listen_for(node, 7946), socket);
     let gossip = GossipSection {
         listen,
@@ -99,8 +102,11 @@ pub fn gossip(section: &Section<'_>, node: Option<&str>) -> GossipSection {
             .key("seed_refresh", "How often the names in `seeds` are resolved again.")
             .duration("30s", "1s"..="1h"),
     };
-    if gossip.dead_node_grace <= gossip.dead_after && section.are_good(&["dead_after", "dead_node_grace"]) {
-        section.refuse("dead_node_grace", "must be longer than gossip.dead_after, or nodes are forgotten before they are declared dead");
+    if gossip.dead_node_grace <= gossip.dead_after && section.are_valid(&["dead_after", "dead_node_grace"]) {
+        section.refuse(
+            "dead_node_grace",
+            "must be longer than gossip.dead_after, or nodes are forgotten before they are declared dead",
+        );
     }
     gossip
 }
@@ -126,10 +132,13 @@ mod tests {
     use super::resolve;
 
     #[tokio::test]
-    async fn a_name_that_is_loopback_on_this_machine_is_not_told_to_others() {
+    async fn name_that_resolves_to_loopback_is_rejected() {
         let error =
             resolve("localhost:7946", "gossip.advertise").await.expect_err("other nodes cannot reach it").to_string();
         assert!(error.starts_with("gossip.advertise: localhost:7946 is 127.0.0.1:7946 on this machine"), "{error}");
-        assert!(resolve("127.77.0.1:7946", "gossip.advertise").await.is_ok(), "a test cluster may use loopback addresses");
+        assert!(
+            resolve("127.77.0.1:7946", "gossip.advertise").await.is_ok(),
+            "a test cluster may use loopback addresses"
+        );
     }
 }

@@ -19,37 +19,37 @@ use super::probe::Nonce;
 
 /// While the fleet is idle, a peer that another node is pinging is probed only after this many quiet periods instead of
 /// one.
-const PATIENCE: u32 = 8;
+const IDLE_QUIET_PERIODS: u32 = 8;
 /// The number of polls after the first ping at which helpers are asked to probe.
-const DOUBT_AT: u32 = 2;
+const ASK_HELPERS_AFTER: u32 = 2;
 /// A node that probes on another node's behalf waits this many polls before it asks helpers itself.
-const LEAVE_IT: u32 = 6;
+const HELPER_DELAY: u32 = 6;
 /// The number of polls between asking helpers and declaring the peer silent.
-const VERDICT_AFTER: u32 = 3;
+const DECLARE_AFTER: u32 = 3;
 /// Another node's failure report is accepted once this node's own pings have gone unanswered for this many polls.
-const BELIEVE_AFTER: u32 = 2;
+const ACCEPT_REPORT_AFTER: u32 = 2;
 /// Probe responses keep a peer alive for at most this many polls without a new heartbeat. That is 5 s, or more with
 /// longer gossip rounds. After that the peer counts as silent, because its reports are not arriving.
-const VOUCHED_AT_MOST: u32 = 50;
+const MAX_POLLS_WITHOUT_HEARTBEAT: u32 = 50;
 /// The interval in polls at which a silent peer is probed again. After [`LONG_SILENCE`] polls, the slower interval
 /// applies.
-const AGAIN: u32 = 5;
-const AGAIN_LONG: u32 = 50;
-const LONG: u32 = 600;
+const RECHECK_INTERVAL: u32 = 5;
+const SLOW_RECHECK_INTERVAL: u32 = 50;
+const LONG_SILENCE: u32 = 600;
 /// The maximum number of nodes waiting for an acknowledgement about one peer.
 const MAX_ASKERS: usize = 64;
 
 /// The action to take for a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
+pub enum ProbeAction {
     /// Ping the peer.
     Ping,
     /// Ping the peer and ask all helpers to ping it.
-    Doubt,
+    AskHelpers,
     /// Ping a silent peer and ask a few helpers to ping it.
     Recheck,
     /// Notify the other nodes that the peer is silent.
-    Tell,
+    ReportFailure,
 }
 
 #[derive(Debug)]
@@ -60,8 +60,8 @@ pub struct Silence<A> {
     since_heartbeat: u32,
     /// The number of polls since the first unanswered ping.
     asked_for: Option<u32>,
-    doubt_at: u32,
-    told: bool,
+    ask_helpers_at: u32,
+    reported_by_peer: bool,
     silent: bool,
     /// The number of new heartbeats since the peer was declared silent. The first may be an old one that was delayed.
     rises: u32,
@@ -76,8 +76,8 @@ impl<A> Silence<A> {
             since: None,
             since_heartbeat: 0,
             asked_for: None,
-            doubt_at: DOUBT_AT,
-            told: false,
+            ask_helpers_at: ASK_HELPERS_AFTER,
+            reported_by_peer: false,
             silent: false,
             rises: 0,
             askers: Vec::new(),
@@ -90,41 +90,41 @@ impl<A> Silence<A> {
     }
 
     /// Whether the peer became silent recently, so that the caller should update its timers more often.
-    pub fn silent_lately(&self) -> bool {
-        self.silent && self.since.is_some_and(|since| since < LONG)
+    pub fn is_recently_silent(&self) -> bool {
+        self.silent && self.since.is_some_and(|since| since < LONG_SILENCE)
     }
 
     /// Handles a new heartbeat.
-    pub fn heartbeat(&mut self) -> Option<Act> {
+    pub fn heartbeat(&mut self) -> Option<ProbeAction> {
         self.since_heartbeat = 0;
         self.rises += 1;
         if self.silent && self.rises < 2 {
-            return Some(Act::Ping);
+            return Some(ProbeAction::Ping);
         }
-        self.is_heard();
+        self.mark_alive();
         None
     }
 
     /// Handles a poll with a new heartbeat that may predate the peer's failure.
-    pub fn old_heartbeat(&mut self, counts: bool) -> Option<Act> {
+    pub fn old_heartbeat(&mut self, counts: bool) -> Option<ProbeAction> {
         self.since_heartbeat = 0;
-        if self.silent { Some(Act::Ping) } else { self.look(counts, false) }
+        if self.silent { Some(ProbeAction::Ping) } else { self.poll(counts, false) }
     }
 
     /// Handles a direct or indirect probe response. Returns the nodes that were waiting for an acknowledgement.
-    pub fn vouched(&mut self) -> Vec<(A, Nonce)> {
-        if self.since.is_none() || self.since_heartbeat > VOUCHED_AT_MOST.max(12 * self.quiet_at) {
+    pub fn on_ack(&mut self) -> Vec<(A, Nonce)> {
+        if self.since.is_none() || self.since_heartbeat > MAX_POLLS_WITHOUT_HEARTBEAT.max(12 * self.quiet_at) {
             return Vec::new();
         }
-        self.is_heard();
+        self.mark_alive();
         std::mem::take(&mut self.askers)
     }
 
-    fn is_heard(&mut self) {
+    fn mark_alive(&mut self) {
         self.since = Some(0);
         self.asked_for = None;
-        self.doubt_at = DOUBT_AT;
-        self.told = false;
+        self.ask_helpers_at = ASK_HELPERS_AFTER;
+        self.reported_by_peer = false;
         self.silent = false;
         self.rises = 0;
     }
@@ -141,7 +141,7 @@ impl<A> Silence<A> {
 
     /// Handles a poll without a new heartbeat. If `counts` is false, the poll is ignored. The caller passes false after
     /// a stall, or when too many peers are unresponsive at once.
-    pub fn look(&mut self, counts: bool, is_patient: bool) -> Option<Act> {
+    pub fn poll(&mut self, counts: bool, is_idle: bool) -> Option<ProbeAction> {
         if !counts {
             return None;
         }
@@ -153,37 +153,37 @@ impl<A> Silence<A> {
             return self.ask_again(since);
         }
         let Some(asked_for) = &mut self.asked_for else {
-            if since < self.quiet_at * if is_patient { PATIENCE } else { 1 } {
+            if since < self.quiet_at * if is_idle { IDLE_QUIET_PERIODS } else { 1 } {
                 return None;
             }
             self.asked_for = Some(0);
-            return Some(Act::Ping);
+            return Some(ProbeAction::Ping);
         };
         *asked_for += 1;
-        if *asked_for >= self.doubt_at + VERDICT_AFTER {
+        if *asked_for >= self.ask_helpers_at + DECLARE_AFTER {
             self.silent = true;
-            return Some(Act::Tell);
+            return Some(ProbeAction::ReportFailure);
         }
-        if self.told && *asked_for >= BELIEVE_AFTER {
+        if self.reported_by_peer && *asked_for >= ACCEPT_REPORT_AFTER {
             self.silent = true;
             return None;
         }
-        Some(if *asked_for == self.doubt_at { Act::Doubt } else { Act::Ping })
+        Some(if *asked_for == self.ask_helpers_at { ProbeAction::AskHelpers } else { ProbeAction::Ping })
     }
 
-    fn ask_again(&self, since: u32) -> Option<Act> {
-        let pace = if since < LONG { AGAIN } else { AGAIN_LONG };
+    fn ask_again(&self, since: u32) -> Option<ProbeAction> {
+        let pace = if since < LONG_SILENCE { RECHECK_INTERVAL } else { SLOW_RECHECK_INTERVAL };
         if !since.is_multiple_of(pace) {
             None
         } else if since.is_multiple_of(2 * pace) {
-            Some(Act::Recheck)
+            Some(ProbeAction::Recheck)
         } else {
-            Some(Act::Ping)
+            Some(ProbeAction::Ping)
         }
     }
 
     /// Handles another node's request to probe the peer. Returns true if the peer should be pinged now.
-    pub fn called(&mut self, asker: A, nonce: Nonce) -> bool {
+    pub fn on_probe_request(&mut self, asker: A, nonce: Nonce) -> bool {
         if self.since.is_none() {
             return false;
         }
@@ -196,13 +196,13 @@ impl<A> Silence<A> {
 
     /// Handles another node's report that the peer is silent. Returns true if the peer should be pinged now. `trusted`
     /// is false while too many peers are unresponsive at once.
-    pub fn told(&mut self, believed: bool) -> bool {
+    pub fn on_failure_report(&mut self, trusted: bool) -> bool {
         if self.since.is_none() || self.silent {
             return false;
         }
         let begins = self.begin_to_ask();
-        self.told |= believed;
-        if self.told && self.asked_for.is_some_and(|looks| looks >= BELIEVE_AFTER) {
+        self.reported_by_peer |= trusted;
+        if self.reported_by_peer && self.asked_for.is_some_and(|polls| polls >= ACCEPT_REPORT_AFTER) {
             self.silent = true;
         }
         begins
@@ -213,7 +213,7 @@ impl<A> Silence<A> {
             return false;
         }
         self.asked_for = Some(0);
-        self.doubt_at = LEAVE_IT;
+        self.ask_helpers_at = HELPER_DELAY;
         true
     }
 }
@@ -225,38 +225,38 @@ mod tests {
     /// Two rounds of 200 ms, in polls.
     const QUIET_AT: u32 = 4;
 
-    fn heard() -> Silence<u8> {
+    fn alive_peer() -> Silence<u8> {
         let mut silence = Silence::new(QUIET_AT);
         silence.heartbeat();
         silence
     }
 
     /// Polls until the peer is silent. Returns the number of polls and the actions taken.
-    fn run(silence: &mut Silence<u8>, at_most: u32) -> (Option<u32>, Vec<Act>) {
+    fn run(silence: &mut Silence<u8>, max_polls: u32) -> (Option<u32>, Vec<ProbeAction>) {
         let mut acts = Vec::new();
-        for look in 1..=at_most {
-            acts.extend(silence.look(true, false));
+        for poll in 1..=max_polls {
+            acts.extend(silence.poll(true, false));
             if !silence.alive() {
-                return (Some(look), acts);
+                return (Some(poll), acts);
             }
         }
         (None, acts)
     }
 
     #[test]
-    fn a_silent_node_is_asked_then_doubted_then_silent_within_nine_looks() {
-        use Act::{Doubt, Ping, Tell};
-        let (silent, acts) = run(&mut heard(), 20);
+    fn unresponsive_peer_is_declared_silent_after_nine_polls() {
+        use ProbeAction::{AskHelpers, Ping, ReportFailure};
+        let (silent, acts) = run(&mut alive_peer(), 20);
         assert_eq!(silent, Some(9), "0.9 s after its last sign of life");
-        assert_eq!(acts, [Ping, Ping, Doubt, Ping, Ping, Tell]);
+        assert_eq!(acts, [Ping, Ping, AskHelpers, Ping, Ping, ReportFailure]);
     }
 
     #[test]
-    fn one_sign_of_life_of_any_kind_ends_the_doubt() {
+    fn heartbeat_or_ack_resets_probing() {
         let by_heartbeat = |silence: &mut Silence<u8>| assert_eq!(silence.heartbeat(), None);
-        let by_answer = |silence: &mut Silence<u8>| assert_eq!(silence.vouched(), []);
+        let by_answer = |silence: &mut Silence<u8>| assert_eq!(silence.on_ack(), []);
         for sign in [by_heartbeat, by_answer] {
-            let mut silence = heard();
+            let mut silence = alive_peer();
             assert_eq!(run(&mut silence, 8).0, None);
             sign(&mut silence);
             assert_eq!(run(&mut silence, 8).0, None);
@@ -265,12 +265,12 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_returns_with_an_answer_and_not_with_one_late_heartbeat() {
-        let mut silence = heard();
+    fn silent_peer_needs_an_ack_or_two_heartbeats_to_recover() {
+        let mut silence = alive_peer();
         run(&mut silence, 9);
-        assert_eq!(silence.heartbeat(), Some(Act::Ping), "the heartbeat may predate the failure");
+        assert_eq!(silence.heartbeat(), Some(ProbeAction::Ping), "the heartbeat may predate the failure");
         assert!(!silence.alive());
-        silence.vouched();
+        silence.on_ack();
         assert!(silence.alive());
         run(&mut silence, 9);
         silence.heartbeat();
@@ -279,78 +279,78 @@ mod tests {
     }
 
     #[test]
-    fn being_asked_starts_own_pings_and_nobody_is_believed_before_they_went_unanswered() {
-        let mut silence = heard();
-        assert!(silence.called(7, 1), "the peer is pinged immediately");
-        assert!(!silence.called(8, 2), "pings are already in progress");
-        assert!(!silence.told(true));
+    fn failure_report_is_accepted_only_after_own_pings_fail() {
+        let mut silence = alive_peer();
+        assert!(silence.on_probe_request(7, 1), "the peer is pinged immediately");
+        assert!(!silence.on_probe_request(8, 2), "pings are already in progress");
+        assert!(!silence.on_failure_report(true));
         assert!(silence.alive(), "the first ping is less than one poll old");
-        silence.look(true, false);
+        silence.poll(true, false);
         assert!(silence.alive());
-        silence.look(true, false);
+        silence.poll(true, false);
         assert!(!silence.alive(), "reported, and pings went unanswered for two polls");
-        assert_eq!(silence.vouched(), [(7, 1), (8, 2)], "every requester gets an acknowledgement");
+        assert_eq!(silence.on_ack(), [(7, 1), (8, 2)], "every requester gets an acknowledgement");
     }
 
     #[test]
-    fn a_node_that_was_called_comes_to_its_own_verdict_when_the_caller_is_lost() {
-        let mut silence = heard();
-        silence.called(7, 1);
+    fn helper_decides_by_itself_if_the_requester_disappears() {
+        let mut silence = alive_peer();
+        silence.on_probe_request(7, 1);
         let (silent, acts) = run(&mut silence, 20);
-        assert_eq!(silent, Some(LEAVE_IT + VERDICT_AFTER));
-        assert_eq!(acts.iter().filter(|act| **act == Act::Doubt).count(), 1);
+        assert_eq!(silent, Some(HELPER_DELAY + DECLARE_AFTER));
+        assert_eq!(acts.iter().filter(|act| **act == ProbeAction::AskHelpers).count(), 1);
     }
 
     #[test]
-    fn a_false_alarm_that_was_told_is_forgotten_with_the_next_sign_of_life() {
-        let mut silence = heard();
-        silence.told(true);
-        silence.vouched();
+    fn false_failure_report_is_cleared_by_an_ack() {
+        let mut silence = alive_peer();
+        silence.on_failure_report(true);
+        silence.on_ack();
         assert_eq!(run(&mut silence, 8).0, None, "probing starts over");
     }
 
     #[test]
-    fn a_node_never_heard_is_neither_alive_nor_asked() {
+    fn never_seen_peer_is_neither_alive_nor_probed() {
         let mut silence: Silence<u8> = Silence::new(QUIET_AT);
         assert_eq!(run(&mut silence, 1), (Some(1), Vec::new()));
-        assert!(!silence.called(1, 1) && !silence.told(true));
-        silence.vouched();
+        assert!(!silence.on_probe_request(1, 1) && !silence.on_failure_report(true));
+        silence.on_ack();
         assert!(!silence.alive(), "an ack without a heartbeat is not enough");
     }
 
     #[test]
-    fn answers_alone_do_not_vouch_for_ever() {
-        let mut silence = heard();
-        let mut looks = 0;
+    fn acks_without_heartbeats_eventually_stop_counting() {
+        let mut silence = alive_peer();
+        let mut polls = 0;
         while silence.alive() {
-            silence.look(true, false);
+            silence.poll(true, false);
             if silence.alive() {
-                silence.vouched();
+                silence.on_ack();
             }
-            looks += 1;
-            assert!(looks < 100, "the peer stays alive although no heartbeats arrive");
+            polls += 1;
+            assert!(polls < 100, "the peer stays alive although no heartbeats arrive");
         }
-        assert!(looks > VOUCHED_AT_MOST);
+        assert!(polls > MAX_POLLS_WITHOUT_HEARTBEAT);
     }
 
     #[test]
-    fn looks_that_do_not_count_and_words_that_are_not_believed_bring_no_verdict() {
-        let mut silence = heard();
+    fn ignored_polls_and_untrusted_reports_do_not_silence_a_peer() {
+        let mut silence = alive_peer();
         for _ in 0..100 {
-            assert_eq!(silence.look(false, false), None);
+            assert_eq!(silence.poll(false, false), None);
         }
-        assert!(silence.told(false), "the peer is still pinged");
-        for _ in 0..LEAVE_IT {
-            silence.look(true, false);
+        assert!(silence.on_failure_report(false), "the peer is still pinged");
+        for _ in 0..HELPER_DELAY {
+            silence.poll(true, false);
         }
         assert!(silence.alive() && silence.is_asked());
     }
 
     #[test]
-    fn a_silent_node_is_asked_on_and_on_but_ever_less() {
-        let mut silence = heard();
+    fn silent_peer_is_rechecked_less_often_over_time() {
+        let mut silence = alive_peer();
         run(&mut silence, 9);
-        let mut count = |looks: u32| (0..looks).filter_map(|_| silence.look(true, false)).count();
+        let mut count = |polls: u32| (0..polls).filter_map(|_| silence.poll(true, false)).count();
         assert_eq!(count(100), 20);
         count(600);
         assert_eq!(count(100), 2);

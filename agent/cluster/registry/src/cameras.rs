@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use mtxfleet_node::inventory::{CameraFields, is_too_much};
+use mtxfleet_node::inventory::{CameraFields, exceeds_limits};
 use tokio::sync::mpsc;
 
 use super::{Backoff, ConnectError, Link, RegistryEvent};
 
-const READ_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A change is accepted only if the hash is unchanged this much later, because an operator may be writing it field by
 /// field.
@@ -30,16 +30,16 @@ async fn follow(link: &Link, events: &mpsc::Sender<RegistryEvent>, backoff: &mut
         // Stop reading as soon as the inventory is known to be too large.
         let take = |part: Vec<(String, String)>| {
             fields.extend(part);
-            !is_too_much(&fields)
+            !exceeds_limits(&fields)
         };
         link.scan(&mut connection, &link.keys.cameras(), take).await?;
         backoff.reset();
-        let stands_still = last.as_ref() == Some(&fields);
-        if stands_still {
+        let is_stable = last.as_ref() == Some(&fields);
+        if is_stable {
             // Send an unchanged inventory too, because a password file that it names may have changed.
             let _ = events.send(RegistryEvent::Cameras(fields.clone())).await;
         }
         last = Some(fields);
-        tokio::time::sleep(if stands_still { READ_EVERY } else { SETTLED_AFTER }).await;
+        tokio::time::sleep(if is_stable { POLL_INTERVAL } else { SETTLED_AFTER }).await;
     }
 }

@@ -10,7 +10,7 @@ pub(super) async fn policy(
     link: &Link,
     connection: &mut MultiplexedConnection,
 ) -> Result<Option<String>, ConnectError> {
-    match link.ask::<String>(connection, redis::cmd("INFO").arg("memory")).await {
+    match link.query::<String>(connection, redis::cmd("INFO").arg("memory")).await {
         Ok(info) => Ok(evicting(&info).map(str::to_owned)),
         Err(ConnectError::Redis(_)) => Ok(None),
         Err(problem) => Err(problem),
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_full_memory_that_makes_room_by_deleting_is_warned_of() {
+    fn warning_requires_a_memory_limit_and_an_evicting_policy() {
         let info = |bytes: u64, policy: &str| format!("# Memory\r\nmaxmemory:{bytes}\r\nmaxmemory_policy:{policy}\r\n");
         assert_eq!(evicting(&info(1_000, "volatile-lru")), Some("volatile-lru"));
         assert_eq!(evicting(&info(1_000, "allkeys-lfu")), Some("allkeys-lfu"));

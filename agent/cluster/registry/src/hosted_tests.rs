@@ -8,28 +8,29 @@ use mtxfleet_test_support::real_server::{find, free_address};
 use mtxfleet_test_support::redis::TestRedis;
 
 use super::stats::get;
-use super::tests::{LIMIT, bounded, event, keys, names, projection, reachable, settings, stream};
+use super::tests::{LIMIT, event, keys, names, projection, reachable, settings, stream, wait_until};
 use super::*;
 
-async fn ask(redis: &TestRedis, words: &str) -> redis::RedisResult<redis::Value> {
+async fn try_command(redis: &TestRedis, words: &str) -> redis::RedisResult<redis::Value> {
     let mut command = redis::Cmd::new();
     words.split(' ').for_each(|word| _ = command.arg(word));
     command.query_async(&mut redis::Client::open(redis.url())?.get_multiplexed_async_connection().await?).await
 }
 
-async fn order(redis: &TestRedis, words: &str) -> redis::Value {
-    ask(redis, words).await.unwrap_or_else(|error| panic!("{words}: {error}"))
+async fn run_command(redis: &TestRedis, words: &str) -> redis::Value {
+    try_command(redis, words).await.unwrap_or_else(|error| panic!("{words}: {error}"))
 }
 
 #[tokio::test]
-async fn a_cluster_serves_whichever_of_its_servers_is_named() {
+async fn cluster_mode_works_through_any_server() {
     let in_a_cluster = || TestRedis::start_with(vec!["--cluster-enabled".to_owned(), "yes".to_owned()]);
     let (Some(named), Some(other)) = (in_a_cluster().await, in_a_cluster().await) else { return };
-    order(&other, "CLUSTER ADDSLOTSRANGE 0 16383").await;
-    order(&named, &format!("CLUSTER MEET {} {}", other.address.ip(), other.address.port())).await;
-    bounded("both say that the cluster is up", async || {
-        let up =
-            async |redis: &TestRedis| format!("{:?}", order(redis, "CLUSTER INFO").await).contains("cluster_state:ok");
+    run_command(&other, "CLUSTER ADDSLOTSRANGE 0 16383").await;
+    run_command(&named, &format!("CLUSTER MEET {} {}", other.address.ip(), other.address.port())).await;
+    wait_until("both say that the cluster is up", async || {
+        let up = async |redis: &TestRedis| {
+            format!("{:?}", run_command(redis, "CLUSTER INFO").await).contains("cluster_state:ok")
+        };
         up(&named).await && up(&other).await
     })
     .await;
@@ -43,11 +44,11 @@ async fn a_cluster_serves_whichever_of_its_servers_is_named() {
 }
 
 #[tokio::test]
-async fn behind_a_sentinel_the_registry_goes_with_whichever_server_is_the_primary() {
+async fn registry_follows_a_sentinel_failover() {
     let (Some(first), Some(second)) = (TestRedis::start().await, TestRedis::start().await) else { return };
     for redis in [&first, &second] {
         // Connections between loopback addresses appear to come from 127.0.0.1, so announce the real address.
-        order(redis, &format!("CONFIG SET replica-announce-ip {}", redis.address.ip())).await;
+        run_command(redis, &format!("CONFIG SET replica-announce-ip {}", redis.address.ip())).await;
     }
     second.follow(&first).await;
     let sentinel = TestRedis::watching(&first, "yard").await;
@@ -58,19 +59,19 @@ async fn behind_a_sentinel_the_registry_goes_with_whichever_server_is_the_primar
     assert!(reachable(&mut events).await);
     assert_eq!(names(&mut first.connection().await, &keys().nodes()).await, ["a"]);
 
-    bounded("the Sentinel knows both, and begins a fail-over", async || {
+    wait_until("the Sentinel knows both, and begins a fail-over", async || {
         let mut begin = redis::cmd("SENTINEL");
         begin.arg("FAILOVER").arg("yard").exec_async(&mut sentinel.connection().await).await.is_ok()
     })
     .await;
     let mut updated = 1;
-    bounded("the second server has what the node writes now", async || {
+    wait_until("the second server has what the node writes now", async || {
         updated += 1;
         registry.project(projection("a", updated, vec![], vec![]));
         // Sentinel disconnects all clients of the server that it promotes, including this test's clients.
-        let is_primary = format!("{:?}", ask(&second, "ROLE").await).contains("master");
+        let is_primary = format!("{:?}", try_command(&second, "ROLE").await).contains("master");
         registry.flush(LIMIT).await;
-        let record = format!("{:?}", ask(&second, &format!("HGET {} a", keys().nodes())).await);
+        let record = format!("{:?}", try_command(&second, &format!("HGET {} a", keys().nodes())).await);
         is_primary && record.contains(&format!("\\\"updated\\\":{updated}"))
     })
     .await;
@@ -78,12 +79,12 @@ async fn behind_a_sentinel_the_registry_goes_with_whichever_server_is_the_primar
 
 /// Uses the ACL file from the documentation, with this fleet's name filled in.
 #[tokio::test]
-async fn the_users_of_the_shipped_file_may_do_what_they_are_for_and_no_more() {
+async fn documented_acl_grants_exactly_the_needed_permissions() {
     let Some(redis) = TestRedis::start().await else { return };
     let users = include_str!("../../../../docs/ref/redis-users.acl")
         .replace("{fleet}", &format!("{{{}}}", super::tests::cluster()));
     for user in users.lines().filter(|user| !user.starts_with("user default")) {
-        order(&redis, &user.replacen("user", "ACL SETUSER", 1)).await;
+        run_command(&redis, &user.replacen("user", "ACL SETUSER", 1)).await;
     }
     let url = |user: &str| redis.url().replace("redis://", &format!("redis://{user}:CHANGE-{user}@"));
     let (registry, mut events) =
@@ -94,7 +95,7 @@ async fn the_users_of_the_shipped_file_may_do_what_they_are_for_and_no_more() {
     registry.admit(super::tests::request("a", "d1", &["a", "b", "c"], 2));
     assert_eq!(super::tests::admission(&mut events).await, Admission::Admitted);
     assert_eq!(get(&registry.stats().failures), 0);
-    assert_eq!(order(&redis, "ACL LOG").await, redis::Value::Array(Vec::new()), "the agent was denied a command");
+    assert_eq!(run_command(&redis, "ACL LOG").await, redis::Value::Array(Vec::new()), "the agent was denied a command");
 
     let keys = keys();
     for (user, words, may) in [
@@ -121,9 +122,9 @@ async fn the_users_of_the_shipped_file_may_do_what_they_are_for_and_no_more() {
 }
 
 #[tokio::test]
-async fn a_user_who_may_publish_nothing_costs_no_registry() {
+async fn registry_works_without_permission_to_publish() {
     let Some(redis) = TestRedis::start().await else { return };
-    order(&redis, "ACL SETUSER fleet on >secret ~* +@all resetchannels").await;
+    run_command(&redis, "ACL SETUSER fleet on >secret ~* +@all resetchannels").await;
     let url = redis.url().replace("redis://", "redis://fleet:secret@");
     let (registry, mut events) = Registry::start(settings(url)).expect("starts");
     registry.project(projection("a", 1, vec![], vec![]));
@@ -134,56 +135,56 @@ async fn a_user_who_may_publish_nothing_costs_no_registry() {
     assert!(reachable(&mut events).await);
     assert_eq!((get(&registry.stats().failures), get(&registry.stats().events_written)), (0, 3));
     assert_eq!(
-        order(&redis, &format!("XLEN {}", keys().event_log())).await,
+        run_command(&redis, &format!("XLEN {}", keys().event_log())).await,
         redis::Value::Int(3),
         "each is there once"
     );
 }
 
 #[tokio::test]
-async fn a_redis_that_takes_no_events_is_away_and_not_back_ten_times_a_second() {
+async fn redis_that_rejects_events_is_unreachable_without_flapping() {
     let Some(redis) = TestRedis::start().await else { return };
-    order(&redis, "ACL SETUSER fleet on >secret ~* &* +@all -xadd").await;
+    run_command(&redis, "ACL SETUSER fleet on >secret ~* &* +@all -xadd").await;
     let url = redis.url().replace("redis://", "redis://fleet:secret@");
     let (registry, mut events) = Registry::start(settings(url)).expect("starts");
     registry.project(projection("a", 1, vec![], vec![]));
     registry.announce(&event(1));
     assert!(!reachable(&mut events).await);
-    bounded("some attempts", async || get(&registry.stats().failures) >= 4).await;
+    wait_until("some attempts", async || get(&registry.stats().failures) >= 4).await;
     // The failure is reported once, regardless of the number of retries.
-    let said_more = async { reachable(&mut events).await };
-    assert!(tokio::time::timeout(Duration::from_millis(300), said_more).await.is_err());
+    let next_report = async { reachable(&mut events).await };
+    assert!(tokio::time::timeout(Duration::from_millis(300), next_report).await.is_err());
 }
 
 #[tokio::test]
-async fn what_ails_redis_is_told_in_its_own_words() {
+async fn problem_report_contains_the_redis_error() {
     let Some(redis) = TestRedis::start().await else { return };
     let (registry, _events) = Registry::start(settings(redis.url())).expect("starts");
     let find = registry.stats().finder("a".parse().expect("valid"));
-    let told = async |problem: Option<&str>, why: &str| {
-        let is_so = || match (&find()[..], problem) {
-            ([found], Some(problem)) => found.problem == problem && found.concerned.why.contains(why),
+    let expect_problem = async |problem: Option<&str>, why: &str| {
+        let is_expected = || match (&find()[..], problem) {
+            ([found], Some(problem)) => found.problem == problem && found.subject.why.contains(why),
             (found, problem) => found.is_empty() && problem.is_none(),
         };
-        bounded(why, async || is_so()).await;
+        wait_until(why, async || is_expected()).await;
     };
     registry.project(projection("a", 1, vec![], vec![]));
-    order(&redis, "CONFIG SET maxmemory 1").await;
+    run_command(&redis, "CONFIG SET maxmemory 1").await;
     registry.project(projection("a", 2, vec![], vec![]));
-    told(Some("redis_away"), "used memory > 'maxmemory'").await;
-    order(&redis, "CONFIG SET maxmemory 0").await;
-    told(None, "it is back").await;
-    order(&redis, "CLIENT PAUSE 1000 ALL").await;
+    expect_problem(Some("redis_away"), "used memory > 'maxmemory'").await;
+    run_command(&redis, "CONFIG SET maxmemory 0").await;
+    expect_problem(None, "it is back").await;
+    run_command(&redis, "CLIENT PAUSE 1000 ALL").await;
     registry.project(projection("a", 3, vec![], vec![]));
-    told(Some("redis_slow"), "more than 500 ms").await;
+    expect_problem(Some("redis_slow"), "more than 500 ms").await;
     registry.project(projection("a", 4, vec![], vec![]));
-    told(None, "responses are fast again").await;
+    expect_problem(None, "responses are fast again").await;
 }
 
 #[tokio::test]
-async fn another_reason_why_redis_is_away_is_logged_too() {
+async fn different_redis_error_is_logged_again() {
     let Some(redis) = TestRedis::start().await else { return };
-    order(&redis, "ACL SETUSER fleet on >secret ~* &* +@all -time").await;
+    run_command(&redis, "ACL SETUSER fleet on >secret ~* &* +@all -time").await;
     let url = redis.url().replace("redis://", "redis://fleet:secret@");
     let (_registry, mut events) = Registry::start(settings(url)).expect("starts");
     assert!(!reachable(&mut events).await);
@@ -193,35 +194,35 @@ async fn another_reason_why_redis_is_away_is_logged_too() {
     // interested in it. A second dispatcher prevents that.
     let _another = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
     let _logging = tracing::subscriber::set_default(subscriber);
-    order(&redis, "ACL SETUSER fleet <secret >another").await;
+    run_command(&redis, "ACL SETUSER fleet <secret >another").await;
     let logged = || std::fs::read_to_string(log.path()).expect("read").contains("the registry is unreachable");
-    bounded("a second warning", async || logged()).await;
+    wait_until("a second warning", async || logged()).await;
 }
 
-fn openssl(folder: &Path, command: &str) {
-    let output = Command::new("openssl").args(command.split(' ')).current_dir(folder).output().expect("openssl runs");
+fn openssl(dir: &Path, command: &str) {
+    let output = Command::new("openssl").args(command.split(' ')).current_dir(dir).output().expect("openssl runs");
     assert!(output.status.success(), "openssl {command}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[tokio::test]
-async fn a_redis_behind_tls_is_trusted_by_its_authority_and_by_no_other() {
+async fn tls_server_is_trusted_only_with_its_own_ca() {
     mtxfleet_sys::tls::install_crypto();
     if find("openssl", "Redis through TLS").is_none() {
         return;
     }
-    let (folder, tls) = (tempfile::tempdir().expect("a folder"), free_address());
-    let file = |name: &str| folder.path().join(name).display().to_string();
+    let (dir, tls) = (tempfile::tempdir().expect("a folder"), free_address());
+    let file = |name: &str| dir.path().join(name).display().to_string();
     std::fs::write(file("names"), format!("subjectAltName=IP:{}", tls.ip())).expect("written");
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
     for authority in ["ca", "other"] {
         openssl(
-            folder.path(),
+            dir.path(),
             &format!("req -x509 {key} -keyout {authority}.key -out {authority}.pem -days 2 -subj /CN={authority}"),
         );
     }
-    openssl(folder.path(), &format!("req {key} -keyout redis.key -out redis.csr -subj /CN=redis"));
+    openssl(dir.path(), &format!("req {key} -keyout redis.key -out redis.csr -subj /CN=redis"));
     openssl(
-        folder.path(),
+        dir.path(),
         "x509 -req -in redis.csr -CA ca.pem -CAkey ca.key -CAcreateserial -out redis.pem -days 2 -extfile names",
     );
     let port = tls.port().to_string();
@@ -236,16 +237,16 @@ async fn a_redis_behind_tls_is_trusted_by_its_authority_and_by_no_other() {
     let Some(redis) = TestRedis::start_with(arguments).await else { return };
     let url = format!("rediss://{}:{}", redis.address.ip(), tls.port());
     for (authority, is_trusted) in [(Some("ca.pem"), true), (Some("other.pem"), false), (None, false)] {
-        let authority = authority.map(|name| folder.path().join(name));
-        let settings = RegistrySettings { authority: authority.clone(), ..settings(url.clone()) };
+        let authority = authority.map(|name| dir.path().join(name));
+        let settings = RegistrySettings { ca_file: authority.clone(), ..settings(url.clone()) };
         let (registry, mut events) = Registry::start(settings).expect("starts");
         registry.project(projection("a", 1, vec![], vec![]));
         assert_eq!(reachable(&mut events).await, is_trusted, "{authority:?}");
     }
     // Correct the CA file while the agent is running.
-    let authority = folder.path().join("authority.pem");
+    let authority = dir.path().join("authority.pem");
     std::fs::copy(file("other.pem"), &authority).expect("copied");
-    let settings = RegistrySettings { authority: Some(authority.clone()), ..settings(url) };
+    let settings = RegistrySettings { ca_file: Some(authority.clone()), ..settings(url) };
     let (_registry, mut events) = Registry::start(settings).expect("starts");
     assert!(!reachable(&mut events).await);
     std::fs::copy(file("ca.pem"), &authority).expect("copied");

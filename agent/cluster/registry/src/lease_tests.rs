@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk, LeaseOrder};
-use mtxfleet_leader::term_check::FencedAnswer;
+use mtxfleet_leader::election::{LeaseOperation, LeaseRequest, LeaseResponse};
+use mtxfleet_leader::term_check::FencedResponse;
 use mtxfleet_node::sizing::fenced::FencedWrites;
 use mtxfleet_test_support::redis::TestRedis;
 use mtxfleet_wire::{ClusterName, DrainId, DrainRefusal, NodeId, RegistryKeys, Role, RunId, Token};
@@ -24,7 +24,7 @@ fn keys() -> RegistryKeys {
 }
 
 /// One agent's registry client, which sends one request at a time.
-struct Asker {
+struct Client {
     registry: RegistryHandle,
     events: mpsc::Receiver<RegistryEvent>,
     node: NodeId,
@@ -33,7 +33,7 @@ struct Asker {
     number: u64,
 }
 
-impl Asker {
+impl Client {
     fn new(redis: &TestRedis, node: &str, run: u64) -> Self {
         Self::waiting_for(redis, node, run, 0)
     }
@@ -42,7 +42,7 @@ impl Asker {
         let settings = RegistrySettings {
             cameras: false,
             url: redis.url(),
-            authority: None,
+            ca_file: None,
             cluster: ClusterName::new("test").expect("name"),
             timeout: Duration::from_secs(20),
             event_log_length: 200,
@@ -52,14 +52,21 @@ impl Asker {
         Self { registry, events, node: NodeId::new(node).expect("id"), run: RunId(run), ttl: TTL, number: 0 }
     }
 
-    fn order(&mut self, ask: LeaseAsk) -> LeaseOrder {
+    fn request(&mut self, operation: LeaseOperation) -> LeaseRequest {
         self.number += 1;
-        LeaseOrder { number: self.number, role: ROLE, node: self.node.clone(), run: self.run, ttl: self.ttl, ask }
+        LeaseRequest {
+            number: self.number,
+            role: ROLE,
+            node: self.node.clone(),
+            run: self.run,
+            ttl: self.ttl,
+            operation,
+        }
     }
 
-    async fn ask(&mut self, ask: LeaseAsk) -> LeaseAnswer {
-        let order = self.order(ask);
-        self.registry.lease(order);
+    async fn send(&mut self, send: LeaseOperation) -> LeaseResponse {
+        let request = self.request(send);
+        self.registry.lease(request);
         self.next(|event| match event {
             RegistryEvent::Lease { number, answer, .. } => Some((number, answer)),
             _ => None,
@@ -67,7 +74,7 @@ impl Asker {
         .await
     }
 
-    async fn write(&mut self, epoch: u64, decision: Option<&str>) -> FencedAnswer {
+    async fn write(&mut self, epoch: u64, decision: Option<&str>) -> FencedResponse {
         self.number += 1;
         let (number, token) = (Some(self.number), Token { epoch, run: self.run });
         let decision = decision.map(str::to_owned);
@@ -95,8 +102,8 @@ impl Asker {
 
     /// Acquires the lease, which must be free. Returns the epoch and whether the holder must wait.
     async fn take(&mut self, floor: u64) -> (u64, bool) {
-        match self.ask(LeaseAsk::Take { floor }).await {
-            LeaseAnswer::Granted { epoch, wait } => (epoch, !wait.is_zero()),
+        match self.send(LeaseOperation::Take { floor }).await {
+            LeaseResponse::Granted { epoch, wait } => (epoch, !wait.is_zero()),
             other => panic!("not granted: {other:?}"),
         }
     }
@@ -117,44 +124,46 @@ async fn number(command: &mut redis::Cmd, on: &mut MultiplexedConnection) -> i64
 }
 
 #[tokio::test]
-async fn one_run_holds_a_lease_at_a_time_and_the_next_has_a_higher_number() {
+async fn lease_is_exclusive_and_epochs_increase() {
     let Some(redis) = TestRedis::start().await else { return };
-    let (mut a, mut b) = (Asker::new(&redis, "a", 1), Asker::new(&redis, "b", 2));
-    let (first, past_lost) = a.take(0).await;
-    assert!(past_lost, "the first term is treated like one after data loss");
-    let LeaseAnswer::Held { by, left } = b.ask(LeaseAsk::Take { floor: 0 }).await else { panic!("held by a") };
+    let (mut a, mut b) = (Client::new(&redis, "a", 1), Client::new(&redis, "b", 2));
+    let (first, data_lost) = a.take(0).await;
+    assert!(data_lost, "the first term is treated like one after data loss");
+    let LeaseResponse::Held { by, left } = b.send(LeaseOperation::Take { floor: 0 }).await else { panic!("held by a") };
     assert_eq!((by.node.as_str(), by.token), ("a", Token { epoch: first, run: RunId(1) }));
     assert!(left <= TTL && left > TTL / 2, "{left:?}");
-    assert_eq!(b.ask(LeaseAsk::Renew { epoch: first }).await, LeaseAnswer::Lost);
-    assert_eq!(b.ask(LeaseAsk::Release { epoch: first }).await, LeaseAnswer::Released);
-    let granted = LeaseAnswer::Granted { epoch: first, wait: Duration::ZERO };
-    assert_eq!(a.ask(LeaseAsk::Renew { epoch: first }).await, granted, "a release by another run has no effect");
+    assert_eq!(b.send(LeaseOperation::Renew { epoch: first }).await, LeaseResponse::Lost);
+    assert_eq!(b.send(LeaseOperation::Release { epoch: first }).await, LeaseResponse::Released);
+    let granted = LeaseResponse::Granted { epoch: first, wait: Duration::ZERO };
+    assert_eq!(a.send(LeaseOperation::Renew { epoch: first }).await, granted, "a release by another run has no effect");
     // If a response was lost, repeating the request returns the same term with the remaining wait.
-    let LeaseAnswer::Granted { epoch, wait } = a.ask(LeaseAsk::Take { floor: first - 1 }).await else { panic!("lost") };
+    let LeaseResponse::Granted { epoch, wait } = a.send(LeaseOperation::Take { floor: first - 1 }).await else {
+        panic!("lost")
+    };
     assert!(epoch == first && wait > Duration::ZERO && wait < TTL, "{wait:?}");
     // A caller that has given up its epoch gets a new one, and the wait continues.
     assert_eq!(a.take(first).await, (first + 1, true));
-    assert_eq!(a.ask(LeaseAsk::Release { epoch: first }).await, LeaseAnswer::Released);
+    assert_eq!(a.send(LeaseOperation::Release { epoch: first }).await, LeaseResponse::Released);
     assert!(
-        matches!(b.ask(LeaseAsk::Take { floor: 0 }).await, LeaseAnswer::Held { .. }),
+        matches!(b.send(LeaseOperation::Take { floor: 0 }).await, LeaseResponse::Held { .. }),
         "a late release of an old epoch has no effect"
     );
-    assert_eq!(a.ask(LeaseAsk::Release { epoch: first + 1 }).await, LeaseAnswer::Released);
+    assert_eq!(a.send(LeaseOperation::Release { epoch: first + 1 }).await, LeaseResponse::Released);
     assert_eq!(b.take(0).await.0, first + 2);
-    assert_eq!(a.ask(LeaseAsk::Renew { epoch: first + 1 }).await, LeaseAnswer::Lost);
+    assert_eq!(a.send(LeaseOperation::Renew { epoch: first + 1 }).await, LeaseResponse::Lost);
 }
 
 #[tokio::test]
-async fn a_lease_ends_by_itself_and_its_term_is_remembered() {
+async fn lease_expires_but_its_term_is_remembered() {
     let Some(redis) = TestRedis::start().await else { return };
-    let (mut a, mut b) = (Asker::new(&redis, "a", 1), Asker::new(&redis, "b", 2));
+    let (mut a, mut b) = (Client::new(&redis, "a", 1), Client::new(&redis, "b", 2));
     a.ttl = Duration::from_secs(3);
     let (first, _) = a.take(0).await;
     let taken = async {
         loop {
-            match b.ask(LeaseAsk::Take { floor: 0 }).await {
-                LeaseAnswer::Granted { epoch, wait } => return (epoch, !wait.is_zero()),
-                LeaseAnswer::Held { left, .. } => tokio::time::sleep(left).await,
+            match b.send(LeaseOperation::Take { floor: 0 }).await {
+                LeaseResponse::Granted { epoch, wait } => return (epoch, !wait.is_zero()),
+                LeaseResponse::Held { left, .. } => tokio::time::sleep(left).await,
                 other => panic!("{other:?}"),
             }
         }
@@ -163,81 +172,83 @@ async fn a_lease_ends_by_itself_and_its_term_is_remembered() {
 }
 
 #[tokio::test]
-async fn a_floor_lifts_the_number_above_what_the_asker_knows_of() {
+async fn new_epoch_exceeds_the_callers_floor() {
     let Some(redis) = TestRedis::start().await else { return };
-    let mut a = Asker::new(&redis, "a", 1);
+    let mut a = Client::new(&redis, "a", 1);
     let (first, _) = a.take(0).await;
     // This value is too large for Lua's default number formatting to print exactly.
     let floor = mtxfleet_wire::MAX_EPOCH - (1 << 25) - 1;
     assert!(first < floor);
-    let (lifted, past_lost) = a.take(floor).await;
-    assert!(past_lost && lifted > floor, "a floor above the stored term shows that Redis lost data");
-    let granted = LeaseAnswer::Granted { epoch: lifted, wait: Duration::ZERO };
-    assert_eq!(a.ask(LeaseAsk::Renew { epoch: lifted }).await, granted);
+    let (lifted, data_lost) = a.take(floor).await;
+    assert!(data_lost && lifted > floor, "a floor above the stored term shows that Redis lost data");
+    let granted = LeaseResponse::Granted { epoch: lifted, wait: Duration::ZERO };
+    assert_eq!(a.send(LeaseOperation::Renew { epoch: lifted }).await, granted);
 }
 
 #[tokio::test]
-async fn a_redis_that_lost_its_last_writes_in_a_failover_voids_the_lease_and_gives_no_number_out_twice() {
+async fn lossy_failover_voids_the_lease_and_reuses_no_epoch() {
     let Some(redis) = TestRedis::start().await else { return };
     let Some(replica) = TestRedis::start().await else { return };
     let (mut on_redis, mut on_replica) = (redis.connection().await, replica.connection().await);
-    let mut a = Asker::new(&redis, "a", 1);
+    let mut a = Client::new(&redis, "a", 1);
     // Attaching the first replica changes the server's replication ID, so do it before the first term.
     replica.follow(&redis).await;
     let (first, _) = a.take(0).await;
-    replica.has_all_of(&redis).await;
+    replica.wait_for_replication(&redis).await;
     // The detached replica misses the end of this term and the start of the next.
     run(redis::cmd("REPLICAOF").arg("NO").arg("ONE"), &mut on_replica).await;
-    a.ask(LeaseAsk::Release { epoch: first }).await;
-    let mut b = Asker::new(&redis, "b", 2);
+    a.send(LeaseOperation::Release { epoch: first }).await;
+    let mut b = Client::new(&redis, "b", 2);
     let (second, _) = b.take(0).await;
     assert_eq!(second, first + 1);
     // After the failover, all clients use the replica, which still believes that `a` holds the first term.
     let known = redis::cmd("HGET").arg(keys().term(ROLE)).arg("epoch").query_async::<u64>(&mut on_replica).await;
     assert_eq!(known.expect("replicated"), first);
-    let mut a = Asker::new(&replica, "a", 1);
-    assert_eq!(a.ask(LeaseAsk::Renew { epoch: first }).await, LeaseAnswer::Lost);
-    let mut c = Asker::new(&replica, "c", 3);
-    let (third, past_lost) = c.take(0).await;
-    assert!(past_lost && third > second, "epoch {third} was reused, or the data loss was not detected");
+    let mut a = Client::new(&replica, "a", 1);
+    assert_eq!(a.send(LeaseOperation::Renew { epoch: first }).await, LeaseResponse::Lost);
+    let mut c = Client::new(&replica, "c", 3);
+    let (third, data_lost) = c.take(0).await;
+    assert!(data_lost && third > second, "epoch {third} was reused, or the data loss was not detected");
     // Fail back: the first server becomes a replica of the second and is then promoted.
     redis.follow(&replica).await;
     run(redis::cmd("REPLICAOF").arg("NO").arg("ONE"), &mut on_redis).await;
-    let mut d = Asker::new(&redis, "d", 4);
-    let (fourth, past_lost) = d.take(0).await;
-    assert!(past_lost && fourth > third);
+    let mut d = Client::new(&redis, "d", 4);
+    let (fourth, data_lost) = d.take(0).await;
+    assert!(data_lost && fourth > third);
 }
 
 #[tokio::test]
-async fn an_emptied_redis_and_one_that_forbids_info_still_give_leases() {
+async fn leases_work_after_a_flush_and_without_info() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
-    let mut a = Asker::new(&redis, "a", 1);
+    let mut a = Client::new(&redis, "a", 1);
     let (first, _) = a.take(0).await;
     run(&mut redis::cmd("FLUSHALL"), &mut other).await;
-    assert_eq!(a.ask(LeaseAsk::Renew { epoch: first }).await, LeaseAnswer::Lost);
-    let (second, past_lost) = a.take(first).await;
-    assert!(past_lost && second > first);
+    assert_eq!(a.send(LeaseOperation::Renew { epoch: first }).await, LeaseResponse::Lost);
+    let (second, data_lost) = a.take(first).await;
+    assert!(data_lost && second > first);
     run(redis::cmd("ACL").arg("SETUSER").arg("default").arg("-info"), &mut other).await;
-    let granted = LeaseAnswer::Granted { epoch: second, wait: Duration::ZERO };
-    assert_eq!(a.ask(LeaseAsk::Renew { epoch: second }).await, granted);
+    let granted = LeaseResponse::Granted { epoch: second, wait: Duration::ZERO };
+    assert_eq!(a.send(LeaseOperation::Renew { epoch: second }).await, granted);
     assert_eq!(a.take(second).await.0, second + 1);
     // The script reports that it could not read the replication ID, which makes the agent log a warning.
     let script = redis::Script::new(include_str!("lease.lua"));
     let mut call = script.key(keys().lease(ROLE));
     call.key(keys().term(ROLE)).arg("take").arg("a").arg(a.run.to_string()).arg(second + 1).arg(TTL.as_millis() as u64);
-    let said: Vec<String> = call.invoke_async(&mut other).await.expect("the script succeeds");
-    assert_eq!(said.last().map(String::as_str), Some("blind"), "{said:?}");
+    let reply: Vec<String> = call.invoke_async(&mut other).await.expect("the script succeeds");
+    assert_eq!(reply.last().map(String::as_str), Some("blind"), "{reply:?}");
 }
 
 #[tokio::test]
-async fn a_lease_that_must_be_on_a_replica_counts_only_when_it_is() {
+async fn lease_is_granted_only_after_replication() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut on_redis = redis.connection().await;
-    let mut a = Asker::waiting_for(&redis, "a", 1, 1);
+    let mut a = Client::waiting_for(&redis, "a", 1, 1);
     a.ttl = SHORT_TTL;
-    let LeaseAnswer::NotReplicated { epoch } = a.ask(LeaseAsk::Take { floor: 0 }).await else { panic!("no replica") };
-    assert_eq!(a.ask(LeaseAsk::Release { epoch }).await, LeaseAnswer::Released);
+    let LeaseResponse::NotReplicated { epoch } = a.send(LeaseOperation::Take { floor: 0 }).await else {
+        panic!("no replica")
+    };
+    assert_eq!(a.send(LeaseOperation::Release { epoch }).await, LeaseResponse::Released);
     assert_eq!(number(redis::cmd("EXISTS").arg(keys().lease(ROLE)), &mut on_redis).await, 0);
     let Some(replica) = TestRedis::start().await else { return };
     replica.follow(&redis).await;
@@ -247,55 +258,55 @@ async fn a_lease_that_must_be_on_a_replica_counts_only_when_it_is() {
     let there = redis::cmd("HGET").arg(keys().lease(ROLE)).arg("epoch").query_async::<u64>(&mut on_replica).await;
     assert_eq!(there.expect("on the replica when the answer is given"), second);
     replica.freeze();
-    assert_eq!(a.ask(LeaseAsk::Renew { epoch: second }).await, LeaseAnswer::NotReplicated { epoch: second });
+    assert_eq!(a.send(LeaseOperation::Renew { epoch: second }).await, LeaseResponse::NotReplicated { epoch: second });
     replica.thaw();
 }
 
 #[tokio::test]
-async fn a_redis_that_hangs_or_is_gone_is_said_in_time_and_found_again() {
+async fn hung_or_dead_redis_times_out_and_reconnects() {
     let Some(mut redis) = TestRedis::start().await else { return };
-    let mut a = Asker::new(&redis, "a", 1);
+    let mut a = Client::new(&redis, "a", 1);
     a.ttl = SHORT_TTL;
     let (first, _) = a.take(0).await;
     redis.freeze();
     let began = tokio::time::Instant::now();
-    assert!(matches!(a.ask(LeaseAsk::Renew { epoch: first }).await, LeaseAnswer::Unreachable(_)));
+    assert!(matches!(a.send(LeaseOperation::Renew { epoch: first }).await, LeaseResponse::Unreachable(_)));
     assert!(began.elapsed() < SHORT_TTL, "{:?}", began.elapsed());
     redis.thaw();
     assert_eq!(
-        a.ask(LeaseAsk::Renew { epoch: first }).await,
-        LeaseAnswer::Granted { epoch: first, wait: Duration::ZERO }
+        a.send(LeaseOperation::Renew { epoch: first }).await,
+        LeaseResponse::Granted { epoch: first, wait: Duration::ZERO }
     );
     redis.kill();
-    assert!(matches!(a.ask(LeaseAsk::Renew { epoch: first }).await, LeaseAnswer::Unreachable(_)));
+    assert!(matches!(a.send(LeaseOperation::Renew { epoch: first }).await, LeaseResponse::Unreachable(_)));
     redis.restart().await;
-    assert_eq!(a.ask(LeaseAsk::Renew { epoch: first }).await, LeaseAnswer::Lost);
+    assert_eq!(a.send(LeaseOperation::Renew { epoch: first }).await, LeaseResponse::Lost);
     assert!(a.take(first).await.1);
 }
 
 #[tokio::test]
-async fn an_orchestrator_whose_term_is_over_writes_nothing() {
+async fn superseded_orchestrator_writes_nothing() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
-    let (mut a, mut b) = (Asker::new(&redis, "a", 1), Asker::new(&redis, "b", 2));
+    let (mut a, mut b) = (Client::new(&redis, "a", 1), Client::new(&redis, "b", 2));
     a.reaches_redis().await;
     b.reaches_redis().await;
     let (first, _) = a.take(0).await;
-    assert_eq!(a.write(first, Some("one")).await, FencedAnswer::Written);
-    assert_eq!(b.write(first, Some("another run of this number")).await, FencedAnswer::Superseded { epoch: first });
-    a.ask(LeaseAsk::Release { epoch: first }).await;
+    assert_eq!(a.write(first, Some("one")).await, FencedResponse::Written);
+    assert_eq!(b.write(first, Some("another run of this number")).await, FencedResponse::Superseded { epoch: first });
+    a.send(LeaseOperation::Release { epoch: first }).await;
     let (second, _) = b.take(0).await;
-    assert_eq!(a.write(first, Some("too late")).await, FencedAnswer::Superseded { epoch: second });
-    assert_eq!(b.write(second, Some("two")).await, FencedAnswer::Written);
-    assert_eq!(b.write(second, None).await, FencedAnswer::Written, "an empty write only checks the term");
-    assert_eq!(a.write(first, None).await, FencedAnswer::Superseded { epoch: second });
+    assert_eq!(a.write(first, Some("too late")).await, FencedResponse::Superseded { epoch: second });
+    assert_eq!(b.write(second, Some("two")).await, FencedResponse::Written);
+    assert_eq!(b.write(second, None).await, FencedResponse::Written, "an empty write only checks the term");
+    assert_eq!(a.write(first, None).await, FencedResponse::Superseded { epoch: second });
     assert_eq!(number(redis::cmd("XLEN").arg(keys().table("decisions")), &mut other).await, 2);
 }
 
 #[tokio::test]
-async fn a_drain_that_an_older_plan_wants_is_not_admitted() {
+async fn drain_from_a_superseded_plan_is_not_admitted() {
     let Some(redis) = TestRedis::start().await else { return };
-    let mut a = Asker::new(&redis, "a", 1);
+    let mut a = Client::new(&redis, "a", 1);
     a.reaches_redis().await;
     let (first, _) = a.take(0).await;
     let (second, _) = a.take(first).await;

@@ -29,15 +29,15 @@ mod lease_tests;
 #[cfg(test)]
 mod tests;
 
-pub use stats::{FIGURES, RegistryStats};
+pub use stats::{METRICS, RegistryStats};
 pub use workers::RecordsInRedis;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_leader::election::{LeaseAnswer, LeaseOrder};
-use mtxfleet_leader::term_check::FencedAnswer;
+use mtxfleet_leader::election::{LeaseRequest, LeaseResponse};
+use mtxfleet_leader::term_check::FencedResponse;
 use mtxfleet_node::effect::Projection;
 use mtxfleet_node::event::Admission;
 use mtxfleet_node::inventory::CameraFields;
@@ -52,23 +52,23 @@ use self::lease::LeaseCommand;
 
 /// An event that could not be written for this long is dropped and counted. Workers have already received it through
 /// SSE.
-pub const EVENT_KEPT: Duration = Duration::from_secs(60);
+pub const MAX_EVENT_AGE: Duration = Duration::from_secs(60);
 
 /// The maximum number of events queued for Redis. Beyond it, the oldest are dropped and counted.
-const EVENTS_WAITING: usize = 1_000;
+const MAX_QUEUED_EVENTS: usize = 1_000;
 
 /// The capacity of the command queue. The task keeps draining it while Redis is unreachable.
-const COMMANDS_WAITING: usize = 1_024;
+const COMMAND_QUEUE_CAPACITY: usize = 1_024;
 
 /// The `COUNT` argument for each `HSCAN`.
-const AT_ONCE: usize = 500;
+const SCAN_COUNT: usize = 500;
 
 #[derive(Debug, Clone)]
 pub struct RegistrySettings {
     /// The Redis URL, as `redis://[user:password@]host:port[/db]`, or `rediss://` for TLS.
     pub url: String,
     /// A PEM file with the CA certificates to trust for `rediss://`. If it is `None`, the system's trust store is used.
-    pub authority: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
     pub cluster: ClusterName,
     /// The timeout for a connection attempt and for each command.
     pub timeout: Duration,
@@ -114,12 +114,12 @@ pub enum RegistryEvent {
     Lease {
         role: Role,
         number: u64,
-        answer: LeaseAnswer,
+        answer: LeaseResponse,
     },
     /// The response to [`RegistryHandle::write_fenced`], with the request's number.
     Fenced {
         number: Option<u64>,
-        answer: FencedAnswer,
+        answer: FencedResponse,
     },
     /// A worker's report, which may concern any node. The same report can be delivered twice.
     WorkerReport(WorkerReport),
@@ -144,13 +144,13 @@ impl Registry {
         let link = Link::open(&settings)?;
         let stats = Arc::clone(&link.stats);
         let (events, receiver) = mpsc::channel(256);
-        let (commands, command_queue) = mpsc::channel(COMMANDS_WAITING);
+        let (commands, command_queue) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (projection, newest) = watch::channel(None);
 
         let workers = RecordsInRedis::new(link.clone());
-        spawn_while_heard(&events, reports::run(link.clone(), events.clone()));
+        spawn_until_closed(&events, reports::run(link.clone(), events.clone()));
         if settings.cameras {
-            spawn_while_heard(&events, cameras::run(link.clone(), events.clone()));
+            spawn_until_closed(&events, cameras::run(link.clone(), events.clone()));
         }
         let leases = lease::start(link.clone(), settings.wait_replicas, events.clone());
         let task = task::Task::new(link, settings.event_log_length, command_queue, newest, events.clone());
@@ -159,7 +159,7 @@ impl Registry {
     }
 }
 
-fn spawn_while_heard(events: &mpsc::Sender<RegistryEvent>, task: impl Future<Output = ()> + Send + 'static) {
+fn spawn_until_closed(events: &mpsc::Sender<RegistryEvent>, task: impl Future<Output = ()> + Send + 'static) {
     let events = events.clone();
     tokio::spawn(async move {
         tokio::select! {
@@ -197,10 +197,10 @@ impl RegistryHandle {
     }
 
     /// Sends a lease request. A [`RegistryEvent::Lease`] always follows within a third of the lease's TTL.
-    pub fn lease(&self, order: LeaseOrder) {
-        let (role, number) = (order.role, order.number);
-        if self.leases.try_send(LeaseCommand::Ask(order)).is_err() {
-            let answer = LeaseAnswer::Unreachable("the registry's lease queue is full".to_owned());
+    pub fn lease(&self, request: LeaseRequest) {
+        let (role, number) = (request.role, request.number);
+        if self.leases.try_send(LeaseCommand::Request(request)).is_err() {
+            let answer = LeaseResponse::Unreachable("the registry's lease queue is full".to_owned());
             let _ = self.events.try_send(RegistryEvent::Lease { role, number, answer });
         }
     }
@@ -210,7 +210,7 @@ impl RegistryHandle {
     pub fn write_fenced(&self, writes: FencedWrites) {
         let number = writes.number;
         if self.commands.try_send(Command::Fenced(writes)).is_err() {
-            let answer = FencedAnswer::Unreachable("the registry's command queue is full".to_owned());
+            let answer = FencedResponse::Unreachable("the registry's command queue is full".to_owned());
             let _ = self.events.try_send(RegistryEvent::Fenced { number, answer });
         }
     }
@@ -295,7 +295,7 @@ struct Link {
 
 impl Link {
     fn open(settings: &RegistrySettings) -> Result<Self, OpenError> {
-        let redis = Redis::open(&settings.url, settings.authority.as_deref())?;
+        let redis = Redis::open(&settings.url, settings.ca_file.as_deref())?;
         let keys = RegistryKeys::new(&settings.cluster);
         Ok(Self { redis, keys, timeout: settings.timeout, stats: Arc::default() })
     }
@@ -305,7 +305,7 @@ impl Link {
         self.redis.connect(&self.keys.nodes(), self.timeout).await
     }
 
-    async fn ask<T: FromRedisValue>(
+    async fn query<T: FromRedisValue>(
         &self,
         connection: &mut MultiplexedConnection,
         command: &redis::Cmd,
@@ -323,7 +323,7 @@ impl Link {
         let mut cursor = 0_u64;
         loop {
             let (next, fields) =
-                self.ask(connection, redis::cmd("HSCAN").arg(key).arg(cursor).arg("COUNT").arg(AT_ONCE)).await?;
+                self.query(connection, redis::cmd("HSCAN").arg(key).arg(cursor).arg("COUNT").arg(SCAN_COUNT)).await?;
             cursor = next;
             if !take(fields) || cursor == 0 {
                 return Ok(());
@@ -333,7 +333,7 @@ impl Link {
 
     /// Returns the time on the Redis clock, in milliseconds since the Unix epoch.
     async fn redis_now(&self, connection: &mut MultiplexedConnection) -> Result<u64, ConnectError> {
-        let (seconds, micros): (u64, u64) = self.ask(connection, &redis::cmd("TIME")).await?;
+        let (seconds, micros): (u64, u64) = self.query(connection, &redis::cmd("TIME")).await?;
         Ok(seconds * 1_000 + micros / 1_000)
     }
 }

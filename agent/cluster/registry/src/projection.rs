@@ -17,7 +17,7 @@ pub(super) struct Written {
     streams: HashMap<String, StreamRecord>,
     /// The list from which `streams` was built, if Redis accepted all of it. It avoids comparing an unchanged list
     /// every second.
-    all_of: Option<Arc<[StreamRecord]>>,
+    streams_source: Option<Arc<[StreamRecord]>>,
     legs: HashMap<String, LegRecord>,
     offline: HashMap<String, NodeRecord>,
 }
@@ -41,7 +41,7 @@ impl Written {
     /// Returns the changes needed to reach `wanted`, or `None` if Redis already holds it.
     pub(super) fn delta<'a>(&self, wanted: &'a Projection) -> Option<Delta<'a>> {
         let node = json(&wanted.node);
-        let streams = match &self.all_of {
+        let streams = match &self.streams_source {
             Some(streams) if Arc::ptr_eq(streams, &wanted.streams) => Changes { set: Vec::new(), remove: Vec::new() },
             _ => Changes::between(&self.streams, &wanted.streams, |record| record.stream.as_str()),
         };
@@ -52,11 +52,11 @@ impl Written {
     }
 
     /// Records that Redis accepted `delta`. The streams in `kept_by_others` were not written and will be sent again.
-    pub(super) fn took(&mut self, wanted: &Arc<Projection>, delta: Delta<'_>, kept_by_others: &[String]) {
+    pub(super) fn commit(&mut self, wanted: &Arc<Projection>, delta: Delta<'_>, kept_by_others: &[String]) {
         (self.held, self.node) = (Some(Arc::clone(wanted)), delta.node);
         delta.streams.apply(&mut self.streams);
         kept_by_others.iter().for_each(|name| _ = self.streams.remove(name));
-        self.all_of = kept_by_others.is_empty().then(|| Arc::clone(&wanted.streams));
+        self.streams_source = kept_by_others.is_empty().then(|| Arc::clone(&wanted.streams));
         delta.legs.apply(&mut self.legs);
         delta.offline.apply(&mut self.offline);
     }
@@ -83,6 +83,5 @@ impl<'a, R: Clone + PartialEq> Changes<'a, R> {
 }
 
 pub(super) fn json(record: &impl serde::Serialize) -> String {
-    serde_json::to_string(record)
-        .expect("records have string keys, and non-finite numbers serialize as null")
+    serde_json::to_string(record).expect("records have string keys, and non-finite numbers serialize as null")
 }

@@ -3,9 +3,9 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use mtxfleet_leader::term_check::FencedAnswer;
+use mtxfleet_leader::term_check::FencedResponse;
 use mtxfleet_node::sizing::fenced::FencedWrites;
-use mtxfleet_wire::{CHECKPOINT_KEPT, NodeId, RegistryKeys, SCHEMA};
+use mtxfleet_wire::{CHECKPOINT_TTL, NodeId, RegistryKeys, SCHEMA};
 use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Script, ScriptInvocation};
 
@@ -14,14 +14,14 @@ use super::projection::{Delta, json};
 
 /// How long an unreleased drain slot is kept. This is far longer than any agent needs to learn from gossip that the
 /// node has stopped serving.
-const FORGET_AFTER: Duration = Duration::from_secs(3_600);
+const DRAIN_SLOT_TTL: Duration = Duration::from_secs(3_600);
 
 /// The approximate number of decisions kept in the log. Only the first of a run of identical decisions is logged.
 const DECISIONS_KEPT: u64 = 1_000;
 
 /// Node and worker records that have not been refreshed for this long are removed. Otherwise autoscaling would leave a
 /// record for every past instance, and a node that died while Redis was unreachable would appear to be alive.
-pub(super) const GHOST_AFTER: Duration = Duration::from_secs(24 * 3_600);
+pub(super) const STALE_RECORD_AGE: Duration = Duration::from_secs(24 * 3_600);
 
 static PROJECT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("project.lua")));
 static ADMIT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("admit.lua")));
@@ -77,10 +77,10 @@ pub(super) async fn project(
 ) -> RedisResult<Projected> {
     let mut call = PROJECT.prepare_invoke();
     call.key(keys.schema()).key(keys.nodes()).key(keys.streams()).key(keys.legs());
-    call.key(keys.drains_under_way()).key(keys.workers()).key(keys.emptied());
-    call.arg(SCHEMA).arg(GHOST_AFTER.as_millis() as u64).arg(node.as_str()).arg(mode.expected);
+    call.key(keys.drains_in_progress()).key(keys.workers()).key(keys.emptied());
+    call.arg(SCHEMA).arg(STALE_RECORD_AGE.as_millis() as u64).arg(node.as_str()).arg(mode.expected);
     call.arg(u8::from(mode.full)).arg(u8::from(mode.release)).arg(u8::from(mode.recorded));
-    call.arg(CHECKPOINT_KEPT.as_millis() as u64).arg(&delta.node);
+    call.arg(CHECKPOINT_TTL.as_millis() as u64).arg(&delta.node);
     add_records(&mut call, &delta.streams.set);
     call.arg(delta.streams.remove.len()).arg(&delta.streams.remove);
     add_records(&mut call, &delta.legs.set);
@@ -95,7 +95,7 @@ pub(super) async fn project(
             kept_by_others: answer.into_iter().skip(4).collect(),
         }),
         Some("resync") => Ok(Projected::Resync),
-        _ => Err(odd("projection")),
+        _ => Err(unexpected_reply("projection")),
     }
 }
 
@@ -108,10 +108,10 @@ pub(super) async fn admit(
     not_after: u64,
     recorded: bool,
 ) -> RedisResult<Admitted> {
-    let mut call = ADMIT.key(keys.drains_under_way());
+    let mut call = ADMIT.key(keys.drains_in_progress());
     call.key(keys.term(request.role)).key(keys.nodes());
     call.arg(request.node.as_str()).arg(request.drain.as_str()).arg(request.role.as_str());
-    call.arg(request.minimum).arg(not_after).arg(FORGET_AFTER.as_millis() as u64);
+    call.arg(request.minimum).arg(not_after).arg(DRAIN_SLOT_TTL.as_millis() as u64);
     match request.plan {
         Some(token) => call.arg(token.epoch).arg(token.run.to_string()),
         None => call.arg("").arg(""),
@@ -127,23 +127,23 @@ pub(super) async fn admit(
         Some("late") => Ok(Admitted::Late),
         Some("emptied") => Ok(Admitted::Emptied),
         Some("superseded") => Ok(Admitted::Superseded { epoch: number(&answer, 1) }),
-        _ => Err(odd("admission")),
+        _ => Err(unexpected_reply("admission")),
     }
 }
 
 pub(super) async fn write_fenced(
     connection: &mut MultiplexedConnection,
     keys: &RegistryKeys,
-    order: &FencedWrites,
-) -> RedisResult<FencedAnswer> {
-    let mut call = FENCED.key(keys.term(order.role));
-    call.key(keys.table("decisions")).arg(order.token.epoch).arg(order.token.run.to_string());
-    call.arg(DECISIONS_KEPT).arg(order.decision.as_deref().unwrap_or_default());
+    writes: &FencedWrites,
+) -> RedisResult<FencedResponse> {
+    let mut call = FENCED.key(keys.term(writes.role));
+    call.key(keys.table("decisions")).arg(writes.token.epoch).arg(writes.token.run.to_string());
+    call.arg(DECISIONS_KEPT).arg(writes.decision.as_deref().unwrap_or_default());
     let answer: Vec<String> = call.invoke_async(connection).await?;
     match answer.first().map(String::as_str) {
-        Some("written") => Ok(FencedAnswer::Written),
-        Some("superseded") => Ok(FencedAnswer::Superseded { epoch: number(&answer, 1) }),
-        _ => Err(odd("fenced write")),
+        Some("written") => Ok(FencedResponse::Written),
+        Some("superseded") => Ok(FencedResponse::Superseded { epoch: number(&answer, 1) }),
+        _ => Err(unexpected_reply("fenced write")),
     }
 }
 
@@ -158,6 +158,6 @@ fn number(answer: &[String], at: usize) -> u64 {
     answer.get(at).and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
-pub(super) fn odd(script: &'static str) -> redis::RedisError {
+pub(super) fn unexpected_reply(script: &'static str) -> redis::RedisError {
     (redis::ErrorKind::UnexpectedReturnType, "unexpected reply from a script", script.to_owned()).into()
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mtxfleet_config_reader::Secret;
 use mtxfleet_config_reader::addresses::path;
 use mtxfleet_config_reader::section::Section;
-use mtxfleet_leader::cloud::CALL_WITHIN;
+use mtxfleet_leader::cloud::CALL_TIMEOUT;
 use mtxfleet_redis::{OpenError, Redis};
 use mtxfleet_wire::ClusterName;
 use tokio::sync::mpsc;
@@ -17,7 +17,7 @@ use super::{Registry, RegistryEvent, RegistryHandle, RegistrySettings};
 #[derive(Debug, Clone)]
 pub struct RegistrySection {
     pub url: Option<Secret>,
-    pub authority: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
     pub timeout: Duration,
     pub event_log_length: usize,
     pub lease_ttl: Duration,
@@ -38,7 +38,7 @@ impl RegistrySection {
         let Some(url) = &self.url else { return Ok(None) };
         let settings = RegistrySettings {
             url: url.expose().to_owned(),
-            authority: self.authority.clone(),
+            ca_file: self.ca_file.clone(),
             cluster: cluster.clone(),
             timeout: self.timeout,
             event_log_length: self.event_log_length,
@@ -50,7 +50,9 @@ impl RegistrySection {
 }
 
 pub fn registry(section: &Section<'_>) -> RegistrySection {
-    section.about("The [Redis](registry.md) server that elects orchestrators and publishes the fleet's state to other programs.");
+    section.about(
+        "The [Redis](registry.md) server that elects orchestrators and publishes the fleet's state to other programs.",
+    );
     let url = section
         .key(
             "url",
@@ -66,15 +68,15 @@ pub fn registry(section: &Section<'_>) -> RegistrySection {
             let fits = matches!(scheme, Some("redis" | "rediss")) && Redis::open(text, None).is_ok();
             if fits { Ok(Secret::new(text)) } else { Err(wrong.to_owned()) }
         });
-    let authority = section
+    let ca_file = section
         .key(
             "authority",
             "A PEM file with the CA certificates to trust for `rediss://`, instead of the system's trust \
              store. It is read again for each connection. A self-signed certificate needs \
              `basicConstraints=critical,CA:FALSE` and a `subjectAltName`.",
         )
-        .optional("/etc/mtxfleet/redis-ca.pem", |text| path(text).map(|path| section.folder().join(path)));
-    if let Some(file) = authority.as_ref().filter(|_| section.are_good(&["url"])) {
+        .optional("/etc/mtxfleet/redis-ca.pem", |text| path(text).map(|path| section.dir().join(path)));
+    if let Some(file) = ca_file.as_ref().filter(|_| section.are_valid(&["url"])) {
         match url.as_ref().map(|url| Redis::open(url.expose(), Some(file))) {
             None => section.refuse("authority", "has no effect without registry.url; set the URL or remove this key"),
             Some(opened) => _ = opened.map_err(|error| section.refuse("authority", error.to_string())),
@@ -82,12 +84,13 @@ pub fn registry(section: &Section<'_>) -> RegistrySection {
     }
     RegistrySection {
         url,
-        authority,
+        ca_file,
         timeout: section
             .key("timeout", "The timeout for a connection attempt and for each command.")
             .duration("2s", "100ms"..="1m"),
-        event_log_length: section.key("event_log_length", "The approximate number of events kept in the event log.").integer(10_000, 100..=10_000_000)
-            as usize,
+        event_log_length: section
+            .key("event_log_length", "The approximate number of events kept in the event log.")
+            .integer(10_000, 100..=10_000_000) as usize,
         lease_ttl: section
             .key(
                 "lease_ttl",
@@ -111,9 +114,12 @@ pub fn registry(section: &Section<'_>) -> RegistrySection {
 /// with a shorter TTL no instance would ever be launched.
 pub fn lease_outlasts_calls(section: &Section<'_>, registry: &RegistrySection) {
     // The lease is renewed every quarter of its TTL, and the renewal itself takes some time.
-    let least = CALL_WITHIN + Duration::from_secs(2);
-    if registry.lease_ttl < least {
-        let why = format!("must be {}s or longer with a [cloud] section, because each cloud call must finish within the lease", least.as_secs());
+    let min_ttl = CALL_TIMEOUT + Duration::from_secs(2);
+    if registry.lease_ttl < min_ttl {
+        let why = format!(
+            "must be {}s or longer with a [cloud] section, because each cloud call must finish within the lease",
+            min_ttl.as_secs()
+        );
         section.refuse("lease_ttl", why);
     }
 }

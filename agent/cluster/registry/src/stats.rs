@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_node::verdict::kinds::{self, Kind};
-use mtxfleet_sys::figures;
-use mtxfleet_sys::figures::Collector;
+use mtxfleet_node::problems::kinds::{self, Kind};
 use mtxfleet_sys::last_error::Finder;
+use mtxfleet_sys::metrics;
+use mtxfleet_sys::metrics::Collector;
 use mtxfleet_wire::NodeId;
 
 /// Redis is reported as slow if a response takes this long. Leases and admissions each need several round trips.
@@ -29,7 +29,7 @@ pub struct RegistryStats {
     pub worker_reports: AtomicU64,
     /// Records in Redis that could not be parsed or have a newer schema.
     pub records_skipped: AtomicU64,
-    finding: Mutex<Option<(&'static Kind, String)>>,
+    problem: Mutex<Option<(&'static Kind, String)>>,
 }
 
 impl RegistryStats {
@@ -37,22 +37,22 @@ impl RegistryStats {
     pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
         let stats = Arc::clone(self);
         Box::new(move || {
-            let finding = stats.finding.lock().unwrap_or_else(PoisonError::into_inner);
-            finding.iter().map(|(kind, why)| kind.found(&node, why.as_str())).collect()
+            let problem = stats.problem.lock().unwrap_or_else(PoisonError::into_inner);
+            problem.iter().map(|(kind, why)| kind.found(&node, why.as_str())).collect()
         })
     }
 
-    pub(super) fn is_away(&self, why: &str) {
+    pub(super) fn record_failure(&self, why: &str) {
         self.note(Some((&kinds::REDIS_AWAY, why.to_owned())));
     }
 
-    pub(super) fn answered_after(&self, time: Duration) {
+    pub(super) fn record_latency(&self, time: Duration) {
         let why = || (&kinds::REDIS_SLOW, format!("responses take more than {} ms", SLOW.as_millis()));
         self.note((time >= SLOW).then(why));
     }
 
-    fn note(&self, finding: Option<(&'static Kind, String)>) {
-        *self.finding.lock().unwrap_or_else(PoisonError::into_inner) = finding;
+    fn note(&self, problem: Option<(&'static Kind, String)>) {
+        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
     }
 
     /// Returns a callback that collects these counters for `/metrics`.
@@ -74,8 +74,8 @@ impl RegistryStats {
     }
 }
 
-figures! {
-    FIGURES;
+metrics! {
+    METRICS;
     counter CONNECTIONS = "mtxfleet_registry_connections_total", "Connections made to Redis.";
     counter FAILURES = "mtxfleet_registry_failures_total",
         "Redis commands and connection attempts that failed or timed out.";

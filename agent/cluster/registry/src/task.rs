@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mtxfleet_leader::term_check::FencedAnswer;
+use mtxfleet_leader::term_check::FencedResponse;
 use mtxfleet_node::effect::Projection;
 use mtxfleet_node::event::Admission;
 use mtxfleet_node::sizing::fenced::FencedWrites;
@@ -17,27 +17,27 @@ use tokio::time::Instant;
 
 use super::eviction;
 use super::projection::Written;
-use super::scripts::{self, Admitted, GHOST_AFTER, Projected, WriteMode};
+use super::scripts::{self, Admitted, Projected, STALE_RECORD_AGE, WriteMode};
 use super::stats::add;
 use super::{
-    AdmitRequest, Backoff, Command, ConnectError, EVENT_KEPT, EVENTS_WAITING, Link, QueuedEvent, RegistryEvent, Seed,
-    within,
+    AdmitRequest, Backoff, Command, ConnectError, Link, MAX_EVENT_AGE, MAX_QUEUED_EVENTS, QueuedEvent, RegistryEvent,
+    Seed, within,
 };
 
 /// The interval at which an idle connection is pinged, so that an outage is noticed.
-const PROBE_EVERY: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval at which the list of nodes is read.
-const SEEDS_EVERY: Duration = Duration::from_secs(30);
+const SEEDS_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between full writes, which also remove stale records.
-const WHOLE_EVERY: Duration = Duration::from_secs(3_600);
+const FULL_WRITE_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// After Redis loses its data, no drain is admitted for this long. By then, gossip has announced every drain in
 /// progress.
 const DRAINS_KNOWN_AFTER: Duration = Duration::from_secs(3);
 
 /// The maximum number of events written in one round trip.
-const EVENTS_AT_ONCE: usize = 64;
+const EVENT_BATCH_SIZE: usize = 64;
 
 const LATE: &str = "an admission request reached Redis after its deadline; the Redis clock may have jumped";
 
@@ -54,9 +54,9 @@ pub(super) struct Task {
     state: LinkState,
     backoff: Backoff,
     /// The last value sent as [`RegistryEvent::Reachable`].
-    said: Option<bool>,
+    reported_reachable: Option<bool>,
     /// The last error that was logged. It is empty while Redis is reachable.
-    told: String,
+    logged_error: String,
 
     written: Written,
     events: VecDeque<QueuedEvent>,
@@ -86,7 +86,7 @@ struct Up {
     clock: (u64, Instant),
     /// Whether the next projection must be a full write.
     fresh: bool,
-    written_whole: Instant,
+    last_full_write: Instant,
     answered: Instant,
     seeds_due: Instant,
 }
@@ -115,8 +115,8 @@ impl Task {
             out,
             state: LinkState::Down { retry: Instant::now(), why: "not connected yet".to_owned() },
             backoff: Backoff::new(),
-            said: None,
-            told: String::new(),
+            reported_reachable: None,
+            logged_error: String::new(),
             written: Written::default(),
             events: VecDeque::new(),
             flushes: Vec::new(),
@@ -133,22 +133,22 @@ impl Task {
         loop {
             let due = match &self.state {
                 LinkState::Down { retry, .. } => *retry,
-                LinkState::Up(up) => up.seeds_due.min(up.answered + PROBE_EVERY),
+                LinkState::Up(up) => up.seeds_due.min(up.answered + PING_INTERVAL),
             };
             tokio::select! {
                 command = self.commands.recv() => match command {
-                    Some(command) => self.order(command).await,
+                    Some(command) => self.handle(command).await,
                     None => return,
                 },
                 changed = self.newest.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep_until(due) => self.due().await,
                 () = self.out.closed() => return,
             }
-            self.write_what_waits().await;
+            self.write_pending().await;
         }
     }
 
-    async fn order(&mut self, command: Command) {
+    async fn handle(&mut self, command: Command) {
         match command {
             Command::Admit(request) => {
                 let answer = self.admit(&request).await;
@@ -160,7 +160,7 @@ impl Task {
             }
             Command::Fenced(writes) => self.write_fenced(writes).await,
             Command::Announce(event) => {
-                if self.events.len() >= EVENTS_WAITING {
+                if self.events.len() >= MAX_QUEUED_EVENTS {
                     self.events.pop_front();
                     add(&self.link.stats.events_dropped, 1);
                 }
@@ -176,7 +176,7 @@ impl Task {
         let result = match &mut self.state {
             LinkState::Down { .. } => self.connect().await,
             LinkState::Up(up) if up.seeds_due <= now => self.read_seeds().await,
-            LinkState::Up(up) => self.link.ask(&mut up.connection, &redis::cmd("PING")).await,
+            LinkState::Up(up) => self.link.query(&mut up.connection, &redis::cmd("PING")).await,
         };
         self.settle(result).await;
     }
@@ -194,16 +194,16 @@ impl Task {
         self.written = Written::default();
         let now = Instant::now();
         self.state =
-            LinkState::Up(Up { connection, clock, fresh: true, written_whole: now, answered: now, seeds_due: now });
+            LinkState::Up(Up { connection, clock, fresh: true, last_full_write: now, answered: now, seeds_due: now });
         Ok(())
     }
 
     /// Writes everything that is pending. Redis is reported as reachable only after all writes succeed. Otherwise a
     /// server that responds but rejects events would flap ten times a second.
-    async fn write_what_waits(&mut self) {
+    async fn write_pending(&mut self) {
         loop {
             let LinkState::Up(_) = &self.state else { return };
-            let result = if let Some(projection) = self.not_held() {
+            let result = if let Some(projection) = self.unwritten_projection() {
                 self.project(&projection).await
             } else if let Some(node) = self.release.clone() {
                 self.free(&node).await
@@ -215,14 +215,14 @@ impl Task {
             self.settle(result).await;
         }
         self.backoff.reset();
-        self.say(true).await;
+        self.report_reachable(true).await;
         for flushed in self.flushes.drain(..) {
             let _ = flushed.send(());
         }
     }
 
     /// Returns the newest projection if Redis does not hold it yet.
-    fn not_held(&self) -> Option<Arc<Projection>> {
+    fn unwritten_projection(&self) -> Option<Arc<Projection>> {
         let newest = self.newest.borrow();
         let held = matches!((&*newest, &self.written.held), (Some(newest), Some(held)) if Arc::ptr_eq(newest, held));
         newest.as_ref().filter(|_| !held).map(Arc::clone)
@@ -230,7 +230,7 @@ impl Task {
 
     /// Whether this node's record must still exist, because it was written too recently to have been removed as stale.
     fn has_record(&self) -> bool {
-        self.recorded.is_some_and(|at| at.elapsed() < GHOST_AFTER)
+        self.recorded.is_some_and(|at| at.elapsed() < STALE_RECORD_AGE)
     }
 
     async fn project(&mut self, wanted: &Arc<Projection>) -> Result<(), ConnectError> {
@@ -248,7 +248,7 @@ impl Task {
         let call = scripts::project(&mut up.connection, &self.link.keys, node, &delta, mode);
         let asked = Instant::now();
         let projected = within(self.link.timeout, call).await?;
-        self.link.stats.answered_after(asked.elapsed());
+        self.link.stats.record_latency(asked.elapsed());
         match projected {
             Projected::Resync => {
                 tracing::warn!("Redis does not hold this node's last write; writing everything again");
@@ -270,9 +270,9 @@ impl Task {
                     tracing::warn!(highest_schema, own = SCHEMA, "newer agents share this registry; upgrade this one");
                 }
                 if std::mem::take(&mut up.fresh) {
-                    up.written_whole = Instant::now();
+                    up.last_full_write = Instant::now();
                 }
-                self.written.took(wanted, delta, &kept_by_others);
+                self.written.commit(wanted, delta, &kept_by_others);
             }
         }
         Ok(())
@@ -287,8 +287,8 @@ impl Task {
 
     async fn free(&mut self, node: &NodeId) -> Result<(), ConnectError> {
         let LinkState::Up(up) = &mut self.state else { return Ok(()) };
-        let places = self.link.keys.drains_under_way();
-        self.link.ask::<()>(&mut up.connection, redis::cmd("HDEL").arg(places).arg(node.as_str())).await?;
+        let slots = self.link.keys.drains_in_progress();
+        self.link.query::<()>(&mut up.connection, redis::cmd("HDEL").arg(slots).arg(node.as_str())).await?;
         self.release = None;
         Ok(())
     }
@@ -300,7 +300,7 @@ impl Task {
         let LinkState::Up(up) = &mut self.state else { return Ok(()) };
         let keys = &self.link.keys;
         let (log, channel, records) = (keys.event_log(), keys.events(), keys.drain_records());
-        let batch = self.events.len().min(EVENTS_AT_ONCE);
+        let batch = self.events.len().min(EVENT_BATCH_SIZE);
         if batch == 0 {
             return Ok(());
         }
@@ -369,25 +369,25 @@ impl Task {
                 }
                 Admission::Unreachable("Redis lost its data, including the list of drains in progress".to_owned())
             }
-            Ok(Admitted::Late) => Admission::Unreachable(self.give_up(LATE).await),
-            Err(problem) => Admission::Unreachable(self.give_up(problem).await),
+            Ok(Admitted::Late) => Admission::Unreachable(self.disconnect(LATE).await),
+            Err(problem) => Admission::Unreachable(self.disconnect(problem).await),
         }
     }
 
     async fn write_fenced(&mut self, writes: FencedWrites) {
         let answer = match &mut self.state {
-            LinkState::Down { why, .. } => FencedAnswer::Unreachable(why.clone()),
+            LinkState::Down { why, .. } => FencedResponse::Unreachable(why.clone()),
             LinkState::Up(up) => {
                 let call = scripts::write_fenced(&mut up.connection, &self.link.keys, &writes);
                 let written = within(self.link.timeout, call).await;
                 up.answered = Instant::now();
                 match written {
                     Ok(answer) => answer,
-                    Err(problem) => FencedAnswer::Unreachable(self.give_up(problem).await),
+                    Err(problem) => FencedResponse::Unreachable(self.disconnect(problem).await),
                 }
             }
         };
-        if let FencedAnswer::Superseded { epoch } = answer {
+        if let FencedResponse::Superseded { epoch } = answer {
             tracing::warn!(role = %writes.role, own = writes.token.epoch, latest = epoch, "write rejected: a newer term has begun");
         }
         let _ = self.out.send(RegistryEvent::Fenced { number: writes.number, answer }).await;
@@ -397,19 +397,19 @@ impl Task {
         let LinkState::Up(up) = &mut self.state else { return Ok(()) };
         let nodes = self.link.keys.nodes();
         let records: Vec<(String, String)> =
-            self.link.ask(&mut up.connection, redis::cmd("HGETALL").arg(nodes)).await?;
-        up.seeds_due = Instant::now() + SEEDS_EVERY;
-        if up.written_whole.elapsed() >= WHOLE_EVERY {
+            self.link.query(&mut up.connection, redis::cmd("HGETALL").arg(nodes)).await?;
+        up.seeds_due = Instant::now() + SEEDS_INTERVAL;
+        if up.last_full_write.elapsed() >= FULL_WRITE_INTERVAL {
             self.write_all_again();
         }
         let own = self.newest.borrow().as_ref().map(|projection| projection.node.clone());
-        let is_ghost =
-            |record: &NodeRecord| own.as_ref().is_some_and(|own| own.updated.since(record.updated) > GHOST_AFTER);
+        let is_stale =
+            |record: &NodeRecord| own.as_ref().is_some_and(|own| own.updated.since(record.updated) > STALE_RECORD_AGE);
         let mut seeds = Vec::new();
         for (_, text) in records {
             match serde_json::from_str::<NodeRecord>(&text) {
                 // A full write removes the stale record.
-                Ok(record) if is_ghost(&record) => self.write_all_again(),
+                Ok(record) if is_stale(&record) => self.write_all_again(),
                 Ok(record) if record.schema <= SCHEMA => {
                     if record.state != NodeState::Offline && own.as_ref().is_none_or(|own| own.node != record.node) {
                         seeds.push(Seed { node: record.node, gossip: record.facts.gossip });
@@ -423,7 +423,7 @@ impl Task {
     }
 
     fn forget_old_events(&mut self) {
-        while self.events.front().is_some_and(|event| event.since.elapsed() > EVENT_KEPT) {
+        while self.events.front().is_some_and(|event| event.since.elapsed() > MAX_EVENT_AGE) {
             self.events.pop_front();
             add(&self.link.stats.events_dropped, 1);
         }
@@ -431,7 +431,7 @@ impl Task {
 
     async fn settle(&mut self, result: Result<(), ConnectError>) {
         if let Err(problem) = result {
-            self.give_up(problem).await;
+            self.disconnect(problem).await;
         } else if let LinkState::Up(up) = &mut self.state {
             up.answered = Instant::now();
         }
@@ -439,28 +439,28 @@ impl Task {
 
     /// Handles any failure and returns its description. The connection is always dropped, because a Redis that responds
     /// but rejects writes (full, read-only or still loading) is unusable too.
-    async fn give_up(&mut self, problem: impl ToString) -> String {
+    async fn disconnect(&mut self, problem: impl ToString) -> String {
         add(&self.link.stats.failures, 1);
         let why = problem.to_string();
-        self.link.stats.is_away(&why);
-        if self.told != why {
+        self.link.stats.record_failure(&why);
+        if self.logged_error != why {
             tracing::warn!(%why, "the registry is unreachable; the fleet continues without it");
-            self.told.clone_from(&why);
+            self.logged_error.clone_from(&why);
         }
         self.state = LinkState::Down { retry: Instant::now() + self.backoff.pause(), why: why.clone() };
-        self.say(false).await;
+        self.report_reachable(false).await;
         why
     }
 
-    async fn say(&mut self, reachable: bool) {
-        if self.said == Some(reachable) {
+    async fn report_reachable(&mut self, reachable: bool) {
+        if self.reported_reachable == Some(reachable) {
             return;
         }
         if reachable {
             tracing::info!("connected to the registry");
-            self.told.clear();
+            self.logged_error.clear();
         }
-        self.said = Some(reachable);
+        self.reported_reachable = Some(reachable);
         self.link.stats.reachable.store(reachable, Ordering::Relaxed);
         let _ = self.out.send(RegistryEvent::Reachable(reachable)).await;
     }

@@ -29,7 +29,7 @@ pub(super) fn settings(url: String) -> RegistrySettings {
     RegistrySettings {
         cameras: false,
         url,
-        authority: None,
+        ca_file: None,
         cluster: cluster(),
         timeout: Duration::from_secs(30),
         event_log_length: 200,
@@ -38,7 +38,7 @@ pub(super) fn settings(url: String) -> RegistrySettings {
 }
 
 /// Returns settings with a short timeout, for tests in which Redis hangs.
-fn impatient(url: String) -> RegistrySettings {
+fn short_timeout(url: String) -> RegistrySettings {
     RegistrySettings { timeout: Duration::from_secs(1), ..settings(url) }
 }
 
@@ -149,7 +149,7 @@ pub(super) fn request(node: &str, drain: &str, serving: &[&str], minimum: u32) -
     }
 }
 
-pub(super) async fn bounded(what: &str, mut done: impl AsyncFnMut() -> bool) {
+pub(super) async fn wait_until(what: &str, mut done: impl AsyncFnMut() -> bool) {
     let waited = async {
         while !done().await {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -159,7 +159,7 @@ pub(super) async fn bounded(what: &str, mut done: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn a_projection_writes_what_changed_and_nothing_else() {
+async fn projection_writes_only_changes() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (registry, _events) = Registry::start(settings(redis.url())).expect("starts");
@@ -190,7 +190,7 @@ async fn a_projection_writes_what_changed_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_stream_taken_over_by_another_node_is_neither_removed_nor_overwritten_by_its_old_owner() {
+async fn old_owner_cannot_overwrite_or_remove_a_newer_claim() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (a, _events_a) = Registry::start(settings(redis.url())).expect("starts");
@@ -222,7 +222,7 @@ async fn a_stream_taken_over_by_another_node_is_neither_removed_nor_overwritten_
 }
 
 #[tokio::test]
-async fn a_dead_peer_is_marked_offline_without_its_streams_and_comes_back_whole() {
+async fn dead_peer_loses_its_streams_and_restores_them_on_return() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (a, _events_a) = Registry::start(settings(redis.url())).expect("starts");
@@ -246,7 +246,7 @@ async fn a_dead_peer_is_marked_offline_without_its_streams_and_comes_back_whole(
 }
 
 #[tokio::test]
-async fn what_an_earlier_run_of_the_agent_left_is_removed_at_start() {
+async fn leftovers_of_an_earlier_run_are_removed_at_start() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (first, _events) = Registry::start(settings(redis.url())).expect("starts");
@@ -265,7 +265,7 @@ async fn what_an_earlier_run_of_the_agent_left_is_removed_at_start() {
 }
 
 #[tokio::test]
-async fn records_that_nobody_refreshes_any_more_go_and_recent_ones_stay() {
+async fn stale_records_are_removed_and_recent_ones_stay() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (seconds, _): (u64, u64) = redis::cmd("TIME").query_async(&mut other).await.expect("TIME");
@@ -290,7 +290,7 @@ async fn records_that_nobody_refreshes_any_more_go_and_recent_ones_stay() {
 }
 
 #[tokio::test]
-async fn the_claim_of_a_node_that_is_not_heard_of_any_more_keeps_nobody_from_a_stream() {
+async fn claim_of_a_stale_node_does_not_block_a_new_owner() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (a, _events_a) = Registry::start(settings(redis.url())).expect("starts");
@@ -313,7 +313,7 @@ async fn the_claim_of_a_node_that_is_not_heard_of_any_more_keeps_nobody_from_a_s
 }
 
 #[tokio::test]
-async fn of_two_drains_at_once_that_together_pass_below_the_minimum_one_is_admitted() {
+async fn concurrent_drains_cannot_go_below_the_minimum() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (a, mut events_a) = Registry::start(settings(redis.url())).expect("starts");
@@ -331,12 +331,12 @@ async fn of_two_drains_at_once_that_together_pass_below_the_minimum_one_is_admit
         a.release(node_id("a"));
         b.release(node_id("b"));
         assert!(a.flush(LIMIT).await && b.flush(LIMIT).await);
-        assert!(names(&mut other, &keys().drains_under_way()).await.is_empty());
+        assert!(names(&mut other, &keys().drains_in_progress()).await.is_empty());
     }
 }
 
 #[tokio::test]
-async fn admission_is_given_again_to_the_same_drain_and_a_crashed_drainer_blocks_nobody() {
+async fn admission_is_idempotent_and_a_crashed_drain_blocks_nothing() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (a, mut events) = Registry::start(settings(redis.url())).expect("starts");
@@ -349,7 +349,7 @@ async fn admission_is_given_again_to_the_same_drain_and_a_crashed_drainer_blocks
     // A new drain ID from the same node replaces the first.
     a.admit(request("a", "d2", &["a", "b", "c"], 2));
     assert_eq!(admission(&mut events).await, Admission::Admitted);
-    let slots = hash(&mut other, &keys().drains_under_way()).await;
+    let slots = hash(&mut other, &keys().drains_in_progress()).await;
     let slot: mtxfleet_wire::DrainSlot = serde_json::from_str(&slots["a"]).expect("a drain slot");
     assert_eq!((slot.drain.as_str(), slot.role), ("d2", Role::Distribution));
 
@@ -372,7 +372,7 @@ async fn admission_is_given_again_to_the_same_drain_and_a_crashed_drainer_blocks
 }
 
 #[tokio::test]
-async fn a_place_that_was_never_given_back_blocks_nobody_for_ever() {
+async fn leaked_drain_slot_expires() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (b, mut events) = Registry::start(settings(redis.url())).expect("starts");
@@ -381,15 +381,15 @@ async fn a_place_that_was_never_given_back_blocks_nobody_for_ever() {
     let long_ago = mtxfleet_sys::clock::Clock::wall().0 - 2 * 3_600_000;
     let slot = serde_json::json!({ "drain": "d1", "role": "distribution", "at": long_ago });
     let mut set = redis::cmd("HSET");
-    set.arg(keys().drains_under_way()).arg("a").arg(slot.to_string());
+    set.arg(keys().drains_in_progress()).arg("a").arg(slot.to_string());
     set.exec_async(&mut other).await.expect("HSET");
     b.admit(request("b", "d2", &["a", "b", "c"], 2));
     assert_eq!(admission(&mut events).await, Admission::Admitted);
-    assert_eq!(names(&mut other, &keys().drains_under_way()).await, ["b"]);
+    assert_eq!(names(&mut other, &keys().drains_in_progress()).await, ["b"]);
 }
 
 #[tokio::test]
-async fn a_place_is_given_back_however_many_orders_wait() {
+async fn slot_is_released_even_if_the_queue_is_full() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (a, mut events) = Registry::start(settings(redis.url())).expect("starts");
@@ -402,7 +402,7 @@ async fn a_place_is_given_back_however_many_orders_wait() {
     }
     a.release(node_id("a"));
     let freed = async {
-        while !names(&mut other, &keys().drains_under_way()).await.is_empty() {
+        while !names(&mut other, &keys().drains_in_progress()).await.is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -410,20 +410,22 @@ async fn a_place_is_given_back_however_many_orders_wait() {
 }
 
 #[tokio::test]
-async fn an_admission_that_comes_too_late_is_void() {
+async fn admission_after_its_deadline_has_no_effect() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (seconds, _): (u64, u64) = redis::cmd("TIME").query_async(&mut other).await.expect("TIME");
-    let order = request("a", "d1", &["a", "b", "c"], 2);
-    let late = scripts::admit(&mut other, &keys(), &order, seconds * 1_000 - 1, false).await.expect("an answer");
+    let admit_request = request("a", "d1", &["a", "b", "c"], 2);
+    let late =
+        scripts::admit(&mut other, &keys(), &admit_request, seconds * 1_000 - 1, false).await.expect("an answer");
     assert_eq!(late, scripts::Admitted::Late);
-    assert!(names(&mut other, &keys().drains_under_way()).await.is_empty());
-    let in_time = scripts::admit(&mut other, &keys(), &order, (seconds + 60) * 1_000, false).await.expect("an answer");
+    assert!(names(&mut other, &keys().drains_in_progress()).await.is_empty());
+    let in_time =
+        scripts::admit(&mut other, &keys(), &admit_request, (seconds + 60) * 1_000, false).await.expect("an answer");
     assert_eq!(in_time, scripts::Admitted::Yes);
 }
 
 #[tokio::test]
-async fn an_emptied_redis_forgets_a_drain_and_lets_no_other_begin_beside_it() {
+async fn flushed_redis_admits_no_concurrent_drain() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let node = async |name: &str| {
@@ -442,19 +444,22 @@ async fn an_emptied_redis_forgets_a_drain_and_lets_no_other_begin_beside_it() {
     b.project(projection("b", 2, vec![], vec![]));
     assert!(b.flush(LIMIT).await);
     b.admit(request("b", "d2", &["a", "b", "c"], 2));
-    assert!(matches!(admission(&mut of_b).await, Admission::Unreachable(_)), "still refused after the node's record is rewritten");
+    assert!(
+        matches!(admission(&mut of_b).await, Admission::Unreachable(_)),
+        "still refused after the node's record is rewritten"
+    );
 }
 
 #[tokio::test]
-async fn a_redis_that_comes_back_empty_lets_no_drain_begin_at_once_and_tells_workers() {
+async fn redis_that_restarts_empty_delays_drains_and_marks_the_loss() {
     let Some(mut redis) = TestRedis::start().await else { return };
-    let is_told = async |redis: &TestRedis| -> bool {
+    let has_marker = async |redis: &TestRedis| -> bool {
         redis::cmd("EXISTS").arg(keys().emptied()).query_async(&mut redis.connection().await).await.expect("EXISTS")
     };
     let (a, mut of_a) = Registry::start(settings(redis.url())).expect("starts");
     a.project(projection("a", mtxfleet_sys::clock::Clock::wall().0, vec![], vec![]));
     assert!(a.flush(LIMIT).await && reachable(&mut of_a).await);
-    assert!(!is_told(&redis).await, "a new Redis has not lost any data");
+    assert!(!has_marker(&redis).await, "a new Redis has not lost any data");
     redis.kill();
     assert!(!reachable(&mut of_a).await);
     redis.restart().await;
@@ -465,30 +470,30 @@ async fn a_redis_that_comes_back_empty_lets_no_drain_begin_at_once_and_tells_wor
     assert!(reachable(&mut of_a).await);
     a.admit(request("a", "d1", &["a", "b", "c"], 2));
     assert!(matches!(admission(&mut of_a).await, Admission::Unreachable(why) if why.contains("lost its data")));
-    assert!(is_told(&redis).await);
+    assert!(has_marker(&redis).await);
 }
 
 #[tokio::test]
-async fn a_place_that_a_node_in_service_holds_from_before_is_freed_at_start() {
+async fn active_node_releases_its_old_slot_at_start() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let slot = r#"{"drain":"old","role":"distribution","at":1}"#;
-    redis::cmd("HSET").arg(keys().drains_under_way()).arg("a").arg(slot).exec_async(&mut other).await.expect("HSET");
+    redis::cmd("HSET").arg(keys().drains_in_progress()).arg("a").arg(slot).exec_async(&mut other).await.expect("HSET");
     let (draining, _events) = Registry::start(settings(redis.url())).expect("starts");
     let mut resumed = projection("a", 1, vec![], vec![]);
     resumed.node.state = NodeState::Draining;
     draining.project(resumed);
     assert!(draining.flush(LIMIT).await);
-    assert_eq!(names(&mut other, &keys().drains_under_way()).await, ["a"], "a resumed drain keeps its slot");
+    assert_eq!(names(&mut other, &keys().drains_in_progress()).await, ["a"], "a resumed drain keeps its slot");
     drop(draining);
     let (active, _events) = Registry::start(settings(redis.url())).expect("starts");
     active.project(projection("a", 2, vec![], vec![]));
     assert!(active.flush(LIMIT).await);
-    assert!(names(&mut other, &keys().drains_under_way()).await.is_empty());
+    assert!(names(&mut other, &keys().drains_in_progress()).await.is_empty());
 }
 
 #[tokio::test]
-async fn redis_killed_and_back_empty_holds_everything_again() {
+async fn state_is_rewritten_after_redis_restarts_empty() {
     let Some(mut redis) = TestRedis::start().await else { return };
     let (registry, mut events) = Registry::start(settings(redis.url())).expect("starts");
     let streams = vec![stream("cam1", "a", 1), stream("cam2", "a", 1)];
@@ -513,7 +518,7 @@ async fn redis_killed_and_back_empty_holds_everything_again() {
 }
 
 #[tokio::test]
-async fn an_emptied_redis_is_filled_again_though_the_connection_held() {
+async fn state_is_rewritten_after_a_flush() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let (registry, _events) = Registry::start(settings(redis.url())).expect("starts");
@@ -527,9 +532,9 @@ async fn an_emptied_redis_is_filled_again_though_the_connection_held() {
 }
 
 #[tokio::test]
-async fn a_redis_that_hangs_is_found_in_time_and_nothing_waits_for_it() {
+async fn hung_redis_times_out_without_blocking_callers() {
     let Some(redis) = TestRedis::start().await else { return };
-    let (registry, mut events) = Registry::start(impatient(redis.url())).expect("starts");
+    let (registry, mut events) = Registry::start(short_timeout(redis.url())).expect("starts");
     registry.project(projection("a", 1, vec![], vec![]));
     while !reachable(&mut events).await {}
     redis.freeze();
@@ -547,20 +552,20 @@ async fn a_redis_that_hangs_is_found_in_time_and_nothing_waits_for_it() {
 
     redis.thaw();
     // The request from before the freeze is still in the Redis socket buffer. It must not leave an orphaned slot.
-    bounded("Redis being reachable", async || registry.stats().reachable.load(std::sync::atomic::Ordering::Relaxed))
+    wait_until("Redis being reachable", async || registry.stats().reachable.load(std::sync::atomic::Ordering::Relaxed))
         .await;
     assert!(registry.flush(LIMIT).await);
     let mut other = redis.connection().await;
-    assert!(names(&mut other, &keys().drains_under_way()).await.is_empty());
+    assert!(names(&mut other, &keys().drains_in_progress()).await.is_empty());
     let record: NodeRecord =
         serde_json::from_str(&hash(&mut other, &keys().nodes()).await["a"]).expect("a node record");
     assert_eq!(record.updated, UnixMillis(2));
 }
 
 #[tokio::test]
-async fn an_idle_connection_to_a_redis_that_hangs_is_found_too() {
+async fn hung_redis_is_detected_on_an_idle_connection() {
     let Some(redis) = TestRedis::start().await else { return };
-    let (_registry, mut events) = Registry::start(impatient(redis.url())).expect("starts");
+    let (_registry, mut events) = Registry::start(short_timeout(redis.url())).expect("starts");
     while !reachable(&mut events).await {}
     redis.freeze();
     assert!(!reachable(&mut events).await);
@@ -569,7 +574,7 @@ async fn an_idle_connection_to_a_redis_that_hangs_is_found_too() {
 }
 
 #[tokio::test]
-async fn start_does_not_wait_for_redis_and_joins_it_when_it_comes() {
+async fn start_does_not_wait_for_redis_and_connects_later() {
     let Some(mut redis) = TestRedis::start().await else { return };
     redis.kill();
     let (registry, mut events) = Registry::start(settings(redis.url())).expect("starts");
@@ -581,23 +586,23 @@ async fn start_does_not_wait_for_redis_and_joins_it_when_it_comes() {
 }
 
 #[tokio::test]
-async fn redis_that_takes_no_writes_is_away_and_does_not_flap() {
+async fn redis_that_rejects_writes_is_unreachable_without_flapping() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     // Give the key of the nodes the wrong type, so that every projection fails.
     redis::cmd("SET").arg(keys().nodes()).arg("x").exec_async(&mut other).await.expect("SET");
     let (registry, mut events) = Registry::start(settings(redis.url())).expect("starts");
     registry.project(projection("a", 1, vec![], vec![]));
-    bounded("three failed attempts", async || get(&registry.stats().failures) >= 3).await;
+    wait_until("three failed attempts", async || get(&registry.stats().failures) >= 3).await;
     redis::cmd("DEL").arg(keys().nodes()).exec_async(&mut other).await.expect("DEL");
     assert!(registry.flush(LIMIT).await);
-    let mut said = Vec::new();
+    let mut reported = Vec::new();
     while let Ok(event) = events.try_recv() {
         if let RegistryEvent::Reachable(is) = event {
-            said.push(is);
+            reported.push(is);
         }
     }
-    assert!(said == [false, true] || said == [true, false, true], "{said:?}");
+    assert!(reported == [false, true] || reported == [true, false, true], "{reported:?}");
 }
 
 #[tokio::test]
@@ -609,12 +614,13 @@ async fn events_are_published_and_logged_and_the_log_is_capped() {
     let (registry, mut events) = Registry::start(settings(redis.url())).expect("starts");
     assert!(reachable(&mut events).await);
     registry.announce(&event(0));
-    let heard = {
+    let received = {
         use futures::StreamExt;
         tokio::time::timeout(LIMIT, listener.on_message().next()).await.expect("in time").expect("a message")
     };
-    let heard: FleetEvent = serde_json::from_str(&heard.get_payload::<String>().expect("text")).expect("an event");
-    assert_eq!(heard, event(0));
+    let received: FleetEvent =
+        serde_json::from_str(&received.get_payload::<String>().expect("text")).expect("an event");
+    assert_eq!(received, event(0));
 
     for id in 1..1_000 {
         registry.announce(&event(id));
@@ -631,7 +637,7 @@ async fn events_are_published_and_logged_and_the_log_is_capped() {
 }
 
 #[tokio::test]
-async fn events_of_a_long_outage_are_dropped_and_counted_and_those_that_wait_are_bounded() {
+async fn old_and_excess_events_are_dropped_during_an_outage() {
     let Some(mut redis) = TestRedis::start().await else { return };
     let mut keeps_all = settings(redis.url());
     keeps_all.event_log_length = 5_000;
@@ -643,7 +649,7 @@ async fn events_of_a_long_outage_are_dropped_and_counted_and_those_that_wait_are
     // Let the task queue the event. It then waits for Redis.
     assert!(!registry.flush(Duration::from_millis(50)).await);
     tokio::time::pause();
-    tokio::time::advance(EVENT_KEPT + Duration::from_secs(1)).await;
+    tokio::time::advance(MAX_EVENT_AGE + Duration::from_secs(1)).await;
     tokio::time::resume();
     for id in 1..=1_500 {
         registry.announce(&event(id));
@@ -677,7 +683,7 @@ async fn a_thousand_streams_are_written_in_one_call_within_the_time_limit() {
 }
 
 #[tokio::test]
-async fn the_record_of_a_drain_is_kept_beside_its_event() {
+async fn drain_record_is_stored_with_its_event() {
     let Some(redis) = TestRedis::start().await else { return };
     let (registry, _events) = Registry::start(settings(redis.url())).expect("starts");
     let record = DrainRecord {
@@ -714,7 +720,7 @@ async fn the_record_of_a_drain_is_kept_beside_its_event() {
 }
 
 #[tokio::test]
-async fn worker_reports_come_once_each_over_a_killed_connection_and_garbage_is_counted() {
+async fn worker_reports_arrive_once_across_reconnects() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let report = |leg: usize| WorkerReport::Acknowledged {
@@ -748,7 +754,7 @@ async fn worker_reports_come_once_each_over_a_killed_connection_and_garbage_is_c
 }
 
 #[tokio::test]
-async fn the_nodes_in_the_registry_are_offered_as_seeds_but_not_those_offline_or_newer() {
+async fn seeds_exclude_offline_nodes_and_newer_schemas() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
     let mut newer = node("d", NodeState::Active, 1);

@@ -11,11 +11,11 @@ use tokio::sync::Mutex;
 use super::{ConnectError, Link, RegistrySettings};
 
 /// The timeout for one read. The registry's own timeout can be longer than a user will wait for a page.
-const READ_WITHIN: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of hash fields read. The hash can be large, because a killed worker's record stays for a day and
 /// its successor may use a different name.
-const FIELDS_AT_MOST: usize = 20_000;
+const MAX_FIELDS: usize = 20_000;
 
 /// Reads the workers' records from Redis. It is cheap to clone.
 #[derive(Debug, Clone)]
@@ -46,14 +46,17 @@ impl RecordsInRedis {
     /// Returns a description of why Redis could not be read.
     pub async fn read(&self) -> Result<(Vec<WorkerRecord>, usize), String> {
         let mut kept = self.connection.lock().await;
-        match tokio::time::timeout(READ_WITHIN, self.ask(&mut kept)).await {
+        match tokio::time::timeout(READ_TIMEOUT, self.fetch(&mut kept)).await {
             Ok(answer) => answer.map_err(|problem| problem.to_string()),
-            Err(_) => Err(format!("Redis did not respond within {READ_WITHIN:?}")),
+            Err(_) => Err(format!("Redis did not respond within {READ_TIMEOUT:?}")),
         }
     }
 
     /// Scans the records. A connection that fails is not reused.
-    async fn ask(&self, kept: &mut Option<MultiplexedConnection>) -> Result<(Vec<WorkerRecord>, usize), ConnectError> {
+    async fn fetch(
+        &self,
+        kept: &mut Option<MultiplexedConnection>,
+    ) -> Result<(Vec<WorkerRecord>, usize), ConnectError> {
         let mut connection = match kept.take() {
             Some(connection) => connection,
             None => self.link.connect().await?,
@@ -66,12 +69,12 @@ impl RecordsInRedis {
 
 async fn scan(link: &Link, connection: &mut MultiplexedConnection) -> Result<(Vec<WorkerRecord>, usize), ConnectError> {
     let key = link.keys.workers();
-    let all: usize = link.ask(connection, redis::cmd("HLEN").arg(&key)).await?;
+    let all: usize = link.query(connection, redis::cmd("HLEN").arg(&key)).await?;
     let (mut records, mut fields_seen) = (Vec::<WorkerRecord>::new(), 0);
     let take = |fields: Vec<(String, String)>| {
         records.extend(fields.iter().filter_map(|(_, text)| serde_json::from_str(text).ok()));
         fields_seen += fields.len();
-        fields_seen < FIELDS_AT_MOST
+        fields_seen < MAX_FIELDS
     };
     link.scan(connection, &key, take).await?;
     // `HSCAN` can return a field twice while the hash grows.

@@ -18,7 +18,7 @@ pub enum Blocker {
     /// Load balancers may still route connections here, so a client that is disconnected now could come back to this
     /// node.
     #[error("disconnects are postponed because load balancers may route connections here for another {:.0} s", seconds(*.left_ms))]
-    NewcomersSent { left_ms: u64 },
+    BalancerStillRouting { left_ms: u64 },
     /// The leg has not been told to move, because no other node has opened its stream yet.
     #[error("{}", not_warm(.stream, .first_choice.as_ref()))]
     NotWarm { stream: StreamName, first_choice: Option<NodeId> },
@@ -40,7 +40,7 @@ pub enum Blocker {
     ViewersLeaving { left: usize, cut_in_ms: u64 },
     /// Viewers are being disconnected.
     #[error("{left} viewer(s) are being disconnected")]
-    ViewersCut { left: usize },
+    DisconnectingViewers { left: usize },
     /// Some connections are still open although they should have closed.
     #[error("{left} connection(s) are still open")]
     Connections { left: usize },
@@ -49,7 +49,7 @@ pub enum Blocker {
     NoNextOwner { stream: StreamName },
     /// The camera is sending no data and no other node has it. The drain waits briefly in case the camera recovers.
     #[error("camera {stream} is sending no data; waiting briefly for it to recover")]
-    CameraSilent { stream: StreamName },
+    CameraStalled { stream: StreamName },
     /// The next owner has the camera, but the distribution nodes may not know that yet.
     #[error("{owner} has only just taken over {stream}")]
     OwnerIsNew { stream: StreamName, owner: NodeId },
@@ -64,20 +64,20 @@ pub enum Blocker {
     Returning { worker: WorkerId, stream: StreamName },
     /// Another node still pulls the stream from this node.
     #[error("{node} still pulls {stream} from here")]
-    PullsHere { stream: StreamName, node: NodeId },
+    StillPulling { stream: StreamName, node: NodeId },
     /// The camera has no readers left on this node, and the drain is waiting for MediaMTX to drop it.
     #[error("waiting for MediaMTX to release {stream}")]
     Releasing { stream: StreamName },
     /// The camera was disconnected and is not publishing to another node yet.
     #[error("camera {stream} was disconnected {:.1} s ago and has not reconnected to another node yet", seconds(*.for_ms))]
-    CameraAway { stream: StreamName, for_ms: u64 },
+    CameraReconnecting { stream: StreamName, for_ms: u64 },
     /// The worker has not yet reported how many frames it missed after its camera reconnected or its move was
     /// interrupted.
     #[error("{worker} has not yet reported how many frames of {stream} it missed")]
-    CountAwaited { worker: WorkerId, stream: StreamName },
+    LossReportPending { worker: WorkerId, stream: StreamName },
     /// The camera publishes to this node and is waiting for its turn to be disconnected.
     #[error("camera {stream} is waiting for its turn to move")]
-    CameraWaits { stream: StreamName },
+    CameraQueued { stream: StreamName },
     /// Disconnected cameras did not reconnect to another node, so the drain has stopped disconnecting cameras for now.
     #[error("{lost} disconnected camera(s) did not reconnect to another node")]
     CamerasDoNotReturn { lost: usize },
@@ -92,23 +92,23 @@ pub enum Blocker {
     NotArchived { recordings: u32, why: Option<String> },
     /// MediaMTX has not listed its sessions since the phase began, or has stopped responding.
     #[error("waiting for MediaMTX to list its sessions")]
-    ServerSilent,
+    ServerUnresponsive,
 }
 
 impl Blocker {
     /// Whether this blocker holds the phase past its deadline. Only a known termination time of the machine overrides
     /// such a blocker.
-    pub(crate) const fn is_lasting(&self) -> bool {
+    pub(crate) const fn outlasts_deadline(&self) -> bool {
         matches!(self, Self::NotArchived { .. })
     }
 
     /// Describes the blocker without its timer value. Gossip uses this text, because every change is sent to all nodes.
-    pub fn gist(&self) -> String {
+    pub fn stable_text(&self) -> String {
         match self {
             Self::NotQuiet { .. } => "new sessions are still arriving".to_owned(),
-            Self::NewcomersSent { .. } => "load balancers may still route connections here".to_owned(),
+            Self::BalancerStillRouting { .. } => "load balancers may still route connections here".to_owned(),
             Self::ViewersLeaving { left, .. } => format!("waiting for {left} viewer(s) to leave"),
-            Self::CameraAway { stream, .. } => {
+            Self::CameraReconnecting { stream, .. } => {
                 format!("camera {stream} was disconnected and has not reconnected to another node yet")
             }
             Self::Recordings { workers, .. } => {

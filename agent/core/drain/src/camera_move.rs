@@ -19,7 +19,7 @@ use mtxfleet_wire::{
 };
 
 use crate::action::Action;
-use crate::drain::{Drain, Order};
+use crate::drain::{Drain, DrainSpec};
 use crate::observation::{IngestionSide, Observation};
 use crate::phase_3_camera_migration as phase_3;
 use crate::settings::DrainSettings;
@@ -39,8 +39,8 @@ pub struct CameraMove {
 impl CameraMove {
     pub fn begin(id: DrainId, node: NodeId, settings: DrainSettings, now: Mono, wall: UnixMillis) -> Self {
         let reason = "camera placement changed".to_owned();
-        let (forced, keep, by_hand, ordered_by, plan) = Default::default();
-        let order = Order { drain: id, node, reason, forced, keep, by_hand, ordered_by, plan };
+        let (forced, keep, manual, ordered_by, plan) = Default::default();
+        let order = DrainSpec { drain: id, node, reason, forced, keep, manual, ordered_by, plan };
         let (drain, _) = Drain::begin(order, settings, now, wall);
         let drain = Drain { phase: Phase::WorkerMigration, ingestion: true, ..drain };
         Self { drain, moving: BTreeMap::new(), moved: BTreeMap::new(), kept: BTreeSet::new() }
@@ -56,7 +56,7 @@ impl CameraMove {
     }
 
     /// Adds cameras to the handover. Their deadlines start now. Cameras that are already moving keep their deadlines.
-    pub fn take_in(&mut self, streams: impl IntoIterator<Item = StreamName>, now: Mono) {
+    pub fn add(&mut self, streams: impl IntoIterator<Item = StreamName>, now: Mono) {
         for stream in streams {
             if let Entry::Vacant(new) = self.moving.entry(stream) {
                 self.kept.remove(new.key());
@@ -68,7 +68,7 @@ impl CameraMove {
     }
 
     /// Cancels the move of every camera for which `stays` returns true.
-    pub fn call_off(&mut self, stays: impl Fn(&StreamName) -> bool) {
+    pub fn cancel_where(&mut self, stays: impl Fn(&StreamName) -> bool) {
         let stay: Vec<StreamName> = self.moving.keys().filter(|stream| stays(stream)).cloned().collect();
         for stream in stay {
             self.moving.remove(&stream);
@@ -81,17 +81,19 @@ impl CameraMove {
     /// Advances the handover as far as the observation allows. Cameras that are not moving are ignored.
     pub fn observe(&mut self, seen: &Observation) -> Vec<Action> {
         let mut actions = Vec::new();
-        if seen.looked.is_none() {
+        if seen.sampled_at.is_none() {
             return actions;
         }
-        let overdue = self.past(self.drain.settings.camera_deadline, seen.now);
+        let overdue = self.overdue_by(self.drain.settings.camera_deadline, seen.now);
         if let Some(side) = &seen.ingestion {
             // Keep an overdue camera that no other node has, rather than disconnect its readers.
-            self.call_off(|stream| overdue.contains(stream) && !side.owners.contains_key(stream) && side.has(stream));
+            self.cancel_where(|stream| {
+                overdue.contains(stream) && !side.owners.contains_key(stream) && side.has(stream)
+            });
         }
-        let seen = of_cameras(seen, |stream| self.moving.contains_key(stream));
-        let late = of_cameras(&seen, |stream| overdue.contains(stream));
-        let in_time = of_cameras(&seen, |stream| !overdue.contains(stream));
+        let seen = filter_cameras(seen, |stream| self.moving.contains_key(stream));
+        let late = filter_cameras(&seen, |stream| overdue.contains(stream));
+        let in_time = filter_cameras(&seen, |stream| !overdue.contains(stream));
         let Some(side) = &seen.ingestion else { return actions };
         self.drain.note_cameras(seen.now, side);
         // If the next owner has lost a released camera, readers may connect here again, so undo the release.
@@ -100,27 +102,27 @@ impl CameraMove {
         }
         self.drain.note_legs(&seen, &mut actions);
         self.drain.note_readers(&seen);
-        let given_up = self.past(transition::deadline(&self.drain, Phase::WorkerMigration), seen.now);
+        let given_up = self.overdue_by(transition::deadline(&self.drain, Phase::WorkerMigration), seen.now);
         let mut blockers = Vec::new();
         if let Some(side) = &in_time.ingestion {
-            blockers.extend(phase_3::lead_over(&mut self.drain, &in_time, side, &mut actions));
+            blockers.extend(phase_3::hand_over(&mut self.drain, &in_time, side, &mut actions));
         }
         if let (Some(side), false) = (&late.ingestion, overdue.is_empty()) {
-            blockers.extend(phase_3::cut_the_rest(&mut self.drain, &late, side, &mut actions));
+            blockers.extend(phase_3::force_hand_over(&mut self.drain, &late, side, &mut actions));
         }
         self.drain.live.blockers = blockers;
-        self.strike_off(side, &given_up);
+        self.remove_finished(side, &given_up);
         actions
     }
 
     /// Returns the cameras that have been moving for at least `deadline`.
-    fn past(&self, deadline: Duration, now: Mono) -> BTreeSet<StreamName> {
-        let past = self.moving.iter().filter(|(_, since)| now.since(**since) >= deadline);
-        past.map(|(stream, _)| stream.clone()).collect()
+    fn overdue_by(&self, deadline: Duration, now: Mono) -> BTreeSet<StreamName> {
+        let overdue_by = self.moving.iter().filter(|(_, since)| now.since(**since) >= deadline);
+        overdue_by.map(|(stream, _)| stream.clone()).collect()
     }
 
     /// Removes the cameras that have left this node and have no bridge legs left, or whose bridge legs have timed out.
-    fn strike_off(&mut self, side: &IngestionSide, given_up: &BTreeSet<StreamName>) {
+    fn remove_finished(&mut self, side: &IngestionSide, given_up: &BTreeSet<StreamName>) {
         let bridges = |stream: &StreamName| {
             self.drain.legs.values().any(|leg| leg.bridge && leg.end == LegEnd::Here && leg.stream == *stream)
         };
@@ -176,7 +178,7 @@ impl CameraMove {
 }
 
 /// Returns a copy of the observation that covers only the wanted cameras.
-fn of_cameras(seen: &Observation, wanted: impl Fn(&StreamName) -> bool) -> Observation {
+fn filter_cameras(seen: &Observation, wanted: impl Fn(&StreamName) -> bool) -> Observation {
     let mut seen = seen.clone();
     seen.legs.retain(|leg| wanted(&leg.stream));
     seen.readers.retain(|reader| StreamName::new(reader.stream.as_str()).is_ok_and(|stream| wanted(&stream)));

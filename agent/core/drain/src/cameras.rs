@@ -9,7 +9,7 @@ use crate::drain::Drain;
 use crate::observation::{IngestionSide, ObservedLeg};
 
 /// The time that a worker needs to return to a distribution node, which may have to wait for a keyframe.
-const BRIDGES_GO_BACK: Duration = Duration::from_secs(10);
+const BRIDGE_RETURN_GRACE: Duration = Duration::from_secs(10);
 
 /// The progress of one camera's handover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub(crate) struct LiveCamera {
     /// [`CameraProgress::disconnected`] in monotonic time. After an agent restart, this is the time of the restart.
     pub(crate) disconnected_at: Option<Mono>,
     /// When a publishing camera that had reconnected to this node was last disconnected again.
-    pub(crate) sent_again: Option<Mono>,
+    pub(crate) disconnected_again: Option<Mono>,
 }
 
 impl CameraProgress {
@@ -62,7 +62,7 @@ impl CameraProgress {
     }
 
     /// Whether the camera must be disconnected before another node can receive it.
-    pub(crate) fn is_cut_first(&self) -> bool {
+    pub(crate) fn must_reconnect(&self) -> bool {
         self.source == CameraSource::Pushed && !self.live.is_held
     }
 
@@ -116,7 +116,7 @@ impl Drain {
     }
 
     /// Counts the legs that were disconnected. Their workers may have missed frames that only this node recorded.
-    pub(crate) fn cut_workers(&self) -> u32 {
+    pub(crate) fn disconnected_workers(&self) -> u32 {
         self.legs.values().filter(|leg| leg.end == LegEnd::Disconnected).count() as u32
     }
 
@@ -127,7 +127,11 @@ impl Drain {
 
     /// The offset into the current phase at which its deadline starts to count.
     pub(crate) fn progress(&self) -> Duration {
-        if self.phase == Phase::WorkerMigration { self.moved_after.max(self.spared()) } else { Duration::ZERO }
+        if self.phase == Phase::WorkerMigration {
+            self.moved_after.max(self.disconnect_delay())
+        } else {
+            Duration::ZERO
+        }
     }
 
     pub(crate) fn is_bridge(&self, leg: &LegId) -> bool {
@@ -137,12 +141,12 @@ impl Drain {
     /// Extra time after the deadline for bridging workers to return. Only this drain can tell them to do so.
     pub(crate) fn grace_for_bridges(&self) -> Duration {
         let bridges = self.legs.values().any(|leg| leg.bridge && leg.end == LegEnd::Here);
-        if bridges { BRIDGES_GO_BACK } else { Duration::ZERO }
+        if bridges { BRIDGE_RETURN_GRACE } else { Duration::ZERO }
     }
 
     /// Returns the legs that this drain affects: legs on this node, legs on nodes that pull from this node, and bridge
     /// legs on a camera's next owner.
-    pub(crate) fn legs_in_question(&self, here: &[ObservedLeg], side: Option<&IngestionSide>) -> Vec<ObservedLeg> {
+    pub(crate) fn affected_legs(&self, here: &[ObservedLeg], side: Option<&IngestionSide>) -> Vec<ObservedLeg> {
         let mut legs = here.to_vec();
         let Some(side) = side else { return legs };
         legs.extend(side.legs_elsewhere.iter().cloned());
@@ -172,7 +176,7 @@ impl Drain {
                 camera.live.is_held =
                     camera.source == CameraSource::Pushed && owner.is_some() && camera.disconnected.is_none();
             }
-            let is_elsewhere = owner.is_some() && !(here && camera.is_cut_first());
+            let is_elsewhere = owner.is_some() && !(here && camera.must_reconnect());
             camera.live.owner_seen = is_elsewhere.then(|| camera.live.owner_seen.unwrap_or(now));
             if let (Some(owner), false) = (owner, here) {
                 has_moved |= !matches!(camera.end, CameraEnd::At(_));

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_wire::{
-    DrainId, DrainOutcome, DrainRecord, DrainReport, DrainView, LegEnd, LegId, Mono, NodeId, OrderedBy, Phase,
-    PhaseTime, PlanId, SCHEMA, StreamName, UnixMillis, WorkerReport,
+    DrainId, DrainOutcome, DrainRecord, DrainReport, DrainView, LegEnd, LegId, Mono, NodeId, Phase, PhaseTime, PlanId,
+    RequestedBy, SCHEMA, StreamName, UnixMillis, WorkerReport,
 };
 use serde::{Deserialize, Serialize};
 
@@ -21,21 +21,21 @@ use crate::transition;
 
 /// The maximum number of nodes listed per leg in a notice, which is as many as a worker tries. Listing every node of a
 /// large fleet would exceed the message size that workers accept.
-pub(crate) const CANDIDATES_TOLD: usize = 4;
+pub(crate) const MAX_CANDIDATES: usize = 4;
 
 /// The byte budget for streams and moving legs in a report. Gossip accepts 60,000 bytes per value. The rest is reserved
 /// for up to 255 successor nodes and for the blockers.
-const TOLD: usize = 40_000;
+const MAX_STREAM_BYTES: usize = 40_000;
 
 /// The byte budget for the names of successor nodes in a report.
-const TOLD_OF_NODES: usize = 15_000;
+const MAX_NODE_NAME_BYTES: usize = 15_000;
 
 /// MediaMTX counts as unresponsive after this long without a sample. It is polled five times per second during a drain.
-const SILENT_AFTER: Duration = Duration::from_secs(2);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
 
 /// Identifies a drain: the node, the reason and the requester.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Order {
+pub struct DrainSpec {
     pub drain: DrainId,
     pub node: NodeId,
     pub reason: String,
@@ -43,19 +43,20 @@ pub struct Order {
     /// Keep the machine running after the drain.
     pub keep: bool,
     /// The drain was requested manually, not by a scaling plan or a node replacement.
-    pub by_hand: bool,
+    #[serde(rename = "by_hand")]
+    pub manual: bool,
     /// See [`DrainRecord::ordered_by`].
-    pub ordered_by: Option<OrderedBy>,
+    pub ordered_by: Option<RequestedBy>,
     /// The scaling plan that selected this node.
     pub plan: Option<PlanId>,
 }
 
-impl Order {
+impl DrainSpec {
     /// Marks the drain as requested by an operator, so that no scaling plan can cancel it. If `machine` is true, the
     /// machine is kept too.
     pub fn keep(&mut self, machine: bool) {
-        (self.keep, self.by_hand) = (self.keep || machine, true);
-        (self.ordered_by, self.plan) = (Some(OrderedBy::Operator), None);
+        (self.keep, self.manual) = (self.keep || machine, true);
+        (self.ordered_by, self.plan) = (Some(RequestedBy::Operator), None);
     }
 }
 
@@ -63,7 +64,7 @@ impl Order {
 /// rebuilt after a restart.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Drain {
-    pub(crate) order: Order,
+    pub(crate) order: DrainSpec,
     pub(crate) settings: DrainSettings,
     pub(crate) started: UnixMillis,
     pub(crate) phase: Phase,
@@ -99,9 +100,9 @@ pub struct Drain {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Live {
     /// When the machine will be terminated regardless of the drain's progress, if known.
-    pub(crate) gone: Option<Mono>,
+    pub(crate) terminates_at: Option<Mono>,
     /// Load balancers may route new connections here until this time, although they have received the `drain` state.
-    pub(crate) newcomers_until: Mono,
+    pub(crate) new_clients_until: Mono,
     pub(crate) begun: Mono,
     pub(crate) phase_entered: Mono,
     /// The time spent in this phase before the agent restarted.
@@ -113,14 +114,14 @@ pub(crate) struct Live {
     pub(crate) viewers_here: BTreeMap<String, String>,
     /// The highest number of connections seen in one poll during this phase. It determines the grace period for
     /// disconnects.
-    pub(crate) most_here: usize,
+    pub(crate) peak_connections: usize,
     pub(crate) over: bool,
 }
 
 impl Drain {
     /// Starts a drain. Load balancers should stop selecting the node from now on. Phase 1 notifies them along with the
     /// workers, and phase 2 confirms that they have received the new state.
-    pub fn begin(order: Order, settings: DrainSettings, now: Mono, wall: UnixMillis) -> (Self, Vec<Action>) {
+    pub fn begin(order: DrainSpec, settings: DrainSettings, now: Mono, wall: UnixMillis) -> (Self, Vec<Action>) {
         let drain = Self {
             order,
             settings,
@@ -153,8 +154,8 @@ impl Drain {
         self.live.phase_entered = now;
         let most = self.progress() + transition::deadline(self, self.phase) / 2;
         self.live.spent_before = wall.since(self.phase_entered_wall).min(most);
-        self.live.gone = self.gone_wall.map(|gone| now + gone.since(wall));
-        self.live.newcomers_until = now + self.newcomers_until_wall.since(wall);
+        self.live.terminates_at = self.gone_wall.map(|gone| now + gone.since(wall));
+        self.live.new_clients_until = now + self.newcomers_until_wall.since(wall);
         for leg in self.legs.values_mut() {
             leg.asked = false;
         }
@@ -167,12 +168,12 @@ impl Drain {
         if self.live.over {
             return actions;
         }
-        if let (Some(gone), None) = (self.live.gone, self.gone_wall) {
+        if let (Some(gone), None) = (self.live.terminates_at, self.gone_wall) {
             let left = u64::try_from(gone.since(seen.now).as_millis()).unwrap_or(u64::MAX);
             self.gone_wall = Some(UnixMillis(seen.wall.0.saturating_add(left)));
         }
         self.note_newcomers(seen);
-        if let (Some(side), Some(_)) = (&seen.ingestion, seen.looked) {
+        if let (Some(side), Some(_)) = (&seen.ingestion, seen.sampled_at) {
             self.note_cameras(seen.now, side);
         }
         self.note_legs(seen, &mut actions);
@@ -224,7 +225,7 @@ impl Drain {
             return Err(self.phase);
         }
         let waiting_for = self.live.blockers.iter().map(ToString::to_string).collect();
-        transition::note(self, self.spent_in_phase(now), false, waiting_for);
+        transition::record_phase(self, self.spent_in_phase(now), false, waiting_for);
         self.live.over = true;
         Ok(vec![Action::Cancelled(self.record(wall, DrainOutcome::Cancelled))])
     }
@@ -233,7 +234,7 @@ impl Drain {
         &self.order.drain
     }
 
-    pub const fn order(&self) -> &Order {
+    pub const fn order(&self) -> &DrainSpec {
         &self.order
     }
 
@@ -246,7 +247,7 @@ impl Drain {
     /// Marks the drain as required by the cloud provider, so that no scaling plan can cancel it and it never aborts. If
     /// `keep` is true, the machine is kept, unless an operator has already decided what happens to it.
     pub const fn leave_to_cloud(&mut self, keep: bool) {
-        self.order.keep |= keep && !self.order.by_hand;
+        self.order.keep |= keep && !self.order.manual;
         self.order.plan = None;
     }
 
@@ -272,12 +273,12 @@ impl Drain {
     /// Selects as many moving legs and streams as fit into a gossip report. Moving legs come first, because their
     /// workers need a destination. The other streams follow in the order in which their cameras move. Entries that do
     /// not fit are reported once earlier ones are gone.
-    fn told(&self, publishes: impl Fn(&StreamName) -> bool) -> (Vec<LegId>, BTreeSet<&StreamName>) {
+    fn select_for_report(&self, publishes: impl Fn(&StreamName) -> bool) -> (Vec<LegId>, BTreeSet<&StreamName>) {
         let here = self.legs.iter().filter(|(_, leg)| leg.end == LegEnd::Here);
         let mut legs: Vec<(bool, &StreamName, &LegId)> =
             here.map(|(id, leg)| (!leg.asked || leg.failed.is_some(), &leg.stream, id)).collect();
         legs.sort_unstable();
-        let (mut moving, mut streams, mut bytes_left) = (Vec::new(), BTreeSet::new(), TOLD);
+        let (mut moving, mut streams, mut bytes_left) = (Vec::new(), BTreeSet::new(), MAX_STREAM_BYTES);
         for (stays, stream, id) in legs {
             // The JSON size of `"ID",` and `"STREAM":[254,253,252],`, plus another `"STREAM",` for a publishing camera.
             let of_leg = if stays { 0 } else { id.as_str().len() + 3 };
@@ -295,9 +296,9 @@ impl Drain {
 
     /// Builds the report that is published through gossip.
     pub fn report(&self) -> DrainReport {
-        let publishes = |stream: &StreamName| self.cameras.get(stream).is_some_and(CameraProgress::is_cut_first);
-        let (moving, streams) = self.told(publishes);
-        let (mut nodes, mut bytes_left): (Vec<NodeId>, _) = (Vec::new(), TOLD_OF_NODES);
+        let publishes = |stream: &StreamName| self.cameras.get(stream).is_some_and(CameraProgress::must_reconnect);
+        let (moving, streams) = self.select_for_report(publishes);
+        let (mut nodes, mut bytes_left): (Vec<NodeId>, _) = (Vec::new(), MAX_NODE_NAME_BYTES);
         // If a stream's successors do not fit, its workers use another listed node or the load balancer.
         let mut index = |node: &NodeId| -> Option<u8> {
             if let Some(at) = nodes.iter().position(|known| known == node) {
@@ -315,15 +316,15 @@ impl Drain {
         });
         let streams: BTreeMap<StreamName, Vec<u8>> = streams.collect();
         let pushed = streams.keys().filter(|stream| publishes(stream)).cloned().collect();
-        let waits = self.live.blockers.iter().map(Blocker::gist);
+        let waits = self.live.blockers.iter().map(Blocker::stable_text);
         DrainReport {
             id: self.order.drain.clone(),
             phase: self.phase,
             started: self.started,
             deadline: self.deadline(),
             moving,
-            waiting_for: waits.take(DrainReport::WAITS_SAID).collect(),
-            waiting_more: self.live.blockers.len().saturating_sub(DrainReport::WAITS_SAID) as u32,
+            waiting_for: waits.take(DrainReport::MAX_WAITING_FOR).collect(),
+            waiting_more: self.live.blockers.len().saturating_sub(DrainReport::MAX_WAITING_FOR) as u32,
             streams,
             nodes,
             pushed,
@@ -342,20 +343,20 @@ impl Drain {
             legs: self.leg_outcomes(),
             cameras: self.camera_outcomes(),
             viewers: self.live.viewers_here.len() as u32,
-            ..DrainView::in_no_phase(self.order.drain.clone(), self.order.node.clone(), self.started)
+            ..DrainView::inactive(self.order.drain.clone(), self.order.node.clone(), self.started)
         }
     }
 
     /// Whether MediaMTX has been polled during this phase. An older sample may lack clients that have connected since.
-    pub(crate) fn has_looked(&self, seen: &Observation) -> bool {
-        seen.looked.is_some_and(|looked| looked >= self.live.phase_entered)
+    pub(crate) fn has_fresh_sample(&self, seen: &Observation) -> bool {
+        seen.sampled_at.is_some_and(|sampled_at| sampled_at >= self.live.phase_entered)
     }
 
     /// The blockers to show while a phase waits for its first MediaMTX sample. There are none at first, because the
     /// sample usually arrives immediately.
-    pub(crate) fn silence(&self, now: Mono) -> Vec<Blocker> {
-        let is_silent = now.since(self.live.phase_entered) >= SILENT_AFTER;
-        is_silent.then_some(Blocker::ServerSilent).into_iter().collect()
+    pub(crate) fn sample_blockers(&self, now: Mono) -> Vec<Blocker> {
+        let is_silent = now.since(self.live.phase_entered) >= UNRESPONSIVE_AFTER;
+        is_silent.then_some(Blocker::ServerUnresponsive).into_iter().collect()
     }
 
     pub(crate) fn spent_in_phase(&self, now: Mono) -> Duration {
@@ -366,35 +367,35 @@ impl Drain {
     /// connection count, because a grace period based on the remaining count would shrink while it elapses and end
     /// halfway.
     pub(crate) fn grace_for_disconnects(&self) -> Duration {
-        Duration::from_secs_f64(self.live.most_here as f64 / self.settings.pace() + 2.0)
+        Duration::from_secs_f64(self.live.peak_connections as f64 / self.settings.pace() + 2.0)
     }
 
     /// Returns the state that a restarted agent needs. The result changes only when the drain has to be saved again.
     #[must_use]
-    pub fn lasting(&self) -> Self {
-        let mut lasting = Self { live: Live::default(), ..self.clone() };
-        lasting.cameras.values_mut().for_each(|camera| camera.live = LiveCamera::default());
-        lasting
+    pub fn persistent_state(&self) -> Self {
+        let mut persistent_state = Self { live: Live::default(), ..self.clone() };
+        persistent_state.cameras.values_mut().for_each(|camera| camera.live = LiveCamera::default());
+        persistent_state
     }
 
     pub(crate) fn note_readers(&mut self, seen: &Observation) {
-        if seen.looked.is_some() {
+        if seen.sampled_at.is_some() {
             let viewers = seen.viewers.iter().map(|viewer| (viewer.session.clone(), viewer.stream.clone()));
             let here = std::mem::replace(&mut self.live.viewers_here, viewers.collect());
             let left = here.iter().filter(|(viewer, _)| !self.live.viewers_here.contains_key(*viewer));
             let left = left.filter(|(viewer, _)| !self.live.disconnecting.contains_key(*viewer));
             // MediaMTX disconnects the viewers of a camera that was handed over, so they did not leave voluntarily.
-            let (cut, left): (Vec<_>, Vec<_>) = left.partition(|(_, stream)| self.has_sent_on(stream));
+            let (cut, left): (Vec<_>, Vec<_>) = left.partition(|(_, stream)| self.has_handed_over(stream));
             self.viewers_disconnected += cut.len() as u32;
             self.viewers_left += left.len() as u32;
             forget_disconnected(self, seen);
             let theirs: usize = seen.cameras().map(|camera| 1 + camera.pulls.len()).sum();
-            self.live.most_here =
-                self.live.most_here.max(seen.legs.len() + seen.readers.len() + seen.viewers.len() + theirs);
+            self.live.peak_connections =
+                self.live.peak_connections.max(seen.legs.len() + seen.readers.len() + seen.viewers.len() + theirs);
         }
     }
 
-    fn has_sent_on(&self, stream: &str) -> bool {
+    fn has_handed_over(&self, stream: &str) -> bool {
         let camera = stream.parse().ok().and_then(|stream: StreamName| self.cameras.get(&stream));
         camera.is_some_and(|camera| camera.released || camera.disconnected.is_some())
     }
@@ -407,7 +408,7 @@ impl Drain {
             reason: self.order.reason.clone(),
             forced: self.order.forced,
             keep: self.order.keep,
-            by_hand: self.order.by_hand,
+            by_hand: self.order.manual,
             ordered_by: self.order.ordered_by,
             outcome,
             started: self.started,

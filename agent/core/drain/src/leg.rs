@@ -6,7 +6,7 @@ use mtxfleet_wire::{LegEnd, Mono, NodeId, StitchCounters, StreamName, WorkerId};
 use serde::{Deserialize, Serialize};
 
 /// A worker that reported a failed move is told to move again after this delay.
-const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const MOVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The progress of one leg's move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct LegProgress {
     /// The notice has been sent since the agent started. This is not saved, because an agent may be killed between
     /// saving a leg and notifying its worker.
     #[serde(skip)]
-    pub told: bool,
+    pub notified: bool,
     /// The leg has been told to move since the agent started.
     pub asked: bool,
     /// The leg has been told to move at least once during this drain.
@@ -42,8 +42,8 @@ pub struct LegProgress {
 
 impl LegProgress {
     /// Allows a failed move to be retried after a delay, because the destination may have been down only briefly.
-    pub(crate) fn ask_again(&mut self, now: Mono) {
-        if self.failed.is_some() && now.since(*self.failed_since.get_or_insert(now)) >= ASKED_AGAIN_AFTER {
+    pub(crate) fn retry_if_due(&mut self, now: Mono) {
+        if self.failed.is_some() && now.since(*self.failed_since.get_or_insert(now)) >= MOVE_RETRY_DELAY {
             (self.asked, self.failed, self.failed_since) = (false, None, None);
         }
     }

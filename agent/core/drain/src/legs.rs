@@ -5,23 +5,25 @@ use std::collections::BTreeSet;
 use mtxfleet_wire::{LegEnd, LegId, LegNotice, LegOutcome, MoveReason};
 
 use crate::action::Action;
-use crate::drain::{CANDIDATES_TOLD, Drain};
+use crate::drain::{Drain, MAX_CANDIDATES};
 use crate::leg::LegProgress;
 use crate::observation::{Observation, ObservedLeg, Successor};
 use crate::ranking::keep_order;
 
 /// The maximum number of ended legs listed in the record. A node normally has hundreds. The limit exists because a
 /// client can keep creating legs, and the whole state is written to disk on every change.
-const ENDED_LEGS_KEPT: usize = 2_000;
+const MAX_ENDED_LEGS: usize = 2_000;
 
 impl Drain {
     pub(crate) fn notice(&mut self, leg: &LegId, candidates: &[Successor]) -> Option<LegNotice> {
         let progress = self.legs.get(leg)?;
         let (worker, stream) = (progress.worker.clone(), progress.stream.clone());
-        let all = keep_order(&mut self.order_of_nodes, &stream, candidates).into_iter().map(|node| node.told(&stream));
+        let all = keep_order(&mut self.order_of_nodes, &stream, candidates)
+            .into_iter()
+            .map(|node| node.to_candidate(&stream));
         // Reserve the last slot for a node that has the stream open, regardless of its rank.
-        let told = all.enumerate().filter(|(place, candidate)| candidate.warm || *place < CANDIDATES_TOLD - 1);
-        let candidates = told.map(|(_, candidate)| candidate).take(CANDIDATES_TOLD).collect();
+        let told = all.enumerate().filter(|(place, candidate)| candidate.warm || *place < MAX_CANDIDATES - 1);
+        let candidates = told.map(|(_, candidate)| candidate).take(MAX_CANDIDATES).collect();
         Some(LegNotice { leg: leg.clone(), worker, candidates, stream, reason: MoveReason::NodeLeaves })
     }
 
@@ -31,7 +33,7 @@ impl Drain {
         let progress = self.legs.get(leg)?;
         let reason = match self.cameras.get(&progress.stream) {
             None => return self.notice(leg, candidates),
-            Some(camera) if camera.is_cut_first() => MoveReason::CameraLeaves,
+            Some(camera) if camera.must_reconnect() => MoveReason::CameraLeaves,
             Some(_) if progress.at.is_some() => MoveReason::OwnerChanges,
             Some(_) => MoveReason::NodeLeaves,
         };
@@ -42,10 +44,10 @@ impl Drain {
     /// Notifies the workers of new legs, in any phase. A leg that has disappeared counts as moved unless it or its
     /// camera was disconnected.
     pub(crate) fn note_legs(&mut self, seen: &Observation, actions: &mut Vec<Action>) {
-        if seen.looked.is_none() {
+        if seen.sampled_at.is_none() {
             return;
         }
-        let legs = self.legs_in_question(&seen.legs, seen.ingestion.as_ref());
+        let legs = self.affected_legs(&seen.legs, seen.ingestion.as_ref());
         let bridge = |leg: &ObservedLeg| seen.ingestion.as_ref().is_some_and(|side| side.legs_at_owners.contains(leg));
         for leg in &legs {
             self.legs.entry(leg.leg.clone()).or_insert_with(|| LegProgress {
@@ -55,7 +57,7 @@ impl Drain {
                 bridge: bridge(leg),
                 // A bridge leg needs no notice, because the worker opened it on request.
                 acknowledged: bridge(leg),
-                told: false,
+                notified: false,
                 asked: false,
                 asked_once: false,
                 moved_to: None,
@@ -69,9 +71,9 @@ impl Drain {
             });
         }
         let listed: BTreeSet<&LegId> = legs.iter().map(|leg| &leg.leg).collect();
-        let mut untold = Vec::new();
+        let mut unnotified = Vec::new();
         for (id, leg) in &mut self.legs {
-            leg.ask_again(seen.now);
+            leg.retry_if_due(seen.now);
             // The leg has reappeared. Its node may have missed a report.
             if matches!(leg.end, LegEnd::Moved(_)) && listed.contains(id) {
                 leg.end = LegEnd::Here;
@@ -80,14 +82,14 @@ impl Drain {
                 let camera_left = self.cameras.get(&leg.stream).is_some_and(|camera| camera.disconnected.is_some());
                 leg.end = if camera_left { LegEnd::CameraLeft } else { LegEnd::Moved(leg.moved_to.clone()) };
             }
-            if leg.end == LegEnd::Here && !leg.acknowledged && !leg.told {
-                leg.told = true;
-                untold.push(id.clone());
+            if leg.end == LegEnd::Here && !leg.acknowledged && !leg.notified {
+                leg.notified = true;
+                unnotified.push(id.clone());
             }
         }
         self.forget_ended_legs();
         let notices: Vec<LegNotice> =
-            untold.iter().filter_map(|leg| self.first_notice(leg, &seen.candidates)).collect();
+            unnotified.iter().filter_map(|leg| self.first_notice(leg, &seen.candidates)).collect();
         if !notices.is_empty() {
             actions.push(Action::Notify(notices));
         }
@@ -96,7 +98,7 @@ impl Drain {
     /// Removes ended legs above the limit, starting with unacknowledged legs, which carry the least information.
     fn forget_ended_legs(&mut self) {
         let ended = |leg: &LegProgress| leg.end != LegEnd::Here;
-        let more = self.legs.values().filter(|leg| ended(leg)).count().saturating_sub(ENDED_LEGS_KEPT);
+        let more = self.legs.values().filter(|leg| ended(leg)).count().saturating_sub(MAX_ENDED_LEGS);
         if more == 0 {
             return;
         }

@@ -30,7 +30,6 @@ mod blockers;
 mod camera_move;
 mod cameras;
 mod drain;
-mod hurry;
 mod leg;
 mod legs;
 mod newcomers;
@@ -43,12 +42,13 @@ pub mod phase_4_viewer_draining;
 pub mod phase_5_cleanup;
 mod ranking;
 mod settings;
+mod time_limit;
 mod transition;
 
 pub use action::Action;
 pub use blockers::Blocker;
 pub use camera_move::CameraMove;
-pub use drain::{Drain, Order};
+pub use drain::{Drain, DrainSpec};
 pub use leg::LegProgress;
 pub use observation::{
     Archived, IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner, Polls, Pull, Reader, Successor,

@@ -17,9 +17,9 @@ use crate::observation::Observation;
 
 impl Drain {
     pub(crate) fn note_newcomers(&mut self, seen: &Observation) {
-        let is_news = |until: &Mono| *until > seen.now && *until != self.live.newcomers_until;
-        if let Some(until) = seen.newcomers_until.filter(is_news) {
-            self.live.newcomers_until = until;
+        let is_new = |until: &Mono| *until > seen.now && *until != self.live.new_clients_until;
+        if let Some(until) = seen.new_clients_until.filter(is_new) {
+            self.live.new_clients_until = until;
             self.newcomers_until_wall = UnixMillis(seen.wall.0 + until.since(seen.now).as_millis() as u64);
         }
     }
@@ -27,22 +27,22 @@ impl Drain {
     /// Whether new sessions are still expected, in which case they do not indicate that a balancer has missed the
     /// drain.
     pub(crate) fn expects_newcomers(&self, now: Mono) -> bool {
-        self.live.newcomers_until > now
+        self.live.new_clients_until > now
     }
 
     /// Returns a blocker while phase 3 must postpone disconnects.
-    pub(crate) fn spares(&self, seen: &Observation) -> Option<Blocker> {
-        let until = self.spared_until();
+    pub(crate) fn disconnect_blocker(&self, seen: &Observation) -> Option<Blocker> {
+        let until = self.disconnects_allowed_at();
         let left = until.since(seen.now);
         let has_publishers = seen.cameras().any(|camera| camera.source == CameraSource::Pushed);
-        let spares_somebody = !seen.readers.is_empty() || has_publishers;
-        let waits = !left.is_zero() && (spares_somebody || until == self.live.newcomers_until);
-        waits.then_some(Blocker::NewcomersSent { left_ms: left.as_millis() as u64 })
+        let protects_clients = !seen.readers.is_empty() || has_publishers;
+        let waits = !left.is_zero() && (protects_clients || until == self.live.new_clients_until);
+        waits.then_some(Blocker::BalancerStillRouting { left_ms: left.as_millis() as u64 })
     }
 
     /// The time into this phase at which disconnects may start, or zero if they are not postponed.
-    pub(crate) fn spared(&self) -> Duration {
-        let until = self.spared_until();
+    pub(crate) fn disconnect_delay(&self) -> Duration {
+        let until = self.disconnects_allowed_at();
         if until > self.live.phase_entered {
             until.since(self.live.phase_entered) + self.live.spent_before
         } else {
@@ -52,7 +52,7 @@ impl Drain {
 
     /// The time that viewers get in phase 4, including the period in which they are disconnected.
     pub(crate) fn viewer_window(&self) -> Duration {
-        let (window, spared) = (self.settings.viewer_window, self.spared());
+        let (window, spared) = (self.settings.viewer_window, self.disconnect_delay());
         if spared.is_zero() { window } else { window.max(spared + self.settings.viewer_cut) }
     }
 
@@ -63,9 +63,9 @@ impl Drain {
         end.max(self.gone_wall.map_or(late, |gone| late.min(gone)))
     }
 
-    fn spared_until(&self) -> Mono {
-        let latest = self.latest(self.rest(self.phase));
-        latest.map_or(self.live.newcomers_until, |latest| latest.min(self.live.newcomers_until))
+    fn disconnects_allowed_at(&self) -> Mono {
+        let latest = self.latest_start(self.rest(self.phase));
+        latest.map_or(self.live.new_clients_until, |latest| latest.min(self.live.new_clients_until))
     }
 
     /// The maximum remaining duration of the drain, counted from when disconnects start in `phase`.

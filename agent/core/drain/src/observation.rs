@@ -12,19 +12,19 @@ pub struct Observation {
     pub wall: UnixMillis,
     /// When the connection lists below were sampled. This is `None` while MediaMTX is not responding. The lists are
     /// then empty, which does not mean that the clients have left.
-    pub looked: Option<Mono>,
+    pub sampled_at: Option<Mono>,
     pub legs: Vec<ObservedLeg>,
     /// RTSP readers that count as workers but have no leg ID, so they cannot be told to move.
     pub readers: Vec<Reader>,
     pub viewers: Vec<Reader>,
     /// How often each load balancer has polled since it first received the `drain` state.
-    pub polls_since_told: BTreeMap<String, Polls>,
+    pub polls_since_drain: BTreeMap<String, Polls>,
     /// The load balancers that polled before the drain began.
     pub known_pollers: BTreeSet<String>,
     /// When a new session last appeared.
     pub last_new_session: Option<Mono>,
     /// Load balancers may route new connections here until this time, although they have received the `drain` state.
-    pub newcomers_until: Option<Mono>,
+    pub new_clients_until: Option<Mono>,
     /// The other healthy nodes with the same role.
     pub candidates: Vec<Successor>,
     /// The upload progress of recordings, if an archive is configured.
@@ -52,7 +52,7 @@ impl Observation {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Archived {
     /// When the check ran. It covers the recordings written up to this time.
-    pub looked: Mono,
+    pub sampled_at: Mono,
     /// The number of recordings that have not been uploaded yet.
     pub left: u32,
     /// The reason why uploads are failing.
@@ -156,7 +156,7 @@ pub struct Successor {
 
 impl Successor {
     /// Describes this node for a notice to a worker of `stream`.
-    pub(crate) fn told(&self, stream: &StreamName) -> Candidate {
+    pub(crate) fn to_candidate(&self, stream: &StreamName) -> Candidate {
         Candidate { node: self.node.clone(), rtsp: self.rtsp.clone(), warm: self.warm.contains(stream) }
     }
 }

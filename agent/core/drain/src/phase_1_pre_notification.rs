@@ -13,9 +13,9 @@ use crate::transition::Step;
 
 pub(crate) fn step(drain: &Drain, seen: &Observation) -> Step {
     // A sample from before the drain began may lack a worker that has connected since.
-    if seen.looked.is_none_or(|looked| looked <= drain.live.begun) {
-        return Step::Wait(drain.silence(seen.now));
+    if seen.sampled_at.is_none_or(|sampled_at| sampled_at <= drain.live.begun) {
+        return Step::Wait(drain.sample_blockers(seen.now));
     }
-    let silent = drain.legs.values().filter(|leg| leg.end == LegEnd::Here && !leg.acknowledged);
-    Step::wait_unless_empty(silent.map(|leg| Blocker::Unacknowledged { worker: leg.worker.clone() }).collect())
+    let unacknowledged = drain.legs.values().filter(|leg| leg.end == LegEnd::Here && !leg.acknowledged);
+    Step::wait_unless_empty(unacknowledged.map(|leg| Blocker::Unacknowledged { worker: leg.worker.clone() }).collect())
 }

@@ -18,16 +18,16 @@ const POLLS_NEEDED: u32 = 2;
 pub(crate) fn step(drain: &mut Drain, seen: &Observation) -> Step {
     let named: BTreeSet<String> = drain.settings.expected_pollers.iter().cloned().collect();
     let pollers = if named.is_empty() { &seen.known_pollers } else { &named };
-    let polled = |poller: &String| seen.polls_since_told.get(poller).is_some_and(|polls| polls.count >= POLLS_NEEDED);
+    let polled = |poller: &String| seen.polls_since_drain.get(poller).is_some_and(|polls| polls.count >= POLLS_NEEDED);
     let mut blockers: Vec<Blocker> =
         pollers.iter().filter(|p| !polled(p)).map(|p| Blocker::NotPolled { poller: p.clone() }).collect();
 
     if blockers.is_empty() && !pollers.is_empty() && drain.out_of_balancer_seconds.is_none() {
-        let last_told = pollers.iter().filter_map(|p| Some(seen.polls_since_told.get(p)?.first)).max();
-        drain.out_of_balancer_seconds = last_told.map(|told| told.since(drain.live.begun).as_secs_f64());
+        let last_notified = pollers.iter().filter_map(|p| Some(seen.polls_since_drain.get(p)?.first)).max();
+        drain.out_of_balancer_seconds = last_notified.map(|told| told.since(drain.live.begun).as_secs_f64());
     }
-    if seen.looked.is_none() {
-        blockers.push(Blocker::ServerSilent);
+    if seen.sampled_at.is_none() {
+        blockers.push(Blocker::ServerUnresponsive);
     }
     let quiet_since = seen.last_new_session.unwrap_or_default().max(drain.live.begun);
     let quiet_for = seen.now.since(quiet_since);

@@ -31,38 +31,40 @@ use mtxfleet_wire::{CameraEnd, CameraSource, Candidate, LegEnd, LegNotice, MoveR
 
 use crate::action::Action;
 use crate::blockers::Blocker;
-use crate::drain::{CANDIDATES_TOLD, Drain};
+use crate::drain::{Drain, MAX_CANDIDATES};
 use crate::observation::{IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner, Successor};
-use crate::phase_3_worker_migration::{SpareBandwidth, disconnect_readers, disconnect_some, readers_go_last};
+use crate::phase_3_worker_migration::{
+    SpareBandwidth, disconnect_readers, disconnect_readers_after_legs, disconnect_some,
+};
 use crate::ranking::rank;
 use crate::transition::Step;
 
 /// How long the next owner must be known before distribution nodes are forced to resolve the stream again. This is
 /// several times the gossip propagation time.
-const HEARD_BY_ALL: Duration = Duration::from_secs(1);
+const GOSSIP_DELAY: Duration = Duration::from_secs(1);
 /// How long a relay gets to switch after the next owner appears. It is then disconnected and resolves the stream again
 /// like any other node.
-const RELAY_PATIENCE: Duration = Duration::from_secs(45);
+const RELAY_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long to wait for a disconnected camera to reconnect before disconnecting the next one.
-const CAMERA_PATIENCE: Duration = Duration::from_secs(20);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a worker's loss report after its camera has reconnected. The worker may be waiting for a
 /// keyframe.
-const COUNT_PATIENCE: Duration = Duration::from_secs(15);
+const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Each camera that reconnects to another node shows that reconnecting works, and raises the concurrency limit by this
 /// amount.
-const MORE_FOR_EACH_RETURN: usize = 3;
+const SLOTS_PER_RECONNECT: usize = 3;
 /// Most cameras reconnect within this time. Only cameras disconnected more recently count when withdrawing claims for
 /// the next batch.
-const BACK_SOON: Duration = Duration::from_secs(2);
+const TYPICAL_RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// The maximum number of cameras that reconnect concurrently, which limits the load on the balancer and the other
 /// nodes.
-const AWAY_AT_MOST: usize = 32;
+const MAX_RECONNECTING: usize = 32;
 /// If a balancer that has missed the drain routes a camera back here, the camera is recorded for this long before it is
 /// disconnected again.
-const RETURNS_HERE_FOR: Duration = Duration::from_secs(3);
+const REDISCONNECT_DELAY: Duration = Duration::from_secs(3);
 /// Disconnects stop until the deadline once this many cameras have failed to reconnect, or a tenth of the number that
 /// succeeded if that is more. So many failures suggest that the cameras cannot reach the other nodes.
-const MISSING_AT_MOST: usize = 3;
+const MAX_MISSING: usize = 3;
 /// A pulled camera that sends no data for this long stops blocking the drain. This covers two MediaMTX retries, 5 s
 /// apart.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
@@ -77,10 +79,10 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, side: &IngestionSide, 
         }
     }
     let blockers =
-        if is_late { cut_the_rest(drain, seen, side, actions) } else { lead_over(drain, seen, side, actions) };
-    let no_more_leave = blockers.iter().any(|blocker| matches!(blocker, Blocker::CamerasDoNotReturn { .. }));
+        if is_late { force_hand_over(drain, seen, side, actions) } else { hand_over(drain, seen, side, actions) };
+    let disconnects_stopped = blockers.iter().any(|blocker| matches!(blocker, Blocker::CamerasDoNotReturn { .. }));
     match lost(drain) {
-        Some(lost) if may_stay && (no_more_leave || blockers.is_empty()) => Step::GiveUp(vec![lost]),
+        Some(lost) if may_stay && (disconnects_stopped || blockers.is_empty()) => Step::GiveUp(vec![lost]),
         _ => Step::wait_unless_empty(blockers),
     }
 }
@@ -99,50 +101,50 @@ fn without_next_owner(drain: &Drain, side: &IngestionSide) -> Vec<Blocker> {
 }
 
 /// Performs one step of the graceful handover, which runs until the deadline.
-pub(crate) fn lead_over(
+pub(crate) fn hand_over(
     drain: &mut Drain,
     seen: &Observation,
     side: &IngestionSide,
     actions: &mut Vec<Action>,
 ) -> Vec<Blocker> {
-    let legs = drain.legs_in_question(&seen.legs, Some(side));
+    let legs = drain.affected_legs(&seen.legs, Some(side));
     let (bridges, readers): (Vec<ObservedLeg>, Vec<ObservedLeg>) =
         legs.into_iter().partition(|leg| drain.is_bridge(&leg.leg));
     let mut blockers = Vec::new();
-    let mut orders = Orders::new(drain, seen, side);
+    let mut batch = MoveBatch::new(drain, seen, side);
     for camera in &side.cameras {
         let readers: Vec<&ObservedLeg> = readers.iter().filter(|leg| leg.stream == camera.stream).collect();
-        orders.for_camera(drain, seen, (side.owners.get(&camera.stream), camera), &readers, &mut blockers, actions);
+        batch.for_camera(drain, seen, (side.owners.get(&camera.stream), camera), &readers, &mut blockers, actions);
     }
     for bridge in &bridges {
-        blockers.push(orders.way_back(drain, side, bridge));
+        blockers.push(batch.return_from_bridge(drain, side, bridge));
     }
-    if !orders.ordered.is_empty() {
-        actions.push(Action::Move(orders.ordered));
+    if !batch.notices.is_empty() {
+        actions.push(Action::Move(batch.notices));
     }
-    if let Some(newcomers) = drain.spares(seen) {
+    if let Some(newcomers) = drain.disconnect_blocker(seen) {
         blockers.push(newcomers);
         return blockers;
     }
-    send_away(drain, seen, side, &mut blockers, actions);
-    blockers.extend(counts_awaited(drain, seen));
-    blockers.extend(readers_go_last(drain, seen, actions));
+    disconnect_publishers(drain, seen, side, &mut blockers, actions);
+    blockers.extend(pending_loss_reports(drain, seen));
+    blockers.extend(disconnect_readers_after_legs(drain, seen, actions));
     blockers
 }
 
 /// Collects the move commands for one poll and tracks how much bandwidth the destination nodes have left.
-struct Orders {
+struct MoveBatch {
     to_owners: SpareBandwidth,
     back: SpareBandwidth,
-    ordered: Vec<LegNotice>,
+    notices: Vec<LegNotice>,
 }
 
-impl Orders {
+impl MoveBatch {
     fn new(drain: &Drain, seen: &Observation, side: &IngestionSide) -> Self {
         Self {
             to_owners: SpareBandwidth::for_batch(drain, &seen.candidates),
             back: SpareBandwidth::for_batch(drain, &side.distribution),
-            ordered: Vec::new(),
+            notices: Vec::new(),
         }
     }
 
@@ -156,7 +158,7 @@ impl Orders {
         actions: &mut Vec<Action>,
     ) {
         let stream = &camera.stream;
-        let Some(progress) = drain.cameras.get_mut(stream).filter(|camera| !camera.is_cut_first()) else { return };
+        let Some(progress) = drain.cameras.get_mut(stream).filter(|camera| !camera.must_reconnect()) else { return };
         let silent_since = (!camera.available).then(|| progress.live.silent_since.unwrap_or(seen.now));
         progress.live.silent_since = silent_since;
         // Undo the release if the next owner disappeared before MediaMTX dropped the path, because no other node has
@@ -172,7 +174,7 @@ impl Orders {
             // Wait briefly, because the camera may recover and no other node has it. A camera that stays down neither
             // blocks the drain nor is released.
             if seen.now.since(since) < UNREACHABLE_AFTER {
-                blockers.push(Blocker::CameraSilent { stream: stream.clone() });
+                blockers.push(Blocker::CameraStalled { stream: stream.clone() });
             }
             return;
         }
@@ -184,20 +186,20 @@ impl Orders {
             blockers.extend(readers.iter().map(|leg| self.bridge(drain, leg, owner)));
             return;
         }
-        if seen.now.since(since) < HEARD_BY_ALL {
+        if seen.now.since(since) < GOSSIP_DELAY {
             blockers.push(Blocker::OwnerIsNew { stream: stream.clone(), owner: owner.node.clone() });
             return;
         }
-        let pulls = |pull: &crate::Pull| Blocker::PullsHere { stream: stream.clone(), node: pull.node.clone() };
+        let pulls = |pull: &crate::Pull| Blocker::StillPulling { stream: stream.clone(), node: pull.node.clone() };
         blockers.extend(camera.pulls.iter().map(pulls));
-        let patience = seen.now.since(since) < RELAY_PATIENCE;
-        let to_cut = camera.pulls.iter().filter(|pull| !(pull.moves && patience));
+        let relay_has_time = seen.now.since(since) < RELAY_TIMEOUT;
+        let to_cut = camera.pulls.iter().filter(|pull| !(pull.moves && relay_has_time));
         disconnect_some(drain, seen.now, to_cut.map(|pull| pull.session.clone()), actions);
         let others = seen.readers.iter().filter(|reader| reader.stream == stream.as_str()).count();
         if !camera.pulls.is_empty() || others > 0 {
             return;
         }
-        if seen.now.since(since) < drain.settings.let_go_after {
+        if seen.now.since(since) < drain.settings.release_after {
             blockers.push(Blocker::OwnerIsNew { stream: stream.clone(), owner: owner.node.clone() });
             return;
         }
@@ -216,7 +218,7 @@ impl Orders {
             return Blocker::CannotMove { worker, stream, why };
         }
         if !progress.asked {
-            if !self.to_owners.carries(leg) {
+            if !self.to_owners.fits(leg) {
                 return Blocker::InNextBatch { worker, stream };
             }
             (progress.asked, progress.asked_once) = (true, true);
@@ -224,7 +226,7 @@ impl Orders {
             let reason = if leg.at.is_some() { MoveReason::OwnerChanges } else { MoveReason::NodeLeaves };
             let candidate = Candidate { node: owner.node.clone(), rtsp: owner.rtsp.clone(), warm: true };
             drain.order_of_nodes.insert(stream.clone(), vec![owner.node.clone()]);
-            self.ordered.push(notice(leg, vec![candidate], reason));
+            self.notices.push(notice(leg, vec![candidate], reason));
         }
         self.to_owners.take(leg);
         Blocker::Bridging { worker, stream, owner: owner.node.clone() }
@@ -232,7 +234,7 @@ impl Orders {
 
     /// Tells a bridging worker to return to a distribution node, once no distribution node pulls the stream from this
     /// node.
-    fn way_back(&mut self, drain: &mut Drain, side: &IngestionSide, leg: &ObservedLeg) -> Blocker {
+    fn return_from_bridge(&mut self, drain: &mut Drain, side: &IngestionSide, leg: &ObservedLeg) -> Blocker {
         let (worker, stream) = (leg.worker.clone(), leg.stream.clone());
         let still_pulled = side.cameras.iter().any(|camera| camera.stream == stream && !camera.pulls.is_empty());
         let still_read = drain
@@ -251,13 +253,13 @@ impl Orders {
             let mut nodes: Vec<&Successor> = rank(&stream, &side.distribution);
             // Prefer the worker's original node, which is where the load balancer sends this stream's readers.
             nodes.sort_by_key(|node| Some(&node.node) != home.as_ref());
-            if still_pulled || still_read || nodes.is_empty() || !self.back.carries(leg) {
+            if still_pulled || still_read || nodes.is_empty() || !self.back.fits(leg) {
                 return Blocker::Bridged { worker, stream };
             }
             (progress.asked, progress.asked_once) = (true, true);
             drain.order_of_nodes.insert(stream.clone(), nodes.iter().map(|node| node.node.clone()).collect());
-            let told = nodes.iter().take(CANDIDATES_TOLD).map(|node| node.told(&stream));
-            self.ordered.push(notice(leg, told.collect(), MoveReason::OwnerChanged));
+            let told = nodes.iter().take(MAX_CANDIDATES).map(|node| node.to_candidate(&stream));
+            self.notices.push(notice(leg, told.collect(), MoveReason::OwnerChanged));
         }
         self.back.take(leg);
         Blocker::Returning { worker, stream }
@@ -270,7 +272,7 @@ fn notice(leg: &ObservedLeg, candidates: Vec<Candidate>, reason: MoveReason) -> 
 }
 
 /// Disconnects publishing cameras: one at first, then more concurrently as they reconnect to other nodes.
-fn send_away(
+fn disconnect_publishers(
     drain: &mut Drain,
     seen: &Observation,
     side: &IngestionSide,
@@ -278,10 +280,10 @@ fn send_away(
     actions: &mut Vec<Action>,
 ) {
     note_returns(drain, seen, side);
-    let (mut away, mut on_their_way, mut returned, mut missing) = (0, 0, 0, 0);
+    let (mut away, mut due_soon, mut returned, mut missing) = (0, 0, 0, 0);
     let (mut again, mut waiting) = (Vec::new(), Vec::new());
-    for (stream, camera) in drain.cameras.iter_mut().filter(|(_, camera)| camera.is_cut_first()) {
-        let session = publishes_here(side, stream);
+    for (stream, camera) in drain.cameras.iter_mut().filter(|(_, camera)| camera.must_reconnect()) {
+        let session = publisher_session(side, stream);
         if camera.disconnected.is_none() {
             waiting.extend(session.map(|session| (stream.clone(), session)));
             continue;
@@ -289,58 +291,60 @@ fn send_away(
         let gone_for = seen.now.since(*camera.live.disconnected_at.get_or_insert(seen.now));
         match session {
             None if camera.away_ms.is_some() => returned += 1,
-            None if gone_for >= CAMERA_PATIENCE => {
+            None if gone_for >= RECONNECT_TIMEOUT => {
                 camera.end = CameraEnd::NotSeenElsewhere;
                 missing += 1;
             }
             // The camera is still reconnecting, has come back to this node or has not left yet. After the timeout it no
             // longer holds up the others.
             session => {
-                away += usize::from(gone_for < CAMERA_PATIENCE);
-                on_their_way += usize::from(gone_for < BACK_SOON);
+                away += usize::from(gone_for < RECONNECT_TIMEOUT);
+                due_soon += usize::from(gone_for < TYPICAL_RECONNECT_TIME);
                 let is_new = session.as_ref().is_some_and(|session| !drain.live.disconnecting.contains_key(session));
-                let last = camera.live.sent_again.or(camera.live.disconnected_at);
-                if !is_new || last.is_some_and(|last| seen.now.since(last) >= RETURNS_HERE_FOR) {
-                    camera.live.sent_again = if is_new { Some(seen.now) } else { camera.live.sent_again };
+                let last = camera.live.disconnected_again.or(camera.live.disconnected_at);
+                if !is_new || last.is_some_and(|last| seen.now.since(last) >= REDISCONNECT_DELAY) {
+                    camera.live.disconnected_again =
+                        if is_new { Some(seen.now) } else { camera.live.disconnected_again };
                     again.extend(session);
                 }
-                blockers.push(Blocker::CameraAway { stream: stream.clone(), for_ms: gone_for.as_millis() as u64 });
+                blockers
+                    .push(Blocker::CameraReconnecting { stream: stream.clone(), for_ms: gone_for.as_millis() as u64 });
             }
         }
     }
     disconnect_some(drain, seen.now, again.into_iter(), actions);
-    if missing >= MISSING_AT_MOST.max(returned / 10) && !waiting.is_empty() {
+    if missing >= MAX_MISSING.max(returned / 10) && !waiting.is_empty() {
         blockers.push(Blocker::CamerasDoNotReturn { lost: missing });
         // The remaining cameras stay for now, so claim their streams again.
         let staying = drain.cameras.values_mut().filter(|camera| camera.disconnected.is_none());
         staying.for_each(|camera| camera.live.withdrawn = None);
         return;
     }
-    let at_once = |returned: usize| (1 + MORE_FOR_EACH_RETURN * returned).min(AWAY_AT_MOST);
-    let (mut slots, next) = (at_once(returned).saturating_sub(away), at_once(returned + on_their_way));
+    let concurrency = |returned: usize| (1 + SLOTS_PER_RECONNECT * returned).min(MAX_RECONNECTING);
+    let (mut slots, next) = (concurrency(returned).saturating_sub(away), concurrency(returned + due_soon));
     for (place, (stream, session)) in waiting.into_iter().enumerate() {
         let Some(camera) = drain.cameras.get_mut(&stream) else { continue };
         // Withdraw the claim before disconnecting the camera, or distribution nodes would reconnect to this node and
         // fail.
         camera.live.withdrawn = (place < next).then(|| camera.live.withdrawn.unwrap_or(seen.now));
-        if slots > 0 && camera.live.withdrawn.is_some_and(|since| seen.now.since(since) >= HEARD_BY_ALL) {
+        if slots > 0 && camera.live.withdrawn.is_some_and(|since| seen.now.since(since) >= GOSSIP_DELAY) {
             let asked = actions.len();
             disconnect_some(drain, seen.now, std::iter::once(session), actions);
             if let Some(camera) = drain.cameras.get_mut(&stream).filter(|_| actions.len() > asked) {
                 (camera.disconnected, camera.live.disconnected_at) = (Some(seen.wall), Some(seen.now));
                 slots -= 1;
-                blockers.push(Blocker::CameraAway { stream, for_ms: 0 });
+                blockers.push(Blocker::CameraReconnecting { stream, for_ms: 0 });
                 continue;
             }
         }
-        blockers.push(Blocker::CameraWaits { stream });
+        blockers.push(Blocker::CameraQueued { stream });
     }
 }
 
 /// Records the downtime of each camera that now publishes to another node.
 fn note_returns(drain: &mut Drain, seen: &Observation, side: &IngestionSide) {
     for (stream, owner) in &side.owners {
-        let here = publishes_here(side, stream).is_some();
+        let here = publisher_session(side, stream).is_some();
         if let Some(camera) = drain.cameras.get_mut(stream)
             && camera.source == CameraSource::Pushed
             && camera.away_ms.is_none()
@@ -356,23 +360,23 @@ fn note_returns(drain: &mut Drain, seen: &Observation, side: &IngestionSide) {
 }
 
 /// Returns a blocker for each worker whose camera has reconnected but which has not yet reported its missed frames.
-fn counts_awaited(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
+fn pending_loss_reports(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
     let awaited = drain.legs.values().filter(|leg| {
         let camera = drain.cameras.get(&leg.stream).and_then(|camera| camera.live.owner_seen);
-        let lately = camera.is_some_and(|back| seen.now.since(back) < COUNT_PATIENCE);
+        let lately = camera.is_some_and(|back| seen.now.since(back) < LOSS_REPORT_TIMEOUT);
         leg.end == LegEnd::CameraLeft && leg.acknowledged && leg.counters.is_none() && lately
     });
-    awaited.map(|leg| Blocker::CountAwaited { worker: leg.worker.clone(), stream: leg.stream.clone() }).collect()
+    awaited.map(|leg| Blocker::LossReportPending { worker: leg.worker.clone(), stream: leg.stream.clone() }).collect()
 }
 
 /// Returns the session ID of a camera that publishes to this node.
-fn publishes_here(side: &IngestionSide, stream: &StreamName) -> Option<String> {
+fn publisher_session(side: &IngestionSide, stream: &StreamName) -> Option<String> {
     let here = |camera: &&ObservedCamera| camera.source == CameraSource::Pushed && camera.stream == *stream;
     side.cameras.iter().find(here)?.session.clone()
 }
 
 /// Disconnects the remaining readers and cameras after the deadline. Bridging workers are still told to return.
-pub(crate) fn cut_the_rest(
+pub(crate) fn force_hand_over(
     drain: &mut Drain,
     seen: &Observation,
     side: &IngestionSide,
@@ -397,15 +401,15 @@ pub(crate) fn cut_the_rest(
         }
     }
     disconnect_readers(drain, seen, actions);
-    let mut orders = Orders::new(drain, seen, side);
+    let mut batch = MoveBatch::new(drain, seen, side);
     let mut blockers: Vec<Blocker> = Vec::new();
-    for leg in drain.legs_in_question(&[], Some(side)) {
+    for leg in drain.affected_legs(&[], Some(side)) {
         if drain.is_bridge(&leg.leg) {
-            blockers.push(orders.way_back(drain, side, &leg));
+            blockers.push(batch.return_from_bridge(drain, side, &leg));
         }
     }
-    if !orders.ordered.is_empty() {
-        actions.push(Action::Move(orders.ordered));
+    if !batch.notices.is_empty() {
+        actions.push(Action::Move(batch.notices));
     }
     let connections = seen.legs.len() + seen.readers.len();
     if connections > 0 {

@@ -17,34 +17,38 @@ use crate::observation::{Observation, ObservedLeg, Successor};
 use crate::transition::Step;
 
 /// The number of legs that move concurrently when the other nodes' spare bandwidth is unknown.
-const BATCH_WITHOUT_FIGURES: usize = 8;
+const DEFAULT_BATCH_SIZE: usize = 8;
 /// The bitrate assumed for a stream whose bitrate is unknown. It is typical of a 1080p camera.
-const USUAL_BITRATE: Bitrate = Bitrate(4_000_000);
+const DEFAULT_BITRATE: Bitrate = Bitrate(4_000_000);
 /// A disconnect is retried if the session is still open after this long.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const DISCONNECT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
     if drain.without_progress(seen.now) >= drain.settings.worker_deadline {
         return disconnect_the_rest(drain, seen, actions);
     }
-    let mut blockers = order_next_batch(drain, seen, actions);
-    if let Some(newcomers) = drain.spares(seen) {
+    let mut blockers = move_next_batch(drain, seen, actions);
+    if let Some(newcomers) = drain.disconnect_blocker(seen) {
         blockers.push(newcomers);
         return Step::Wait(blockers);
     }
-    blockers.extend(readers_go_last(drain, seen, actions));
+    blockers.extend(disconnect_readers_after_legs(drain, seen, actions));
     Step::wait_unless_empty(blockers)
 }
 
 /// Disconnects the readers without a leg ID once all legs have moved.
-pub(crate) fn readers_go_last(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Option<Blocker> {
+pub(crate) fn disconnect_readers_after_legs(
+    drain: &mut Drain,
+    seen: &Observation,
+    actions: &mut Vec<Action>,
+) -> Option<Blocker> {
     if seen.legs.is_empty() {
         disconnect_readers(drain, seen, actions);
     }
     (!seen.readers.is_empty()).then_some(Blocker::Readers { left: seen.readers.len() })
 }
 
-fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Vec<Blocker> {
+fn move_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Vec<Blocker> {
     let mut blockers = Vec::new();
     let mut spare = SpareBandwidth::for_batch(drain, &seen.candidates);
     let mut batch: Vec<LegNotice> = Vec::new();
@@ -62,14 +66,14 @@ fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Act
             continue;
         }
         let Some(mut notice) = drain.notice(&leg.leg, &seen.candidates) else { continue };
-        let patient = seen.now.since(drain.live.begun) < drain.settings.warm_patience;
+        let may_wait = seen.now.since(drain.live.begun) < drain.settings.warm_timeout;
         let warm = notice.candidates.iter().any(|c| c.warm);
-        if (patient && !warm) || notice.candidates.is_empty() {
+        if (may_wait && !warm) || notice.candidates.is_empty() {
             let first_choice = notice.candidates.first().map(|c| c.node.clone());
             blockers.push(Blocker::NotWarm { stream: leg.stream.clone(), first_choice });
             continue;
         }
-        if !spare.carries(leg) {
+        if !spare.fits(leg) {
             blockers.push(Blocker::InNextBatch { worker: leg.worker.clone(), stream: leg.stream.clone() });
             continue;
         }
@@ -102,13 +106,13 @@ impl SpareBandwidth {
 
     /// Whether the leg fits the budget. The first leg always fits, so that a drain also finishes when all nodes are
     /// full.
-    pub(crate) fn carries(&self, leg: &ObservedLeg) -> bool {
-        let needed = leg.bitrate.unwrap_or(USUAL_BITRATE).0;
-        self.legs == 0 || self.bandwidth.map_or(self.legs < BATCH_WITHOUT_FIGURES, |left| left >= needed)
+    pub(crate) fn fits(&self, leg: &ObservedLeg) -> bool {
+        let needed = leg.bitrate.unwrap_or(DEFAULT_BITRATE).0;
+        self.legs == 0 || self.bandwidth.map_or(self.legs < DEFAULT_BATCH_SIZE, |left| left >= needed)
     }
 
     pub(crate) fn take(&mut self, leg: &ObservedLeg) {
-        let needed = leg.bitrate.unwrap_or(USUAL_BITRATE).0;
+        let needed = leg.bitrate.unwrap_or(DEFAULT_BITRATE).0;
         self.legs += 1;
         self.bandwidth = self.bandwidth.map(|left| left.saturating_sub(needed));
     }
@@ -151,7 +155,7 @@ pub(crate) fn disconnect_some(
             break;
         }
         let asked = drain.live.disconnecting.get(&session).copied();
-        if asked.is_some_and(|asked| now.since(asked) < ASK_AGAIN) {
+        if asked.is_some_and(|asked| now.since(asked) < DISCONNECT_RETRY_DELAY) {
             continue;
         }
         budget -= 1;

@@ -12,7 +12,7 @@ use crate::transition::Step;
 
 /// Pages that use `players/mtxfleet.js` leave within this time. They learn of the drain within 2.5 s, switch within
 /// another 10 s, and play from the new node at its second keyframe.
-const LEAVE_BY_THEMSELVES: Duration = Duration::from_secs(20);
+const PLAYER_SWITCH_TIME: Duration = Duration::from_secs(20);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
     let left = seen.viewers.len();
@@ -22,8 +22,8 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     let spent = drain.spent_in_phase(seen.now);
     let window = drain.viewer_window();
     let latest = window.saturating_sub(drain.settings.viewer_cut);
-    let earliest = LEAVE_BY_THEMSELVES.max(drain.spared()).min(latest);
-    drain.hurry_disconnects(seen.now + earliest.saturating_sub(spent), left);
+    let earliest = PLAYER_SWITCH_TIME.max(drain.disconnect_delay()).min(latest);
+    drain.speed_up_disconnects(seen.now + earliest.saturating_sub(spent), left);
     let pace = drain.settings.pace();
     // With many viewers, the rate limit needs more time than `viewer_cut`. Disconnects then start earlier and may also
     // end later.
@@ -39,5 +39,5 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     let due = left.saturating_sub((evenly * window.saturating_sub(spent).as_secs_f64()) as usize);
     let sessions = seen.viewers.iter().map(|viewer| viewer.session.clone()).take(due.max(1));
     drain.viewers_disconnected += disconnect_some(drain, seen.now, sessions, actions);
-    Step::Wait(vec![Blocker::ViewersCut { left }])
+    Step::Wait(vec![Blocker::DisconnectingViewers { left }])
 }

@@ -20,16 +20,16 @@ use crate::transition::Step;
 
 /// How long to wait for a loss report from a worker that was disconnected while moving. The worker reports on the first
 /// frame of its new leg, or one second after opening that leg.
-const COUNT_PATIENCE: Duration = Duration::from_secs(3);
+const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
-    if !drain.has_looked(seen) {
-        return Step::Wait(drain.silence(seen.now).into_iter().chain(unarchived(drain, seen)).collect());
+    if !drain.has_fresh_sample(seen) {
+        return Step::Wait(drain.sample_blockers(seen.now).into_iter().chain(unarchived(drain, seen)).collect());
     }
     let left = seen.sessions().count();
     let mut blockers: Vec<Blocker> =
         wanted_recordings(drain, seen).into_iter().chain(unarchived(drain, seen)).collect();
-    blockers.extend(counts_awaited(drain, seen));
+    blockers.extend(pending_loss_reports(drain, seen));
     if left > 0 {
         blockers.push(Blocker::Connections { left });
         disconnect_some(drain, seen.now, seen.sessions().cloned(), actions);
@@ -41,7 +41,7 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
 /// earlier archive check does not count.
 fn unarchived(drain: &Drain, seen: &Observation) -> Option<Blocker> {
     let archived = seen.archived.as_ref()?;
-    let is_all = archived.left == 0 && archived.looked >= drain.live.phase_entered;
+    let is_all = archived.left == 0 && archived.sampled_at >= drain.live.phase_entered;
     (!is_all).then(|| Blocker::NotArchived { recordings: archived.left, why: archived.why.clone() })
 }
 
@@ -49,7 +49,7 @@ fn unarchived(drain: &Drain, seen: &Observation) -> Option<Blocker> {
 /// this node's recordings.
 fn wanted_recordings(drain: &Drain, seen: &Observation) -> Option<Blocker> {
     let side = seen.ingestion.as_ref()?;
-    let workers = side.recording_readers.max(drain.cut_workers());
+    let workers = side.recording_readers.max(drain.disconnected_workers());
     let left = drain.settings.recording_grace.saturating_sub(drain.spent_in_phase(seen.now));
     let wanted = workers > 0 && !left.is_zero();
     wanted.then_some(Blocker::Recordings { workers, left_ms: left.as_millis() as u64 })
@@ -57,13 +57,13 @@ fn wanted_recordings(drain: &Drain, seen: &Observation) -> Option<Blocker> {
 
 /// Returns a blocker for each pending loss report. A worker that never acknowledged the drain is not expected to send
 /// one.
-fn counts_awaited(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
-    if drain.spent_in_phase(seen.now) >= COUNT_PATIENCE.min(drain.settings.cleanup_deadline) {
+fn pending_loss_reports(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
+    if drain.spent_in_phase(seen.now) >= LOSS_REPORT_TIMEOUT.min(drain.settings.cleanup_deadline) {
         return Vec::new();
     }
     let awaited = drain.legs.values().filter(|leg| {
         let was_moving = leg.acknowledged && leg.asked && leg.failed.is_none();
         leg.end == LegEnd::Disconnected && was_moving && leg.counters.is_none()
     });
-    awaited.map(|leg| Blocker::CountAwaited { worker: leg.worker.clone(), stream: leg.stream.clone() }).collect()
+    awaited.map(|leg| Blocker::LossReportPending { worker: leg.worker.clone(), stream: leg.stream.clone() }).collect()
 }

@@ -21,7 +21,8 @@ pub struct DrainSettings {
     /// Phase 3 disconnects the legs that remain after this long.
     pub worker_deadline: Duration,
     /// A leg is told to move as soon as another node has opened its stream, or after this timeout.
-    pub warm_patience: Duration,
+    #[serde(rename = "warm_patience")]
+    pub warm_timeout: Duration,
     /// The share of the other nodes' spare bandwidth that moving legs may use concurrently, from 0.0 to 1.0.
     pub batch: f64,
     /// The time that viewers get to leave in phase 4, including `viewer_cut`.
@@ -39,7 +40,8 @@ pub struct DrainSettings {
     pub recording_grace: Duration,
     /// How long the next owner must have had a pulled camera before this node releases it. Until the next owner
     /// receives a keyframe, only this node records the camera.
-    pub let_go_after: Duration,
+    #[serde(rename = "let_go_after")]
+    pub release_after: Duration,
 }
 
 impl Default for DrainSettings {
@@ -50,7 +52,7 @@ impl Default for DrainSettings {
             quiet: Duration::from_secs(1),
             expected_pollers: Vec::new(),
             worker_deadline: Duration::from_secs(30),
-            warm_patience: Duration::from_secs(5),
+            warm_timeout: Duration::from_secs(5),
             batch: 0.5,
             viewer_window: Duration::from_secs(60),
             viewer_cut: Duration::from_secs(10),
@@ -58,7 +60,7 @@ impl Default for DrainSettings {
             cleanup_deadline: Duration::from_secs(10),
             camera_deadline: Duration::from_secs(300),
             recording_grace: Duration::from_secs(30),
-            let_go_after: Duration::from_secs(3),
+            release_after: Duration::from_secs(3),
         }
     }
 }
@@ -70,8 +72,8 @@ impl DrainSettings {
     }
 
     /// The sum of all phase deadlines, without the grace periods for disconnects.
-    pub fn total(&self, of_ingestion: bool) -> Duration {
-        let (third, grace) = match of_ingestion {
+    pub fn total(&self, is_ingestion: bool) -> Duration {
+        let (third, grace) = match is_ingestion {
             true => (self.camera_deadline, self.recording_grace),
             false => (self.worker_deadline, Duration::ZERO),
         };

@@ -30,7 +30,7 @@ impl Step {
 }
 
 /// Returns the next phase, or `None` after the last. A drain never returns to an earlier phase.
-pub(crate) const fn after(phase: Phase) -> Option<Phase> {
+pub(crate) const fn next_phase(phase: Phase) -> Option<Phase> {
     match phase {
         Phase::PreNotification => Some(Phase::LoadBalancer),
         Phase::LoadBalancer => Some(Phase::WorkerMigration),
@@ -68,8 +68,8 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
         let step = match drain.phase {
             Phase::PreNotification => phase_1_pre_notification::step(drain, seen),
             Phase::LoadBalancer => phase_2_load_balancer::step(drain, seen),
-            Phase::WorkerMigration | Phase::ViewerDraining if !drain.has_looked(seen) => {
-                Step::Wait(drain.silence(seen.now))
+            Phase::WorkerMigration | Phase::ViewerDraining if !drain.has_fresh_sample(seen) => {
+                Step::Wait(drain.sample_blockers(seen.now))
             }
             Phase::WorkerMigration => match &seen.ingestion {
                 Some(side) => phase_3_camera_migration::step(drain, seen, side, actions),
@@ -82,7 +82,7 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
         match step {
             Step::Wait(blockers)
                 if drain.without_progress(seen.now) < deadline(drain, drain.phase)
-                    || !drain.is_out_of_time(seen.now) && blockers.iter().any(Blocker::is_lasting) =>
+                    || !drain.is_out_of_time(seen.now) && blockers.iter().any(Blocker::outlasts_deadline) =>
             {
                 drain.live.blockers = blockers;
                 return;
@@ -95,11 +95,13 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
                 return;
             }
             // The phase ends at its deadline anyway, and the record lists what it was still waiting for.
-            Step::Wait(blockers) => note(drain, spent, true, blockers.iter().map(ToString::to_string).collect()),
-            Step::Done => note(drain, spent, false, Vec::new()),
+            Step::Wait(blockers) => {
+                record_phase(drain, spent, true, blockers.iter().map(ToString::to_string).collect())
+            }
+            Step::Done => record_phase(drain, spent, false, Vec::new()),
         }
         drain.live.blockers.clear();
-        match after(drain.phase) {
+        match next_phase(drain.phase) {
             Some(next) => {
                 enter(drain, next, seen);
                 actions.push(Action::PhaseEntered(next));
@@ -117,9 +119,9 @@ fn enter(drain: &mut Drain, phase: Phase, seen: &Observation) {
     drain.phase = phase;
     (drain.live.phase_entered, drain.phase_entered_wall) = (seen.now, seen.wall);
     drain.live.spent_before = Duration::ZERO;
-    drain.live.most_here = 0;
+    drain.live.peak_connections = 0;
 }
 
-pub(crate) fn note(drain: &mut Drain, spent: Duration, timed_out: bool, waiting_for: Vec<String>) {
+pub(crate) fn record_phase(drain: &mut Drain, spent: Duration, timed_out: bool, waiting_for: Vec<String>) {
     drain.phases.push(PhaseTime { phase: drain.phase, seconds: spent.as_secs_f64(), timed_out, waiting_for });
 }

@@ -13,12 +13,12 @@
 //! claims to choose the same one of the two owners. If a camera is placed on a node that does not know it, another node
 //! adopts it (`cameras/orphans.rs`).
 
-mod asking;
 mod camera_move;
 mod crashed;
-mod logins;
+mod credentials;
 mod orphans;
-mod own_pictures;
+mod placeholder;
+mod probes;
 pub(super) mod readers;
 mod recordings;
 
@@ -27,23 +27,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_drain::CameraMove;
+use mtxfleet_leader::eligible_nodes::{EligibleNodes, Fitness};
 use mtxfleet_leader::placement::Placer;
-use mtxfleet_leader::takers::{Fitness, Takers};
 use mtxfleet_leader::{Fleet, Member};
 use mtxfleet_wire::{
-    CameraFault, CamerasReport, EventKind, Liveness, Mono, Named, NodeId, NodeState, Phase, Role, StreamName,
+    CameraFault, CamerasReport, EventKind, Liveness, Mono, NodeId, NodeState, Phase, Role, StreamList, StreamName,
 };
 
 use super::View;
 use super::drain::OwnDrain;
-use super::effect::{Effect, PullOrders};
+use super::effect::{DesiredPulls, Effect};
 use super::event::PullsReport;
-use super::memory::{is_due, is_news, since_when};
 use super::outbox::Outbox;
+use super::tracking::{is_due, present_since, update_if_changed};
 use crate::inventory::{Camera, Inventory};
-use asking::Asking;
 use crashed::Crashed;
-use logins::Logins;
+use credentials::CredentialTracker;
+use probes::CameraProbes;
 use recordings::RecordingUse;
 
 /// A camera that delivers nothing for this long is reported as unreachable. This covers two connection attempts by
@@ -52,14 +52,14 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
 
 /// A connected camera that sends no data for this long is reported as unreachable. Some cameras send only three frames
 /// per minute.
-const SENDS_NOTHING_AFTER: Duration = Duration::from_secs(30);
+const NO_DATA_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The minimum interval between path comparisons while MediaMTX lacks a path. The latest sample may predate the command
 /// that added the path.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum number of streams in one event. Longer lists are split across several events.
-const NAMED_IN_AN_EVENT: usize = 200;
+const MAX_STREAMS_PER_EVENT: usize = 200;
 
 /// The `[cameras]` configuration keys that this module uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,13 +67,13 @@ pub struct CameraSettings {
     /// How long a new node must be in service before it takes cameras. The default is 5 s.
     pub settle: Duration,
     /// How long the next owner must deliver a camera before the old owner releases it. The default is 3 s.
-    pub let_go_after: Duration,
+    pub release_after: Duration,
 }
 
 /// The result of loading the camera inventory.
 #[derive(Debug, Clone, PartialEq)]
-pub enum InventoryNews {
-    Taken(Arc<Inventory>),
+pub enum InventoryUpdate {
+    Loaded(Arc<Inventory>),
     /// The inventory is invalid. Holds the number of errors and the first error.
     Refused {
         problems: u32,
@@ -89,30 +89,30 @@ pub struct Cameras {
     problem: Option<String>,
     /// MediaMTX's paths at the last comparison. `None` before the first comparison.
     paths: Option<Arc<PullsReport>>,
-    takers: Takers,
+    eligible_nodes: EligibleNodes,
     /// The placer for the inventory that `placed` was computed from.
     placer: Placer,
     placed: BTreeMap<StreamName, NodeId>,
     /// The inventory hash and the nodes that `placed` was computed from.
-    placed_of: Option<(String, BTreeSet<NodeId>)>,
+    placement_inputs: Option<(String, BTreeSet<NodeId>)>,
     /// Cameras pulled here that are placed on another node, with the time at which that node began to deliver each.
     elsewhere: BTreeMap<StreamName, Mono>,
     /// Cameras that no node delivers because their assigned node does not know them, with the time at which that began.
     orphans: BTreeMap<StreamName, Mono>,
     crashed: Crashed,
-    orders: Option<PullOrders>,
+    desired_pulls: Option<DesiredPulls>,
     /// Cameras pulled here that deliver nothing, with the time at which each stopped.
     silent: BTreeMap<StreamName, Mono>,
     /// Cameras that are reported as unreachable, with the last reported reason.
     unreachable: BTreeMap<StreamName, Option<CameraFault>>,
-    asking: Asking,
-    logins: Logins,
+    probes: CameraProbes,
+    credentials: CredentialTracker,
     checked: Option<Mono>,
     /// The handover in progress, if cameras are moving to other nodes while this node stays in service.
     pub camera_move: Option<CameraMove>,
     pub recordings: RecordingUse,
     /// Whether any input has changed since the last call to `reconcile`.
-    has_news: bool,
+    is_dirty: bool,
 }
 
 impl Cameras {
@@ -135,34 +135,36 @@ impl Cameras {
 
     /// Counts the unreachable cameras that are placed on `node`. They count as load, because they need capacity when
     /// they return.
-    pub(super) fn awaited(&self, node: &NodeId) -> u32 {
+    pub(super) fn unreachable_count(&self, node: &NodeId) -> u32 {
         self.unreachable.keys().filter(|stream| self.is_placed_at(stream, node)).count() as u32
     }
 
     /// Whether the agent manages this camera's path in MediaMTX, as opposed to the operator.
     pub(super) fn manages(&self, stream: &StreamName) -> bool {
-        let ordered = |orders: &PullOrders| orders.tried().any(|tried| tried == stream);
+        let ordered = |desired_pulls: &DesiredPulls| desired_pulls.tried().any(|tried| tried == stream);
         self.paths.as_ref().is_some_and(|paths| paths.ours.contains(stream))
-            || self.orders.as_ref().is_some_and(ordered)
+            || self.desired_pulls.as_ref().is_some_and(ordered)
     }
 
     /// Builds the camera report for gossip.
     pub fn report(&self) -> CamerasReport {
         let none = PullsReport::default();
         let paths = self.paths.as_deref().unwrap_or(&none);
-        let unreachable: Named = self.unreachable.keys().collect();
-        let (old_logins, refused_logins) = self.told_of_logins();
-        let pulled = |orders: &PullOrders| orders.pull.len() + orders.keep.len() + orders.asked.len();
+        let unreachable: StreamList = self.unreachable.keys().collect();
+        let (old_logins, refused_logins) = self.credentials_report();
+        let pulled = |desired_pulls: &DesiredPulls| {
+            desired_pulls.pull.len() + desired_pulls.keep.len() + desired_pulls.probing.len()
+        };
         let why = |stream: &StreamName| Some((stream.clone(), (*self.unreachable.get(stream)?)?));
         CamerasReport {
             inventory: self.inventory.as_ref().map(|inventory| inventory.hash.clone()),
             listed: self.inventory.as_ref().map_or(0, |inventory| inventory.cameras.len() as u32),
-            pulled: self.orders.as_ref().map_or(paths.ours.len(), pulled) as u32,
+            pulled: self.desired_pulls.as_ref().map_or(paths.ours.len(), pulled) as u32,
             why: unreachable.first.iter().filter_map(why).collect(),
             unreachable,
-            in_the_way: paths.in_the_way.iter().collect(),
+            conflicting: paths.conflicting.iter().collect(),
             refused: paths.refused.keys().collect(),
-            wrong: self.inventory.iter().flat_map(|inventory| &inventory.wrong).collect(),
+            wrong: self.inventory.iter().flat_map(|inventory| &inventory.invalid).collect(),
             old_logins,
             refused_logins,
             problem: self.problem.clone(),
@@ -170,40 +172,46 @@ impl Cameras {
     }
 
     /// Records that MediaMTX, the peers or the time have changed, so that `reconcile` must run again.
-    pub(super) const fn look_again(&mut self) {
-        self.has_news = true;
+    pub(super) const fn mark_dirty(&mut self) {
+        self.is_dirty = true;
     }
 
     /// Returns whether `reconcile` must run, and clears the flag.
     pub(super) const fn is_due(&mut self) -> bool {
-        std::mem::replace(&mut self.has_news, false)
+        std::mem::replace(&mut self.is_dirty, false)
     }
 
     /// Whether a camera that has just disconnected may return at any moment.
-    pub(super) fn awaits(&self, now: Mono) -> bool {
-        self.asking.awaits(now)
+    pub(super) fn expects_reconnect(&self, now: Mono) -> bool {
+        self.probes.expects_reconnect(now)
     }
 
-    pub(super) fn inventory_came(&mut self, news: InventoryNews, out: &mut Outbox) {
-        self.look_again();
+    pub(super) fn update_inventory(&mut self, news: InventoryUpdate, out: &mut Outbox) {
+        self.mark_dirty();
         match news {
-            InventoryNews::Taken(inventory) => {
+            InventoryUpdate::Loaded(inventory) => {
                 let problems = &inventory.problems;
                 let left_out = || format!("{} error(s), starting with: {}", problems.errors().len(), problems.first());
                 self.problem = (!problems.is_empty()).then(left_out);
                 if self.inventory.as_ref().is_none_or(|known| known.hash != inventory.hash) {
                     let (hash, cameras) = (inventory.hash.clone(), inventory.cameras.len() as u32);
-                    out.announce(EventKind::InventoryTaken { hash, cameras, wrong: inventory.wrong.iter().collect() });
+                    out.announce(EventKind::InventoryTaken {
+                        hash,
+                        cameras,
+                        wrong: inventory.invalid.iter().collect(),
+                    });
                 }
-                self.inventory.iter().for_each(|before| self.logins.inventory_changes(before, &inventory));
+                self.inventory.iter().for_each(|before| self.credentials.inventory_changes(before, &inventory));
                 self.inventory = Some(inventory);
             }
-            InventoryNews::Refused { problems, first } => {
-                self.problem = Some(format!("the inventory was not applied because of {problems} error(s), starting with: {first}"));
+            InventoryUpdate::Refused { problems, first } => {
+                self.problem = Some(format!(
+                    "the inventory was not applied because of {problems} error(s), starting with: {first}"
+                ));
                 out.announce(EventKind::InventoryRefused { problems, first });
             }
-            InventoryNews::Unavailable(why) => {
-                if is_news(&mut self.problem, &format!("the inventory was not applied: {why}")) {
+            InventoryUpdate::Unavailable(why) => {
+                if update_if_changed(&mut self.problem, &format!("the inventory was not applied: {why}")) {
                     out.announce(EventKind::InventoryRefused { problems: 0, first: why });
                 }
             }
@@ -211,85 +219,85 @@ impl Cameras {
     }
 
     pub(super) fn paths_compared(&mut self, paths: PullsReport) {
-        self.look_again();
+        self.mark_dirty();
         self.paths = Some(Arc::new(paths));
     }
 
     /// Decides which cameras this node pulls, updates MediaMTX and announces the changes.
-    pub(super) fn tend(&mut self, view: View<'_>, drain: &OwnDrain, out: &mut Outbox) {
+    pub(super) fn reconcile(&mut self, view: View<'_>, drain: &OwnDrain, out: &mut Outbox) {
         let Some(settings) = view.settings.cameras else { return };
         self.place(view, settings);
-        self.look_for_orphans(view);
-        self.look_for_crashed(view, out);
+        self.detect_orphans(view);
+        self.detect_crashed_nodes(view, out);
         let Some(paths) = self.paths.clone() else { return };
-        self.look_elsewhere(view, &paths);
-        self.lead_readers_over(view, out);
-        self.look_for_silent(view, &paths);
-        let mut orders = self.pull_orders(view, settings, drain, &paths);
-        self.ask_first(view, &mut orders, &paths);
-        if self.orders.as_ref() != Some(&orders) {
-            self.say_taken(view, &orders, &paths, out);
-            self.orders = Some(orders.clone());
+        self.track_next_owners(view, &paths);
+        self.step_handover(view, out);
+        self.update_probes(view, &paths);
+        let mut desired_pulls = self.compute_pulls(view, settings, drain, &paths);
+        self.withhold_unverified(view, &mut desired_pulls, &paths);
+        if self.desired_pulls.as_ref() != Some(&desired_pulls) {
+            self.announce_taken(view, &desired_pulls, &paths, out);
+            self.desired_pulls = Some(desired_pulls.clone());
             self.checked = Some(view.now.mono);
-            out.push(Effect::Pull(orders));
+            out.push(Effect::Pull(desired_pulls));
         }
         self.watch_pulls(view, &paths, out);
-        self.ask_due(view, &paths, out);
+        self.start_due_probes(view, &paths, out);
     }
 
     fn place(&mut self, view: View<'_>, settings: CameraSettings) {
-        let takers = self.takers.look(view.now.mono, settings.settle, &fitness(view)).clone();
+        let eligible_nodes = self.eligible_nodes.update(view.now.mono, settings.settle, &fitness(view)).clone();
         let Some(inventory) = &self.inventory else { return };
-        let of = (inventory.hash.clone(), takers);
-        if self.placed_of.as_ref() != Some(&of) {
-            let known = self.placed_of.as_ref().is_some_and(|(hash, _)| *hash == of.0);
+        let of = (inventory.hash.clone(), eligible_nodes);
+        if self.placement_inputs.as_ref() != Some(&of) {
+            let known = self.placement_inputs.as_ref().is_some_and(|(hash, _)| *hash == of.0);
             if !known {
                 self.placer = Placer::new(inventory.names());
             }
             self.placed = self.placer.place(&of.1);
-            self.placed_of = Some(of);
+            self.placement_inputs = Some(of);
         }
     }
 
     /// Records which local cameras their next owner already delivers. A released camera stays in the list while the
     /// latest MediaMTX sample still shows it. That sample may predate the release and must not cause a new claim.
-    fn look_elsewhere(&mut self, view: View<'_>, paths: &PullsReport) {
+    fn track_next_owners(&mut self, view: View<'_>, paths: &PullsReport) {
         let before = std::mem::take(&mut self.elsewhere);
         let released = before.keys().filter(|stream| !paths.ours.contains(*stream) && view.server.has_path(stream));
         let is_delivered = |stream: &&StreamName| self.is_withdrawn(stream, &view.settings.id, view.fleet);
         let delivered = paths.ours.iter().chain(released).filter(is_delivered);
-        self.elsewhere = since_when(&before, view.now.mono, delivered.cloned());
+        self.elsewhere = present_since(&before, view.now.mono, delivered.cloned());
     }
 
-    fn pull_orders(
+    fn compute_pulls(
         &self,
         view: View<'_>,
         settings: CameraSettings,
         drain: &OwnDrain,
         paths: &PullsReport,
-    ) -> PullOrders {
+    ) -> DesiredPulls {
         if view.state == NodeState::Offline {
-            return PullOrders::default();
+            return DesiredPulls::default();
         }
         let released: BTreeSet<StreamName> = drain.released().into_iter().collect();
         let Some(inventory) = &self.inventory else {
-            return PullOrders { keep: &paths.ours - &released, ..PullOrders::default() };
+            return DesiredPulls { keep: &paths.ours - &released, ..DesiredPulls::default() };
         };
         let is_here = |stream: &StreamName, single_connection: bool| match self.placed.get(stream) {
             Some(target) if *target == view.settings.id => true,
-            _ if self.takes_in(view, stream) => true,
+            _ if self.adopts(view, stream) => true,
             _ if !single_connection && self.takes_from_crashed(view, stream) => true,
             _ if !paths.ours.contains(stream) || released.contains(stream) => false,
             _ => !self.may_release(view, settings, drain, stream, single_connection),
         };
         let is_pulled = |camera: &&Arc<Camera>| is_here(&camera.name, camera.single_connection);
         // Another node may have a valid entry for this camera, and then takes it over in the usual way.
-        let is_kept = |stream: &&StreamName| inventory.is_unread(stream) && is_here(stream, false);
-        let pulled = inventory.cameras.values().filter(is_pulled).map(|listed| self.logins.in_force(listed));
-        let (asked, pull): (Vec<_>, Vec<_>) = pulled.cloned().partition(|camera| self.asking.holds(&camera.name));
-        PullOrders {
+        let is_kept = |stream: &&StreamName| inventory.is_unreadable(stream) && is_here(stream, false);
+        let pulled = inventory.cameras.values().filter(is_pulled).map(|listed| self.credentials.effective(listed));
+        let (asked, pull): (Vec<_>, Vec<_>) = pulled.cloned().partition(|camera| self.probes.is_withheld(&camera.name));
+        DesiredPulls {
             pull,
-            asked: asked.into_iter().map(|camera| camera.name.clone()).collect(),
+            probing: asked.into_iter().map(|camera| camera.name.clone()).collect(),
             keep: paths.ours.iter().filter(is_kept).cloned().collect(),
         }
     }
@@ -309,7 +317,7 @@ impl Cameras {
         // MediaMTX would retry its credentials forever.
         let refuses = |member: &Member| {
             let why = member.peer.cameras.as_ref().and_then(|cameras| cameras.why.get(stream));
-            let is_refused = why.is_some_and(|why| why.is_about_login()) && self.has_our_inventory(member);
+            let is_refused = why.is_some_and(|why| why.is_auth_failure()) && self.has_our_inventory(member);
             is_refused && self.unreachable.contains_key(stream)
         };
         // During a drain, the camera's readers must be notified first.
@@ -317,7 +325,7 @@ impl Cameras {
         let goes_first =
             |member: &Member| may_go && (single_connection || refuses(member)) && self.would_pull(member, stream);
         // Readers need some time to reach a next owner that has only just started to deliver.
-        let has_delivered = |since: &Mono| view.now.mono.since(*since) >= settings.let_go_after;
+        let has_delivered = |since: &Mono| view.now.mono.since(*since) >= settings.release_after;
         view.fleet.get(target).is_some_and(goes_first)
             || self.elsewhere.get(stream).is_some_and(has_delivered) && self.are_readers_gone(view, drain, stream)
     }
@@ -330,7 +338,7 @@ impl Cameras {
                 under_way.is_released(stream)
             }
             // A path that does not exist has no readers.
-            (None, _) => view.server.looked.is_some() && !view.server.has_path(stream),
+            (None, _) => view.server.sampled_at.is_some() && !view.server.has_path(stream),
         }
     }
 
@@ -342,19 +350,19 @@ impl Cameras {
     }
 
     /// Announces the cameras that this node has started to pull, grouped by their previous owner.
-    fn say_taken(&self, view: View<'_>, orders: &PullOrders, paths: &PullsReport, out: &mut Outbox) {
-        let before: BTreeSet<StreamName> = match &self.orders {
-            Some(orders) => orders.tried().chain(&orders.keep).cloned().collect(),
+    fn announce_taken(&self, view: View<'_>, desired_pulls: &DesiredPulls, paths: &PullsReport, out: &mut Outbox) {
+        let before: BTreeSet<StreamName> = match &self.desired_pulls {
+            Some(desired_pulls) => desired_pulls.tried().chain(&desired_pulls.keep).cloned().collect(),
             None => paths.ours.clone(),
         };
         let mut taken: BTreeMap<Option<NodeId>, Vec<StreamName>> = BTreeMap::new();
-        for stream in orders.tried().filter(|stream| !before.contains(*stream)) {
+        for stream in desired_pulls.tried().filter(|stream| !before.contains(*stream)) {
             let had_it = |member: &&Member| member.peer.streams.iter().any(|s| s.owned && s.name == *stream);
             let from = view.fleet.others().find(had_it).map(|member| member.peer.node.clone());
             taken.entry(from).or_default().push(stream.clone());
         }
         for (from, streams) in taken {
-            for streams in streams.chunks(NAMED_IN_AN_EVENT) {
+            for streams in streams.chunks(MAX_STREAMS_PER_EVENT) {
                 out.announce(EventKind::CamerasTaken { streams: streams.to_vec(), from: from.clone() });
             }
         }
@@ -362,36 +370,41 @@ impl Cameras {
 
     /// Detects paths that MediaMTX lost in a restart, and announces cameras that become unreachable or reachable.
     fn watch_pulls(&mut self, view: View<'_>, paths: &PullsReport, out: &mut Outbox) {
-        let (Some(orders), Some(_)) = (&self.orders, view.server.looked) else { return };
+        let (Some(desired_pulls), Some(_)) = (&self.desired_pulls, view.server.sampled_at) else { return };
         // MediaMTX marks a path as available once the camera answers DESCRIBE, so also check for received bytes.
         let is_available = |stream: &StreamName| {
             view.server.path(stream.as_str()).is_some_and(|path| path.available && path.inbound_bytes > 0)
         };
         let is_connected = |stream: &StreamName| view.server.path(stream.as_str()).is_some_and(|path| path.available);
-        let pulled = || orders.pull.iter().map(|camera| &camera.name).filter(|stream| paths.ours.contains(*stream));
+        let pulled =
+            || desired_pulls.pull.iter().map(|camera| &camera.name).filter(|stream| paths.ours.contains(*stream));
         let lacks = pulled().any(|stream| !view.server.has_path(stream));
-        if lacks && is_due(&mut self.checked, view.now.mono, CHECK_EVERY) {
+        if lacks && is_due(&mut self.checked, view.now.mono, CHECK_INTERVAL) {
             out.push(Effect::CheckPulls);
         }
-        let away = |stream: &&StreamName| !is_available(stream);
+        let is_down = |stream: &&StreamName| !is_available(stream);
         // The path may be missing only because the agent has just probed the camera and is adding it back.
         let is_known = |stream: &&StreamName| paths.ours.contains(*stream) || self.silent.contains_key(*stream);
-        let pulled = orders.pull.iter().map(|camera| &camera.name).filter(away).filter(is_known);
-        self.silent = since_when(&self.silent, view.now.mono, pulled.chain(orders.asked.iter().filter(away)).cloned());
+        let pulled = desired_pulls.pull.iter().map(|camera| &camera.name).filter(is_down).filter(is_known);
+        self.silent = present_since(
+            &self.silent,
+            view.now.mono,
+            pulled.chain(desired_pulls.probing.iter().filter(is_down)).cloned(),
+        );
         let over = |(stream, since): (&StreamName, &Mono)| {
-            let longest = if is_connected(stream) { SENDS_NOTHING_AFTER } else { UNREACHABLE_AFTER };
-            let is_over = view.now.mono.since(*since) >= longest;
-            let said = || self.unreachable.get(stream).copied().flatten();
-            let asked = self.asking.why(view.now.mono, stream).or_else(said);
+            let timeout = if is_connected(stream) { NO_DATA_TIMEOUT } else { UNREACHABLE_AFTER };
+            let is_over = view.now.mono.since(*since) >= timeout;
+            let reported = || self.unreachable.get(stream).copied().flatten();
+            let asked = self.probes.why(view.now.mono, stream).or_else(reported);
             let why = asked.or_else(|| is_connected(stream).then_some(CameraFault::SendsNothing));
             is_over.then(|| (stream.clone(), why))
         };
         let unreachable: BTreeMap<StreamName, Option<CameraFault>> = self.silent.iter().filter_map(over).collect();
-        let is_unsaid = |(stream, why): &(&StreamName, &Option<CameraFault>)| {
-            self.unreachable.get(*stream).is_none_or(|said| why.is_some() && said != *why)
+        let is_unreported = |(stream, why): &(&StreamName, &Option<CameraFault>)| {
+            self.unreachable.get(*stream).is_none_or(|reported| why.is_some() && reported != *why)
         };
-        let came: Vec<(&StreamName, &Option<CameraFault>)> = unreachable.iter().filter(is_unsaid).collect();
-        for streams in came.chunks(NAMED_IN_AN_EVENT) {
+        let came: Vec<(&StreamName, &Option<CameraFault>)> = unreachable.iter().filter(is_unreported).collect();
+        for streams in came.chunks(MAX_STREAMS_PER_EVENT) {
             let why = streams.iter().filter_map(|(stream, why)| Some(((*stream).clone(), (**why)?)));
             let names = streams.iter().map(|(stream, _)| (*stream).clone());
             out.announce(EventKind::CamerasUnreachable { streams: names.collect(), why: why.collect() });
@@ -399,7 +412,7 @@ impl Cameras {
         let is_back = |stream: &&StreamName| !unreachable.contains_key(*stream) && is_available(stream);
         let went: Vec<StreamName> = self.unreachable.keys().filter(is_back).cloned().collect();
         self.unreachable = unreachable;
-        for streams in went.chunks(NAMED_IN_AN_EVENT) {
+        for streams in went.chunks(MAX_STREAMS_PER_EVENT) {
             out.announce(EventKind::CamerasReachable { streams: streams.to_vec() });
         }
     }
@@ -407,17 +420,17 @@ impl Cameras {
 
 /// Rates every ingestion node that is not dead on whether it can take cameras.
 fn fitness(view: View<'_>) -> BTreeMap<NodeId, Fitness> {
-    let there = |member: &&Member| member.is_of(Role::Ingestion) && member.liveness != Liveness::Dead;
+    let there = |member: &&Member| member.has_role(Role::Ingestion) && member.liveness != Liveness::Dead;
     let fitness = |member: &Member| {
         let has_inventory = member.peer.cameras.as_ref().is_some_and(|cameras| cameras.inventory.is_some());
         match &member.peer.load {
-            _ if !member.is_alive() => Fitness::InDoubt,
-            None => Fitness::InDoubt,
+            _ if !member.is_alive() => Fitness::Uncertain,
+            None => Fitness::Uncertain,
             Some(load) if load.state != NodeState::Active => Fitness::Out,
             // The node's agent has just restarted, and its MediaMTX is still pulling.
-            Some(_) if !has_inventory => Fitness::InDoubt,
-            Some(load) if load.is_well() => Fitness::Fit,
-            Some(_) => Fitness::InDoubt,
+            Some(_) if !has_inventory => Fitness::Uncertain,
+            Some(load) if load.is_healthy() => Fitness::Fit,
+            Some(_) => Fitness::Uncertain,
         }
     };
     view.fleet.everyone().filter(there).map(|member| (member.peer.node.clone(), fitness(member))).collect()

@@ -11,12 +11,12 @@
 
 mod admission;
 mod by_plan;
-mod carrying_out;
+mod dry_run;
+mod execution;
 mod log;
-mod rehearsal;
+mod requests;
 mod strays;
 pub mod totals;
-mod wishes;
 
 use mtxfleet_drain::Drain;
 use mtxfleet_wire::{
@@ -27,11 +27,11 @@ use serde::{Deserialize, Serialize};
 
 use super::View;
 use super::outbox::Outbox;
-use admission::Request;
+use admission::PendingDrain;
 use by_plan::ByPlan;
+pub use requests::{Constraints, DrainRequest};
 use strays::Strays;
 use totals::Totals;
-pub use wishes::{Constraints, Wish};
 
 /// This node's service state and its current or most recent drain.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ pub struct OwnDrain {
     pub state: NodeState,
     pub drain: Option<Drain>,
     /// A drain that is waiting for admission by the registry.
-    pending: Option<Request>,
+    pending: Option<PendingDrain>,
     last_record: Option<DrainRecord>,
     by_plan: ByPlan,
     /// When this node last requested its own drain because its instance is being retired.
@@ -49,7 +49,7 @@ pub struct OwnDrain {
     refused: Option<DrainRefusal>,
     strays: Strays,
     /// When the instance will be terminated, according to an operator. Held until the next step passes it to the drain.
-    gone: Option<Mono>,
+    terminates_at: Option<Mono>,
     pub totals: Totals,
 }
 
@@ -69,7 +69,7 @@ impl OwnDrain {
             Some(Saved::Draining(mut drain)) => {
                 let actions = drain.resume(view.now.mono, view.now.wall);
                 (self.state, self.drain) = (NodeState::Draining, Some(*drain));
-                self.carry_out(actions, view, out);
+                self.perform(actions, view, out);
             }
             Some(Saved::Offline(record)) => (self.state, self.last_record) = (NodeState::Offline, Some(*record)),
             None => {}
@@ -78,7 +78,7 @@ impl OwnDrain {
 
     pub fn saved(&self) -> Option<Saved> {
         match (&self.drain, self.state, &self.last_record) {
-            (Some(drain), _, _) => Some(Saved::Draining(Box::new(drain.lasting()))),
+            (Some(drain), _, _) => Some(Saved::Draining(Box::new(drain.persistent_state()))),
             (None, NodeState::Offline, Some(record)) => Some(Saved::Offline(Box::new(record.clone()))),
             _ => None,
         }
@@ -96,16 +96,16 @@ impl OwnDrain {
     /// Whether the node is draining or drained only because the cloud put its instance in standby, and can still return
     /// to service.
     pub(super) fn is_kept_by_cloud(&self) -> bool {
-        let (keep, by_hand) = match (&self.drain, &self.last_record) {
-            (Some(drain), _) if drain.phase() < Phase::Cleanup => (drain.order().keep, drain.order().by_hand),
+        let (keep, manual) = match (&self.drain, &self.last_record) {
+            (Some(drain), _) if drain.phase() < Phase::Cleanup => (drain.order().keep, drain.order().manual),
             (None, Some(record)) if self.state == NodeState::Offline => (record.keep, record.by_hand),
             _ => return false,
         };
-        keep && !by_hand
+        keep && !manual
     }
 
     /// Whether the last drain was requested manually, rather than by a plan or a replacement.
-    pub(super) fn was_by_hand(&self) -> bool {
+    pub(super) fn was_manual(&self) -> bool {
         self.last_record.as_ref().is_some_and(|record| record.by_hand)
     }
 
@@ -127,8 +127,9 @@ impl OwnDrain {
         }
         let record = self.last_record.as_ref().filter(|_| self.state == NodeState::Offline);
         let cameras = record.iter().flat_map(|record| &record.cameras);
-        let gone = cameras.filter(|camera| camera.source == CameraSource::Pulled && camera.how != CameraEnd::Here);
-        gone.map(|camera| camera.stream.clone()).collect()
+        let terminates_at =
+            cameras.filter(|camera| camera.source == CameraSource::Pulled && camera.how != CameraEnd::Here);
+        terminates_at.map(|camera| camera.stream.clone()).collect()
     }
 
     /// Passes a worker's report to the drain. Returns false if the report is about a different drain.
@@ -149,7 +150,7 @@ impl OwnDrain {
             legs: record.legs.clone(),
             cameras: record.cameras.clone(),
             record: Some(record),
-            ..DrainView::in_no_phase(drain, node, started)
+            ..DrainView::inactive(drain, node, started)
         })
     }
 }

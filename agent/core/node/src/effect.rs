@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_leader::OwnReport;
-use mtxfleet_leader::cloud::CloudAsk;
-use mtxfleet_leader::election::LeaseOrder;
-use mtxfleet_leader::lifecycle::HookAsk;
+use mtxfleet_leader::cloud::CloudRequest;
+use mtxfleet_leader::election::LeaseRequest;
+use mtxfleet_leader::lifecycle::HookRequest;
 use mtxfleet_wire::{
     DrainId, DrainRefusal, DrainView, FleetEvent, LegRecord, NodeId, NodeRecord, Role, StreamName, StreamRecord, Terms,
     Token, WorkerReport,
@@ -52,17 +52,17 @@ pub enum Effect {
     /// performed, except [`OwnReport::Drain`].
     Persist(Option<Saved>),
     /// Send a lease request to Redis. Always answered by [`super::event::Event::LeaseAnswered`].
-    Lease(LeaseOrder),
+    Lease(LeaseRequest),
     /// Write to the registry as the orchestrator. Always answered by [`super::event::Event::FencedWritten`].
     WriteFenced(FencedWrites),
     /// Call the cloud API. Always answered by [`super::event::Event::CloudAnswered`].
-    Cloud(CloudAsk),
+    Cloud(CloudRequest),
     /// Respond to a lifecycle hook of this instance's scaling group. Answered by [`super::event::Event::HookAnswered`].
-    AnswerHook(HookAsk),
+    AnswerHook(HookRequest),
     /// Write the election terms to disk. [`super::event::Event::TermsSaved`] reports whether that succeeded.
     SaveTerms(Terms),
     /// Set the state that the agent-check reports to load balancers from now on.
-    BalancerWord(BalancerWord),
+    BackendState(BackendState),
     /// Set the zones whose load balancers should send almost no clients to this node (see [`super::publishing`]).
     ServedZones(BTreeSet<String>),
     /// Give the resolver the owners of all streams.
@@ -76,12 +76,12 @@ pub enum Effect {
     /// was added back.
     CheckRemovedPaths,
     /// Set the pulled cameras. MediaMTX must have exactly these paths in addition to the operator's own.
-    Pull(PullOrders),
+    Pull(DesiredPulls),
     /// Apply the last `Pull` effect again, because MediaMTX lacks one of its paths.
     CheckPulls,
     /// Probe a camera whose path has been removed from MediaMTX, to find out why it delivers nothing. Wait for `after`
     /// first, so that MediaMTX has disconnected. Always answered by [`super::event::Event::CameraProbed`].
-    AskCamera {
+    ProbeCamera {
         camera: Arc<Camera>,
         after: Duration,
     },
@@ -96,7 +96,7 @@ pub enum Effect {
     /// Run `mediamtx.restart_command`.
     RestartServer,
     /// Write [`super::Node::availability_record`] to disk. This is not urgent.
-    KeepAvailability,
+    SaveAvailability,
     /// Forward a worker's report to the agent at this URL, which runs the drain that the report is about.
     ForwardReport {
         http: String,
@@ -133,14 +133,14 @@ pub struct StreamOwner {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pace {
     /// Tick and sample MediaMTX at the configured interval, which is one second by default.
-    Calm,
+    Normal,
     /// Sample MediaMTX every 200 ms. Used during a drain, when any sample may end a phase.
-    Brisk,
+    Fast,
 }
 
 /// The backend state that the agent reports to a load balancer's agent-check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BalancerWord {
+pub enum BackendState {
     /// In service. Sends `up` with a weight of 1 to 100 %, which is always 100 % for hashed backends.
     Up { weight: u8 },
     /// In service. Sends `ready up`, which ends the drain state of a load balancer that is new or last received
@@ -166,19 +166,19 @@ pub struct Projection {
 
 /// The complete set of camera paths that the agent wants in MediaMTX.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct PullOrders {
+pub struct DesiredPulls {
     /// The cameras that MediaMTX must pull.
     pub pull: Vec<Arc<Camera>>,
     /// Agent-managed paths to leave unchanged, because their inventory entries cannot be read.
     pub keep: BTreeSet<StreamName>,
     /// Cameras whose paths must be absent from MediaMTX while the agent probes them.
-    pub asked: BTreeSet<StreamName>,
+    pub probing: BTreeSet<StreamName>,
 }
 
-impl PullOrders {
+impl DesiredPulls {
     /// Returns the cameras that MediaMTX pulls or the agent probes.
     pub(crate) fn tried(&self) -> impl Iterator<Item = &StreamName> {
-        self.pull.iter().map(|camera| &camera.name).chain(&self.asked)
+        self.pull.iter().map(|camera| &camera.name).chain(&self.probing)
     }
 }
 

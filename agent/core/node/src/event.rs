@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use mtxfleet_drain::Archived;
 pub use mtxfleet_leader::Peer;
-use mtxfleet_leader::cloud::{CloudAnswer, CloudError};
-use mtxfleet_leader::election::LeaseAnswer;
-use mtxfleet_leader::lifecycle::{Farewell, HookAnswer};
-use mtxfleet_leader::term_check::FencedAnswer;
+use mtxfleet_leader::cloud::{CloudError, CloudResponse};
+use mtxfleet_leader::election::LeaseResponse;
+use mtxfleet_leader::lifecycle::{HookResponse, TerminationNotice};
+use mtxfleet_leader::term_check::FencedResponse;
 use mtxfleet_wire::{
-    CameraFault, ControlOrder, DrainId, DrainOrder, DrainRefusal, Finding, NodeId, RenewalOrder, Role, SettingsReport,
-    StreamName, Terms, WorkerReport,
+    CameraFault, ControlCommand, DrainCommand, DrainId, DrainRefusal, NodeId, ProblemReport, RenewalCommand, Role,
+    SettingsReport, StreamName, Terms, WorkerReport,
 };
 
 use super::NodeSettings;
-use super::cameras::InventoryNews;
-use super::effect::BalancerWord;
+use super::cameras::InventoryUpdate;
+use super::effect::BackendState;
 use super::health::availability::Record;
+use super::problems::names::StableNames;
 use super::server::sample::{MachineSample, ServerProblem, ServerSample};
-use super::verdict::names::StableNames;
 
 #[derive(Debug)]
 pub enum Event {
@@ -30,7 +30,7 @@ pub enum Event {
     Server(Result<ServerSample, ServerProblem>),
     Machine(MachineSample),
     /// The complete list of problems that the adapters currently detect on this node.
-    Diagnostics(Vec<Finding>),
+    Diagnostics(Vec<ProblemReport>),
     /// The addresses that the fleet's DNS names resolve to, and the addresses that load balancers poll from.
     Names(StableNames),
     /// The number of downloads of this node's recordings that are in progress.
@@ -56,33 +56,33 @@ pub enum Event {
     LeaseAnswered {
         role: Role,
         number: u64,
-        answer: LeaseAnswer,
+        answer: LeaseResponse,
     },
     /// The result of the [`super::effect::Effect::WriteFenced`] request with this number.
     FencedWritten {
         number: Option<u64>,
-        answer: FencedAnswer,
+        answer: FencedResponse,
     },
     /// The cloud call with this number is taking longer than usual but is still in progress.
-    CloudGoesOn {
+    CloudCallPending {
         number: u64,
     },
     /// The result of the [`super::effect::Effect::Cloud`] call with this number.
     CloudAnswered {
         number: u64,
-        answer: Result<CloudAnswer, CloudError>,
+        answer: Result<CloudResponse, CloudError>,
     },
     /// The cloud's termination notice for this instance, if there is one. Sent on every change, and once at startup if
     /// the cloud has lifecycle hooks.
-    Farewell(Option<Farewell>),
+    TerminationNotice(Option<TerminationNotice>),
     /// Whether this instance is in standby. Sent when the cloud first reports it and on every change.
     Standby(bool),
     /// Load balancers that have received `drain` may keep sending new clients here for this long.
-    NewcomersSent(Duration),
+    NewClientsExpected(Duration),
     /// The result of the [`super::effect::Effect::AnswerHook`] call with this number.
     HookAnswered {
         number: u64,
-        answer: Result<HookAnswer, CloudError>,
+        answer: Result<HookResponse, CloudError>,
     },
     /// The result of [`super::effect::Effect::SaveTerms`].
     TermsSaved {
@@ -90,11 +90,11 @@ pub enum Event {
         done: bool,
     },
     /// A new camera inventory, or the reason why it could not be loaded.
-    Inventory(InventoryNews),
+    Inventory(InventoryUpdate),
     /// The camera paths that MediaMTX has. Sent after each comparison with the desired paths.
     PathsCompared(PullsReport),
     /// The result of probing a camera. `hash` identifies the inventory entry that was probed.
-    CameraAsked {
+    CameraProbed {
         stream: StreamName,
         hash: String,
         answer: Result<(), CameraFault>,
@@ -102,8 +102,8 @@ pub enum Event {
     /// A load balancer polled the agent-check and received `state`. `poller` is the name that it sent with
     /// `agent-send`.
     BalancerPolled {
-        who: String,
-        word: BalancerWord,
+        poller: String,
+        state: BackendState,
     },
     /// A worker's progress report, which may concern any node's drain.
     WorkerReport {
@@ -111,35 +111,35 @@ pub enum Event {
         via: Via,
     },
     /// An API request to drain this node. The node replies with [`super::effect::Effect::Answer`] and the same ticket.
-    DrainOrdered {
+    DrainRequested {
         ticket: Ticket,
-        order: DrainOrder,
+        order: DrainCommand,
     },
     /// An API request to cancel the drain, or to return the drained node to service.
-    UndrainOrdered {
+    UndrainRequested {
         ticket: Ticket,
     },
     /// The progress of uploading this node's recordings to the archive.
     Archived(Archived),
     /// An API request to pause or resume autoscaling for a role.
-    ControlOrdered {
-        order: ControlOrder,
+    ControlRequested {
+        order: ControlCommand,
         paused: bool,
     },
     /// An API request to start, stop or continue replacing all instances of a role.
-    RenewalOrdered {
-        order: RenewalOrder,
+    RenewalRequested {
+        order: RenewalCommand,
     },
     /// An API request to protect this node from automatic drains, or to remove the protection.
-    ProtectOrdered {
+    ProtectRequested {
         protected: bool,
     },
     /// An API request to stop reporting a decommissioned camera or load balancer as missing.
-    ForgetOrdered {
+    ForgetRequested {
         stream: StreamName,
     },
     /// Another agent's availability history, from which this node learns about cameras.
-    Learned(Record),
+    PeerAvailability(Record),
     /// The version of the fleet settings that this node has.
     Settings(SettingsReport),
     /// The configuration was reloaded, with these settings as the result.
@@ -179,7 +179,7 @@ pub struct PullsReport {
     /// not know about. They are removed unless the next `DesiredPulls` includes them.
     pub unordered: BTreeSet<StreamName>,
     /// Cameras that cannot be pulled because the operator has a path with the same name.
-    pub in_the_way: BTreeSet<StreamName>,
+    pub conflicting: BTreeSet<StreamName>,
     /// Cameras whose path MediaMTX rejected, with its error message.
     pub refused: BTreeMap<StreamName, String>,
 }

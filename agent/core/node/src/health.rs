@@ -2,7 +2,7 @@
 //! records the availability of nodes and streams.
 
 pub mod availability;
-pub mod ills;
+pub mod faults;
 mod probing;
 
 use std::collections::BTreeMap;
@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use mtxfleet_leader::Member;
 use mtxfleet_wire::{
-    EventKind, HealthReport, Ill, InstanceId, Mono, NodeState, Replaced, Role, ServerHealth, StreamName, Subject,
+    AvailabilitySubject, EventKind, HealthFault, HealthReport, InstanceId, Mono, NodeState, Replaced, Role,
+    ServerHealth, StreamName,
 };
 
 use super::View;
@@ -18,7 +19,7 @@ use super::effect::{CheckList, Effect, PeerToCheck};
 use super::event::Checked;
 use super::outbox::Outbox;
 use availability::Availabilities;
-use ills::{Ills, Signs};
+use faults::{FaultTracker, HealthSignals};
 use probing::Probing;
 
 /// Availability is not recorded for this long after startup, because the node does not know all its peers yet.
@@ -26,7 +27,7 @@ const SETTLED_AFTER: Duration = Duration::from_secs(15);
 
 /// What an orchestrator gossips about other nodes' instances.
 #[derive(Debug, Default)]
-pub struct OthersMachines {
+pub struct InstanceReports {
     /// The instances whose replacement this orchestrator has ordered.
     pub replaced: Vec<Replaced>,
     /// The instances that the cloud is terminating on its own initiative.
@@ -35,7 +36,7 @@ pub struct OthersMachines {
 
 #[derive(Debug, Default)]
 pub struct Health {
-    ills: Ills,
+    faults: FaultTracker,
     /// The health report that is gossiped to other nodes.
     pub report: HealthReport,
     pub probing: Probing,
@@ -44,26 +45,28 @@ pub struct Health {
 
 impl Health {
     pub fn new(now: Mono) -> Self {
-        Self { ills: Ills::new(now), ..Self::default() }
+        Self { faults: FaultTracker::new(now), ..Self::default() }
     }
 
     /// Runs the health checks. Called on every tick. `machines` is what this node reports about other instances if it
     /// is the orchestrator.
-    pub fn look(&mut self, view: View<'_>, machines: OthersMachines, out: &mut Outbox) {
-        self.probing.look(view);
+    pub fn tick(&mut self, view: View<'_>, machines: InstanceReports, out: &mut Outbox) {
+        self.probing.tick(view);
         let now = view.now.mono;
         // While a new RTSP port is waiting to be applied, a restart would only bring MediaMTX back on the old port.
-        let keeps_its_port = view.server.waits_for("rtspAddress") && self.ills.ills(now) == [Ill::Rtsp];
+        let keeps_its_port = view.server.waits_for("rtspAddress") && self.faults.faults(now) == [HealthFault::Rtsp];
         let in_service = view.state == NodeState::Active && !keeps_its_port;
-        if self.ills.see(now, self.signs(view), in_service, view.settings.health) {
+        if self.faults.update(now, self.signals(view), in_service, view.settings.health) {
             out.push(Effect::RestartServer);
         }
-        self.ills.keep_peers(|peer| view.fleet.get(peer).is_some_and(Member::is_alive));
-        let OthersMachines { replaced, ending } = machines;
-        let report = HealthReport { replaced, ending, ..self.ills.report(now) };
+        self.faults.keep_peers(|peer| view.fleet.get(peer).is_some_and(Member::is_alive));
+        let InstanceReports { replaced, ending } = machines;
+        let report = HealthReport { replaced, ending, ..self.faults.report(now) };
         let before = std::mem::replace(&mut self.report, report);
-        let told = |report: &HealthReport| (report.ills.clone(), report.restarts, report.hopeless);
-        if told(&before) != told(&self.report) && (!before.ills.is_empty() || !self.report.ills.is_empty()) {
+        let key_fields = |report: &HealthReport| (report.faults.clone(), report.restarts, report.needs_replacement);
+        if key_fields(&before) != key_fields(&self.report)
+            && (!before.faults.is_empty() || !self.report.faults.is_empty())
+        {
             out.announce(EventKind::NodeHealth(self.report.clone()));
         }
         self.check(view, out);
@@ -72,33 +75,33 @@ impl Health {
 
     pub fn checked(&mut self, now: Mono, seen: &Checked) {
         if let Some(own) = seen.own {
-            self.ills.checked(now, own);
+            self.faults.checked(now, own);
         }
         for (peer, answers) in &seen.peers {
-            self.ills.checked_peer(peer.clone(), *answers);
+            self.faults.checked_peer(peer.clone(), *answers);
         }
     }
 
     /// Whether the RTSP port or all streams have failed, so that load balancers must not send clients here. Other
     /// faults are checked separately.
     pub fn delivers_nothing(&self) -> bool {
-        self.report.ills.iter().any(|ill| matches!(ill, Ill::Rtsp | Ill::Streams))
+        self.report.faults.iter().any(|fault| matches!(fault, HealthFault::Rtsp | HealthFault::Streams))
     }
 
     /// Whether connected readers still receive frames despite any faults.
     pub fn serves(&self) -> bool {
-        !self.report.ills.iter().copied().any(Ill::is_of_server)
+        !self.report.faults.iter().copied().any(HealthFault::is_server_failure)
     }
 
-    fn signs(&self, view: View<'_>) -> Signs {
+    fn signals(&self, view: View<'_>) -> HealthSignals {
         let server = match view.server.health {
             ServerHealth::Unknown => None,
-            ServerHealth::Up | ServerHealth::Odd(_) => Some(true),
-            ServerHealth::Away(_) => Some(false),
+            ServerHealth::Up | ServerHealth::UnexpectedResponse(_) => Some(true),
+            ServerHealth::Unreachable(_) => Some(false),
         };
-        let odd = matches!(view.server.health, ServerHealth::Odd(_));
+        let odd = matches!(view.server.health, ServerHealth::UnexpectedResponse(_));
         let disk = view.server.machine.disk_free.map(|free| free >= view.settings.min_disk_free);
-        Signs { server, odd, streams: self.streams_deliver(view), disk }
+        HealthSignals { server, unexpected_response: odd, streams: self.streams_deliver(view), disk }
     }
 
     /// Whether this node's streams deliver data. Returns `None` if there is no evidence: the node has no streams, has
@@ -116,22 +119,23 @@ impl Health {
                     let mut everywhere = view.fleet.others().flat_map(Member::streams);
                     everywhere.any(|stream| stream.owned && stream.flowing && stream.name == *name)
                 };
-                let stands_still = read.map(|stream| &stream.name).any(flows_elsewhere);
-                (stands_still || !self.probing.streams.is_empty()).then_some(false)
+                let is_stalled = read.map(|stream| &stream.name).any(flows_elsewhere);
+                (is_stalled || !self.probing.streams.is_empty()).then_some(false)
             }
         }
     }
 
     fn check(&mut self, view: View<'_>, out: &mut Outbox) {
         let now = view.now.mono;
-        let own = self.ills.check_is_due(now).then(|| view.server.rtsp_at(&view.settings.own_rtsp));
+        let own = self.faults.check_is_due(now).then(|| view.server.rtsp_at(&view.settings.own_rtsp));
         let peer = |member: &Member| {
             let facts = member.peer.facts.as_ref().filter(|_| member.is_alive())?;
             Some(PeerToCheck { node: member.peer.node.clone(), rtsp: facts.rtsp.clone(), http: facts.http.clone() })
         };
         let peers = if own.is_some() { view.fleet.others().filter_map(peer).collect() } else { Vec::new() };
-        let mut peers = self.ills.sample(now, peers);
-        let again = self.ills.ask_again(now).into_iter().filter(|node| peers.iter().all(|peer| peer.node != *node));
+        let mut peers = self.faults.sample(now, peers);
+        let again =
+            self.faults.peers_to_recheck(now).into_iter().filter(|node| peers.iter().all(|peer| peer.node != *node));
         let again: Vec<PeerToCheck> = again.filter_map(|node| peer(view.fleet.get(&node)?)).collect();
         peers.extend(again);
         if own.is_some() || !peers.is_empty() {
@@ -148,22 +152,23 @@ impl Health {
         let finds_streams = |member: &Member| !view.is_me(member) || self.probing.finds_streams(view) != Some(false);
         let serves = |role| view.fleet.everyone().any(|member| member.serves(role) && finds_streams(member));
         // Record both clusters, even if one has no nodes.
-        let mut seen =
-            [Role::Ingestion, Role::Distribution].map(|role| (Subject::Cluster(role), serves(role))).to_vec();
+        let mut seen = [Role::Ingestion, Role::Distribution]
+            .map(|role| (AvailabilitySubject::Cluster(role), serves(role)))
+            .to_vec();
         let mut streams: BTreeMap<&StreamName, bool> = BTreeMap::new();
         for member in view.fleet.everyone() {
             let is_alive = member.is_alive();
             if let Some(load) = member.peer.load.as_ref().filter(|_| !member.has_left()) {
-                let up = is_alive && load.is_well();
-                seen.push((Subject::Node(member.peer.node.to_string()), up));
+                let up = is_alive && load.is_healthy();
+                seen.push((AvailabilitySubject::Node(member.peer.node.to_string()), up));
             }
             for stream in member.peer.streams.iter().filter(|stream| is_alive && stream.owned) {
                 *streams.entry(&stream.name).or_default() |= stream.ready && stream.flowing;
             }
         }
-        seen.extend(streams.into_iter().map(|(name, flows)| (Subject::Stream(name.to_string()), flows)));
-        if self.availability.look(now.mono, now.wall, seen) {
-            out.push(Effect::KeepAvailability);
+        seen.extend(streams.into_iter().map(|(name, flows)| (AvailabilitySubject::Stream(name.to_string()), flows)));
+        if self.availability.sample(now.mono, now.wall, seen) {
+            out.push(Effect::SaveAvailability);
         }
         let alive = view.fleet.everyone_alive();
         let owned = alive.flat_map(|member| member.peer.streams.iter()).filter(|stream| stream.owned && stream.flowing);

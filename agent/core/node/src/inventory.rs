@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mtxfleet_config_reader::errors::FLEETS_TEXT;
+use mtxfleet_config_reader::errors::FLEET_SETTINGS_LABEL;
 use mtxfleet_config_reader::reference::Reference;
 use mtxfleet_config_reader::section::{self, Reader, Section, parsed};
 use mtxfleet_config_reader::{ClusterKey, ConfigError, ConfigErrors, Credentials};
@@ -21,10 +21,10 @@ use url::Url;
 
 /// The maximum number of cameras in an inventory. MediaMTX and gossip can handle this many, and more is almost
 /// certainly a mistake.
-const MOST_CAMERAS: usize = 20_000;
+const MAX_CAMERAS: usize = 20_000;
 
 /// The maximum size of an inventory in bytes, enough for 20,000 cameras of 800 bytes each.
-pub const LONGEST_INVENTORY: usize = 16 << 20;
+pub const MAX_INVENTORY_BYTES: usize = 16 << 20;
 
 /// The MediaMTX path setting that marks a path as added by an agent. It holds free text and has no effect unless the
 /// source is a Raspberry Pi camera.
@@ -50,9 +50,9 @@ pub struct Camera {
     /// inventory.
     pub hash: String,
     /// An HMAC of the device, user and password. It identifies the credentials to other nodes without revealing them.
-    pub login: Option<String>,
+    pub credentials_hash: Option<String>,
     /// An HMAC of everything except the credentials.
-    pub rest: String,
+    pub settings_hash: String,
 }
 
 impl Camera {
@@ -61,8 +61,8 @@ impl Camera {
         let mut url = self.url.clone();
         if let Some(Credentials { user, password }) = &self.credentials {
             // Neither call can fail, because the URL has a host.
-            _ = url.set_username(&in_source(user));
-            _ = url.set_password(Some(&in_source(password)));
+            _ = url.set_username(&escape_userinfo(user));
+            _ = url.set_password(Some(&escape_userinfo(password)));
         }
         url.into()
     }
@@ -77,8 +77,8 @@ impl Camera {
     }
 
     /// Whether both cameras use the same credentials on the same device.
-    pub fn logs_in_like(&self, other: &Self) -> bool {
-        self.login.is_some() && self.login == other.login
+    pub fn shares_credentials(&self, other: &Self) -> bool {
+        self.credentials_hash.is_some() && self.credentials_hash == other.credentials_hash
     }
 
     /// Returns the host and port, which identify the device that counts failed authentications.
@@ -88,11 +88,11 @@ impl Camera {
     }
 
     /// Whether the two entries differ only in their credentials.
-    pub fn differs_in_login_alone(&self, other: &Self) -> bool {
-        self.login != other.login && self.rest == other.rest
+    pub fn differs_only_in_credentials(&self, other: &Self) -> bool {
+        self.credentials_hash != other.credentials_hash && self.settings_hash == other.settings_hash
     }
 
-    pub fn takes_udp(&self) -> bool {
+    pub fn uses_udp(&self) -> bool {
         self.transport == "udp"
     }
 
@@ -130,10 +130,10 @@ impl Camera {
         self.hash = String::new();
         self.hash = key.inventory_hash(self.path_settings("").to_string().as_bytes());
         let credentials = self.credentials.take();
-        self.rest =
+        self.settings_hash =
             key.inventory_hash(format!("rest {} {}", self.path_settings(""), self.single_connection).as_bytes());
         self.credentials = credentials;
-        self.login = self.credentials.as_ref().map(|Credentials { user, password }| {
+        self.credentials_hash = self.credentials.as_ref().map(|Credentials { user, password }| {
             key.inventory_hash(format!("{:?}", ("login", self.device(), user, password)).as_bytes())
         });
         self
@@ -146,7 +146,7 @@ pub struct Inventory {
     pub cameras: BTreeMap<StreamName, Arc<Camera>>,
     /// The names of invalid or duplicated entries. Every entry with such a name is skipped, so their order does not
     /// matter.
-    pub wrong: BTreeSet<StreamName>,
+    pub invalid: BTreeSet<StreamName>,
     /// Whether some entry has no readable name, and so could refer to any camera.
     pub has_nameless: bool,
     /// The errors in the skipped entries.
@@ -162,9 +162,9 @@ pub struct Inventory {
 pub type CameraFields = BTreeMap<String, String>;
 
 /// Whether the fields exceed the limit on cameras or on bytes.
-pub fn is_too_much(fields: &CameraFields) -> bool {
+pub fn exceeds_limits(fields: &CameraFields) -> bool {
     let bytes: usize = fields.iter().map(|(name, json)| name.len() + json.len()).sum();
-    fields.len() > MOST_CAMERAS || bytes > LONGEST_INVENTORY
+    fields.len() > MAX_CAMERAS || bytes > MAX_INVENTORY_BYTES
 }
 
 impl Inventory {
@@ -175,23 +175,23 @@ impl Inventory {
     /// Fails if the text is not a list of cameras. Errors in individual entries go into [`Inventory::problems`]
     /// instead.
     pub fn parse(text: &str, file_name: &str, key: &ClusterKey) -> Result<Self, ConfigErrors> {
-        let folder = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
-        Self::read(Reader::new(text, folder), file_name, key)
+        let directory = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
+        Self::read(Reader::new(text, directory), file_name, key)
     }
 
     /// Parses the cameras in the fleet settings, ignoring all other keys.
     ///
     /// # Errors
     /// Fails in the same cases as [`Inventory::parse`].
-    pub fn of_settings(text: &str, key: &ClusterKey) -> Result<Self, ConfigErrors> {
+    pub fn from_settings(text: &str, key: &ClusterKey) -> Result<Self, ConfigErrors> {
         let (document, _) = toml::de::DeTable::parse_recoverable(text);
         let cameras: toml::de::DeTable<'_> =
             document.into_inner().into_iter().filter(|(key, _)| key.get_ref() == "camera").collect();
         let reader = Reader::new(text, PathBuf::new()).confined();
         let entries = entries(&reader.root(&cameras), &reader, key);
         match reader.finish() {
-            errors if errors.is_empty() => Ok(Self::of(entries, FLEETS_TEXT, key)),
-            errors => Err(ConfigErrors::new(FLEETS_TEXT, errors)),
+            errors if errors.is_empty() => Ok(Self::of(entries, FLEET_SETTINGS_LABEL, key)),
+            errors => Err(ConfigErrors::new(FLEET_SETTINGS_LABEL, errors)),
         }
     }
 
@@ -201,7 +201,7 @@ impl Inventory {
     /// # Errors
     /// Fails if the hash is empty or too large. Errors in individual fields go into [`Inventory::problems`], without
     /// line numbers.
-    pub fn of_fields(fields: &CameraFields, folder: &Path, key: &ClusterKey) -> Result<Self, ConfigErrors> {
+    pub fn from_fields(fields: &CameraFields, directory: &Path, key: &ClusterKey) -> Result<Self, ConfigErrors> {
         let mut all = Entries::default();
         if fields.is_empty() {
             return Err(ConfigErrors::one(
@@ -209,8 +209,8 @@ impl Inventory {
                 "the inventory in Redis is empty; the current cameras are kept in case Redis lost its data".to_owned(),
             ));
         }
-        if is_too_much(fields) {
-            let most = format!("the maximum is {MOST_CAMERAS} cameras and {} MiB", LONGEST_INVENTORY >> 20);
+        if exceeds_limits(fields) {
+            let most = format!("the maximum is {MAX_CAMERAS} cameras and {} MiB", MAX_INVENTORY_BYTES >> 20);
             return Err(ConfigErrors::one("cameras", format!("the inventory is too large; {most}")));
         }
         for (name, json) in fields {
@@ -218,7 +218,7 @@ impl Inventory {
             let mut leave_out = |errors: Vec<ConfigError>| {
                 all.errors.extend(errors);
                 match path_name(name) {
-                    Ok(name) => _ = all.wrong.insert(name),
+                    Ok(name) => _ = all.invalid.insert(name),
                     Err(_) => all.has_nameless = true,
                 }
             };
@@ -235,7 +235,7 @@ impl Inventory {
                 }
             };
             let text = table.to_string();
-            let reader = Reader::new(&text, folder.to_owned()).confined();
+            let reader = Reader::new(&text, directory.to_owned()).confined();
             let (cameras, errors) = match Self::read(reader, &place, key) {
                 Ok(one) => {
                     all.has_files |= one.has_password_files;
@@ -245,7 +245,7 @@ impl Inventory {
             };
             match errors.is_empty() {
                 true => all.cameras.extend(cameras),
-                false => leave_out(errors.into_iter().map(|error| error.at_no_line(&place)).collect()),
+                false => leave_out(errors.into_iter().map(|error| error.with_location(&place)).collect()),
             }
         }
         Ok(Self::of(all, "cameras in Redis", key))
@@ -253,20 +253,20 @@ impl Inventory {
 
     /// Returns the names of all entries, including skipped ones. Placement is computed from these names.
     pub fn names(&self) -> impl Iterator<Item = &StreamName> {
-        self.cameras.keys().chain(&self.wrong)
+        self.cameras.keys().chain(&self.invalid)
     }
 
     /// Returns warnings about entries that are valid but may not be what the operator intended.
     pub fn notes(&self) -> impl Iterator<Item = String> {
         self.cameras.values().filter(|camera| camera.has_escapes()).map(|camera| {
-            let told = "the user or password looks percent-encoded, but is sent to the camera literally";
-            format!("camera {}: {told}; if %40 means @, write @", camera.name)
+            let warning = "the user or password looks percent-encoded, but is sent to the camera literally";
+            format!("camera {}: {warning}; if %40 means @, write @", camera.name)
         })
     }
 
     /// Whether this camera's entry could not be read. Such a camera keeps running if it is already being pulled.
-    pub fn is_unread(&self, name: &StreamName) -> bool {
-        self.wrong.contains(name) || (self.has_nameless && !self.cameras.contains_key(name))
+    pub fn is_unreadable(&self, name: &StreamName) -> bool {
+        self.invalid.contains(name) || (self.has_nameless && !self.cameras.contains_key(name))
     }
 
     /// Returns the reference documentation of a camera's keys.
@@ -292,14 +292,14 @@ impl Inventory {
     }
 
     fn of(entries: Entries, file_name: &str, key: &ClusterKey) -> Self {
-        let Entries { cameras, wrong, has_nameless, has_files, errors } = entries;
+        let Entries { cameras, invalid, has_nameless, has_files, errors } = entries;
         let taken = cameras.values().map(|c| format!("{} {} {}\n", c.name, c.hash, c.single_connection));
         // A name cannot begin with an exclamation mark, so these lines cannot collide with valid entries.
-        let left_out = wrong.iter().map(|name| format!("! {name}\n")).chain(has_nameless.then(|| "!\n".to_owned()));
+        let left_out = invalid.iter().map(|name| format!("! {name}\n")).chain(has_nameless.then(|| "!\n".to_owned()));
         let all: String = taken.chain(left_out).collect();
         let problems = ConfigErrors::new(file_name, errors);
         let hash = key.inventory_hash(all.as_bytes());
-        Self { cameras, wrong, has_nameless, problems, hash, has_password_files: has_files }
+        Self { cameras, invalid, has_nameless, problems, hash, has_password_files: has_files }
     }
 }
 
@@ -307,7 +307,7 @@ impl Inventory {
 #[derive(Debug, Default)]
 struct Entries {
     cameras: BTreeMap<StreamName, Arc<Camera>>,
-    wrong: BTreeSet<StreamName>,
+    invalid: BTreeSet<StreamName>,
     has_nameless: bool,
     has_files: bool,
     errors: Vec<ConfigError>,
@@ -315,17 +315,17 @@ struct Entries {
 
 fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries {
     let sections = root.tables("camera");
-    if sections.len() > MOST_CAMERAS {
-        root.refuse("camera", format!("appears {} times; the maximum is {MOST_CAMERAS} cameras", sections.len()));
+    if sections.len() > MAX_CAMERAS {
+        root.refuse("camera", format!("appears {} times; the maximum is {MAX_CAMERAS} cameras", sections.len()));
         // Ignore the entries, so that their keys are not each reported as unknown.
         sections.into_iter().for_each(Section::ignore);
         return Entries::default();
     }
     let mut all = Entries::default();
     let mut seen = BTreeSet::new();
-    let of_the_file = reader.noted();
+    let of_the_file = reader.error_count();
     for section in sections {
-        let noted = reader.noted();
+        let noted = reader.error_count();
         all.has_files |= section.has("password_file");
         let (name, camera) = camera(&section);
         // This is checked here rather than in `path_name`, so that the name is still placed as it is by older agents
@@ -335,19 +335,21 @@ fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries
         }
         let twice = name.as_ref().is_some_and(|name| !seen.insert(name.clone()));
         if twice {
-            section
-                .refuse("name", "is used more than once, so all entries with this name are skipped; give each camera a \
-                 unique name");
+            section.refuse(
+                "name",
+                "is used more than once, so all entries with this name are skipped; give each camera a \
+                 unique name",
+            );
         }
         // Dropping the section reports its unknown keys.
         drop(section);
         match (name, camera) {
-            (Some(name), Some(camera)) if reader.noted() == noted => {
+            (Some(name), Some(camera)) if reader.error_count() == noted => {
                 all.cameras.insert(name, Arc::new(camera.hashed(key)));
             }
             (Some(name), _) => {
                 all.cameras.remove(&name);
-                all.wrong.insert(name);
+                all.invalid.insert(name);
             }
             (None, _) => all.has_nameless = true,
         }
@@ -359,8 +361,11 @@ fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries
 /// Parses one entry. The name is returned even if the rest of the entry is invalid.
 fn camera(section: &Section<'_>) -> (Option<StreamName>, Option<Camera>) {
     let name = section
-        .key("name", "The unique name of the stream and of its path in MediaMTX. Up to 256 characters from `A-Z a-z 0-9 \
-         . _ - /`.")
+        .key(
+            "name",
+            "The unique name of the stream and of its path in MediaMTX. Up to 256 characters from `A-Z a-z 0-9 \
+         . _ - /`.",
+        )
         .required("site/cam1", path_name);
     (name.clone(), named_camera(section, name))
 }
@@ -377,15 +382,16 @@ fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camer
              literal `%` as `%25`.",
         )
         .required("rtsp://10.1.1.20:554/stream1", camera_url);
-    let as_it_stands = |text: &str| Ok(text.to_owned());
+    let verbatim = |text: &str| Ok(text.to_owned());
     let user = section
         .key("user", "The user name for the camera. It is sent literally, so do not percent-encode it.")
-        .optional("viewer", as_it_stands);
-    let password = section.key("password", "The password for the camera, also sent literally. Use an empty string if the camera has none.").secret(
-        "password_file",
-        "...",
-        as_it_stands,
-    );
+        .optional("viewer", verbatim);
+    let password = section
+        .key(
+            "password",
+            "The password for the camera, also sent literally. Use an empty string if the camera has none.",
+        )
+        .secret("password_file", "...", verbatim);
     if section.has("user") != (section.has("password") || section.has("password_file")) {
         let (here, other) = match section.has("user") {
             true => ("user", "password or password_file"),
@@ -394,10 +400,14 @@ fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camer
         };
         section.refuse(here, format!("is set without {other}; set both or neither (use \"\" for an empty value)"));
     }
-    let transport =
-        section.key("transport", "The RTSP transport. Use `udp` only for cameras that do not support TCP.").choice(&[("tcp", "tcp"), ("udp", "udp")]);
+    let transport = section
+        .key("transport", "The RTSP transport. Use `udp` only for cameras that do not support TCP.")
+        .choice(&[("tcp", "tcp"), ("udp", "udp")]);
     let fingerprint = section
-        .key("fingerprint", "The SHA-256 fingerprint of the camera's certificate, for `rtsps://` with a self-signed certificate.")
+        .key(
+            "fingerprint",
+            "The SHA-256 fingerprint of the camera's certificate, for `rtsps://` with a self-signed certificate.",
+        )
         .optional("33949e05...", |text| {
             let fits = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
             if fits {
@@ -412,13 +422,19 @@ fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camer
         .otherwise(default)
         .optional_flag();
     let record = section
-        .key("record", "Whether the node records this camera. Without a recording, workers cannot recover frames missed \
-         during a crash.")
+        .key(
+            "record",
+            "Whether the node records this camera. Without a recording, workers cannot recover frames missed \
+         during a crash.",
+        )
         .otherwise(default)
         .optional_flag();
     let single_connection = section
-        .key("single_connection", "Set this if the camera accepts only one connection at a time. Its stream then has a gap when it \
-         moves to another node.")
+        .key(
+            "single_connection",
+            "Set this if the camera accepts only one connection at a time. Its stream then has a gap when it \
+         moves to another node.",
+        )
         .flag(false);
     Some(Camera {
         name: name?,
@@ -430,8 +446,8 @@ fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camer
         record,
         single_connection,
         hash: String::new(),
-        login: None,
-        rest: String::new(),
+        credentials_hash: None,
+        settings_hash: String::new(),
     })
 }
 
@@ -457,7 +473,7 @@ pub fn path_name(text: &str) -> Result<StreamName, String> {
 ///
 /// MediaMTX 1.19.1 to 1.20 reject a source with an empty user or password. An empty value is therefore written as
 /// `$MTX_QUERY`. That placeholder passes the check, and expands to nothing for a source that is not on demand.
-fn in_source(text: &str) -> String {
+fn escape_userinfo(text: &str) -> String {
     match text {
         "" => NO_QUERY.to_owned(),
         text => text.replace('%', "%25").replace(NO_QUERY, "%24MTX_QUERY"),
@@ -468,16 +484,18 @@ const NO_QUERY: &str = "$MTX_QUERY";
 
 /// Returns, for each percent sign, whether two hexadecimal digits follow it.
 fn escapes(text: &str) -> impl Iterator<Item = bool> {
-    let digits = |rest: &str| rest.len() >= 2 && rest.bytes().take(2).all(|byte| byte.is_ascii_hexdigit());
+    let digits = |settings_hash: &str| {
+        settings_hash.len() >= 2 && settings_hash.bytes().take(2).all(|byte| byte.is_ascii_hexdigit())
+    };
     text.split('%').skip(1).map(digits)
 }
 
 /// Parses a camera URL. Errors do not repeat the text, because it may contain a password.
 fn camera_url(text: &str) -> Result<Url, String> {
-    let wrong = || "is not a valid camera URL; use rtsp://HOST:PORT/PATH or rtsps://HOST:PORT/PATH".to_owned();
-    let url = Url::parse(text.trim()).map_err(|_| wrong())?;
+    let invalid_url = || "is not a valid camera URL; use rtsp://HOST:PORT/PATH or rtsps://HOST:PORT/PATH".to_owned();
+    let url = Url::parse(text.trim()).map_err(|_| invalid_url())?;
     if !matches!(url.scheme(), "rtsp" | "rtsps") || url.host_str().is_none_or(str::is_empty) {
-        return Err(wrong());
+        return Err(invalid_url());
     }
     if url.fragment().is_some() {
         return Err("contains #, which ends a URL; write %23 instead".into());

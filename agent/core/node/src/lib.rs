@@ -18,43 +18,43 @@
 
 pub mod cameras;
 pub mod drain;
-#[doc(hidden)]
-pub mod driven;
 pub mod effect;
 pub mod event;
 pub mod health;
 pub mod inventory;
 mod machine;
 mod outbox;
+pub mod problems;
 pub mod publishing;
 pub mod server;
 mod settings;
 pub mod sizing;
-pub mod verdict;
+#[doc(hidden)]
+pub mod test_harness;
 mod view;
 
 use mtxfleet_drain::{Archived, Drain, Observation};
-use mtxfleet_leader::ending::WhenDrained;
 use mtxfleet_leader::fleet_view::Change;
-use mtxfleet_leader::{Fleet, Member, OwnReport, Peer, memory};
+use mtxfleet_leader::termination::WhenDrained;
+use mtxfleet_leader::{Fleet, Member, OwnReport, Peer, tracking};
 use mtxfleet_wire::{
     EventKind, HealthReport, Mono, NodeState, Role, ServerHealth, StreamName, UnixMillis, WorkerReport,
 };
 
 use cameras::Cameras;
-use drain::{Constraints, OwnDrain, Saved, Wish};
+use drain::{Constraints, DrainRequest, OwnDrain, Saved};
 use effect::Effect;
 use event::{Event, Via};
 use health::Health;
 use health::availability::{Availabilities, Record};
 use machine::OwnMachine;
 use outbox::Outbox;
+use problems::ProblemTracker;
 use publishing::{Parts, Publishing};
 use server::Server;
 pub use settings::NodeSettings;
 use sizing::Sizing;
 use sizing::cloud::Cloud;
-use verdict::Verdict;
 pub use view::View;
 
 /// The monotonic time and the wall-clock time at which an event arrived.
@@ -80,7 +80,7 @@ pub struct Node {
     archived: Option<Archived>,
     health: Health,
     publishing: Publishing,
-    verdict: Verdict,
+    problems: ProblemTracker,
     out: Outbox,
 }
 
@@ -115,7 +115,7 @@ impl Node {
             archived: settings.archives.then(Archived::default),
             health: Health::new(now.mono),
             publishing: Publishing::default(),
-            verdict: Verdict::default(),
+            problems: ProblemTracker::default(),
             out: Outbox::new(settings.id.clone(), settings.facts.started),
             settings,
         };
@@ -124,8 +124,8 @@ impl Node {
         node.drain.resume(saved, view!(node, now), &mut node.out);
         node.sizing.elect(now.mono, node.drain.state, &mut node.out);
         node.fleet.me_mut().peer.facts = Some(node.settings.facts.clone());
-        node.note_me(now);
-        let effects = node.tell(now);
+        node.refresh_record(now);
+        let effects = node.publish(now);
         (node, effects)
     }
 
@@ -140,69 +140,69 @@ impl Node {
     pub fn apply(&mut self, now: Now, event: Event) -> Vec<Effect> {
         self.out.begin(now);
         let is_tick = matches!(event, Event::Tick);
-        let (ordered, changes) = self.take_in(now, event);
-        publishing::say_changes(view!(self, now), changes, &mut self.out);
-        self.answer(now, ordered);
-        self.note_me(now);
+        let (requested, changes) = self.dispatch(now, event);
+        publishing::announce_liveness_changes(view!(self, now), changes, &mut self.out);
+        self.handle_drain_requests(now, requested);
+        self.refresh_record(now);
         self.sizing.decide(view!(self, now), &mut self.out);
-        let wishes = self.wishes(now);
-        self.answer(now, wishes);
+        let drain_requests = self.drain_requests(now);
+        self.handle_drain_requests(now, drain_requests);
         self.step_drain(now);
-        self.note_drain(now);
-        self.carry_out(now);
+        self.refresh_drain(now);
+        self.manage_instances(now);
         if self.cameras.is_due() {
-            self.cameras.tend(view!(self, now), &self.drain, &mut self.out);
-            self.note_cameras();
+            self.cameras.reconcile(view!(self, now), &self.drain, &mut self.out);
+            self.refresh_cameras();
         }
-        if is_tick && self.verdict.is_due(now.mono) {
-            self.judge(now);
+        if is_tick && self.problems.is_due(now.mono) {
+            self.update_problems(now);
         }
-        self.tell(now)
+        self.publish(now)
     }
 
     /// Passes the event to the component that handles it. Returns the drain request that the event contains, if any,
     /// and the peers that have just become suspect or dead.
-    fn take_in(&mut self, now: Now, event: Event) -> (Option<Wish>, Vec<Change>) {
-        let (mut ordered, mut changes) = (None, Vec::new());
+    fn dispatch(&mut self, now: Now, event: Event) -> (Option<DrainRequest>, Vec<Change>) {
+        let (mut requested, mut changes) = (None, Vec::new());
         match event {
             Event::Tick => {
                 let machines = self.sizing.cloud.as_ref().map(|cloud| cloud.machines(now.mono));
-                self.health.look(view!(self, now), machines.unwrap_or_default(), &mut self.out);
-                self.sizing.ask_silent(view!(self, now), &mut self.out);
-                self.cameras.look_again();
+                self.health.tick(view!(self, now), machines.unwrap_or_default(), &mut self.out);
+                self.sizing.probe_dead_members(view!(self, now), &mut self.out);
+                self.cameras.mark_dirty();
             }
             Event::Checked(seen) => {
                 self.health.checked(now.mono, &seen);
-                self.sizing.silent_asked(&seen.silent);
+                self.sizing.dead_members_probed(&seen.silent);
                 self.cameras.silent_checked(&seen.silent);
             }
-            Event::Server(look) => {
+            Event::Server(sample) => {
                 let Self { drain, cameras, settings, fleet, .. } = self;
                 let is_claimed = |stream: &StreamName| {
                     drain.drain.as_ref().is_none_or(|drain| drain.claims(stream))
                         && !cameras.is_withdrawn(stream, &settings.id, fleet)
                 };
-                self.server.see(now.mono, look, settings, fleet, is_claimed);
-                self.note_streams();
+                self.server.update(now.mono, sample, settings, fleet, is_claimed);
+                self.refresh_streams();
                 let of_drain = self.drain.drain.iter().flat_map(Drain::cameras);
                 self.cameras.note_readers(view!(self, now), of_drain);
-                Cameras::send_on(view!(self, now), &mut self.out);
-                self.cameras.look_again();
+                Cameras::disconnect_placeholder_pulls(view!(self, now), &mut self.out);
+                self.cameras.mark_dirty();
             }
             Event::Machine(sample) => self.server.machine = sample,
-            Event::Diagnostics(findings) => {
-                self.health.probing.see_diagnostics(&findings);
-                self.verdict.diagnostics = findings;
+            Event::Diagnostics(reports) => {
+                self.health.probing.update_diagnostics(&reports);
+                self.problems.diagnostics = reports;
             }
-            Event::Names(names) => self.verdict.names = names,
+            Event::Names(names) => self.problems.names = names,
             Event::SentToOwner => self.health.probing.sent_to_owner(now.mono),
             Event::RecordingsFetched(count) => self.cameras.recordings.fetched(count),
             Event::Peers(peers) => {
-                changes = self.hear(now, peers);
-                self.cameras.look_again();
+                changes = self.update_peers(now, peers);
+                self.cameras.mark_dirty();
             }
             Event::Registry { reachable } => self.reaches_registry = reachable,
-            Event::Admission { drain, answer } => ordered = Some(Wish::Admission { drain, answer }),
+            Event::Admission { drain, answer } => requested = Some(DrainRequest::Admission { drain, answer }),
             Event::LeaseAnswered { role, number, answer } => {
                 self.sizing.lease_answered(view!(self, now), role, number, answer);
             }
@@ -214,70 +214,74 @@ impl Node {
             Event::CloudAnswered { number, answer } => {
                 let kept = self.sizing.cloud.as_mut().and_then(|cloud| cloud.answered(now.mono, number, answer));
                 // This skips the liveness update below. The next event catches up on it.
-                return (kept.map(|why| Wish::StayByCloud { why }), changes);
+                return (kept.map(|why| DrainRequest::TerminationRefused { why }), changes);
             }
-            Event::CloudGoesOn { number } => {
-                self.sizing.cloud.iter_mut().for_each(|cloud| cloud.calls.goes_on(now.mono, number));
+            Event::CloudCallPending { number } => {
+                self.sizing.cloud.iter_mut().for_each(|cloud| cloud.calls.keep_alive(now.mono, number));
             }
             Event::Archived(archived) => self.archived = Some(archived),
-            Event::Farewell(farewell) => self.machine.lifecycle.see(now.mono, farewell),
+            Event::TerminationNotice(notice) => self.machine.lifecycle.update(now.mono, notice),
             Event::Standby(is_in_standby) => self.machine.is_in_standby = Some(is_in_standby),
-            Event::NewcomersSent(left) => self.machine.newcomers_until = Some(now.mono + left),
+            Event::NewClientsExpected(left) => self.machine.new_clients_until = Some(now.mono + left),
             Event::HookAnswered { number, answer } => self.machine.lifecycle.answered(now.mono, number, &answer),
             Event::TermsSaved { terms, done } => self.sizing.election.saved(now.mono, terms, done),
-            Event::Inventory(news) => self.cameras.inventory_came(news, &mut self.out),
+            Event::Inventory(news) => self.cameras.update_inventory(news, &mut self.out),
             Event::PathsCompared(paths) => self.cameras.paths_compared(paths),
-            Event::CameraAsked { stream, hash, answer } => {
-                self.cameras.camera_asked(now.mono, &stream, &hash, answer);
+            Event::CameraProbed { stream, hash, answer } => {
+                self.cameras.camera_probed(now.mono, &stream, &hash, answer);
             }
-            Event::BalancerPolled { who, word } => self.publishing.balancers.polled(now.mono, who, word),
+            Event::BalancerPolled { poller, state } => self.publishing.balancers.polled(now.mono, poller, state),
             Event::WorkerReport { report, via } => self.worker_reported(report, via),
-            Event::DrainOrdered { ticket, order } if order.dry_run => {
-                let answer = self.drain.rehearse(&order, &self.observation(now), self.view(now));
+            Event::DrainRequested { ticket, order } if order.dry_run => {
+                let answer = self.drain.dry_run(&order, &self.observation(now), self.view(now));
                 self.out.push(Effect::Answer { ticket, answer });
             }
-            Event::DrainOrdered { ticket, order } => ordered = Some(Wish::DrainByOperator { ticket, order }),
-            Event::UndrainOrdered { ticket } => ordered = Some(Wish::StayByOperator { ticket: Some(ticket) }),
-            Event::ControlOrdered { order, paused } => {
-                self.sizing.controls.order(now, &self.settings.id, order, paused);
+            Event::DrainRequested { ticket, order } => {
+                requested = Some(DrainRequest::DrainByOperator { ticket, order })
             }
-            Event::RenewalOrdered { order } => {
+            Event::UndrainRequested { ticket } => {
+                requested = Some(DrainRequest::UndrainByOperator { ticket: Some(ticket) })
+            }
+            Event::ControlRequested { order, paused } => {
+                self.sizing.controls.set_paused(now, &self.settings.id, order, paused);
+            }
+            Event::RenewalRequested { order } => {
                 let (me, own) = (&self.settings.id, self.settings.facts.role);
                 self.sizing.controls.renew(now, me, own, order, &self.fleet);
             }
-            Event::ProtectOrdered { protected } => self.sizing.controls.protect(protected),
-            Event::ForgetOrdered { stream } => {
+            Event::ProtectRequested { protected } => self.sizing.controls.protect(protected),
+            Event::ForgetRequested { stream } => {
                 self.health.availability.forget(&stream);
                 self.publishing.balancers.forget(now.mono, stream.as_str());
-                self.out.push(Effect::KeepAvailability);
+                self.out.push(Effect::SaveAvailability);
             }
-            Event::Learned(record) => self.health.availability.learn(record),
+            Event::PeerAvailability(record) => self.health.availability.learn(record),
             Event::Settings(report) => {
                 self.fleet.me_mut().peer.settings = Some(report.clone());
                 self.out.push(Effect::Publish(OwnReport::Settings(report)));
             }
-            Event::Reloaded(settings) => self.follow(*settings),
+            Event::Reloaded(settings) => self.apply_settings(*settings),
         }
-        self.fleet.miss(self.sizing.cloud.as_ref().and_then(|cloud| cloud.leaderless.missed(now.mono)));
-        changes.extend(self.fleet.pass_time(now.mono));
-        (ordered, changes)
+        self.fleet.set_missing_role(self.sizing.cloud.as_ref().and_then(|cloud| cloud.leaderless.missed(now.mono)));
+        changes.extend(self.fleet.tick(now.mono));
+        (requested, changes)
     }
 
     /// Applies reloaded settings. A drain in progress keeps the settings that it started with.
-    fn follow(&mut self, mut settings: NodeSettings) {
-        self.sizing.follow(settings.orchestrator.take());
+    fn apply_settings(&mut self, mut settings: NodeSettings) {
+        self.sizing.set_orchestrator(settings.orchestrator.take());
         self.sizing.election.set_candidate(settings.leadership.candidate);
         let new = |cloud| Cloud::new(cloud, settings.replace, &self.settings.facts);
         self.sizing.cloud = settings.cloud.map(|cloud| self.sizing.cloud.take().unwrap_or_else(|| new(cloud)));
-        self.settings = settings.after(&self.settings);
+        self.settings = settings.with_identity_of(&self.settings);
     }
 
-    fn hear(&mut self, now: Now, peers: Vec<Peer>) -> Vec<Change> {
+    fn update_peers(&mut self, now: Now, peers: Vec<Peer>) -> Vec<Change> {
         let changes = self.fleet.update(now.mono, peers);
-        self.health.probing.hear(now.mono, &self.fleet);
-        self.sizing.hear_terms(now.mono, &self.fleet);
-        self.publishing.neighbours.pass_on_all(view!(self, now), &mut self.out);
-        self.sizing.controls.hear_all(now.mono, self.settings.facts.role, &self.fleet);
+        self.health.probing.update_peers(now.mono, &self.fleet);
+        self.sizing.update_terms(now.mono, &self.fleet);
+        self.publishing.neighbours.forward_all(view!(self, now), &mut self.out);
+        self.sizing.controls.merge_from_peers(now.mono, self.settings.facts.role, &self.fleet);
         changes
     }
 
@@ -303,72 +307,78 @@ impl Node {
 
     /// Collects the drain requests that do not come from an operator: from plans, from the cloud and from a
     /// replacement.
-    fn wishes(&mut self, now: Now) -> Vec<Wish> {
+    fn drain_requests(&mut self, now: Now) -> Vec<DrainRequest> {
         let role = self.settings.facts.role;
         let is_kept = self.sizing.controls.is_protected() || self.sizing.controls.paused(role).is_some();
         // A node that is being replaced drains first if it still delivers frames or has recordings to archive.
         let is_needed = self.health.serves() || self.unarchived() > 0;
         let is_replaced = !is_kept && is_needed && self.is_replaced();
-        let ills = || self.health.report.ills.iter().map(|ill| ill.as_str()).collect::<Vec<_>>().join(", ");
-        let replaced = is_replaced.then(|| format!("the instance is being replaced ({})", ills()));
+        let faults = || self.health.report.faults.iter().map(|fault| fault.as_str()).collect::<Vec<_>>().join(", ");
+        let replaced = is_replaced.then(|| format!("the instance is being replaced ({})", faults()));
         // With autoscaling, the orchestrator launches a replacement first and then drains this node by plan. That does
         // not work for a protected node, which must drain itself.
         let is_planned = self.sizing.grows(role) && !self.sizing.controls.is_protected();
-        let makes_way = replaced.or_else(|| self.machine.makes_way(now.wall).filter(|_| !is_planned));
-        let mut wishes = self.drain.wishes(view!(self, now), &self.sizing, makes_way);
+        let vacate_reason = replaced.or_else(|| self.machine.vacate_reason(now.wall).filter(|_| !is_planned));
+        let mut drain_requests = self.drain.requests(view!(self, now), &self.sizing, vacate_reason);
         let keep = self.machine.is_in_standby == Some(true);
-        let is_pressing = self.machine.is_leaving() && self.machine.makes_way(now.wall).is_none();
-        if self.drain.state == NodeState::Draining && (keep || is_pressing || self.is_listed_as_ending()) {
-            wishes.insert(0, Wish::GoOnByCloud { keep });
+        let is_urgent = self.machine.is_leaving() && self.machine.vacate_reason(now.wall).is_none();
+        if self.drain.state == NodeState::Draining && (keep || is_urgent || self.is_listed_as_terminating()) {
+            drain_requests.insert(0, DrainRequest::ContinueByCloud { keep });
         }
-        if self.drain.state == NodeState::Active && self.is_listed_as_ending() {
-            wishes.push(Wish::DrainByCloud { why: "the cloud is terminating the instance".to_owned(), left: None, keep: false });
+        if self.drain.state == NodeState::Active && self.is_listed_as_terminating() {
+            drain_requests.push(DrainRequest::DrainByCloud {
+                why: "the cloud is terminating the instance".to_owned(),
+                left: None,
+                keep: false,
+            });
         }
-        wishes.extend(self.machine.wish(view!(self, now), self.drain.is_kept_by_cloud()));
-        wishes
+        drain_requests.extend(self.machine.drain_request(view!(self, now), self.drain.is_kept_by_cloud()));
+        drain_requests
     }
 
     /// Handles each drain request, whatever its source.
-    fn answer(&mut self, now: Now, wishes: impl IntoIterator<Item = Wish>) {
-        for wish in wishes {
+    fn handle_drain_requests(&mut self, now: Now, drain_requests: impl IntoIterator<Item = DrainRequest>) {
+        for request in drain_requests {
             let constraints = Constraints {
                 is_protected: self.sizing.controls.is_protected(),
-                is_set_aside: self.machine.is_in_standby == Some(true) || self.is_listed_as_ending(),
-                instance_ends: self.sizing.cloud.as_ref().is_some_and(Cloud::ends_now) || self.machine.is_leaving(),
+                is_withdrawn_by_cloud: self.machine.is_in_standby == Some(true) || self.is_listed_as_terminating(),
+                is_terminating: self.sizing.cloud.as_ref().is_some_and(Cloud::is_terminating)
+                    || self.machine.is_leaving(),
             };
-            self.drain.answer(wish, view!(self, now), constraints, &mut self.out);
+            self.drain.handle(request, view!(self, now), constraints, &mut self.out);
         }
     }
 
     /// Advances the drain with the current observation. A node that is already drained disconnects new clients instead.
     fn step_drain(&mut self, now: Now) {
-        self.drain.give_up_waiting(now.mono, &mut self.out);
+        self.drain.expire_admission(now.mono, &mut self.out);
         self.publishing.balancers.follow(self.drain.state);
         if self.drain.drain.is_some() {
             let seen = self.observation(now);
-            let ends_drained = self.sizing.cloud.as_ref().is_some_and(Cloud::ends_drained) || self.machine.is_leaving();
-            self.drain.step(&seen, view!(self, now), ends_drained, &mut self.out);
+            let terminates_when_drained =
+                self.sizing.cloud.as_ref().is_some_and(Cloud::terminates_when_drained) || self.machine.is_leaving();
+            self.drain.step(&seen, view!(self, now), terminates_when_drained, &mut self.out);
             self.publishing.balancers.follow(self.drain.state);
         } else {
-            let wish = self.drain.turn_away(view!(self, now), &mut self.out);
-            self.answer(now, wish);
+            let request = self.drain.disconnect_strays(view!(self, now), &mut self.out);
+            self.handle_drain_requests(now, request);
         }
     }
 
     /// Issues cloud requests for this node's own instance and, if this node is the orchestrator, for the other
     /// instances.
-    fn carry_out(&mut self, now: Now) {
+    fn manage_instances(&mut self, now: Now) {
         let is_sized = self.sizing.grows(self.settings.facts.role);
         let when_drained = self.machine.when_drained(self.when_drained(), is_sized);
-        self.sizing.carry_out(view!(self, now), when_drained, &mut self.out);
+        self.sizing.execute(view!(self, now), when_drained, &mut self.out);
         let serves = self.serves(now);
-        self.machine.turn(view!(self, now), serves, &mut self.out);
+        self.machine.answer_hooks(view!(self, now), serves, &mut self.out);
     }
 
-    fn is_listed_as_ending(&self) -> bool {
+    fn is_listed_as_terminating(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
         // A notice that the cloud sends directly to the instance is more recent than an orchestrator's listing.
-        !self.machine.is_told()
+        !self.machine.gets_notices()
             && own.is_some_and(|own| self.health_reports().any(|report| report.ending.contains(own)))
     }
 
@@ -379,17 +389,17 @@ impl Node {
         Observation {
             now: now.mono,
             wall: now.wall,
-            looked: self.server.looked,
+            sampled_at: self.server.sampled_at,
             legs: readers.legs.clone(),
             readers: readers.anonymous.clone(),
             viewers: readers.viewers.clone(),
-            polls_since_told: balancers.since_told.clone(),
+            polls_since_drain: balancers.polls_since_drain.clone(),
             known_pollers: balancers.known(now.mono),
             last_new_session: self.server.last_new_session,
-            newcomers_until: self.machine.newcomers_until,
+            new_clients_until: self.machine.new_clients_until,
             candidates: view.candidates(view.role()),
             archived: self.archived.clone(),
-            ingestion: (view.role() == Role::Ingestion).then(|| self.cameras.side(view, cameras)),
+            ingestion: (view.role() == Role::Ingestion).then(|| self.cameras.ingestion_side(view, cameras)),
         }
     }
 
@@ -398,12 +408,12 @@ impl Node {
     fn is_replaced(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
         let names = |report: &HealthReport| report.replaced.iter().any(|replaced| Some(&replaced.instance) == own);
-        self.health.report.hopeless && self.health_reports().any(names)
+        self.health.report.needs_replacement && self.health_reports().any(names)
     }
 
     /// Whether another node on the same instance is protected or not yet drained. The last node to drain terminates the
     /// instance.
-    fn has_neighbour(&self) -> bool {
+    fn shares_instance(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
         let is_kept = |member: &Member| member.peer.load.as_ref().is_some_and(|load| load.protected);
         let needs_it = |member: &Member| !member.is_in(NodeState::Offline) || is_kept(member);
@@ -422,9 +432,9 @@ impl Node {
     /// Decides whether this node terminates its instance after the drain. It does not if the instance must be kept, an
     /// orchestrator will terminate it, or another node still runs on it.
     fn when_drained(&self) -> WhenDrained {
-        let is_protected = self.sizing.controls.is_protected() && !self.drain.was_by_hand();
-        let stays = is_protected || self.drain.keeps_machine() || self.is_replaced() || self.has_neighbour();
-        if stays { WhenDrained::Stays } else { WhenDrained::Ends }
+        let is_protected = self.sizing.controls.is_protected() && !self.drain.was_manual();
+        let stays = is_protected || self.drain.keeps_machine() || self.is_replaced() || self.shares_instance();
+        if stays { WhenDrained::Keep } else { WhenDrained::Terminate }
     }
 
     /// Whether a reader that connects now would receive frames.
@@ -433,17 +443,17 @@ impl Node {
     }
 
     /// Updates the fleet's health summary from what this node knows.
-    fn judge(&mut self, now: Now) {
+    fn update_problems(&mut self, now: Now) {
         let parts = Parts { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
         let archive_fails = self.archived.as_ref().and_then(|archived| archived.why.as_deref());
-        self.verdict.find_own(view!(self, now), parts, &self.publishing.balancers, archive_fails);
-        self.verdict.judge(view!(self, now), parts, &mut self.out);
+        self.problems.find_own(view!(self, now), parts, &self.publishing.balancers, archive_fails);
+        self.problems.update(view!(self, now), parts, &mut self.out);
     }
 
     /// Publishes whatever has changed and returns all effects of the current event.
-    fn tell(&mut self, now: Now) -> Vec<Effect> {
+    fn publish(&mut self, now: Now) -> Vec<Effect> {
         let parts = Parts { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
-        self.publishing.tell(view!(self, now), parts, &mut self.out);
+        self.publishing.publish(view!(self, now), parts, &mut self.out);
         self.sizing.controls.publish(&mut self.out);
         self.out.take()
     }
@@ -453,14 +463,14 @@ impl Node {
     }
 
     /// Whether this node is currently the orchestrator of its role.
-    pub fn acts(&self, now: Mono) -> bool {
-        self.sizing.acts(now)
+    pub fn is_orchestrator(&self, now: Mono) -> bool {
+        self.sizing.is_orchestrator(now)
     }
 
     /// The latest time at which the node needs the next [`Event::Tick`]. `None` means that the regular tick interval is
     /// enough.
-    pub fn wake(&self) -> Option<Mono> {
-        let parts = [self.sizing.election.wake(), self.sizing.next_decision(), self.publishing.wake()];
+    pub fn next_wake(&self) -> Option<Mono> {
+        let parts = [self.sizing.election.wake(), self.sizing.next_decision(), self.publishing.next_wake()];
         parts.into_iter().flatten().min()
     }
 

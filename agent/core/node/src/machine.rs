@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mtxfleet_leader::Member;
-use mtxfleet_leader::ending::WhenDrained;
-use mtxfleet_leader::lifecycle::{Lifecycle, Standing};
-use mtxfleet_wire::{Ill, InstanceId, Liveness, Mono, NodeState, UnixMillis};
+use mtxfleet_leader::lifecycle::{Lifecycle, NodeReadiness};
+use mtxfleet_leader::termination::WhenDrained;
+use mtxfleet_wire::{HealthFault, InstanceId, Liveness, Mono, NodeState, UnixMillis};
 
-use super::drain::Wish;
+use super::drain::DrainRequest;
 use super::effect::Effect;
 use super::outbox::Outbox;
 use super::{Node, View};
 
 /// A termination that is further away than this is not urgent. The node then waits until enough other nodes are in
 /// service before it drains.
-const PRESSING: Duration = Duration::from_secs(600);
+const URGENT_WITHIN: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub struct OwnMachine {
@@ -26,67 +26,69 @@ pub struct OwnMachine {
     /// Whether the instance is in standby. `None` if the cloud does not report that.
     pub is_in_standby: Option<bool>,
     /// Until this time, load balancers that have received `drain` may still send new clients here.
-    pub newcomers_until: Option<Mono>,
+    pub new_clients_until: Option<Mono>,
 }
 
 impl OwnMachine {
     /// Whether the cloud reports lifecycle changes directly to this instance.
-    pub const fn is_told(&self) -> bool {
+    pub const fn gets_notices(&self) -> bool {
         self.is_in_standby.is_some()
     }
 
     /// Whether the instance has received a termination notice.
     pub const fn is_leaving(&self) -> bool {
-        self.lifecycle.farewell().is_some()
+        self.lifecycle.termination_notice().is_some()
     }
 
     /// Returns the reason for a termination that leaves enough time to wait for other nodes.
-    pub fn makes_way(&self, wall: UnixMillis) -> Option<String> {
-        let farewell = self.lifecycle.farewell().filter(|farewell| !farewell.by_group)?;
-        farewell.by.is_none_or(|by| by.since(wall) > PRESSING).then(|| farewell.why.clone())
+    pub fn vacate_reason(&self, wall: UnixMillis) -> Option<String> {
+        let notice = self.lifecycle.termination_notice().filter(|notice| !notice.by_group)?;
+        notice.by.is_none_or(|by| by.since(wall) > URGENT_WITHIN).then(|| notice.why.clone())
     }
 
     /// Returns the drain request that follows from the instance's state, if any. `is_kept` means that the node is
     /// draining or drained because the instance was put in standby.
-    pub fn wish(&mut self, view: View<'_>, is_kept: bool) -> Option<Wish> {
+    pub fn drain_request(&mut self, view: View<'_>, is_kept: bool) -> Option<DrainRequest> {
         match self.is_in_standby {
             Some(true) if view.state == NodeState::Active => {
                 let why = "the instance was put in standby".to_owned();
-                return Some(Wish::DrainByCloud { why, left: None, keep: true });
+                return Some(DrainRequest::DrainByCloud { why, left: None, keep: true });
             }
-            Some(false) if is_kept && !self.is_leaving() => return Some(Wish::StayByOperator { ticket: None }),
+            Some(false) if is_kept && !self.is_leaving() => {
+                return Some(DrainRequest::UndrainByOperator { ticket: None });
+            }
             _ => {}
         }
-        if view.state == NodeState::Active && self.makes_way(view.now.wall).is_some() {
+        if view.state == NodeState::Active && self.vacate_reason(view.now.wall).is_some() {
             return None;
         }
-        let (why, left) = self.lifecycle.news_for_drain(view.now.wall, view.state)?;
-        Some(Wish::DrainByCloud { why, left, keep: false })
+        let (why, left) = self.lifecycle.drain_update(view.now.wall, view.state)?;
+        Some(DrainRequest::DrainByCloud { why, left, keep: false })
     }
 
     /// Decides what happens to the instance after a drain. `usual` applies if there is no termination notice.
     /// `is_sized` means that an orchestrator launches new instances as the load requires.
     pub fn when_drained(&self, usual: WhenDrained, is_sized: bool) -> WhenDrained {
-        match self.lifecycle.farewell() {
-            Some(farewell) if farewell.by_group => WhenDrained::Stays,
+        match self.lifecycle.termination_notice() {
+            Some(notice) if notice.by_group => WhenDrained::Keep,
             // The load has not dropped, so a replacement is needed. A group at its minimum size also allows termination
             // only with a replacement.
-            Some(_) if usual == WhenDrained::Ends && !is_sized => WhenDrained::IsReplaced,
+            Some(_) if usual == WhenDrained::Terminate && !is_sized => WhenDrained::Replace,
             _ => usual,
         }
     }
 
     /// Responds to lifecycle hooks. Call this after the drain step, so that the end of a drain is reported immediately.
     /// `serves` means that the node is ready for clients.
-    pub fn turn(&mut self, view: View<'_>, serves: bool, out: &mut Outbox) {
+    pub fn answer_hooks(&mut self, view: View<'_>, serves: bool, out: &mut Outbox) {
         // The first node of a fleet has no peers to wait for.
         let is_first = self.has_others == Some(false) || !view.settings.has_registry;
-        let standing = Standing {
+        let standing = NodeReadiness {
             state: view.state,
-            is_ready: serves && (is_first || view.fleet.hears_somebody()),
+            is_ready: serves && (is_first || view.fleet.has_live_peer()),
             boot_deadline: view.settings.replace.boot_deadline,
         };
-        out.extend(self.lifecycle.pass_time(view.now.mono, standing).map(Effect::AnswerHook));
+        out.extend(self.lifecycle.tick(view.now.mono, standing).map(Effect::AnswerHook));
     }
 }
 
@@ -108,8 +110,9 @@ impl Node {
 
     /// For a node with a fault that a port check cannot detect, returns whether it should get new clients anyway
     /// because no other node is in service. Returns `None` if the node has no such fault.
-    pub fn is_needed_though_ill(&self) -> Option<bool> {
-        let is_unseen = self.health.report.ills.iter().any(|ill| matches!(ill, Ill::Streams | Ill::Disk));
+    pub fn is_needed_though_unhealthy(&self) -> Option<bool> {
+        let is_unseen =
+            self.health.report.faults.iter().any(|fault| matches!(fault, HealthFault::Streams | HealthFault::Disk));
         is_unseen.then(|| self.fleet.others_serving(self.settings.facts.role).next().is_none())
     }
 }

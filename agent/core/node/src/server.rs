@@ -18,7 +18,7 @@ use mtxfleet_leader::Fleet;
 use mtxfleet_wire::{Bitrate, CameraSource, Mono, Role, ServerHealth, StreamName, StreamReport};
 
 use super::NodeSettings;
-use super::memory::since_when;
+use super::tracking::present_since;
 use claims::Claims;
 use readers::Readers;
 use sample::{MachineSample, OwnFile, PathSample, ServerProblem, ServerSample};
@@ -28,9 +28,9 @@ use traffic::Traffic;
 pub struct Server {
     pub health: ServerHealth,
     /// When MediaMTX stopped being healthy. `None` while it is healthy.
-    pub ill_since: Option<Mono>,
+    pub unhealthy_since: Option<Mono>,
     /// When the current sample was taken. `None` if the latest attempt failed, because older data is then unreliable.
-    pub looked: Option<Mono>,
+    pub sampled_at: Option<Mono>,
     /// MediaMTX's paths, sorted by name.
     pub paths: Vec<PathSample>,
     pub readers: Readers,
@@ -63,25 +63,25 @@ pub struct Carried {
 
 impl Server {
     pub fn new(now: Mono) -> Self {
-        Self { ill_since: Some(now), ..Self::default() }
+        Self { unhealthy_since: Some(now), ..Self::default() }
     }
 
     /// Applies a MediaMTX sample. `is_claimed` returns false for streams that another node owns or is about to own.
-    pub fn see(
+    pub fn update(
         &mut self,
         now: Mono,
-        look: Result<ServerSample, ServerProblem>,
+        result: Result<ServerSample, ServerProblem>,
         settings: &NodeSettings,
         fleet: &Fleet,
         is_claimed: impl Fn(&StreamName) -> bool,
     ) {
-        let mut sample = match look {
+        let mut sample = match result {
             Ok(sample) => sample,
-            Err(problem) => return self.fell_ill(now, problem),
+            Err(problem) => return self.mark_unhealthy(now, problem),
         };
-        self.traffic.look(&sample);
+        self.traffic.update(&sample);
         if settings.facts.role == Role::Ingestion {
-            self.refused.look(&sample);
+            self.refused.update(&sample);
         }
         sample.sessions.retain(|session| self.traffic.plays(session, sample.at));
         self.readers = Readers::of(&sample, settings.anonymous_rtsp, |path| self.traffic.bitrate(path));
@@ -95,7 +95,7 @@ impl Server {
             self.streams = streams.into();
         }
         let before = std::mem::take(&mut self.sessions);
-        self.sessions = since_when(&before, sample.at, self.readers.protocols.keys().cloned());
+        self.sessions = present_since(&before, sample.at, self.readers.protocols.keys().cloned());
         if self.sessions.keys().any(|session| !before.contains_key(session)) {
             self.last_new_session = Some(sample.at);
         }
@@ -105,21 +105,21 @@ impl Server {
             self.notes.iter().for_each(|note| tracing::warn!(note, "MediaMTX's configuration needs attention"));
             self.own_file = sample.own_file;
         }
-        (self.looked, self.paths) = (Some(sample.at), sample.paths);
+        (self.sampled_at, self.paths) = (Some(sample.at), sample.paths);
         // MediaMTX normally lists paths in this order already.
         self.paths.sort_by(|a, b| a.name.cmp(&b.name));
-        (self.health, self.ill_since) = (ServerHealth::Up, None);
+        (self.health, self.unhealthy_since) = (ServerHealth::Up, None);
     }
 
-    fn fell_ill(&mut self, now: Mono, problem: ServerProblem) {
+    fn mark_unhealthy(&mut self, now: Mono, problem: ServerProblem) {
         self.health = match problem {
-            ServerProblem::Away(why) => ServerHealth::Away(why),
-            ServerProblem::Odd(why) => ServerHealth::Odd(why),
+            ServerProblem::Unreachable(why) => ServerHealth::Unreachable(why),
+            ServerProblem::UnexpectedResponse(why) => ServerHealth::UnexpectedResponse(why),
         };
-        self.ill_since.get_or_insert(now);
+        self.unhealthy_since.get_or_insert(now);
         // The server's state is now unknown. Clearing `sampled_at` stops the empty lists from being read as "no
         // clients".
-        (self.looked, self.paths, self.readers) = (None, Vec::new(), Readers::default());
+        (self.sampled_at, self.paths, self.readers) = (None, Vec::new(), Readers::default());
         if !self.streams.is_empty() {
             self.streams = Arc::default();
         }
@@ -167,12 +167,12 @@ impl Server {
 
     /// Returns the number of MediaMTX settings that are pending until no client is connected.
     pub fn waiting_settings(&self) -> u32 {
-        u32::try_from(self.own_file.word.waiting.len()).unwrap_or(u32::MAX)
+        u32::try_from(self.own_file.status.waiting.len()).unwrap_or(u32::MAX)
     }
 
     /// Whether this MediaMTX setting is pending until no client is connected.
     pub fn waits_for(&self, setting: &str) -> bool {
-        self.own_file.word.waiting.iter().any(|waiting| waiting == setting)
+        self.own_file.status.waiting.iter().any(|waiting| waiting == setting)
     }
 
     /// Whether MediaMTX is configured to connect to this path's source only while the path has readers.

@@ -11,12 +11,12 @@ use mtxfleet_leader::health::replacement::ReplaceSettings;
 use mtxfleet_wire::{Bitrate, NodeFacts, NodeId};
 
 use super::cameras::CameraSettings;
-use super::health::ills::HealthSettings;
+use super::health::faults::HealthSettings;
+use super::problems::own::Expected;
 use super::server::readers::AnonymousRtsp;
 use super::sizing::cloud::CloudSettings;
 use super::sizing::controls::SavedControls;
 use super::sizing::leadership::LeadershipSettings;
-use super::verdict::own::Expected;
 
 #[derive(Debug, Clone)]
 pub struct NodeSettings {
@@ -67,7 +67,7 @@ impl NodeSettings {
     /// Returns these reloaded settings with the node's identity taken from `before`, because a reload cannot change
     /// that.
     #[must_use]
-    pub fn after(self, before: &Self) -> Self {
+    pub fn with_identity_of(self, before: &Self) -> Self {
         let (id, facts) = (before.id.clone(), NodeFacts { tls: self.facts.tls.clone(), ..before.facts.clone() });
         let leadership = LeadershipSettings { candidate: self.leadership.candidate, ..before.leadership };
         Self { id, facts, leadership, ..self }

@@ -23,12 +23,12 @@ mod views;
 
 use std::time::Duration;
 
-use mtxfleet_leader::election::{Duty, Election, LeaseAnswer};
-use mtxfleet_leader::ending::WhenDrained;
+use mtxfleet_leader::election::{Election, ElectionStatus, LeaseResponse};
 use mtxfleet_leader::engine::{Condition, NodeView, Outcome};
-use mtxfleet_leader::health::{cut_off, looks_split};
-use mtxfleet_leader::term_check::FencedAnswer;
-use mtxfleet_leader::{Assessed, Manner, Member, Note, Orchestrator, OwnReport, Steered};
+use mtxfleet_leader::health::{looks_partitioned, partitioned};
+use mtxfleet_leader::term_check::FencedResponse;
+use mtxfleet_leader::termination::WhenDrained;
+use mtxfleet_leader::{AssessedMember, Evaluation, Member, Note, Orchestrator, OwnReport, PlanMode};
 use mtxfleet_wire::{DecisionEffect, Liveness, Mono, NodeId, NodeState, Role, RunId, Terms, TermsReport, Token};
 
 use super::effect::Effect;
@@ -43,10 +43,10 @@ use renewing::Renewing;
 
 /// The interval between decisions while nothing changes. A changed count or the end of a policy window triggers a
 /// decision sooner.
-const STEER_EVERY: Duration = Duration::from_millis(500);
+const DECISION_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The minimum interval between decisions.
-const STEER_AT_MOST_EVERY: Duration = Duration::from_millis(100);
+const MIN_DECISION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// No decisions are made for this long after startup, because the agent does not know the whole fleet yet. A gossip
 /// round takes 200 ms, and a silent node becomes suspect within this time.
@@ -59,7 +59,7 @@ const NO_TERM: Token = Token { epoch: 0, run: RunId(0) };
 pub struct Sizing {
     pub election: Election,
     /// The election report that was last gossiped.
-    said_terms: Option<TermsReport>,
+    reported_terms: Option<TermsReport>,
     pub controls: Controls,
     pub plans: Plans,
     /// The cloud state. If `None`, the fleet does not launch or terminate instances.
@@ -85,7 +85,7 @@ struct LastDecision {
 struct InputVersions {
     fleet: u64,
     /// The time of the local MediaMTX sample.
-    looked: Option<Mono>,
+    sampled_at: Option<Mono>,
     /// The version of the cloud's instance listing. Cloud requests are based only on decisions that saw the latest
     /// listing.
     listing: Option<u64>,
@@ -97,7 +97,7 @@ impl Sizing {
         let was_here = settings.leadership.terms != Terms::default();
         Self {
             election: settings.leadership.election(settings.facts.role, settings.id.clone()),
-            said_terms: None,
+            reported_terms: None,
             controls: Controls::new(std::mem::take(&mut settings.controls), was_here),
             plans: Plans::default(),
             cloud: settings.cloud.map(|cloud| Cloud::new(cloud, settings.replace, &settings.facts)),
@@ -108,7 +108,7 @@ impl Sizing {
     }
 
     /// Switches to the policy of `new`, or disables autoscaling if it is `None`. An unchanged policy has no effect.
-    pub fn follow(&mut self, new: Option<Orchestrator>) {
+    pub fn set_orchestrator(&mut self, new: Option<Orchestrator>) {
         match (&mut self.orchestrator, new) {
             (Some(running), Some(new)) if running.policy() == new.policy() => {}
             // The policy was validated when it was loaded.
@@ -117,36 +117,38 @@ impl Sizing {
         }
     }
 
-    pub fn is_dry(&self) -> bool {
+    pub fn is_dry_run(&self) -> bool {
         self.orchestrator.as_ref().is_some_and(|orchestrator| orchestrator.policy().dry_run)
     }
 
     /// Whether the fleet launches instances of this role automatically.
     pub fn grows(&self, role: Role) -> bool {
-        self.orchestrator.is_some() && !self.is_dry() && self.controls.paused(role).is_none()
+        self.orchestrator.is_some() && !self.is_dry_run() && self.controls.paused(role).is_none()
     }
 
     /// Whether this node is currently the orchestrator of its role.
-    pub fn acts(&self, now: Mono) -> bool {
-        matches!(self.election.duty(now), Duty::Acting { .. })
+    pub fn is_orchestrator(&self, now: Mono) -> bool {
+        matches!(self.election.status(now), ElectionStatus::Acting { .. })
     }
 
     /// Checks whether the MediaMTX servers of dead members are still running. Called on every tick.
-    pub fn ask_silent(&mut self, view: View<'_>, out: &mut Outbox) {
+    pub fn probe_dead_members(&mut self, view: View<'_>, out: &mut Outbox) {
         let Some(Cloud { silent, .. }) = &mut self.cloud else { return };
-        match self.election.duty(view.now.mono) {
-            Duty::Acting { .. } | Duty::GrowOnly { .. } => silent.ask(view.now.mono, view.fleet, out),
-            Duty::Following { .. } | Duty::Idle(_) => silent.rest(),
+        match self.election.status(view.now.mono) {
+            ElectionStatus::Acting { .. } | ElectionStatus::GrowOnly { .. } => {
+                silent.probe(view.now.mono, view.fleet, out)
+            }
+            ElectionStatus::Following { .. } | ElectionStatus::Idle(_) => silent.stop(),
         }
     }
 
-    pub fn silent_asked(&mut self, seen: &[(NodeId, bool)]) {
+    pub fn dead_members_probed(&mut self, seen: &[(NodeId, bool)]) {
         if let Some(Cloud { silent, .. }) = &mut self.cloud {
-            seen.iter().for_each(|(node, answers)| silent.asked(node, *answers));
+            seen.iter().for_each(|(node, answers)| silent.probed(node, *answers));
         }
     }
 
-    pub fn lease_answered(&mut self, view: View<'_>, role: Role, number: u64, answer: LeaseAnswer) {
+    pub fn lease_answered(&mut self, view: View<'_>, role: Role, number: u64, answer: LeaseResponse) {
         match &mut self.cloud {
             _ if role == view.role() => self.election.answered(view.now.mono, number, answer),
             Some(cloud) => cloud.leaderless.lease_answered(number, &answer, &view.settings.leadership),
@@ -154,7 +156,7 @@ impl Sizing {
         }
     }
 
-    pub fn fenced(&mut self, now: Mono, number: Option<u64>, answer: FencedAnswer) {
+    pub fn fenced(&mut self, now: Mono, number: Option<u64>, answer: FencedResponse) {
         if let Some((cloud, number)) = self.cloud.as_mut().zip(number) {
             cloud.term_checked(now, number, answer);
         }
@@ -168,19 +170,19 @@ impl Sizing {
     /// Makes a scaling decision if this node is the orchestrator and the inputs have changed or the interval has
     /// passed.
     pub fn decide(&mut self, view: View<'_>, out: &mut Outbox) {
-        self.plans.hear(view.fleet, &mut self.election);
+        self.plans.update(view.fleet, &mut self.election);
         let now = view.now;
-        let token = match self.election.duty(now.mono) {
-            Duty::Acting { token, .. } => Some(token),
-            Duty::GrowOnly { .. } => None,
-            Duty::Following { .. } | Duty::Idle(_) => {
+        let token = match self.election.status(now.mono) {
+            ElectionStatus::Acting { token, .. } => Some(token),
+            ElectionStatus::GrowOnly { .. } => None,
+            ElectionStatus::Following { .. } | ElectionStatus::Idle(_) => {
                 self.last = None;
                 return;
             }
         };
         let known = self.known(view);
-        let is_as_before = |last: &LastDecision| last.known == known && now.mono < last.next;
-        if view.uptime() < SETTLED_AFTER || self.last.as_ref().is_some_and(is_as_before) {
+        let is_unchanged = |last: &LastDecision| last.known == known && now.mono < last.next;
+        if view.uptime() < SETTLED_AFTER || self.last.as_ref().is_some_and(is_unchanged) {
             return;
         }
         let Some(mut orchestrator) = self.orchestrator.take() else { return };
@@ -209,13 +211,14 @@ impl Sizing {
         }
         let (manner, effect) = self.manner(view, token, orchestrator.policy().dry_run);
         let lead = self.cloud.as_ref().and_then(|cloud| cloud.growing.lead());
-        let steered = orchestrator.steer(now.mono, now.wall, token.unwrap_or(NO_TERM), nodes, lead, manner);
+        let steered = orchestrator.evaluate(now.mono, now.wall, token.unwrap_or(NO_TERM), nodes, lead, manner);
         if let Some(cloud) = &mut self.cloud {
             let size = size_for_cloud(effect, &steered, orchestrator);
-            cloud.aim(view, size, &steered.decision, orchestrator);
+            cloud.set_target(view, size, &steered.decision, orchestrator);
         }
-        let pause = steered.decision.agrees_in.unwrap_or(STEER_EVERY).clamp(STEER_AT_MOST_EVERY, STEER_EVERY);
-        let made = DecisionContext {
+        let pause =
+            steered.decision.grows_in.unwrap_or(DECISION_INTERVAL).clamp(MIN_DECISION_INTERVAL, DECISION_INTERVAL);
+        let context = DecisionContext {
             role: view.role(),
             by: &view.settings.id,
             token,
@@ -224,13 +227,13 @@ impl Sizing {
             metrics: &orchestrator.policy().metrics,
             notes: self.notes(view, &steered, renewing),
         };
-        self.publish(now.mono, &made, steered, out);
+        self.publish(now.mono, &context, steered, out);
         pause
     }
 
     fn known(&self, view: View<'_>) -> InputVersions {
         let listing = self.cloud.as_ref().and_then(|cloud| cloud.growing.listing());
-        InputVersions { fleet: view.fleet.version(), looked: view.server.looked, listing }
+        InputVersions { fleet: view.fleet.version(), sampled_at: view.server.sampled_at, listing }
     }
 
     /// Whether a decision is due. A change in the nodes, their clients or the cloud listing shortens the interval to
@@ -240,18 +243,18 @@ impl Sizing {
         let before = std::mem::replace(&mut last.known, known);
         let counted = |node: &NodeView| (node.condition, node.to_move());
         if before.listing != known.listing || !nodes.iter().map(counted).eq(last.nodes.iter().map(counted)) {
-            last.next = last.next.min(last.at + STEER_AT_MOST_EVERY);
+            last.next = last.next.min(last.at + MIN_DECISION_INTERVAL);
         }
         now >= last.next
     }
 
-    fn manner(&self, view: View<'_>, token: Option<Token>, is_dry: bool) -> (Manner, DecisionEffect) {
+    fn manner(&self, view: View<'_>, token: Option<Token>, is_dry_run: bool) -> (PlanMode, DecisionEffect) {
         match (token, self.controls.paused(view.role())) {
-            _ if is_dry => (Manner::Consider, DecisionEffect::DryRun),
-            (Some(_), Some(_)) => (Manner::Hold, DecisionEffect::Paused),
-            (None, Some(_)) => (Manner::Consider, DecisionEffect::Paused),
-            (Some(_), None) => (Manner::Act, DecisionEffect::Live),
-            (None, None) => (Manner::Consider, DecisionEffect::GrowOnly),
+            _ if is_dry_run => (PlanMode::Consider, DecisionEffect::DryRun),
+            (Some(_), Some(_)) => (PlanMode::Hold, DecisionEffect::Paused),
+            (None, Some(_)) => (PlanMode::Consider, DecisionEffect::Paused),
+            (Some(_), None) => (PlanMode::Act, DecisionEffect::Live),
+            (None, None) => (PlanMode::Consider, DecisionEffect::GrowOnly),
         }
     }
 
@@ -265,13 +268,15 @@ impl Sizing {
     ) -> Vec<NodeView> {
         let now = view.now.mono;
         let of_role = || view.fleet.everyone_of(view.role()).filter(|member| !member.is_in(NodeState::Offline));
-        let is_split = looks_split(of_role().filter(|member| member.is_missed()).count(), of_role().count());
+        let is_split = looks_partitioned(of_role().filter(|member| member.is_missed()).count(), of_role().count());
         let cloud = self.cloud.as_ref();
         let mut nodes = orchestrator.nodes(of_role().map(|member| match cloud {
             // In a network partition, the missing nodes may still carry load.
-            _ if is_split && member.is_missed() => Assessed { member, liveness: Liveness::Suspect, is_fresh: false },
-            Some(cloud) => cloud.silent.judge(now, member),
-            None => Assessed::new(member, now),
+            _ if is_split && member.is_missed() => {
+                AssessedMember { member, liveness: Liveness::Suspect, is_fresh: false }
+            }
+            Some(cloud) => cloud.silent.assess(now, member),
+            None => AssessedMember::new(member, now),
         }));
         for node in &mut nodes {
             let launched = cloud.zip(view.fleet.get(&node.node).and_then(Member::instance));
@@ -290,24 +295,24 @@ impl Sizing {
     }
 
     /// Returns the explanations to log in addition to the engine's own reasons.
-    fn notes(&self, view: View<'_>, steered: &Steered, renewing: &Renewing<'_>) -> Vec<Note> {
+    fn notes(&self, view: View<'_>, steered: &Evaluation, renewing: &Renewing<'_>) -> Vec<Note> {
         let of_cloud = self.cloud.iter().flat_map(|cloud| cloud.notes(view, steered));
-        of_cloud.chain(cut_off_nodes(view)).chain(renewing.notes()).collect()
+        of_cloud.chain(unreachable_nodes(view)).chain(renewing.notes()).collect()
     }
 
-    fn publish(&mut self, now: Mono, made: &DecisionContext<'_>, steered: Steered, out: &mut Outbox) {
-        let news = self.log.take(made, &steered);
+    fn publish(&mut self, now: Mono, context: &DecisionContext<'_>, steered: Evaluation, out: &mut Outbox) {
+        let news = self.log.record(context, &steered);
         if let Some(decision) = news {
             decisions::log(decision);
         }
-        if let Some((news, token)) = news.zip(made.token)
+        if let Some((news, token)) = news.zip(context.token)
             && let Ok(decision) = serde_json::to_string(news)
         {
             // If this write fails, the decision is still available in gossip and in memory.
-            let (number, role) = (None, made.role);
+            let (number, role) = (None, context.role);
             out.push(Effect::WriteFenced(FencedWrites { number, role, token, decision: Some(decision) }));
         }
-        if let Some(report) = self.log.report(now, made) {
+        if let Some(report) = self.log.report(now, context) {
             out.push(Effect::Publish(OwnReport::Decisions(Box::new(report))));
         }
         if let Some(plan) = steered.plan {
@@ -317,25 +322,25 @@ impl Sizing {
     }
 
     /// Advances the election and issues cloud requests. Call this after the node's own drain step.
-    pub fn carry_out(&mut self, view: View<'_>, when_drained: WhenDrained, out: &mut Outbox) {
+    pub fn execute(&mut self, view: View<'_>, when_drained: WhenDrained, out: &mut Outbox) {
         self.elect(view.now.mono, view.state, out);
         // A newly started node does not know yet whether another node shares its instance.
-        let stays = self.is_dry() || view.uptime() < SETTLED_AFTER;
+        let stays = self.is_dry_run() || view.uptime() < SETTLED_AFTER;
         let may = Permission {
-            duty: self.election.duty(view.now.mono),
-            is_dry: self.is_dry(),
+            duty: self.election.status(view.now.mono),
+            is_dry: self.is_dry_run(),
             terms: self.election.terms(),
-            when_drained: if stays { WhenDrained::Stays } else { when_drained },
+            when_drained: if stays { WhenDrained::Keep } else { when_drained },
         };
         if let Some(cloud) = &mut self.cloud {
-            cloud.turn(view, &may, |role| self.controls.paused(role).is_some(), out);
+            cloud.issue_requests(view, &may, |role| self.controls.paused(role).is_some(), out);
         }
     }
 }
 
 /// Returns the target number of serving and launching nodes. This is an absolute size, not an increment. Returns `None`
 /// if the decision is only logged.
-fn size_for_cloud(effect: DecisionEffect, steered: &Steered, orchestrator: &Orchestrator) -> Option<u32> {
+fn size_for_cloud(effect: DecisionEffect, steered: &Evaluation, orchestrator: &Orchestrator) -> Option<u32> {
     match effect {
         DecisionEffect::DryRun | DecisionEffect::Paused => None,
         DecisionEffect::Live => orchestrator.plan().map(|plan| plan.size),
@@ -347,8 +352,10 @@ fn size_for_cloud(effect: DecisionEffect, steered: &Steered, orchestrator: &Orch
 }
 
 /// Returns a note for each healthy node of this role that other nodes cannot reach.
-fn cut_off_nodes(view: View<'_>) -> Vec<Note> {
-    let cut_off = cut_off(view.fleet.everyone()).into_iter();
-    let of_role = cut_off.filter(|(node, _)| view.fleet.get(node).is_some_and(|member| member.is_of(view.role())));
-    of_role.map(|(node, by)| Note::CutOff { node: node.clone(), by: by.len() as u32, first: by[0].clone() }).collect()
+fn unreachable_nodes(view: View<'_>) -> Vec<Note> {
+    let cut_off = partitioned(view.fleet.everyone()).into_iter();
+    let of_role = cut_off.filter(|(node, _)| view.fleet.get(node).is_some_and(|member| member.has_role(view.role())));
+    of_role
+        .map(|(node, by)| Note::Partitioned { node: node.clone(), by: by.len() as u32, first: by[0].clone() })
+        .collect()
 }

@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use mtxfleet_leader::health::replacement::ReplaceSettings;
 use mtxfleet_wire::{
-    DrainOrder, DrainRefusal, DrainReport, DrainView, FleetEvent, Leg, LegId, NodeId, Phase, ServerHealth,
+    DrainCommand, DrainRefusal, DrainReport, DrainView, FleetEvent, Leg, LegId, NodeId, Phase, ServerHealth,
     StreamReport, WorkerId,
 };
 
 use super::drain::Saved;
-pub(super) use super::driven::{World, id, peer, settings};
-use super::effect::{BalancerWord, Pace, StreamOwner};
+use super::effect::{BackendState, Pace, StreamOwner};
 use super::event::{Admission, Peer, Ticket, Via};
 use super::server::sample::{
-    FileWord, MachineSample, OwnFile, PathSample, Protocol, ServerProblem, ServerSample, SessionSample, SessionState,
+    FileStatus, MachineSample, OwnFile, PathSample, Protocol, ServerProblem, ServerSample, SessionSample, SessionState,
 };
+pub(super) use super::test_harness::{World, id, peer, settings};
 use super::*;
 
 mod cloud;
@@ -32,7 +32,7 @@ mod replacing;
 
 const TICKET: Ticket = Ticket(1);
 
-const UP: BalancerWord = BalancerWord::Up { weight: 100 };
+const UP: BackendState = BackendState::Up { weight: 100 };
 
 pub(super) fn stream(name: &str, owned: bool, legs: &[(&str, &str)]) -> StreamReport {
     let leg = |(worker, leg): &(&str, &str)| Leg {
@@ -70,23 +70,23 @@ pub(super) fn worker_session(leg: &str) -> SessionSample {
 
 impl World {
     /// Polls the node often enough to be recognised as a load balancer.
-    pub(crate) fn is_polled(&mut self, word: BalancerWord) {
-        for _ in 0..super::publishing::balancers::ASKS {
-            self.apply(Event::BalancerPolled { who: "lb".into(), word });
+    pub(crate) fn is_polled(&mut self, state: BackendState) {
+        for _ in 0..super::publishing::balancers::MIN_POLLS {
+            self.apply(Event::BalancerPolled { poller: "lb".into(), state });
         }
     }
 
-    fn order(&mut self, force: bool) -> Vec<Effect> {
-        self.apply(Event::DrainOrdered {
+    fn request_drain(&mut self, force: bool) -> Vec<Effect> {
+        self.apply(Event::DrainRequested {
             ticket: TICKET,
-            order: DrainOrder { force, reason: "test".into(), ..DrainOrder::default() },
+            order: DrainCommand { force, reason: "test".into(), ..DrainCommand::default() },
         })
     }
 
     /// Creates a node whose drain has been requested and admitted.
     fn draining(role: Role) -> Self {
         let mut world = Self::serving(role);
-        let effects = world.order(false);
+        let effects = world.request_drain(false);
         let Some(Effect::Admit { drain, .. }) = effects.iter().find(|e| matches!(e, Effect::Admit { .. })) else {
             panic!("not asked for admission: {effects:?}")
         };
@@ -101,10 +101,10 @@ pub(super) fn answer(effects: &[Effect]) -> Option<&Result<DrainView, DrainRefus
     effects.iter().find_map(|effect| if let Effect::Answer { answer, .. } = effect { Some(answer) } else { None })
 }
 
-fn ills(effects: &[Effect]) -> Option<Vec<mtxfleet_wire::Ill>> {
+fn faults(effects: &[Effect]) -> Option<Vec<mtxfleet_wire::HealthFault>> {
     effects.iter().find_map(|effect| match effect {
         Effect::Announce(event) => match &event.what {
-            EventKind::NodeHealth(report) => Some(report.ills.clone()),
+            EventKind::NodeHealth(report) => Some(report.faults.clone()),
             _ => None,
         },
         _ => None,
@@ -117,132 +117,139 @@ fn announced(effects: &[Effect]) -> Vec<&'static str> {
     effects.iter().filter_map(name).filter(|name| !name.starts_with("problem.")).collect()
 }
 
-fn word(effects: &[Effect]) -> Option<BalancerWord> {
-    effects.iter().find_map(|effect| if let Effect::BalancerWord(word) = effect { Some(*word) } else { None })
+fn backend_state(effects: &[Effect]) -> Option<BackendState> {
+    effects.iter().find_map(|effect| if let Effect::BackendState(state) = effect { Some(*state) } else { None })
 }
 
 #[test]
-fn a_node_that_was_started_again_says_nothing_before_it_knows_how_its_server_is() {
+fn restarted_node_reports_no_state_until_server_is_sampled() {
     let (mut world, effects) = World::new(Role::Ingestion);
-    assert_eq!(word(&effects), None, "MediaMTX may be healthy, and `down` would disconnect its cameras");
-    assert_eq!(word(&world.look(&[])), Some(UP));
+    assert_eq!(backend_state(&effects), None, "MediaMTX may be healthy, and `down` would disconnect its cameras");
+    assert_eq!(backend_state(&world.sample(&[])), Some(UP));
     let (mut world, _) = World::new(Role::Distribution);
-    assert_eq!(word(&world.look(&[])), None, "one sample does not show whether data flows");
-    assert_eq!(word(&world.after(1_000).look(&[])), Some(UP), "flowing data is enough, even without peers");
+    assert_eq!(backend_state(&world.sample(&[])), None, "one sample does not show whether data flows");
+    assert_eq!(backend_state(&world.after(1_000).sample(&[])), Some(UP), "flowing data is enough, even without peers");
 }
 
 #[test]
-fn a_node_that_joins_asks_for_nobody_before_its_server_knows_the_users() {
+fn joining_node_takes_no_clients_before_it_has_settings() {
     let (mut world, _) = World::new(Role::Ingestion);
     let settings = |waits| Event::Settings(mtxfleet_wire::SettingsReport { waits, ..Default::default() });
     world.apply(settings(true));
-    assert_eq!(word(&world.look(&[])), None, "a node that has a camera keeps it");
+    assert_eq!(backend_state(&world.sample(&[])), None, "a node that has a camera keeps it");
     let empty = Event::Server(Ok(ServerSample { at: world.now.mono, ..ServerSample::default() }));
-    assert_eq!(word(&world.apply(empty)), Some(BalancerWord::Down));
-    assert_eq!(word(&world.apply(settings(false))), Some(UP));
+    assert_eq!(backend_state(&world.apply(empty)), Some(BackendState::Down));
+    assert_eq!(backend_state(&world.apply(settings(false))), Some(UP));
 }
 
 #[test]
-fn a_server_that_is_away_is_a_state_and_its_figures_are_unknown_not_zero() {
+fn metrics_of_a_down_server_are_unknown_not_zero() {
     let mut world = World::serving(Role::Distribution);
-    world.after(1_000).look(&[worker_session("a")]);
-    let away = || Event::Server(Err(ServerProblem::Away("refused".into())));
-    assert_eq!(word(&world.after(1_000).apply(away())), None, "one failed sample does not take the node out");
-    let effects = world.after(4_000).apply(away());
-    assert_eq!(word(&effects), Some(BalancerWord::Down));
+    world.after(1_000).sample(&[worker_session("a")]);
+    let down = || Event::Server(Err(ServerProblem::Unreachable("refused".into())));
+    assert_eq!(backend_state(&world.after(1_000).apply(down())), None, "one failed sample does not take the node out");
+    let effects = world.after(4_000).apply(down());
+    assert_eq!(backend_state(&effects), Some(BackendState::Down));
     let load = effects
         .iter()
         .find_map(|effect| if let Effect::Publish(OwnReport::Load(load)) = effect { Some(load) } else { None });
     let load = load.expect("a load report is published");
     assert_eq!((load.workers, load.cameras, load.outbound), (None, None, None));
     assert!(world.node.readiness(world.now).is_err());
-    let back = word(&world.after(1_000).look(&[]));
+    let back = backend_state(&world.after(1_000).sample(&[]));
     assert_eq!(back, Some(UP));
 }
 
 #[test]
-fn a_node_whose_server_answers_oddly_is_taken_out_only_while_another_is_better_off() {
+fn api_errors_take_a_node_out_only_while_others_are_healthy() {
     let mut world = World::serving(Role::Distribution);
-    let odd = || Event::Server(Err(ServerProblem::Odd("401".into())));
+    let odd = || Event::Server(Err(ServerProblem::UnexpectedResponse("401".into())));
     world.apply(odd());
-    assert_eq!(word(&world.after(4_000).apply(odd())), Some(BalancerWord::Down), "others serve");
+    assert_eq!(backend_state(&world.after(4_000).apply(odd())), Some(BackendState::Down), "others serve");
     let as_odd = |name: &str| {
         let mut peer = peer(name, Role::Distribution);
-        peer.load.as_mut().expect("the peer has a load report").server = ServerHealth::Odd("401".into());
+        peer.load.as_mut().expect("the peer has a load report").server = ServerHealth::UnexpectedResponse("401".into());
         peer
     };
-    let back = word(&world.apply(Event::Peers(vec![as_odd("b"), as_odd("c")])));
+    let back = backend_state(&world.apply(Event::Peers(vec![as_odd("b"), as_odd("c")])));
     assert_eq!(back, Some(UP));
     assert!(world.node.readiness(world.now).is_err(), "readiness still reports the fault");
 }
 
 /// Runs a node without traffic, with `peers` in its gossip. Returns the backend state change in each second.
-fn idle(world: &mut World, seconds: u64, heard: &[Peer]) -> Vec<Option<BalancerWord>> {
+fn idle(world: &mut World, seconds: u64, peers: &[Peer]) -> Vec<Option<BackendState>> {
     let second = |_| {
         let at = world.after(1_000).now.mono;
-        let mut effects = world.apply(Event::Peers(heard.to_vec()));
+        let mut effects = world.apply(Event::Peers(peers.to_vec()));
         effects.extend(world.apply(Event::Server(Ok(ServerSample { at, ..ServerSample::default() }))));
         effects.extend(world.apply(Event::Tick));
-        word(&effects)
+        backend_state(&effects)
     };
     (0..seconds).map(second).collect()
 }
 
 #[test]
-fn a_distribution_node_that_is_cut_off_takes_nobody_alone_or_with_a_neighbour() {
+fn distribution_node_without_owners_reports_down() {
     let (owner, neighbour) = (peer("i1", Role::Ingestion), peer("b", Role::Distribution));
     let silent = |peer: &Peer| Peer { alive: false, ..peer.clone() };
-    for heard in [vec![silent(&owner), silent(&neighbour)], vec![silent(&owner), neighbour.clone()]] {
+    for peers in [vec![silent(&owner), silent(&neighbour)], vec![silent(&owner), neighbour.clone()]] {
         let (mut world, _) = World::new(Role::Distribution);
         let all = [owner.clone(), neighbour.clone()];
         assert_eq!(idle(&mut world, 30, &all).into_iter().flatten().collect::<Vec<_>>(), [UP]);
-        assert_eq!(idle(&mut world, 14, &heard), [None; 14], "contact may return shortly");
-        assert_eq!(idle(&mut world, 2, &heard).into_iter().flatten().collect::<Vec<_>>(), [BalancerWord::Down]);
-        assert!(world.node.readiness(world.now).expect_err("the node is isolated")[0].contains("no contact with any ingestion node"));
+        assert_eq!(idle(&mut world, 14, &peers), [None; 14], "contact may return shortly");
+        assert_eq!(idle(&mut world, 2, &peers).into_iter().flatten().collect::<Vec<_>>(), [BackendState::Down]);
+        assert!(
+            world.node.readiness(world.now).expect_err("the node is isolated")[0]
+                .contains("no contact with any ingestion node")
+        );
         assert_eq!(idle(&mut world, 1, &all), [Some(UP)]);
         assert_eq!(world.node.readiness(world.now), Ok(()));
         // Flowing data makes the node `up`, even without contact to an owner.
-        idle(&mut world, 30, &heard);
-        world.look(&[]);
-        assert_eq!(word(&world.after(1_000).look(&[])), Some(UP));
+        idle(&mut world, 30, &peers);
+        world.sample(&[]);
+        assert_eq!(backend_state(&world.after(1_000).sample(&[])), Some(UP));
     }
 }
 
 #[test]
-fn a_distribution_node_that_never_heard_an_owner_serves_after_a_while_unless_its_key_is_wrong() {
+fn node_that_never_saw_an_owner_serves_unless_its_key_is_wrong() {
     let (mut world, _) = World::new(Role::Distribution);
     assert_eq!(idle(&mut world, 14, &[]), [None; 14], "load balancers keep the previous state");
     assert_eq!(idle(&mut world, 1, &[]), [Some(UP)], "after a power cut, some node must serve first");
 
     let (mut world, _) = World::new(Role::Distribution);
-    let other_key = super::verdict::kinds::OTHER_KEY.found("10.0.0.9:7946", "");
+    let other_key = super::problems::kinds::OTHER_KEY.found("10.0.0.9:7946", "");
     world.apply(Event::Diagnostics(vec![other_key]));
-    assert_eq!(idle(&mut world, 1, &[]), [Some(BalancerWord::Down)]);
+    assert_eq!(idle(&mut world, 1, &[]), [Some(BackendState::Down)]);
     assert_eq!(idle(&mut world, 30, &[]), [None; 30]);
 }
 
 #[test]
-fn an_ingestion_node_takes_no_cameras_with_a_key_that_is_not_the_fleets_and_alone_it_does() {
-    let others = ["10.0.0.8:7946", "10.0.0.9:7946"].map(|at| super::verdict::kinds::OTHER_KEY.found(at, ""));
+fn ingestion_node_serves_alone_but_not_with_a_wrong_key() {
+    let others = ["10.0.0.8:7946", "10.0.0.9:7946"].map(|at| super::problems::kinds::OTHER_KEY.found(at, ""));
     let other_key = |from: usize| Event::Diagnostics(others[..from].to_vec());
     let started = |others| {
         let mut settings = settings(Role::Ingestion);
         settings.expected.others = others;
         let (mut world, _) = World::with(settings, None);
-        assert_eq!(word(&world.look(&[])), Some(UP));
+        assert_eq!(backend_state(&world.sample(&[])), Some(UP));
         world
     };
     let mut world = started(true);
-    assert_eq!(word(&world.apply(other_key(1))), None, "the peer's key may be the wrong one");
-    assert_eq!(word(&world.apply(other_key(2))), Some(BalancerWord::Down));
+    assert_eq!(backend_state(&world.apply(other_key(1))), None, "the peer's key may be the wrong one");
+    assert_eq!(backend_state(&world.apply(other_key(2))), Some(BackendState::Down));
     assert!(world.node.readiness(world.now).expect_err("lost")[0].contains("its cameras cannot be found"));
-    assert_eq!(word(&world.apply(Event::Peers(vec![peer("b", Role::Ingestion)]))), Some(UP), "the node has the right key");
-    assert_eq!(word(&started(false).apply(other_key(2))), None, "the first node of a fleet has no seeds");
+    assert_eq!(
+        backend_state(&world.apply(Event::Peers(vec![peer("b", Role::Ingestion)]))),
+        Some(UP),
+        "the node has the right key"
+    );
+    assert_eq!(backend_state(&started(false).apply(other_key(2))), None, "the first node of a fleet has no seeds");
 }
 
 #[test]
-fn two_nodes_of_a_machine_with_a_key_of_its_own_take_nobody_though_they_hear_each_other() {
-    let others = ["10.0.0.8:7946", "10.0.0.9:7946"].map(|at| super::verdict::kinds::OTHER_KEY.found(at, ""));
+fn both_nodes_of_a_machine_with_a_wrong_key_report_down() {
+    let others = ["10.0.0.8:7946", "10.0.0.9:7946"].map(|at| super::problems::kinds::OTHER_KEY.found(at, ""));
     let at = |mut peer: Peer, gossip: &str| {
         peer.facts.as_mut().expect("the peer has facts").gossip = gossip.to_owned();
         peer
@@ -254,29 +261,33 @@ fn two_nodes_of_a_machine_with_a_key_of_its_own_take_nobody_though_they_hear_eac
         let (mut world, _) = World::with(settings, None);
         let neighbour = at(peer("b", other), "10.0.0.7:7947");
         world.apply(Event::Diagnostics(others.to_vec()));
-        let said = |words: Vec<_>| words.into_iter().flatten().last();
-        assert_eq!(said(idle(&mut world, 20, std::slice::from_ref(&neighbour))), Some(BalancerWord::Down));
+        let last_state = |states: Vec<_>| states.into_iter().flatten().last();
+        assert_eq!(last_state(idle(&mut world, 20, std::slice::from_ref(&neighbour))), Some(BackendState::Down));
         // The other nodes have forgotten this machine.
         world.apply(Event::Diagnostics(Vec::new()));
-        assert_eq!(said(idle(&mut world, 20, std::slice::from_ref(&neighbour))), None);
+        assert_eq!(last_state(idle(&mut world, 20, std::slice::from_ref(&neighbour))), None);
         let met = [neighbour, at(peer("c", Role::Ingestion), "10.0.0.8:7946")];
-        assert_eq!(said(idle(&mut world, 2, &met)), Some(UP), "the node now has the fleet's key");
+        assert_eq!(last_state(idle(&mut world, 2, &met)), Some(UP), "the node now has the fleet's key");
     }
 }
 
 #[test]
-fn an_ingestion_node_looks_briskly_while_another_drains() {
+fn ingestion_node_samples_fast_while_a_peer_drains() {
     let mut world = World::serving(Role::Ingestion);
     let pace = |effects: &[Effect]| {
         effects.iter().find_map(|effect| if let Effect::SetPace(pace) = effect { Some(*pace) } else { None })
     };
     let drains = |drain| Event::Peers(vec![Peer { drain, ..peer("b", Role::Ingestion) }, peer("c", Role::Ingestion)]);
-    assert_eq!(pace(&world.apply(drains(Some(drain_report(&[], &[]))))), Some(Pace::Brisk), "the peer's cameras may move here");
-    assert_eq!(pace(&world.apply(drains(None))), Some(Pace::Calm));
+    assert_eq!(
+        pace(&world.apply(drains(Some(drain_report(&[], &[]))))),
+        Some(Pace::Fast),
+        "the peer's cameras may move here"
+    );
+    assert_eq!(pace(&world.apply(drains(None))), Some(Pace::Normal));
 }
 
 #[test]
-fn figures_are_as_old_as_the_look_that_they_are_from() {
+fn load_report_has_the_time_of_its_sample() {
     let mut world = World::serving(Role::Distribution);
     let at = world.now.wall;
     world.after(1_500);
@@ -297,7 +308,7 @@ fn a_node_with_a_full_disk_is_not_ready_and_load_balancers_send_nothing_new() {
     let mut world = World::serving(Role::Ingestion);
     assert_eq!(world.node.readiness(world.now), Ok(()));
     let effects = world.apply(Event::Machine(MachineSample { disk_free: Some(0), ..MachineSample::default() }));
-    assert_eq!(word(&effects), Some(BalancerWord::Down));
+    assert_eq!(backend_state(&effects), Some(BackendState::Down));
     let reasons = world.node.readiness(world.now).expect_err("no room");
     assert_eq!(reasons, ["0.0 GiB free at /recordings, 0.0 GiB required"]);
 }
@@ -311,7 +322,7 @@ fn drain_report(streams: &[(&str, &[u8])], moving: &[&str]) -> DrainReport {
         nodes: vec![id("me"), id("c")],
         streams: streams
             .iter()
-            .map(|(name, order)| (StreamName::new(*name).expect("valid"), order.to_vec()))
+            .map(|(name, request_drain)| (StreamName::new(*name).expect("valid"), request_drain.to_vec()))
             .collect::<BTreeMap<_, _>>(),
         moving: moving.iter().map(|leg| LegId::new(*leg).expect("valid")).collect(),
         waiting_for: vec![],
@@ -321,7 +332,7 @@ fn drain_report(streams: &[(&str, &[u8])], moving: &[&str]) -> DrainReport {
 }
 
 #[test]
-fn whether_redis_is_reached_is_said_where_there_is_one_only() {
+fn redis_reachability_is_reported_only_with_a_registry() {
     let mut world = World::serving(Role::Distribution);
     assert_eq!(world.node.load(world.now).redis, Some(true));
     world.apply(Event::Registry { reachable: false });

@@ -40,7 +40,7 @@ impl View<'_> {
     /// Whether this node has lost contact with all peers although some should be running. The fault is then probably
     /// local, so absent nodes and streams must not be reported as missing.
     pub fn is_cut_off(&self) -> bool {
-        !self.fleet.hears_somebody() && self.fleet.others().any(|member| !member.has_left())
+        !self.fleet.has_live_peer() && self.fleet.others().any(|member| !member.has_left())
     }
 
     /// Returns the free bytes on the recording disk if they are below the configured minimum.
@@ -51,8 +51,8 @@ impl View<'_> {
     /// Describes the shortage on the recording disk, if there is one.
     pub fn full_disk(&self) -> Option<String> {
         let gib = |bytes: u64| format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30));
-        let (free, folder) = (self.too_little_disk()?, self.settings.recording_dir.as_ref()?);
-        Some(format!("{} free at {}, {} required", gib(free), folder.display(), gib(self.settings.min_disk_free)))
+        let (free, directory) = (self.too_little_disk()?, self.settings.recording_dir.as_ref()?);
+        Some(format!("{} free at {}, {} required", gib(free), directory.display(), gib(self.settings.min_disk_free)))
     }
 
     /// Returns the nodes of `role` that can take over from this node.

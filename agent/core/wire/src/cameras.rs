@@ -9,10 +9,10 @@ use crate::{NodeId, StreamName, WorkerId};
 
 /// The size budget, in bytes, for the names in one [`StreamList`]. Further names are only counted. Six lists of this
 /// size fit in one gossip value.
-const NAMES_SAID: usize = 8 << 10;
+const MAX_NAME_LIST_BYTES: usize = 8 << 10;
 
 /// The JSON overhead of each name, in bytes, including the camera's [`CameraFault`].
-const BESIDE_A_NAME: usize = 20;
+const BYTES_PER_NAME_OVERHEAD: usize = 20;
 
 /// The state of the cameras that one ingestion node pulls.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,26 +26,27 @@ pub struct CamerasReport {
     /// The number of cameras that this node pulls or is trying to pull.
     pub pulled: u32,
     /// Pulled cameras that have sent no data for a while. MediaMTX keeps retrying them.
-    #[serde(default, skip_serializing_if = "Named::is_empty")]
-    pub unreachable: Named,
+    #[serde(default, skip_serializing_if = "StreamList::is_empty")]
+    pub unreachable: StreamList,
     /// The cause of the failure for each camera in `unreachable` that the agent has probed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub why: BTreeMap<StreamName, CameraFault>,
     /// Cameras whose name conflicts with a path that the operator defined in this node's `mediamtx.yml`. The agent does
     /// not modify such paths.
-    #[serde(default, skip_serializing_if = "Named::is_empty")]
-    pub in_the_way: Named,
+    #[serde(default, skip_serializing_if = "StreamList::is_empty")]
+    #[serde(rename = "in_the_way")]
+    pub conflicting: StreamList,
     /// Cameras whose path could not be added, because MediaMTX rejected the path or the API request failed.
-    #[serde(default, skip_serializing_if = "Named::is_empty")]
-    pub refused: Named,
+    #[serde(default, skip_serializing_if = "StreamList::is_empty")]
+    pub refused: StreamList,
     /// Cameras that are skipped because their inventory entry is invalid or duplicated. If such a camera is already
     /// being pulled, it keeps its previous settings.
-    #[serde(default, skip_serializing_if = "Named::is_empty")]
-    pub wrong: Named,
+    #[serde(default, skip_serializing_if = "StreamList::is_empty")]
+    pub wrong: StreamList,
     /// Cameras that are still connected with their previous credentials. Changed credentials take effect on the next
     /// connection.
-    #[serde(default, skip_serializing_if = "Named::is_empty")]
-    pub old_logins: Named,
+    #[serde(default, skip_serializing_if = "StreamList::is_empty")]
+    pub old_logins: StreamList,
     /// Opaque hashes of credentials that cameras recently rejected. Other nodes do not try these credentials.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub refused_logins: BTreeSet<String>,
@@ -80,13 +81,13 @@ pub enum CameraFault {
 
 impl CameraFault {
     /// Whether the camera rejected the credentials. Retrying with the same password may lock the account.
-    pub const fn is_about_login(self) -> bool {
+    pub const fn is_auth_failure(self) -> bool {
         matches!(self, Self::Password | Self::Forbidden)
     }
 
     /// Whether the probe got far enough to send credentials. It did not if the camera was unreachable or had no free
     /// connection.
-    pub const fn has_tried_login(self) -> bool {
+    pub const fn reached_authentication(self) -> bool {
         !matches!(self, Self::UnknownHost | Self::Refused | Self::Unreachable | Self::Busy)
     }
 }
@@ -133,28 +134,29 @@ pub struct HandOverRecord {
 /// fit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Named {
+#[cfg_attr(feature = "schema", schemars(rename = "Named"))]
+pub struct StreamList {
     pub count: u32,
     pub first: Vec<StreamName>,
 }
 
-impl Named {
+impl StreamList {
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
     /// Whether the list contains `name`, or is truncated and therefore might contain it.
-    pub fn may_hold(&self, name: &StreamName) -> bool {
+    pub fn may_contain(&self, name: &StreamName) -> bool {
         self.count as usize > self.first.len() || self.first.contains(name)
     }
 }
 
-impl<'a> FromIterator<&'a StreamName> for Named {
+impl<'a> FromIterator<&'a StreamName> for StreamList {
     fn from_iter<I: IntoIterator<Item = &'a StreamName>>(names: I) -> Self {
-        let (mut named, mut bytes_left) = (Self::default(), NAMES_SAID);
+        let (mut named, mut bytes_left) = (Self::default(), MAX_NAME_LIST_BYTES);
         for name in names {
             named.count += 1;
-            bytes_left = bytes_left.saturating_sub(name.as_str().len() + BESIDE_A_NAME);
+            bytes_left = bytes_left.saturating_sub(name.as_str().len() + BYTES_PER_NAME_OVERHEAD);
             if bytes_left > 0 {
                 named.first.push(name.clone());
             }
@@ -163,7 +165,7 @@ impl<'a> FromIterator<&'a StreamName> for Named {
     }
 }
 
-impl std::fmt::Display for Named {
+impl std::fmt::Display for StreamList {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let names: Vec<&str> = self.first.iter().map(StreamName::as_str).collect();
         f.write_str(&names.join(", "))?;
@@ -179,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reasons_of_a_newer_agent_are_some_other_and_an_older_one_gives_none() {
+    fn unknown_fault_parses_as_other_and_missing_fault_as_none() {
         let report = |why: &str| {
             let text = format!(
                 r#"{{"inventory":null,"listed":2,"pulled":2,"unreachable":{{"count":1,"first":["gate"]}}{why}}}"#
@@ -193,16 +195,16 @@ mod tests {
     }
 
     #[test]
-    fn a_site_without_power_is_named_and_a_report_full_of_names_has_room_in_gossip() {
+    fn report_with_full_name_lists_fits_in_a_gossip_value() {
         for (length, named) in [(3, 350), (10, 270), (256, 29)] {
             let name = |number: usize| StreamName::new(format!("{number:0length$}")).expect("valid");
             let names: Vec<StreamName> = (0..1_000).map(name).collect();
-            let all: Named = names.iter().collect();
+            let all: StreamList = names.iter().collect();
             assert!(all.count == 1_000 && all.first.len() >= named && all.first == names[..all.first.len()]);
             let report = CamerasReport {
                 why: all.first.iter().map(|name| (name.clone(), CameraFault::NoSuchStream)).collect(),
                 unreachable: all.clone(),
-                in_the_way: all.clone(),
+                conflicting: all.clone(),
                 refused: all.clone(),
                 wrong: all.clone(),
                 old_logins: all,

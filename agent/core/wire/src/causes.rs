@@ -18,11 +18,14 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("{0}")]
-    struct Told(&'static str, #[source] Option<Box<Told>>);
+    struct ChainedError(&'static str, #[source] Option<Box<ChainedError>>);
 
     #[test]
-    fn every_cause_is_told_in_turn() {
-        let error = Told("no recording", Some(Box::new(Told("no answer", Some(Box::new(Told("port closed", None)))))));
+    fn all_causes_are_listed_in_order() {
+        let error = ChainedError(
+            "no recording",
+            Some(Box::new(ChainedError("no answer", Some(Box::new(ChainedError("port closed", None)))))),
+        );
         assert_eq!(with_causes(&error), "no recording: no answer: port closed");
     }
 }

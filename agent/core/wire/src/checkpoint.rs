@@ -11,7 +11,7 @@ use crate::{StreamName, UnixMillis, WorkerId};
 pub const CHECKPOINT_SCHEMA: u16 = 1;
 
 /// A checkpoint in Redis expires when its worker has not been seen for this long.
-pub const CHECKPOINT_KEPT: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const CHECKPOINT_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The last few frames that a worker has processed. After a restart, the worker searches for these frames to find its
 /// position in the stream.
@@ -62,7 +62,9 @@ mod hexadecimal {
 pub enum InvalidCheckpoint {
     #[error("the checkpoint is corrupt: {0}")]
     Damaged(String),
-    #[error("the checkpoint was written by a newer version (schema {0}; this version supports up to {CHECKPOINT_SCHEMA})")]
+    #[error(
+        "the checkpoint was written by a newer version (schema {0}; this version supports up to {CHECKPOINT_SCHEMA})"
+    )]
     Newer(u64),
     #[error("the checkpoint belongs to worker {worker} and stream {stream}")]
     Another { worker: String, stream: String },
@@ -118,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_read_as_it_was_written() {
+    fn checkpoint_round_trips() {
         let (worker, stream) = ids();
         let text = serde_json::to_string(&checkpoint()).expect("JSON");
         assert!(text.contains("\"fffffffffffffffe\""), "{text}");
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_newer_and_foreign_records_are_told_apart_and_never_taken_for_none() {
+    fn corrupt_newer_and_foreign_checkpoints_give_distinct_errors() {
         let (worker, stream) = ids();
         let text = serde_json::to_string(&checkpoint()).expect("JSON");
         for damaged in ["", "{}", "null", &text[..text.len() / 2], r#"{"schema":1}"#, "\u{0}\u{1}"] {

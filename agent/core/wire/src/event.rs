@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     CameraFault, DrainId, DrainNotice, DrainRecord, EventId, HandOverRecord, HealthReport, InstanceId, LegNotice,
-    MoveOrder, Named, NodeId, NodeState, Phase, Problem, Role, StreamName, UnixMillis,
+    MoveCommand, NodeId, NodeState, Phase, Problem, Role, StreamList, StreamName, UnixMillis,
 };
 
 /// The maximum number of worker IDs that a client of `/v1/events` can filter by. The limit ensures that the IDs fit in
 /// one request.
-pub const MOST_NAMED: usize = 100;
+pub const MAX_WORKER_FILTERS: usize = 100;
 
 /// An event, with its ID, its time and the node that it concerns.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -58,7 +58,7 @@ pub enum EventKind {
     DrainPhase { drain: DrainId, phase: Phase },
     /// Drain phase 3 asks the listed worker connections to move now.
     #[serde(rename = "drain.move")]
-    DrainMove(MoveOrder),
+    DrainMove(MoveCommand),
     /// A drain was cancelled and the node is back in service. Other agents also send this event when a fully drained
     /// node returns to service.
     #[serde(rename = "drain.cancelled")]
@@ -91,8 +91,8 @@ pub enum EventKind {
         hash: String,
         cameras: u32,
         /// Cameras that were skipped because their entries are invalid or duplicated.
-        #[serde(default, skip_serializing_if = "Named::is_empty")]
-        wrong: Named,
+        #[serde(default, skip_serializing_if = "StreamList::is_empty")]
+        wrong: StreamList,
     },
     /// The node rejected the newest camera inventory and keeps using the previous one.
     #[serde(rename = "inventory.refused")]
@@ -132,7 +132,7 @@ impl EventKind {
     /// Returns the legs listed in a drain notice or a move command, or `None` for other events.
     pub const fn legs_mut(&mut self) -> Option<&mut Vec<LegNotice>> {
         match self {
-            Self::DrainNotice(DrainNotice { legs, .. }) | Self::DrainMove(MoveOrder { legs, .. }) => Some(legs),
+            Self::DrainNotice(DrainNotice { legs, .. }) | Self::DrainMove(MoveCommand { legs, .. }) => Some(legs),
             _ => None,
         }
     }

@@ -9,7 +9,8 @@ use crate::{InstanceId, NodeId, Role, UnixMillis};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
-pub enum Ill {
+#[cfg_attr(feature = "schema", schemars(rename = "Ill"))]
+pub enum HealthFault {
     /// The MediaMTX API does not respond.
     Server,
     /// The MediaMTX API responds incorrectly, for example because the password is wrong or another program uses the
@@ -23,7 +24,7 @@ pub enum Ill {
     Disk,
 }
 
-impl Ill {
+impl HealthFault {
     pub const ALL: [Self; 5] = [Self::Server, Self::Api, Self::Rtsp, Self::Streams, Self::Disk];
 
     pub const fn as_str(self) -> &'static str {
@@ -38,12 +39,12 @@ impl Ill {
 
     /// Whether MediaMTX itself is failing, so that a restart may help. With any other fault, connected readers still
     /// receive frames.
-    pub const fn is_of_server(self) -> bool {
+    pub const fn is_server_failure(self) -> bool {
         matches!(self, Self::Server | Self::Rtsp | Self::Streams)
     }
 }
 
-impl std::fmt::Display for Ill {
+impl std::fmt::Display for HealthFault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.pad(self.as_str())
     }
@@ -55,13 +56,15 @@ impl std::fmt::Display for Ill {
 pub struct HealthReport {
     /// The failed health checks. The list is empty if the node is healthy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ills: Vec<Ill>,
+    #[serde(rename = "ills")]
+    pub faults: Vec<HealthFault>,
     /// How many times the agent has restarted MediaMTX since the node became unhealthy.
     #[serde(default)]
     pub restarts: u32,
     /// The agent has exhausted its recovery attempts, and the node asks to be replaced.
     #[serde(default)]
-    pub hopeless: bool,
+    #[serde(rename = "hopeless")]
+    pub needs_replacement: bool,
     /// MediaMTX has not responded yet and may still be starting. This is set for at most one minute after the agent
     /// starts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -93,7 +96,8 @@ pub struct Replaced {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case", tag = "kind", content = "name")]
-pub enum Subject {
+#[cfg_attr(feature = "schema", schemars(rename = "Subject"))]
+pub enum AvailabilitySubject {
     Cluster(Role),
     Node(String),
     Stream(String),
@@ -119,7 +123,7 @@ impl Availability {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AvailabilityLine {
     #[serde(flatten)]
-    pub of: Subject,
+    pub of: AvailabilitySubject,
     /// The start of the current period of uninterrupted availability. Null if the subject is unavailable now.
     pub up_since: Option<UnixMillis>,
     pub day: Availability,

@@ -14,10 +14,10 @@ use crate::{
 /// How long a client keeps an idle connection to an agent. This must be shorter than [`SERVER_IDLE_TIMEOUT`]. Otherwise
 /// a request could race with the agent closing the connection, and the client could not tell whether the request was
 /// executed.
-pub const KEPT_FOR: Duration = Duration::from_secs(10);
+pub const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the agent keeps an idle HTTP connection open.
-pub const CLOSED_AFTER: Duration = Duration::from_secs(15);
-const _: () = assert!(KEPT_FOR.as_secs() < CLOSED_AFTER.as_secs());
+pub const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const _: () = assert!(CLIENT_IDLE_TIMEOUT.as_secs() < SERVER_IDLE_TIMEOUT.as_secs());
 
 /// The five phases of a drain, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -154,13 +154,13 @@ pub struct BalancerRecord {
 
 /// The number of viewers and cameras that each balancer serves, for one stream or for all streams.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Through<'a> {
+pub struct BalancerClients<'a> {
     /// The number of viewers, keyed by balancer name.
     pub viewers: BTreeMap<&'a str, u32>,
     pub cameras: BTreeMap<&'a str, u32>,
 }
 
-impl<'a> Through<'a> {
+impl<'a> BalancerClients<'a> {
     /// Counts the clients of `stream`, or of all streams if it is `None`. Balancers that do not serve the given stream
     /// are omitted.
     pub fn of(records: &'a [BalancerRecord], stream: Option<&StreamName>) -> Self {
@@ -183,7 +183,7 @@ impl<'a> Through<'a> {
 }
 
 /// Formats the clients of a single stream.
-impl std::fmt::Display for Through<'_> {
+impl std::fmt::Display for BalancerClients<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let cameras = self.cameras.keys().map(|balancer| format!("camera at {balancer}"));
         let viewers = self.viewers.iter().map(|(balancer, count)| format!("{count} watching at {balancer}"));
@@ -195,7 +195,8 @@ impl std::fmt::Display for Through<'_> {
 /// that it reads.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct ToldRecords {
+#[cfg_attr(feature = "schema", schemars(rename = "ToldRecords"))]
+pub struct ReportedRecords {
     pub records: Vec<WorkerRecord>,
     /// Present if the sender is `mtxfleet balancer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -206,7 +207,8 @@ pub struct ToldRecords {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
-pub struct DrainOrder {
+#[cfg_attr(feature = "schema", schemars(rename = "DrainOrder"))]
+pub struct DrainCommand {
     /// Start the drain even if too few nodes would remain in service or Redis is unreachable.
     pub force: bool,
     /// Keep the machine running after the drain, until the node is undrained. By default, a drained cloud instance
@@ -223,15 +225,16 @@ pub struct DrainOrder {
     pub within_seconds: Option<u32>,
     /// The source of the request. It is stored in the drain's record so that the requester can recognize its own
     /// drains. Agents that do not support this field reject the request.
-    #[serde(skip_serializing_if = "OrderedBy::is_operator")]
-    pub ordered_by: OrderedBy,
+    #[serde(skip_serializing_if = "RequestedBy::is_operator")]
+    pub ordered_by: RequestedBy,
 }
 
 /// The source of a manual drain request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
-pub enum OrderedBy {
+#[cfg_attr(feature = "schema", schemars(rename = "OrderedBy"))]
+pub enum RequestedBy {
     /// `mtxfleet drain`, or the operator's own program.
     #[default]
     Operator,
@@ -239,13 +242,13 @@ pub enum OrderedBy {
     Apply,
 }
 
-impl OrderedBy {
+impl RequestedBy {
     pub const fn is_operator(&self) -> bool {
         matches!(self, Self::Operator)
     }
 }
 
-impl DrainOrder {
+impl DrainCommand {
     pub fn within(&self) -> Option<Duration> {
         self.within_seconds.map(|seconds| Duration::from_secs(seconds.into()))
     }
@@ -263,29 +266,34 @@ pub enum DrainRefusal {
     #[error("this node is already out of service; run `mtxfleet undrain` to return it to service")]
     AlreadyOffline,
     /// Too few nodes of this role would remain in service.
-    #[error("only {serving} {role} node(s) would remain, and the minimum is {minimum}; start another node first, or \
-     use --force")]
+    #[error(
+        "only {serving} {role} node(s) would remain, and the minimum is {minimum}; start another node first, or \
+     use --force"
+    )]
     BelowMinimum { role: crate::Role, serving: u32, minimum: u32 },
     /// Redis is unreachable, so concurrent drains cannot be checked against the minimum number of nodes.
     #[error("Redis is unreachable, so concurrent drains could leave too few nodes; wait for Redis, or use --force")]
     NoRegistry,
     /// The drain was requested by an orchestrator's plan, and a newer term has begun. HTTP requests never get this
     /// error.
-    #[error("the plan that requested this drain is from term {epoch}, which has been superseded; waiting for the \
-     next plan")]
+    #[error(
+        "the plan that requested this drain is from term {epoch}, which has been superseded; waiting for the \
+     next plan"
+    )]
     PlanSuperseded { epoch: u64 },
     /// There is no drain to cancel.
     #[error("this node is not draining")]
     NotDraining,
     /// The drain has reached the cleanup phase and can no longer be cancelled.
-    #[error(
-        "the drain is in cleanup and cannot be cancelled; run `mtxfleet undrain` after it has finished"
-    )]
+    #[error("the drain is in cleanup and cannot be cancelled; run `mtxfleet undrain` after it has finished")]
     TooLate,
     /// The cloud is terminating the node's instance or has put it in standby.
-    #[error("the cloud is terminating this instance or has put it in standby; the node returns to service \
-     automatically when it leaves standby")]
-    InstanceEnds,
+    #[error(
+        "the cloud is terminating this instance or has put it in standby; the node returns to service \
+     automatically when it leaves standby"
+    )]
+    #[serde(rename = "instance_ends")]
+    InstanceTerminating,
 }
 
 /// The response of `POST /v1/reload`, which describes the result of reloading a node's configuration.
@@ -294,19 +302,22 @@ pub enum DrainRefusal {
 pub struct ReloadView {
     pub node: NodeId,
     /// Changed keys that have taken effect, such as `drain.notice`.
-    pub taken: Vec<String>,
+    #[serde(rename = "taken")]
+    pub applied: Vec<String>,
     /// Changed keys that take effect only after you restart the agent.
     pub needs_restart: Vec<String>,
     /// Changed keys for which the agent is about to restart itself.
     #[serde(default)]
-    pub starts_anew: Vec<String>,
+    #[serde(rename = "starts_anew")]
+    pub triggers_restart: Vec<String>,
 }
 
 /// The body of `POST /v1/forget`, which stops reporting a decommissioned camera or load balancer as missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-pub struct ForgetOrder {
+#[cfg_attr(feature = "schema", schemars(rename = "ForgetOrder"))]
+pub struct ForgetCommand {
     pub stream: StreamName,
 }
 
@@ -343,7 +354,7 @@ pub struct DrainView {
     pub viewers: u32,
     /// The preview of the drain. Present only in the response to a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub outlook: Option<DrainOutlook>,
+    pub outlook: Option<DrainPreview>,
     /// The final record. Null until the drain has ended.
     pub record: Option<crate::DrainRecord>,
 }
@@ -351,7 +362,8 @@ pub struct DrainView {
 /// What a drain would do if it started now. A request with `dry_run` returns this preview.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct DrainOutlook {
+#[cfg_attr(feature = "schema", schemars(rename = "DrainOutlook"))]
+pub struct DrainPreview {
     /// The worker connections that would move, with their destinations. A connection without candidates waits for its
     /// camera's next owner.
     pub legs: Vec<LegNotice>,
@@ -367,7 +379,7 @@ pub struct DrainOutlook {
 
 impl DrainView {
     /// Creates the view of a drain that has not started or has already ended.
-    pub const fn in_no_phase(drain: DrainId, node: NodeId, started: UnixMillis) -> Self {
+    pub const fn inactive(drain: DrainId, node: NodeId, started: UnixMillis) -> Self {
         Self {
             drain,
             node,

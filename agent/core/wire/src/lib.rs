@@ -20,10 +20,10 @@ mod registry;
 mod rendezvous;
 mod report;
 mod settings;
+mod summary;
 mod term;
 mod text;
 mod units;
-mod verdict;
 
 pub use access::*;
 pub use cameras::*;
@@ -41,10 +41,10 @@ pub use registry::*;
 pub use rendezvous::*;
 pub use report::*;
 pub use settings::*;
+pub use summary::*;
 pub use term::*;
 pub use text::*;
 pub use units::*;
-pub use verdict::*;
 
 /// The schema version of gossip records, Redis records and events.
 pub const SCHEMA: u16 = 1;

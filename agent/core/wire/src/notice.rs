@@ -76,7 +76,8 @@ pub struct DrainNotice {
 /// because more nodes may have opened the stream since the notice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct MoveOrder {
+#[cfg_attr(feature = "schema", schemars(rename = "MoveOrder"))]
+pub struct MoveCommand {
     pub drain: DrainId,
     pub node: NodeId,
     pub legs: Vec<LegNotice>,

@@ -37,7 +37,7 @@ pub struct OrchestratorView {
     /// The number of the leader's term.
     pub epoch: Option<u64>,
     /// The responding agent's status in this role's election.
-    pub standing: StandingView,
+    pub standing: ElectionStatusView,
     /// A human-readable explanation of `standing`. It may be empty.
     #[serde(default)]
     pub why: String,
@@ -65,7 +65,8 @@ pub struct OrchestratorView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
-pub enum StandingView {
+#[cfg_attr(feature = "schema", schemars(rename = "StandingView"))]
+pub enum ElectionStatusView {
     /// The agent holds the lease. It makes scaling decisions and executes them.
     Acting,
     /// Redis is unreachable. This agent is the only one that may add nodes, and it removes none.
@@ -77,7 +78,7 @@ pub enum StandingView {
     Idle,
 }
 
-impl StandingView {
+impl ElectionStatusView {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Acting => "acting",
@@ -242,7 +243,7 @@ pub struct Control {
 
 impl Control {
     /// Whether this value is newer than `other`.
-    pub fn beats(&self, other: &Self) -> bool {
+    pub fn supersedes(&self, other: &Self) -> bool {
         (self.version, &self.by) > (other.version, &other.by)
     }
 }
@@ -251,7 +252,8 @@ impl Control {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-pub struct ControlOrder {
+#[cfg_attr(feature = "schema", schemars(rename = "ControlOrder"))]
+pub struct ControlCommand {
     pub role: Role,
     /// A free-text reason, which is stored with the request.
     #[serde(default)]
@@ -284,7 +286,7 @@ pub struct Renewal {
 impl Renewal {
     /// Whether this value is newer than `other`. For equal versions, the copy with `old_images` wins, because older
     /// agents drop that field when they relay the value.
-    pub fn beats(&self, other: &Self) -> bool {
+    pub fn supersedes(&self, other: &Self) -> bool {
         let (own, others) = (self.old_images.is_some(), other.old_images.is_some());
         (self.version, &self.by, own) > (other.version, &other.by, others)
     }
@@ -294,7 +296,8 @@ impl Renewal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-pub struct RenewalOrder {
+#[cfg_attr(feature = "schema", schemars(rename = "RenewalOrder"))]
+pub struct RenewalCommand {
     pub role: Role,
     #[serde(default)]
     pub step: RenewalStep,
@@ -325,8 +328,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_that_lost_its_images_on_the_way_gives_way_to_the_whole_one() {
-        let order = |version, images: Option<&str>| Renewal {
+    fn renewal_with_images_supersedes_a_copy_without_them() {
+        let renewal = |version, images: Option<&str>| Renewal {
             version,
             since: 1,
             stopped: false,
@@ -335,7 +338,10 @@ mod tests {
             why: String::new(),
             at: UnixMillis(1),
         };
-        assert!(order(1, Some("ami-1")).beats(&order(1, None)) && !order(1, None).beats(&order(1, Some("ami-1"))));
-        assert!(order(2, None).beats(&order(1, Some("ami-1"))));
+        assert!(
+            renewal(1, Some("ami-1")).supersedes(&renewal(1, None))
+                && !renewal(1, None).supersedes(&renewal(1, Some("ami-1")))
+        );
+        assert!(renewal(2, None).supersedes(&renewal(1, Some("ami-1"))));
     }
 }

@@ -8,7 +8,7 @@ use crate::{NodeId, StreamName, UnixMillis};
 /// The header that carries a worker's stream credentials in requests for recordings, alongside its API token. The value
 /// has the format of `Authorization`. It is empty if the worker has no credentials or has not been challenged for them
 /// yet.
-pub const LOGIN_HEADER: &str = "mtxfleet-login";
+pub const CREDENTIALS_HEADER: &str = "mtxfleet-login";
 /// The header that carries the query string of the worker's stream URL, such as `token=...`, in requests for
 /// recordings.
 pub const QUERY_HEADER: &str = "mtxfleet-query";

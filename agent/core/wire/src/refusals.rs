@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 use crate::Mono;
 
 /// A client that has not retried for this long is forgotten.
-const LATELY: Duration = Duration::from_secs(300);
+const RETENTION: Duration = Duration::from_secs(300);
 /// A client is reported after this many failures. A single failure may be a typo, and RTSP clients always send their
 /// first request without credentials.
-const OFTEN: u32 = 4;
-const KEPT: usize = 1000;
-const TOLD: usize = 50;
+const MIN_FAILURES: u32 = 4;
+const MAX_TRACKED: usize = 1000;
+const MAX_REPORTED: usize = 50;
 /// The maximum length, in characters, of a stream or user name supplied by an unauthenticated client.
-const LONGEST: usize = 200;
+const MAX_TEXT_CHARS: usize = 200;
 
 /// A client's attempt to publish or read a stream.
 #[derive(Debug, Clone, Copy)]
@@ -52,13 +52,13 @@ struct Refused {
 impl Refusals {
     /// Records the result of an attempt. `refused` describes what is wrong with the credentials, or is `None` if the
     /// client was accepted.
-    pub fn note(&mut self, now: Mono, attempt: Attempt<'_>, refused: Option<&str>) {
-        let short = |text: &str| text.chars().filter(|c| !c.is_control()).take(LONGEST).collect::<String>();
-        let who = (attempt.address.to_owned(), attempt.publishes, short(attempt.stream));
-        let Some(wrong) = refused else { return drop(self.0.remove(&who)) };
-        self.0.retain(|_, refused| now.since(refused.at) < LATELY);
-        if self.0.len() < KEPT || self.0.contains_key(&who) {
-            let refused = self.0.entry(who).or_default();
+    pub fn record(&mut self, now: Mono, attempt: Attempt<'_>, refused: Option<&str>) {
+        let short = |text: &str| text.chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect::<String>();
+        let key = (attempt.address.to_owned(), attempt.publishes, short(attempt.stream));
+        let Some(wrong) = refused else { return drop(self.0.remove(&key)) };
+        self.0.retain(|_, refused| now.since(refused.at) < RETENTION);
+        if self.0.len() < MAX_TRACKED || self.0.contains_key(&key) {
+            let refused = self.0.entry(key).or_default();
             (refused.at, refused.times) = (now, refused.times.saturating_add(1));
             if !attempt.user.is_empty() {
                 refused.how = Some(format!("as {}, {wrong}", short(attempt.user)));
@@ -66,14 +66,15 @@ impl Refusals {
         }
     }
 
-    pub fn often(&self, now: Mono) -> Vec<Refusal> {
-        let often = self.0.iter().filter(|(_, refused)| now.since(refused.at) < LATELY && refused.times >= OFTEN);
-        let told = often.take(TOLD).map(|((address, publishes, stream), Refused { how, .. })| {
+    pub fn repeated(&self, now: Mono) -> Vec<Refusal> {
+        let repeated =
+            self.0.iter().filter(|(_, refused)| now.since(refused.at) < RETENTION && refused.times >= MIN_FAILURES);
+        let reported = repeated.take(MAX_REPORTED).map(|((address, publishes, stream), Refused { how, .. })| {
             let (does, how) =
                 (if *publishes { "publish" } else { "watch" }, how.as_deref().unwrap_or("without credentials"));
             Refusal { stream: stream.clone(), why: format!("{address} wants to {does} it {how}") }
         });
-        told.collect()
+        reported.collect()
     }
 }
 
@@ -82,17 +83,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_tries_again_and_again_is_told_with_the_reason_until_it_gets_in_or_gives_up() {
+    fn repeated_failures_are_reported_until_success_or_expiry() {
         let (mut refusals, now) = (Refusals::default(), Mono::default());
         let attempt = |user| Attempt { address: "10.1.1.20", publishes: true, stream: "gate", user };
         let mut tries = || {
-            ["", "cam"].into_iter().for_each(|user| refusals.note(now, attempt(user), Some("with a wrong password")));
-            refusals.often(now).into_iter().map(|refusal| refusal.why).collect::<Vec<_>>()
+            ["", "cam"].into_iter().for_each(|user| refusals.record(now, attempt(user), Some("with a wrong password")));
+            refusals.repeated(now).into_iter().map(|refusal| refusal.why).collect::<Vec<_>>()
         };
         assert_eq!(tries(), Vec::<String>::new(), "a single failure is not reported");
         assert_eq!(tries(), ["10.1.1.20 wants to publish it as cam, with a wrong password"]);
-        assert_eq!(refusals.often(now + LATELY), []);
-        refusals.note(now, attempt("cam"), None);
-        assert_eq!(refusals.often(now), []);
+        assert_eq!(refusals.repeated(now + RETENTION), []);
+        refusals.record(now, attempt("cam"), None);
+        assert_eq!(refusals.repeated(now), []);
     }
 }

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Bitrate, ClusterName, DrainId, LegId, LoadReport, NodeFacts, NodeId, NodeState, OrderedBy, Phase, StitchCounters,
+    Bitrate, ClusterName, DrainId, LegId, LoadReport, NodeFacts, NodeId, NodeState, Phase, RequestedBy, StitchCounters,
     StreamName, UnixMillis, WorkerId,
 };
 
@@ -74,7 +74,7 @@ impl RegistryKeys {
     }
 
     /// The key of the hash that maps each draining node's ID to its [`DrainSlot`]. Only the admission scripts write it.
-    pub fn drains_under_way(&self) -> String {
+    pub fn drains_in_progress(&self) -> String {
         self.key("drains-under-way")
     }
 
@@ -303,7 +303,7 @@ pub struct DrainRecord {
     pub by_hand: bool,
     /// The source of a manual request. Absent for automatic drains and in records from older agents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ordered_by: Option<OrderedBy>,
+    pub ordered_by: Option<RequestedBy>,
     pub outcome: DrainOutcome,
     pub started: UnixMillis,
     pub ended: UnixMillis,

@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_gets_its_weight_and_only_a_leavers_keys_move() {
+    fn keys_follow_weights_and_only_a_removed_nodes_keys_move() {
         let all = [("a", 1.0), ("b", 1.0), ("c", 2.0)];
         let keys: Vec<String> = (0..4000).map(|n| format!("cam{n}")).collect();
         let to_c = keys.iter().filter(|k| choice(k, &all) == "c").count();

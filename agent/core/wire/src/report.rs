@@ -21,8 +21,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Bitrate, DrainId, Finding, HealthReport, ImageId, InstanceId, LegId, NodeId, Phase, SCHEMA, StreamName, UnixMillis,
-    WorkerId,
+    Bitrate, DrainId, HealthReport, ImageId, InstanceId, LegId, NodeId, Phase, ProblemReport, SCHEMA, StreamName,
+    UnixMillis, WorkerId,
 };
 
 /// The maximum size of a gossip value, in bytes. Larger values are rejected before they reach chitchat, which panics
@@ -185,9 +185,11 @@ pub enum ServerHealth {
     Unknown,
     Up,
     /// The connection failed or the request timed out.
-    Away(String),
+    #[serde(rename = "away")]
+    Unreachable(String),
     /// MediaMTX sent an unexpected response, such as 401, 404, HTML or truncated JSON. The text has the details.
-    Odd(String),
+    #[serde(rename = "odd")]
+    UnexpectedResponse(String),
 }
 
 /// A node's state and load, which it gossips every second.
@@ -260,7 +262,7 @@ pub struct LoadReport {
     pub waiting_settings: u32,
     /// Problems that only this node can detect, up to a limit of 50.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub findings: Vec<Finding>,
+    pub findings: Vec<ProblemReport>,
     /// The number of load balancer backends that currently poll the node's agent-check. Absent if the agent does not
     /// report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -356,7 +358,7 @@ pub struct DrainReport {
 
 impl DrainReport {
     /// The maximum length of `waiting_for`. A longer list is hard to read, and every change to it is gossiped.
-    pub const WAITS_SAID: usize = 5;
+    pub const MAX_WAITING_FOR: usize = 5;
 }
 
 /// Returns the number of the `streams/` key that holds a stream. It is the FNV-1a hash of the name, modulo
@@ -396,12 +398,12 @@ impl LoadReport {
 
     /// Whether the node has a failed health check. Such a node may look idle, but must not be chosen as the least
     /// loaded.
-    pub fn is_broken(&self) -> bool {
-        self.health.as_ref().is_some_and(|health| !health.ills.is_empty())
+    pub fn has_faults(&self) -> bool {
+        self.health.as_ref().is_some_and(|health| !health.faults.is_empty())
     }
 
     /// Whether MediaMTX responds and all health checks pass.
-    pub fn is_well(&self) -> bool {
-        self.server == ServerHealth::Up && !self.is_broken()
+    pub fn is_healthy(&self) -> bool {
+        self.server == ServerHealth::Up && !self.has_faults()
     }
 }

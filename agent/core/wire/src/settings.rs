@@ -62,7 +62,8 @@ pub struct SettingsView {
 /// these clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct StrangerView {
+#[cfg_attr(feature = "schema", schemars(rename = "StrangerView"))]
+pub struct UnauthenticatedClientView {
     pub stream: String,
     /// True for a publisher, false for a reader.
     pub publishes: bool,
@@ -77,7 +78,8 @@ pub struct StrangerView {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
-pub struct SettingsOrder {
+#[cfg_attr(feature = "schema", schemars(rename = "SettingsOrder"))]
+pub struct SettingsCommand {
     /// The version on which the change is based. Omit it if the fleet had no settings. The change is rejected if a
     /// different version is now in effect.
     #[serde(default)]

@@ -86,7 +86,7 @@ impl Terms {
 
     /// Stores `token` if its epoch is higher than the known one, and returns whether it did. A token from a different
     /// run with the same epoch is ignored.
-    pub fn hear(&mut self, role: Role, token: Token) -> bool {
+    pub fn observe(&mut self, role: Role, token: Token) -> bool {
         if token.epoch == 0 || token.epoch > MAX_EPOCH {
             return false;
         }
@@ -143,28 +143,28 @@ mod tests {
     }
 
     #[test]
-    fn an_older_term_and_another_run_of_the_same_term_are_refused() {
+    fn older_terms_and_other_runs_of_the_same_term_are_rejected() {
         let mut terms = Terms::default();
         let role = Role::Distribution;
         assert!(!terms.accepts(role, token(1, 1)), "the token has not been observed yet");
-        assert!(terms.hear(role, token(5, 1)));
-        assert!(!terms.hear(role, token(5, 2)) && !terms.hear(role, token(4, 1)));
+        assert!(terms.observe(role, token(5, 1)));
+        assert!(!terms.observe(role, token(5, 2)) && !terms.observe(role, token(4, 1)));
         assert!(terms.accepts(role, token(5, 1)));
         assert!(!terms.accepts(role, token(5, 2)) && !terms.accepts(role, token(4, 1)));
         assert!(!terms.accepts(Role::Ingestion, token(5, 1)), "each role has its own terms");
-        assert!(terms.hear(role, token(6, 2)));
+        assert!(terms.observe(role, token(6, 2)));
         assert!(!terms.accepts(role, token(5, 1)));
     }
 
     #[test]
-    fn an_epoch_that_no_counter_gives_is_not_heard() {
+    fn out_of_range_epochs_are_ignored() {
         let mut terms = Terms::default();
-        assert!(!terms.hear(Role::Ingestion, token(u64::MAX, 1)) && !terms.hear(Role::Ingestion, token(0, 1)));
+        assert!(!terms.observe(Role::Ingestion, token(u64::MAX, 1)) && !terms.observe(Role::Ingestion, token(0, 1)));
         assert_eq!(terms, Terms::default());
     }
 
     #[test]
-    fn run_ids_are_sixteen_hexadecimal_digits_and_come_back() {
+    fn run_ids_round_trip_as_sixteen_hex_digits() {
         let text = r#"{"epoch":7,"run":"00000000000000ff"}"#;
         assert_eq!(serde_json::from_str::<Token>(text).expect("valid"), token(7, 255));
         assert_eq!(serde_json::to_string(&token(7, 255)).expect("JSON"), text);

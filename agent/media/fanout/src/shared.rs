@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_rtsp::{Call, Errand, Socket, Successor, file};
+use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Socket, Successor, plain_fd};
 use mtxfleet_wire::StreamName;
 use tokio::net::TcpStream;
 
@@ -57,7 +57,7 @@ pub struct Viewer {
     /// It would rather skip frames than be later than this; `None`: it gets every frame for which there is room.
     pub latest: Option<Duration>,
     /// By which a successor lets him in.
-    pub errand: Errand,
+    pub errand: HandoverKind,
 }
 
 impl Shared {
@@ -90,7 +90,7 @@ impl Shared {
     ///
     /// # Errors
     /// When he stays there.
-    pub async fn take_over(&self, joined: Joined, viewer: Viewer, call: Call) -> io::Result<()> {
+    pub async fn take_over(&self, joined: Joined, viewer: Viewer, call: HandoverConnection) -> io::Result<()> {
         let mut opened = Opened::new(Arc::clone(&self.streams), Some(joined.0));
         let (socket, read) = opened.take_over(call).await?;
         self.go_on(opened, viewer, Socket::Left(socket), read).await;
@@ -100,7 +100,7 @@ impl Shared {
     async fn go_on(&self, opened: Opened, viewer: Viewer, socket: Socket, read: BytesMut) {
         let Viewer { ends: (own, peer), latest, errand } = viewer;
         let latest = latest.map(|latest| (latest, Unread::new(own, peer)));
-        let plain = file(&socket).and_then(|socket| socket.try_clone_to_owned().ok());
+        let plain = plain_fd(&socket).and_then(|socket| socket.try_clone_to_owned().ok());
         let movable = plain.map(|socket| Movable { successor: self.successor.clone(), errand, socket });
         let (from, to) = tokio::io::split(socket);
         opened.serve(MessageReader::after(read, from), to, Some(peer), latest, movable).await;

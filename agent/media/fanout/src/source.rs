@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_ai_client::{Credentials, Entrance, Follow, Owner, StreamConfig};
+use mtxfleet_ai_client::{Connector, Credentials, Follow, Owner, StreamConfig};
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -32,7 +32,7 @@ pub struct SourceConfig {
     /// For the owners' servers.
     pub credentials: Option<Credentials>,
     /// How they are reached (as they are named).
-    pub entrance: Option<Arc<dyn Entrance>>,
+    pub entrance: Option<Arc<dyn Connector>>,
     /// Connections, each of one stream, at a time.
     pub max_streams: usize,
 }
@@ -62,7 +62,7 @@ impl Source {
                 open_timeout: OPEN_WITHIN,
                 leg_timeout: LEG_TIMEOUT,
                 give_up_after: Some(GIVE_UP_AFTER),
-                entrance: entrance.clone(),
+                connector: entrance.clone(),
                 ..StreamConfig::following(stream.as_str(), follow, credentials.clone())
             })
         };

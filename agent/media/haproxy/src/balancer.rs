@@ -16,20 +16,20 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::certificate;
 use crate::files::replace;
-use crate::following::Following;
 use crate::live::{self, Server};
-use crate::opener::Opener;
 use crate::program::{Program, Running};
+use crate::reconcile::Reconciler;
 use crate::settings::{Frontends, TRUSTED, description, trusted};
+use crate::warmer::HlsWarmer;
 
 /// The interval of the main loop. A new node gets traffic after at most this interval plus two agent checks.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long to wait for a first response from an agent. After that, HAProxy is started with the saved fleet.
-const HEAR_FIRST: Duration = Duration::from_secs(3);
+const STARTUP_WAIT: Duration = Duration::from_secs(3);
 
 /// The minimum time between reloads, in case a reload did not have the intended effect.
-const RELOAD_AGAIN: Duration = Duration::from_secs(10);
+const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct Config {
@@ -57,27 +57,27 @@ pub enum Error {
     #[error("cannot create the HTTP client")]
     Http(#[from] reqwest::Error),
     #[error("cannot use the directory {0}; choose another with --dir")]
-    Folder(PathBuf, #[source] io::Error),
+    Directory(PathBuf, #[source] io::Error),
     #[error("cannot load the TLS certificate; --certificate must name a PEM file with the certificate and its key")]
     Certificate(#[source] io::Error),
     #[error("cannot start HAProxy")]
-    Taken(#[source] io::Error),
+    AddressInUse(#[source] io::Error),
 }
 
 /// The state that is saved across restarts of the balancer.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SavedFleet {
     pub fleet: Fleet,
-    following: Following,
+    following: Reconciler,
 }
 
 impl SavedFleet {
     /// Loads the saved state, or returns an empty one if none was saved. `agent_count` is the number of configured
     /// agents.
-    pub fn read(dir: &Path, named: usize) -> Self {
+    pub fn read(dir: &Path, agent_count: usize) -> Self {
         let text = std::fs::read_to_string(dir.join(SAVED_FILE)).unwrap_or_default();
         let saved: Self = serde_json::from_str(&text).unwrap_or_default();
-        Self { fleet: saved.fleet.after_start(named), ..saved }
+        Self { fleet: saved.fleet.after_start(agent_count), ..saved }
     }
 }
 
@@ -86,7 +86,7 @@ pub struct Balancer {
     frontends: Frontends,
     dir: PathBuf,
     agents: Agents,
-    opener: Option<Opener>,
+    warmer: Option<HlsWarmer>,
     program: Program,
     rtsp: Process,
     known: SavedFleet,
@@ -114,11 +114,11 @@ impl Balancer {
     /// Returns an [`Error`] if the directory, the certificate or the settings cannot be used.
     pub fn new(config: Config) -> Result<Self, Error> {
         let Config { agents, token, frontends, dir, haproxy, rtsp, worker_token_file, metrics } = config;
-        let failed = |error| Error::Folder(dir.clone(), error);
+        let failed = |error| Error::Directory(dir.clone(), error);
         std::fs::create_dir_all(&dir).map_err(failed)?;
         let dir = dir.canonicalize().map_err(failed)?;
         let certificate = certificate_of(&frontends).map_err(Error::Certificate)?;
-        let of_rtsp = RtspSettings {
+        let rtsp_settings = RtspSettings {
             name: frontends.name.clone(),
             agents: agents.clone(),
             token: token.clone(),
@@ -128,7 +128,7 @@ impl Balancer {
             send_proxy: frontends.send_proxy,
             max_connections: frontends.max_connections,
             metrics,
-            program: RtspSettings::this_program().map_err(failed)?,
+            program: RtspSettings::executable_id().map_err(failed)?,
         };
         let program = Program::new(&haproxy, &dir);
         Ok(Self {
@@ -136,10 +136,10 @@ impl Balancer {
             renewed: certificate.clone(),
             certificate,
             agents: Agents::new(&agents, token)?,
-            opener: Opener::new(&frontends)?,
+            warmer: HlsWarmer::new(&frontends)?,
             hashes_ids: program.hashes_ids(),
             program,
-            rtsp: Process::new(rtsp, &dir, of_rtsp),
+            rtsp: Process::new(rtsp, &dir, rtsp_settings),
             known: SavedFleet::read(&dir, agents.len()),
             servers: live::servers(&std::fs::read_to_string(dir.join("servers.state")).unwrap_or_default()),
             started: Instant::now(),
@@ -154,7 +154,7 @@ impl Balancer {
     /// Keeps HAProxy in sync with the fleet. It returns only if another process has taken HAProxy's ports. Dropping the
     /// future leaves HAProxy running.
     pub async fn run(mut self) -> Error {
-        let mut ticks = interval(LOOK_EVERY);
+        let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -165,7 +165,7 @@ impl Balancer {
             if let Some(error) = failed.filter(|error| error.kind() == io::ErrorKind::AddrInUse && !self.has_run)
                 && message == self.last_error
             {
-                return Error::Taken(error);
+                return Error::AddressInUse(error);
             }
             if message != self.last_error && !message.is_empty() {
                 tracing::warn!("{message}");
@@ -175,13 +175,15 @@ impl Balancer {
     }
 
     async fn follow(&mut self) -> io::Result<()> {
-        let (heard, running) = tokio::join!(self.agents.ask(&self.known.fleet), self.program.look());
+        let (response, running) = tokio::join!(self.agents.poll(&self.known.fleet), self.program.poll());
         let (now, running) = (Mono(self.started.elapsed()), running?);
-        let is_led = heard.as_ref().is_ok_and(|view| self.known.fleet.is_led_by(self.agents.last(), &view.cluster));
-        if let (Ok(view), true) = (&heard, is_led) {
-            self.known.fleet.hear(now, view);
+        let is_our_fleet = response
+            .as_ref()
+            .is_ok_and(|view| self.known.fleet.accepts_response_from(self.agents.last(), &view.cluster));
+        if let (Ok(view), true) = (&response, is_our_fleet) {
+            self.known.fleet.merge(now, view);
         }
-        let renewal = self.look_at_certificates();
+        let renewal = self.poll_certificates();
         if let Some(Running { servers, hashes_ids, .. }) = &running {
             self.has_run = true;
             self.hashes_ids = *hashes_ids;
@@ -190,8 +192,8 @@ impl Balancer {
             self.known.fleet.forget(|id| is_up(&server_name(id)));
         }
         // Update the RTSP process first, before HAProxy is reloaded without its RTSP frontends.
-        let has_others = running.as_ref().is_some_and(|running| running.description != self.description);
-        let rtsp = self.rtsp.tend(has_others).await;
+        let has_other_settings = running.as_ref().is_some_and(|running| running.description != self.description);
+        let rtsp = self.rtsp.ensure_running(has_other_settings).await;
         if running.is_none() && !self.rtsp.has_run() {
             // Another balancer has the RTSP ports, so do not start a HAProxy alongside it.
             rtsp.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
@@ -199,17 +201,17 @@ impl Balancer {
         match running {
             // No agent has reported the fleet yet, so leave HAProxy's servers unchanged.
             Some(_) if self.known.fleet.nodes.is_empty() => {}
-            Some(running) => self.tell(now, &running).await?,
-            None if is_led || now >= Mono(HEAR_FIRST) => {
+            Some(running) => self.update_haproxy(now, &running).await?,
+            None if is_our_fleet || now >= Mono(STARTUP_WAIT) => {
                 let written = self.write();
                 let started = self.program.start(self.frontends.binds());
                 written.and(started)?;
             }
             None => {}
         }
-        self.open_ahead(now).await;
+        self.warm_streams(now).await;
         rtsp?;
-        match heard {
+        match response {
             Err(error) if !self.known.fleet.is_fresh(now) => {
                 let error = mtxfleet_wire::with_causes(&error);
                 Err(io::Error::other(format!("no agent is responding, so HAProxy keeps its current servers: {error}")))
@@ -221,19 +223,19 @@ impl Balancer {
 
     /// Opens the HLS streams of draining nodes on other nodes, so that they are ready when the viewers are
     /// disconnected.
-    async fn open_ahead(&mut self, now: Mono) {
-        let Some(opener) = &mut self.opener else { return };
+    async fn warm_streams(&mut self, now: Mono) {
+        let Some(warmer) = &mut self.warmer else { return };
         let draining: BTreeSet<&NodeId> = self.known.fleet.draining().collect();
-        if opener.is_due(now, !draining.is_empty())
-            && let Ok(streams) = self.agents.played_at(&draining).await
+        if warmer.is_due(now, !draining.is_empty())
+            && let Ok(streams) = self.agents.hls_streams_on(&draining).await
         {
-            opener.open(streams);
+            warmer.open(streams);
         }
     }
 
     /// Checks for a renewed certificate and updates the description. A new certificate is accepted only when two polls
     /// read the same content, because the file may be partly written.
-    fn look_at_certificates(&mut self) -> io::Result<()> {
+    fn poll_certificates(&mut self) -> io::Result<()> {
         let found = certificate_of(&self.frontends).map(|found| {
             if found == self.renewed {
                 self.certificate.clone_from(&found);
@@ -246,23 +248,26 @@ impl Balancer {
     }
 
     /// Updates a running HAProxy. The files are written first, because HAProxy can be restarted externally at any time.
-    async fn tell(&mut self, now: Mono, running: &Running) -> io::Result<()> {
+    async fn update_haproxy(&mut self, now: Mono, running: &Running) -> io::Result<()> {
         let fleet = &self.known.fleet;
         let wanted = self.settings().live_servers();
         let must_reload = running.description != self.description || live::must_reload(&running.servers, &wanted);
-        let orders = self.known.following.step(now, fleet, &wanted, &running.servers);
+        let commands = self.known.following.step(now, fleet, &wanted, &running.servers);
         // Send the commands even if writing fails, so that a full disk does not keep clients from healthy nodes.
         let written = self.write();
         // If the new worker rejects the settings, the old worker keeps running. Between reload attempts, it must still
         // get commands.
-        if must_reload && written.is_ok() && self.reloaded.is_none_or(|reloaded| reloaded.elapsed() >= RELOAD_AGAIN) {
+        if must_reload
+            && written.is_ok()
+            && self.reloaded.is_none_or(|reloaded| reloaded.elapsed() >= MIN_RELOAD_INTERVAL)
+        {
             self.reloaded = Some(Instant::now());
             tracing::info!("reloading HAProxy with new settings");
             return self.program.reload().await;
         }
-        for order in orders {
-            let answer = self.program.tell(&order).await?;
-            tracing::info!(answer, "sent a command to HAProxy: {order}");
+        for command in commands {
+            let answer = self.program.send(&command).await?;
+            tracing::info!(answer, "sent a command to HAProxy: {command}");
         }
         written
     }
@@ -273,17 +278,17 @@ impl Balancer {
     }
 
     fn write(&self) -> io::Result<()> {
-        let in_folder = |error: io::Error| {
+        let with_dir = |error: io::Error| {
             io::Error::new(error.kind(), format!("cannot write HAProxy's files in {}: {error}", self.dir.display()))
         };
-        self.write_files().map_err(in_folder)
+        self.write_files().map_err(with_dir)
     }
 
     fn write_files(&self) -> io::Result<()> {
         let fleet = &self.known.fleet;
         let settings = self.settings();
         let wanted = settings.live_servers();
-        let starts = self.known.following.starts(fleet, &wanted, &self.servers);
+        let starts = self.known.following.initial_states(fleet, &wanted, &self.servers);
         replace(&self.dir.join(SAVED_FILE), &serde_json::to_string(&self.known)?)?;
         replace(&self.dir.join("servers.state"), &live::state_file(&starts))?;
         replace(&self.dir.join(TRUSTED), &trusted(&settings, fleet))?;

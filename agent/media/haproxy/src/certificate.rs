@@ -29,9 +29,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_left_out_and_half_a_certificate_is_none() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("live.pem");
+    fn keys_are_omitted_and_a_partial_certificate_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("live.pem");
         let read = |text: &str| {
             std::fs::write(&file, text).unwrap();
             read(&file).map_err(|error| error.to_string())
@@ -41,6 +41,10 @@ mod tests {
         let whole = read(&format!("{one}{key}{other}")).unwrap();
         assert!(whole.contains("one") && whole.contains("other") && !whole.contains("secret"), "{whole}");
         assert_ne!(read(&format!("{one}{key}")).unwrap(), whole);
-        assert!(read(&format!("{key}{BEGIN}\non")).unwrap_err().contains("live.pem: the file contains no complete certificate"));
+        assert!(
+            read(&format!("{key}{BEGIN}\non"))
+                .unwrap_err()
+                .contains("live.pem: the file contains no complete certificate")
+        );
     }
 }

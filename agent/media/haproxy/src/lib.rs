@@ -30,9 +30,9 @@ mod certificate;
 
 mod live;
 
-mod following;
+mod reconcile;
 
-mod opener;
+mod warmer;
 
 mod program;
 

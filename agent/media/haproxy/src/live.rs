@@ -45,7 +45,7 @@ impl Server {
         self.admin & MAINTENANCE != 0
     }
 
-    pub fn is_elsewhere(&self, wanted: &LiveServer) -> bool {
+    pub fn has_moved(&self, wanted: &LiveServer) -> bool {
         self.address != wanted.address || self.agent_port != 0 && self.agent_port != wanted.agent.port()
     }
 }
@@ -76,7 +76,7 @@ pub fn servers(table: &str) -> Vec<Server> {
 
 /// HAProxy is reloaded when it has more than this many removed servers. They stay until a reload, and HAProxy still
 /// iterates over them.
-const LEFT: usize = 200;
+const MAX_RETIRED_SERVERS: usize = 200;
 
 /// Whether HAProxy must be reloaded. A running HAProxy cannot change a server's TLS setting or its ID, which determines
 /// its position in the consistent hash. A reload also removes retired servers.
@@ -85,7 +85,8 @@ pub fn must_reload(live: &[Server], wanted: &[LiveServer]) -> bool {
         let (same_name, same_id) = (live.name == wanted.name, live.id == wanted.id);
         live.backend == wanted.backend && (same_name != same_id || same_name && live.has_tls != wanted.tls)
     };
-    live.iter().any(|live| wanted.iter().any(|wanted| differs(live, wanted))) || live.len() > wanted.len() + LEFT
+    live.iter().any(|live| wanted.iter().any(|wanted| differs(live, wanted)))
+        || live.len() > wanted.len() + MAX_RETIRED_SERVERS
 }
 
 /// The inputs for a server's initial state. The previous state is kept if it is known, and otherwise the fleet's state

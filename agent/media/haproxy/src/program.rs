@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use mtxfleet_proxy::process::all_free;
+use mtxfleet_proxy::process::check_ports_free;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -18,7 +18,7 @@ use crate::live::{self, Server};
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The minimum time between attempts to start HAProxy.
-const START_AGAIN: Duration = Duration::from_secs(2);
+const RESTART_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct Program {
@@ -51,25 +51,25 @@ impl Program {
 
     /// Returns [`Running::hashes_ids`] for the configured binary, or false if its version cannot be determined.
     pub fn hashes_ids(&self) -> bool {
-        let said = std::process::Command::new(&self.binary).arg("-v").stdin(Stdio::null()).output();
-        let said = said.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-        hashes_ids(version(&said))
+        let text = std::process::Command::new(&self.binary).arg("-v").stdin(Stdio::null()).output();
+        let text = text.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+        hashes_ids(version(&text))
     }
 
     /// Queries the running HAProxy. Returns `None` if it is not running.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
-    pub async fn look(&self) -> io::Result<Option<Running>> {
-        let info = match ask(&self.stats, "show info").await {
+    pub async fn poll(&self) -> io::Result<Option<Running>> {
+        let info = match query(&self.stats, "show info").await {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
                 return Ok(None);
             }
             answer => answer?,
         };
-        let says = |key: &str| info.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim();
-        let servers = live::servers(&ask(&self.stats, "show servers state").await?);
-        let (description, hashes_ids) = (says("description: ").to_owned(), hashes_ids(says("Version: ")));
+        let field = |key: &str| info.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim();
+        let servers = live::servers(&query(&self.stats, "show servers state").await?);
+        let (description, hashes_ids) = (field("description: ").to_owned(), hashes_ids(field("Version: ")));
         Ok(Some(Running { description, hashes_ids, servers }))
     }
 
@@ -82,13 +82,13 @@ impl Program {
     pub fn start(&mut self, binds: impl IntoIterator<Item = SocketAddr>) -> io::Result<()> {
         if let Some(child) = &mut self.child {
             let Some(status) = child.try_wait()? else { return Ok(()) };
-            if self.started.is_some_and(|started| started.elapsed() < START_AGAIN) {
+            if self.started.is_some_and(|started| started.elapsed() < RESTART_DELAY) {
                 return Ok(());
             }
             tracing::error!(%status, "HAProxy exited; see its last log lines for the reason");
             self.child = None;
         }
-        all_free(binds)?;
+        check_ports_free(binds)?;
         let mut command = Command::new(&self.binary);
         command.arg("-W").arg("-S").arg(&self.master).arg("-f").arg(&self.config).stdin(Stdio::null());
         // Use a separate process group, so that Ctrl-C stops only this program.
@@ -112,33 +112,33 @@ impl Program {
     /// # Errors
     /// Fails if the master process does not respond.
     pub async fn reload(&self) -> io::Result<()> {
-        ask(&self.master, "reload").await.map(drop)
+        query(&self.master, "reload").await.map(drop)
     }
 
     /// Sends one command to the runtime API and returns the response.
     ///
     /// # Errors
     /// Fails if HAProxy does not respond.
-    pub async fn tell(&self, command: &str) -> io::Result<String> {
-        ask(&self.stats, command).await.map(|answer| answer.trim().to_owned())
+    pub async fn send(&self, command: &str) -> io::Result<String> {
+        query(&self.stats, command).await.map(|answer| answer.trim().to_owned())
     }
 }
 
 /// Returns the output of `haproxy -v`, starting at the version number.
-fn version(said: &str) -> &str {
-    said.split_once("version ").map_or("", |(_, version)| version)
+fn version(text: &str) -> &str {
+    text.split_once("version ").map_or("", |(_, version)| version)
 }
 
 /// Whether a version such as `3.0.11-1+deb13u1` is one of the releases that hash server IDs.
 fn hashes_ids(version: &str) -> bool {
     let mut numbers = version.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse().ok());
     let (branch, patch) = ((numbers.next(), numbers.next()), numbers.next().unwrap_or(0));
-    let mended = [((Some(3), Some(0)), 13), ((Some(3), Some(1)), 10), ((Some(3), Some(2)), 7)];
-    mended.iter().any(|(affected, since)| branch == *affected && patch < *since)
+    let fixed_in = [((Some(3), Some(0)), 13), ((Some(3), Some(1)), 10), ((Some(3), Some(2)), 7)];
+    fixed_in.iter().any(|(affected, since)| branch == *affected && patch < *since)
 }
 
-async fn ask(socket: &Path, command: &str) -> io::Result<String> {
-    let asking = async {
+async fn query(socket: &Path, command: &str) -> io::Result<String> {
+    let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(format!("{command}\n").as_bytes()).await?;
         // The master socket keeps reading until the write side is closed.
@@ -147,7 +147,7 @@ async fn ask(socket: &Path, command: &str) -> io::Result<String> {
         stream.read_to_string(&mut answer).await?;
         Ok(answer)
     };
-    tokio::time::timeout(TIMEOUT, asking).await?
+    tokio::time::timeout(TIMEOUT, exchange).await?
 }
 
 #[cfg(test)]
@@ -163,10 +163,10 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_not_started_yet_says_its_version() {
-        let says =
+    fn version_is_parsed_from_the_command_output() {
+        let output =
             "HAProxy version 3.0.0-5590ada47 2024/05/29 - https://haproxy.org/\nStatus: long-term supported branch\n";
-        assert!(hashes_ids(version(says)));
+        assert!(hashes_ids(version(output)));
         assert!(!hashes_ids(version("haproxy: not found")));
     }
 
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_end_is_told_once_though_the_next_start_fails() {
+    async fn exit_is_logged_once_even_if_the_restart_fails() {
         let mut program = Program::new(Path::new("true"), Path::new("/nowhere"));
         program.start([]).unwrap();
         program.child.as_mut().unwrap().wait().await.unwrap();

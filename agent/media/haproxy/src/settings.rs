@@ -5,7 +5,7 @@ use std::path::Path;
 
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Tls};
 use mtxfleet_proxy::fleet::{Fleet, Member, server_name};
-use mtxfleet_proxy::process::{Bind, Who};
+use mtxfleet_proxy::process::{Bind, ListenerKind};
 use mtxfleet_wire::{NodeId, Role, fnv1a};
 
 /// The file with the fleet's certificates, which HAProxy uses to verify nodes.
@@ -54,10 +54,10 @@ impl Frontends {
     pub fn rtsp(&self) -> impl Iterator<Item = Bind> {
         let tls = self.tls.as_ref();
         let binds = [
-            (self.ingestion, Who::Cameras, false),
-            (self.distribution, Who::Viewers, false),
-            (tls.and_then(|tls| tls.ingestion), Who::Cameras, true),
-            (tls.and_then(|tls| tls.distribution), Who::Viewers, true),
+            (self.ingestion, ListenerKind::Cameras, false),
+            (self.distribution, ListenerKind::Viewers, false),
+            (tls.and_then(|tls| tls.ingestion), ListenerKind::Cameras, true),
+            (tls.and_then(|tls| tls.distribution), ListenerKind::Viewers, true),
         ];
         binds.into_iter().filter_map(|(address, who, tls)| Some(Bind { address: address?, who, tls }))
     }
@@ -74,7 +74,7 @@ impl Frontends {
                 match (port, node.offers.rtsps.as_ref().filter(|_| self.rtsp_by_haproxy)) {
                     (Some(port), _) if node.offers.players => verified(at(port)),
                     (Some(port), _) => at(port),
-                    (None, Some(rtsps)) if is_fleets(node, &rtsps.fingerprint) => verified(at(rtsps.port)),
+                    (None, Some(rtsps)) if is_fleet_certificate(node, &rtsps.fingerprint) => verified(at(rtsps.port)),
                     (None, Some(rtsps)) => Server { tls: true, ..at(rtsps.port) },
                     (None, None) => Server { tls: node.tls == Some(true), ..at(node.rtsp.port()) },
                 }
@@ -117,8 +117,8 @@ impl Frontends {
     }
 }
 
-fn is_fleets(node: &Member, fingerprint: &str) -> bool {
-    mtxfleet_tls::fingerprints(node.offers.pem.as_bytes()).any(|fleets| fleets == fingerprint)
+fn is_fleet_certificate(node: &Member, fingerprint: &str) -> bool {
+    mtxfleet_tls::fingerprints(node.offers.pem.as_bytes()).any(|candidate| candidate == fingerprint)
 }
 
 /// Returns the contents of [`TRUSTED`], or an empty string if no server is verified. HAProxy reads the file only when

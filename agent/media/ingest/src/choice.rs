@@ -8,14 +8,14 @@ use mtxfleet_wire::{NodeId, Role, rendezvous_score};
 
 /// The bounded-load factor. Once a node has this multiple of its fair share of cameras, new cameras go to their next
 /// choice.
-const OVER_SHARE: f64 = 1.25;
+const MAX_LOAD_FACTOR: f64 = 1.25;
 
 /// Returns the nodes that accept new cameras in order of preference, using rendezvous hashing with bounded loads.
 pub fn ranked(nodes: &[Node], path: &str, load: impl Fn(&NodeId) -> usize) -> Vec<Node> {
     let mut open: Vec<&Node> = nodes.iter().filter(|node| node.role == Role::Ingestion && node.is_open).collect();
     let all: usize = open.iter().map(|node| load(&node.id)).sum();
     let weights: f64 = open.iter().map(|node| node.weight).sum();
-    let is_full = |node: &Node| load(&node.id) as f64 * weights >= (all + 1) as f64 * node.weight * OVER_SHARE;
+    let is_full = |node: &Node| load(&node.id) as f64 * weights >= (all + 1) as f64 * node.weight * MAX_LOAD_FACTOR;
     // The score is positive, so its bit pattern sorts in numeric order.
     let score = |node: &Node| Reverse(rendezvous_score(path, node.id.as_str(), node.weight).to_bits());
     open.sort_by_cached_key(|node| (!node.is_alive, is_full(node), score(node)));
@@ -34,7 +34,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_other_zones_get_next_to_no_camera_while_those_beside_the_balancer_have_room() {
+    fn low_weight_nodes_in_other_zones_get_few_cameras() {
         let (mut nodes, mut load) = (nodes(6), BTreeMap::<NodeId, usize>::new());
         nodes[2..].iter_mut().for_each(|node| node.weight = 1.0);
         for camera in 0..300 {
@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn a_camera_has_one_place_and_no_node_has_much_more_than_its_share() {
+    fn placement_is_deterministic_and_balanced() {
         let mut load: BTreeMap<NodeId, usize> = BTreeMap::new();
         for camera in 0..400 {
             let path = format!("cam{camera}");
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_closed_or_distributes_gets_none_and_one_that_is_silent_is_the_last() {
+    fn closed_and_distribution_nodes_are_excluded_and_dead_nodes_rank_last() {
         let mut nodes = nodes(4);
         nodes[3].role = Role::Distribution;
         (nodes[0].is_open, nodes[1].is_alive) = (false, false);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use mtxfleet_fanout::message::{Headers as _, parse};
 use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::{Counted, Socket, request_bytes};
+use mtxfleet_rtsp::{ConnectionGuard, Socket, request_bytes};
 use mtxfleet_wire::NodeId;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -18,7 +18,7 @@ use crate::Publishing;
 use crate::plan::{OpenError, PathState};
 
 /// MediaMTX delays its response to wrong credentials by 2 s, so this must be longer.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The camera's requests that the first node accepted.
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ pub(crate) struct Connection {
     pub read: BytesMut,
     /// The RTSP session ID that the node assigned.
     pub session: Option<String>,
-    pub _counted: Counted,
+    pub _counted: ConnectionGuard,
 }
 
 impl Handshake {
@@ -51,9 +51,9 @@ impl Handshake {
     }
 
     /// Replays the handshake to `node`. The caller must apply a timeout.
-    pub(crate) async fn repeat(&self, publishing: &Publishing, node: &Node) -> Result<Connection, OpenError> {
-        let away = |error: io::Error| OpenError::Unreachable(error.to_string());
-        let mut connection = publishing.connect(node, self.client).await.map_err(away)?;
+    pub(crate) async fn replay(&self, publishing: &Publishing, node: &Node) -> Result<Connection, OpenError> {
+        let unreachable = |error: io::Error| OpenError::Unreachable(error.to_string());
+        let mut connection = publishing.connect(node, self.client).await.map_err(unreachable)?;
         let with_ticket = publishing.settings.tickets.apply(node, &self.announce).await;
         let requests = [with_ticket.as_ref().unwrap_or(&self.announce)]
             .into_iter()
@@ -66,7 +66,7 @@ impl Handshake {
             if let Some(session) = &connection.session {
                 request.insert_header(headers::SESSION, session.clone());
             }
-            let answer = connection.call(&request).await.map_err(away)?;
+            let answer = connection.call(&request).await.map_err(unreachable)?;
             if answer.status() != StatusCode::Ok {
                 return Err(OpenError::Refused(answer.status().into()));
             }
@@ -81,7 +81,7 @@ impl Handshake {
         describe.set_method(Method::Describe);
         describe.remove_header(&headers::CONTENT_TYPE);
         let asked = async { publishing.connect(node, self.client).await?.call(&describe).await };
-        match timeout(ANSWERS_WITHIN, asked).await {
+        match timeout(RESPONSE_TIMEOUT, asked).await {
             Ok(Ok(answer)) if answer.status() == StatusCode::NotFound => PathState::Free,
             Ok(Ok(_)) => PathState::Taken,
             Ok(Err(_)) | Err(_) => PathState::Gone,
@@ -93,7 +93,8 @@ impl Connection {
     async fn call(&mut self, request: &Request<Vec<u8>>) -> io::Result<Response<Vec<u8>>> {
         self.socket.write_all(&request_bytes(request)).await?;
         loop {
-            let (message, _) = next(&mut self.socket, &mut self.read).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let (message, _) =
+                read_message(&mut self.socket, &mut self.read).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             if let Message::Response(answer) = message {
                 self.note_session(&answer);
                 return Ok(answer);
@@ -109,7 +110,7 @@ impl Connection {
 
 /// Reads the next RTSP message and returns it with its raw bytes, or `None` at end of file. This function is cancel
 /// safe.
-pub(crate) async fn next(
+pub(crate) async fn read_message(
     from: &mut (impl tokio::io::AsyncRead + Unpin),
     read: &mut BytesMut,
 ) -> io::Result<Option<(Message<Vec<u8>>, BytesMut)>> {
@@ -126,7 +127,7 @@ pub(crate) async fn next(
 
 /// Whether the request's credentials are also valid on other nodes. A Digest response is tied to one node's challenge
 /// (RFC 7616).
-pub(crate) fn can_be_repeated(request: &Request<Vec<u8>>) -> bool {
+pub(crate) fn can_be_replayed(request: &Request<Vec<u8>>) -> bool {
     let login = request.text(&headers::AUTHORIZATION).unwrap_or_default();
     login.is_empty() || login.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case("basic "))
 }

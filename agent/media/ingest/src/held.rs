@@ -1,7 +1,7 @@
 //! The task that serves one held camera. It reads the camera's packets into the ring buffer and forwards them to the
 //! camera's node, or to two nodes during a move.
 
-mod succession;
+mod handover;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -10,12 +10,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
+pub(crate) use handover::take_over;
 use mtxfleet_fanout::message::parse;
 use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::{Call, SessionInfo, Socket, path};
+use mtxfleet_rtsp::{HandoverConnection, SessionInfo, Socket, path};
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
-pub(crate) use succession::take_over;
 use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval_at, timeout};
@@ -23,36 +23,36 @@ use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::handshake::{Connection, Handshake};
 use crate::leg::{Leg, LegEvent};
-use crate::plan::{EndReason, LegId, OPENS_WITHIN, OpenError, Order, PathState, Plan};
+use crate::plan::{Command, EndReason, LegId, OPEN_TIMEOUT, OpenError, PathState, Plan};
 use crate::publishing::{Claim, Publishing};
-use crate::ring::{MOST_BYTES, Ring, StartPoint};
+use crate::ring::{MAX_BYTES, Ring, StartPoint};
 use crate::video::{PacketKind, Video};
 
 /// How often the plan is re-evaluated against the current node list.
-const LOOKED_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a node may take to record and forward a packet that it has read. After a failure, this much extra data is
 /// resent.
-const PASSED_ON_WITHIN: Duration = Duration::from_secs(1);
+const NODE_PROCESSING_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum backlog sent to a new node. If packets run 5 s ahead of the clock, MediaMTX restarts its recording after
 /// a 2 s gap (`ntpDriftTolerance`, v1.20.1).
-const SENT_AT_ONCE: Duration = Duration::from_millis(4500);
+const MAX_REPLAY: Duration = Duration::from_millis(4500);
 
 /// A camera that sends nothing for this long is disconnected. This matches the MediaMTX timeout that `mtxfleet render
 /// mediamtx` sets.
-const SILENT_FOR: Duration = Duration::from_secs(25);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// How long the node has to read the remaining packets after the camera disconnects.
-const LAST_PACKETS: Duration = Duration::from_secs(5);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The minimum free buffer space for one read.
 const READ_SIZE: usize = 8 * 1024;
 /// The read buffer grows in blocks of this size, which consecutive packets share.
-const PIECE: usize = 64 * 1024;
+const BLOCK_SIZE: usize = 64 * 1024;
 
 /// The limit for unsent responses and RTCP reports. Further ones are dropped if the camera does not read them.
-const MOST_ANSWERS: usize = 16 * 1024;
+const MAX_OUTGOING_BYTES: usize = 16 * 1024;
 
 pub(crate) struct Held {
     publishing: Arc<Publishing>,
@@ -70,9 +70,9 @@ pub(crate) struct Held {
     /// The time at which the task last woke up.
     now: Mono,
     /// After the node has failed, the arrival time of the oldest packet that it may not have processed.
-    wanted: Option<Mono>,
+    resend_from: Option<Mono>,
     /// The time at which the camera disconnected.
-    gone: Option<Mono>,
+    disconnected_at: Option<Mono>,
 }
 
 enum Event {
@@ -86,8 +86,8 @@ enum Event {
     /// The owner's connection closed, and probing the node found the path in this state.
     Closed(LegId, PathState),
     /// A handover connection to the successor is ready. The number counts the earlier failed attempts.
-    Called(Call, u32),
-    Look,
+    HandoverReady(HandoverConnection, u32),
+    Tick,
 }
 
 impl Held {
@@ -101,7 +101,7 @@ impl Held {
     ) -> Self {
         let (now, path) = (publishing.now(), path(&handshake.announce));
         tracing::info!(path, client = %handshake.client, node = %connection.node, "camera started publishing");
-        let (mut ring, video) = (Ring::new(MOST_BYTES), Video::new(handshake.announce.body(), &handshake.setups));
+        let (mut ring, video) = (Ring::new(MAX_BYTES), Video::new(handshake.announce.body(), &handshake.setups));
         ring.bridge.h264 = video.as_ref().and_then(Video::h264);
         Self {
             publishing: Arc::clone(publishing),
@@ -117,13 +117,13 @@ impl Held {
             ring,
             tasks: JoinSet::new(),
             now,
-            wanted: None,
-            gone: None,
+            resend_from: None,
+            disconnected_at: None,
         }
     }
 
     pub(crate) async fn run(mut self) {
-        self.call_successor(0);
+        self.schedule_handover(0);
         let mut superseded = pin!(self.claim.superseded.clone().cancelled_owned());
         let registration = self.publishing.settings.sessions.register(SessionInfo {
             user: self.handshake.user.clone(),
@@ -132,63 +132,65 @@ impl Held {
             stream: self.claim.path.clone(),
             authenticated: self.handshake.authenticated,
         });
-// All cameras tick at the same instants, so the process wakes up only once for all of them.
-        let mut looks = interval_at(self.publishing.began, LOOKED_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        self.take();
-        let mut heard = self.now;
+        // All cameras tick at the same instants, so the process wakes up only once for all of them.
+        let mut ticks = interval_at(self.publishing.began, POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        self.process_input();
+        let mut last_received = self.now;
         let why = loop {
-            let Self { camera, read, answers, legs, ring, tasks, now, gone, .. } = &mut self;
+            let Self { camera, read, answers, legs, ring, tasks, now, disconnected_at, .. } = &mut self;
             let event = tokio::select! {
-                event = poll_fn(|cx| poll_camera(cx, camera, answers, gone.is_none().then_some(read))) => event,
+                event = poll_fn(|cx| poll_camera(cx, camera, answers, disconnected_at.is_none().then_some(read))) => event,
                 event = poll_fn(|cx| poll_legs(cx, legs, ring, *now)) => event,
                 Some(Ok(event)) = tasks.join_next() => event,
-                _ = looks.tick() => Event::Look,
+                _ = ticks.tick() => Event::Tick,
                 () = &mut superseded => break "replaced by another publisher on the same path".to_owned(),
             };
             self.now = self.publishing.now();
             match event {
                 Event::Read => {
-                    heard = self.now;
-                    self.take();
-                    if self.gone.is_none() {
+                    last_received = self.now;
+                    self.process_input();
+                    if self.disconnected_at.is_none() {
                         continue;
                     }
                 }
                 Event::Ended => self.finish(),
-                Event::Leg(index, event) => self.hear(index, event),
+                Event::Leg(index, event) => self.on_leg_event(index, event),
                 Event::Opened(id, node, opened) => self.opened(id, node, opened),
                 Event::Closed(id, found) => self.plan.closed(id, found, self.now),
-                Event::Called(call, tries) => match self.give(call).await {
+                Event::HandoverReady(call, tries) => match self.hand_over(call).await {
                     Ok(()) => return,
                     Err(error) => {
                         tracing::info!(path = self.claim.path, %error, "camera handover failed, will retry");
-                        self.call_successor(tries + 1);
+                        self.schedule_handover(tries + 1);
                     }
                 },
-                Event::Look if registration.revoked.is_cancelled() => break "its access was revoked".to_owned(),
-                Event::Look => self.send(),
+                Event::Tick if registration.revoked.is_cancelled() => break "its access was revoked".to_owned(),
+                Event::Tick => self.send(),
             }
             if let Some(why) = self.follow_plan() {
                 break why.to_string();
             }
             let is_all_read = self.owner().is_some_and(|leg| leg.is_done(&self.ring));
-            match self.gone {
-                None if self.now.since(heard) >= SILENT_FOR => break "timed out waiting for data".to_owned(),
-                Some(since) if is_all_read || self.now.since(since) >= LAST_PACKETS => break "the camera disconnected".to_owned(),
+            match self.disconnected_at {
+                None if self.now.since(last_received) >= IDLE_TIMEOUT => break "timed out waiting for data".to_owned(),
+                Some(since) if is_all_read || self.now.since(since) >= FLUSH_TIMEOUT => {
+                    break "the camera disconnected".to_owned();
+                }
                 _ => {}
             }
         };
         tracing::info!(path = self.claim.path, client = %self.handshake.client, why, "camera stopped publishing");
         // Send the response to the camera's last request, usually TEARDOWN.
-        _ = timeout(LOOKED_EVERY, self.camera.write_all(&self.answers)).await;
+        _ = timeout(POLL_INTERVAL, self.camera.write_all(&self.answers)).await;
     }
 
     /// Processes the data received from the camera.
-    fn take(&mut self) {
+    fn process_input(&mut self) {
         let mut is_over = false;
         loop {
-            self.keep_packets(self.now);
+            self.buffer_packets(self.now);
             let length = match self.read.first() {
                 None | Some(b'$') => break,
                 // Skip stray bytes, as MediaMTX does.
@@ -198,7 +200,7 @@ impl Held {
                     Ok(Some((message, length))) => {
                         if let Message::Request(request) = message {
                             is_over |= *request.method() == Method::Teardown;
-                            self.answer(&request);
+                            self.respond(&request);
                         }
                         length
                     }
@@ -208,7 +210,7 @@ impl Held {
             self.read.advance(length);
         }
         if self.read.capacity() - self.read.len() < READ_SIZE {
-            self.read.reserve(PIECE);
+            self.read.reserve(BLOCK_SIZE);
         }
         self.send();
         if is_over {
@@ -218,41 +220,41 @@ impl Held {
 
     /// Marks the camera as disconnected, and immediately probes whether its nodes have read everything.
     fn finish(&mut self) {
-        self.gone = Some(self.now);
-        self.legs.iter_mut().for_each(Leg::ask_at_once);
+        self.disconnected_at = Some(self.now);
+        self.legs.iter_mut().for_each(Leg::probe_now);
         self.send();
     }
 
     /// Moves the complete packets at the start of the read buffer into the ring, with the arrival time `arrived`.
-    fn keep_packets(&mut self, came: Mono) {
+    fn buffer_packets(&mut self, arrived: Mono) {
         let mut length = 0;
         while let [b'$', channel, high, low, rest @ ..] = &self.read[length..]
             && let Some(packet) = rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
         {
             let next = 4 + packet.len();
             let PacketKind { begins, is_late, is_keyframe } =
-                self.video.as_mut().map(|video| video.look(*channel, packet)).unwrap_or_default();
+                self.video.as_mut().map(|video| video.classify(*channel, packet)).unwrap_or_default();
             if begins {
-                self.keep(came, std::mem::take(&mut length));
-                self.ring.begin_frame(came, is_late);
+                self.push_to_ring(arrived, std::mem::take(&mut length));
+                self.ring.begin_frame(arrived, is_late);
             }
             if is_keyframe {
                 self.ring.mark_keyframe();
             }
             length += next;
         }
-        self.keep(came, length);
+        self.push_to_ring(arrived, length);
     }
 
-    fn keep(&mut self, came: Mono, length: usize) {
+    fn push_to_ring(&mut self, arrived: Mono, length: usize) {
         if length > 0 {
-            self.ring.push(came, self.read.split_to(length).freeze());
+            self.ring.push(arrived, self.read.split_to(length).freeze());
         }
     }
 
     /// Responds to a request that the camera sends while recording, such as a keep-alive or PAUSE. Such requests are
     /// not forwarded, so the node sees a pause only as missing packets.
-    fn answer(&mut self, request: &Request<Vec<u8>>) {
+    fn respond(&mut self, request: &Request<Vec<u8>>) {
         let status = match request.method() {
             Method::Announce | Method::Describe | Method::Setup | Method::Play => StatusCode::MethodNotValidInThisState,
             _ => StatusCode::Ok,
@@ -268,7 +270,7 @@ impl Held {
         // Writing to a `Vec` cannot fail.
         _ = answer.write(&mut bytes);
         // Drop the response if the camera keeps sending requests without reading.
-        if self.answers.len() + bytes.len() <= MOST_ANSWERS {
+        if self.answers.len() + bytes.len() <= MAX_OUTGOING_BYTES {
             self.answers.extend_from_slice(&bytes);
         }
     }
@@ -278,31 +280,31 @@ impl Held {
             let leg = &mut self.legs[index];
             let sent = leg.send(&self.ring, self.now);
             if leg.skipped_bytes > 0 && self.plan.owner() == Some(leg.id) {
-                self.publishing.sums().lost_bytes += std::mem::take(&mut leg.skipped_bytes);
+                self.publishing.counters().lost_bytes += std::mem::take(&mut leg.skipped_bytes);
             }
             if let Err(error) = sent {
-                self.hear(index, LegEvent::Closed(error.to_string()));
+                self.on_leg_event(index, LegEvent::Closed(error.to_string()));
             }
         }
     }
 
-    fn hear(&mut self, index: usize, event: LegEvent) {
+    fn on_leg_event(&mut self, index: usize, event: LegEvent) {
         let is_owner = self.plan.owner() == Some(self.legs[index].id);
         match event {
-            LegEvent::Data(data) if is_owner && self.answers.len() + data.len() <= MOST_ANSWERS => {
+            LegEvent::Data(data) if is_owner && self.answers.len() + data.len() <= MAX_OUTGOING_BYTES => {
                 self.answers.extend_from_slice(&data);
             }
             LegEvent::Data(_) => {}
             // The camera is gone, so send the remaining data and probe again immediately.
-            LegEvent::HasRead if self.gone.is_some() => self.send(),
-            LegEvent::HasRead => {}
+            LegEvent::Acknowledged if self.disconnected_at.is_some() => self.send(),
+            LegEvent::Acknowledged => {}
             LegEvent::Closed(why) => {
                 let leg = self.legs.remove(index);
                 tracing::info!(path = self.claim.path, node = %leg.connection.node, why, "connection to the camera's node closed");
                 if !is_owner {
                     return self.plan.closed(leg.id, PathState::Free, self.now);
                 }
-                self.wanted = Some(self.may_lack(&leg));
+                self.resend_from = Some(self.unprocessed_since(&leg));
                 let (publishing, handshake) = (Arc::clone(&self.publishing), Arc::clone(&self.handshake));
                 let node =
                     publishing.settings.nodes.borrow().iter().find(|node| node.id == leg.connection.node).cloned();
@@ -318,9 +320,9 @@ impl Held {
     }
 
     /// Returns the arrival time of the oldest packet that the leg's node may not have processed.
-    fn may_lack(&self, leg: &Leg) -> Mono {
-        let unread = self.ring.came(leg.has_read()).unwrap_or(self.now);
-        Mono(unread.0.saturating_sub(PASSED_ON_WITHIN))
+    fn unprocessed_since(&self, leg: &Leg) -> Mono {
+        let unread = self.ring.arrival_time(leg.acknowledged()).unwrap_or(self.now);
+        Mono(unread.0.saturating_sub(NODE_PROCESSING_DELAY))
     }
 
     fn opened(&mut self, id: LegId, node: NodeId, opened: Result<Connection, OpenError>) {
@@ -332,13 +334,13 @@ impl Held {
                 return self.plan.failed(id, &why, now);
             }
         };
-        let late = self.owner().filter(|leg| leg.is_late(now)).map(|leg| self.may_lack(leg));
-        let failed = self.wanted.take().or(late);
-        self.publishing.sums().moved += 1;
-        self.publishing.sums().rescued += u64::from(failed.is_some());
-        let oldest = Mono(now.0.saturating_sub(SENT_AT_ONCE));
+        let late = self.owner().filter(|leg| leg.is_late(now)).map(|leg| self.unprocessed_since(leg));
+        let failed = self.resend_from.take().or(late);
+        self.publishing.counters().moved += 1;
+        self.publishing.counters().rescued += u64::from(failed.is_some());
+        let oldest = Mono(now.0.saturating_sub(MAX_REPLAY));
         let begin = self.ring.start(failed.unwrap_or(now), oldest);
-        let ago = self.ring.came(begin.at).map(|came| now.since(came));
+        let ago = self.ring.arrival_time(begin.at).map(|arrived| now.since(arrived));
         tracing::info!(path = self.claim.path, %node, is_rescue = failed.is_some(), ?ago, "camera is now published to another node");
         self.legs.push(Leg::new(id, self.handshake.url(), connection, &self.ring, begin, now));
         self.plan.opened(id, now);
@@ -351,11 +353,11 @@ impl Held {
         let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());
         let ranked = || self.publishing.ranked(&self.claim.path);
         let is_stuck = |id| self.legs.iter().any(|leg| leg.id == id && leg.is_stuck(now));
-        for order in self.plan.step(now, &nodes, ranked, is_stuck) {
-            match order {
-                Order::Open(id, node) => self.open(id, node),
-                Order::Close(id) => self.legs.retain(|leg| leg.id != id),
-                Order::End(why) => return Some(why),
+        for command in self.plan.step(now, &nodes, ranked, is_stuck) {
+            match command {
+                Command::Open(id, node) => self.open(id, node),
+                Command::Close(id) => self.legs.retain(|leg| leg.id != id),
+                Command::End(why) => return Some(why),
             }
         }
         None
@@ -364,7 +366,7 @@ impl Held {
     fn open(&mut self, id: LegId, node: Node) {
         let (publishing, handshake) = (Arc::clone(&self.publishing), Arc::clone(&self.handshake));
         self.tasks.spawn(async move {
-            let opened = timeout(OPENS_WITHIN, handshake.repeat(&publishing, &node)).await;
+            let opened = timeout(OPEN_TIMEOUT, handshake.replay(&publishing, &node)).await;
             let opened = opened.unwrap_or_else(|_| Err(OpenError::Unreachable("timed out".to_owned())));
             Event::Opened(id, node.id, opened)
         });

@@ -20,14 +20,14 @@ use crate::plan::LegId;
 use crate::ring::{Ring, StartPoint};
 
 /// How often the node is probed while packets are flowing.
-const ASKED_EVERY: Duration = Duration::from_millis(250);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the node is probed while the camera is paused. These probes keep the session alive.
-const ASKED_IN_PAUSES: Duration = Duration::from_secs(4);
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// A node that takes longer than this to read the data sent to it is frozen or too slow.
-const READS_WITHIN: Duration = Duration::from_millis(1500);
+const READ_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Replaces `READ_TIMEOUT` while a new node catches up on several seconds of buffered packets.
-const READS_ALL_WITHIN: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An event on the connection to the node.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub(crate) enum LegEvent {
     /// An interleaved packet for the camera, normally an RTCP receiver report.
     Data(Bytes),
     /// The node answered a probe, so it has read everything sent before the probe.
-    HasRead,
+    Acknowledged,
     /// The connection closed for the given reason.
     Closed(String),
 }
@@ -44,21 +44,21 @@ pub(crate) enum LegEvent {
 pub(crate) struct Leg {
     pub id: LegId,
     pub connection: Connection,
-    question: Bytes,
+    probe: Bytes,
     /// Bytes to write before any more data from the ring: a probe, an injected keyframe, or the rest of a partially
     /// written chunk.
     first: Bytes,
     /// The ring offset of the next byte to send.
     next: u64,
     /// The ring offset and time of the outstanding probe.
-    asked: Option<(u64, Mono)>,
+    pending_probe: Option<(u64, Mono)>,
     /// The time of the most recent probe.
-    asked_at: Mono,
-    has_read: u64,
+    last_probe_at: Mono,
+    acknowledged: u64,
     /// The time since which writes have been blocked.
-    full_since: Option<Mono>,
+    blocked_since: Option<Mono>,
     /// The end of the ring when the leg was opened. The node is catching up until it has acknowledged this offset.
-    new_until: u64,
+    backlog_end: u64,
     /// Bytes that were skipped because the node was too slow.
     pub skipped_bytes: u64,
 }
@@ -67,60 +67,60 @@ impl Leg {
     /// `url` is the URL to which the camera publishes.
     pub(crate) fn new(id: LegId, url: &str, connection: Connection, ring: &Ring, start: StartPoint, now: Mono) -> Self {
         let session = connection.session.as_ref().map(|session| format!("Session: {session}\r\n")).unwrap_or_default();
-        let question = format!("GET_PARAMETER {url} RTSP/1.0\r\nCSeq: 1\r\n{session}\r\n");
+        let probe = format!("GET_PARAMETER {url} RTSP/1.0\r\nCSeq: 1\r\n{session}\r\n");
         Self {
             id,
             connection,
-            question: question.into(),
+            probe: probe.into(),
             first: start.first,
             next: start.at,
-            asked: None,
-            asked_at: now,
-            has_read: start.at,
-            full_since: None,
-            new_until: ring.end(),
+            pending_probe: None,
+            last_probe_at: now,
+            acknowledged: start.at,
+            blocked_since: None,
+            backlog_end: ring.end(),
             skipped_bytes: 0,
         }
     }
 
     /// Returns the ring offset of the first packet that the node may not have read.
-    pub(crate) const fn has_read(&self) -> u64 {
-        self.has_read
+    pub(crate) const fn acknowledged(&self) -> u64 {
+        self.acknowledged
     }
 
     /// Whether the node has read everything in the ring.
     pub(crate) fn is_done(&self, ring: &Ring) -> bool {
-        self.has_read >= ring.end()
+        self.acknowledged >= ring.end()
     }
 
     /// Marks the whole ring as sent and read. Used after a handover, because the previous process has already sent it.
-    pub(crate) const fn has_all_of(&mut self, ring: &Ring) {
-        (self.next, self.has_read) = (ring.end(), ring.end());
+    pub(crate) const fn mark_caught_up(&mut self, ring: &Ring) {
+        (self.next, self.acknowledged) = (ring.end(), ring.end());
     }
 
     /// Whether everything has been sent and no probe is outstanding.
     pub(crate) fn is_idle(&self, ring: &Ring) -> bool {
-        self.first.is_empty() && self.next == ring.end() && self.asked.is_none()
+        self.first.is_empty() && self.next == ring.end() && self.pending_probe.is_none()
     }
 
     /// Makes the next probe due immediately.
-    pub(crate) fn ask_at_once(&mut self) {
-        self.asked_at = Mono::default();
+    pub(crate) fn probe_now(&mut self) {
+        self.last_probe_at = Mono::default();
     }
 
     pub(crate) fn is_stuck(&self, now: Mono) -> bool {
-        self.waited_for(now) >= if self.has_read < self.new_until { READS_ALL_WITHIN } else { READS_WITHIN }
+        self.waited_for(now) >= if self.acknowledged < self.backlog_end { CATCH_UP_TIMEOUT } else { READ_TIMEOUT }
     }
 
     /// Whether the node is slow to respond but not yet stuck. The fleet may detect a frozen node before this leg times
     /// out.
     pub(crate) fn is_late(&self, now: Mono) -> bool {
-        self.waited_for(now) >= ASKED_EVERY
+        self.waited_for(now) >= PROBE_INTERVAL
     }
 
     /// Returns how long a probe has been unanswered or writes have been blocked.
     fn waited_for(&self, now: Mono) -> Duration {
-        let since = [self.asked.map(|(_, since)| since), self.full_since].into_iter().flatten().min();
+        let since = [self.pending_probe.map(|(_, since)| since), self.blocked_since].into_iter().flatten().min();
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
@@ -137,20 +137,20 @@ impl Leg {
                 self.skipped_bytes += at - self.next;
                 (self.next, self.first) = (at, first);
             }
-            if self.first.is_empty() && self.wants_to_ask(now) {
-                (self.asked, self.asked_at) = (Some((self.next, now)), now);
-                self.first = self.question.clone();
+            if self.first.is_empty() && self.is_probe_due(now) {
+                (self.pending_probe, self.last_probe_at) = (Some((self.next, now)), now);
+                self.first = self.probe.clone();
             }
             // Write only one chunk if a keyframe or a probe may have to follow it.
-            let most = if self.next < ring.begin() || self.wants_to_ask(now) { 1 } else { usize::MAX };
+            let max_pieces = if self.next < ring.begin() || self.is_probe_due(now) { 1 } else { usize::MAX };
             let first = (!self.first.is_empty()).then(|| IoSlice::new(&self.first));
-            let pieces = first.into_iter().chain(ring.pieces(self.next)).take(most);
+            let pieces = first.into_iter().chain(ring.pieces(self.next)).take(max_pieces);
             let written = write_or_flush(cx, Pin::new(&mut self.connection.socket), pieces);
             let Poll::Ready(written) = written? else {
-                self.full_since.get_or_insert(now);
+                self.blocked_since.get_or_insert(now);
                 return Ok(());
             };
-            self.full_since = None;
+            self.blocked_since = None;
             if written == 0 {
                 return Ok(());
             }
@@ -164,20 +164,20 @@ impl Leg {
         }
     }
 
-    fn wants_to_ask(&self, now: Mono) -> bool {
-        let every = if self.has_read < self.next { ASKED_EVERY } else { ASKED_IN_PAUSES };
-        self.asked.is_none() && now.since(self.asked_at) >= every
+    fn is_probe_due(&self, now: Mono) -> bool {
+        let every = if self.acknowledged < self.next { PROBE_INTERVAL } else { IDLE_PROBE_INTERVAL };
+        self.pending_probe.is_none() && now.since(self.last_probe_at) >= every
     }
 
     /// Continues blocked writes, and returns the next event from the node.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, ring: &Ring, now: Mono) -> Poll<LegEvent> {
-        if self.full_since.is_some()
+        if self.blocked_since.is_some()
             && let Err(error) = self.write(cx, ring, now)
         {
             return Poll::Ready(LegEvent::Closed(error.to_string()));
         }
         loop {
-            match self.cut() {
+            match self.parse_event() {
                 Ok(Some(event)) => return Poll::Ready(event),
                 Ok(None) => {}
                 Err(error) => return Poll::Ready(LegEvent::Closed(error.to_string())),
@@ -192,15 +192,15 @@ impl Leg {
         }
     }
 
-    fn cut(&mut self) -> io::Result<Option<LegEvent>> {
+    fn parse_event(&mut self) -> io::Result<Option<LegEvent>> {
         while let Some((message, length)) = parse(&self.connection.read)? {
             let bytes = self.connection.read.split_to(length);
             match message {
                 Message::Data(_) => return Ok(Some(LegEvent::Data(bytes.freeze()))),
                 Message::Response(_) => {
-                    if let Some((read, _)) = self.asked.take() {
-                        self.has_read = read;
-                        return Ok(Some(LegEvent::HasRead));
+                    if let Some((read, _)) = self.pending_probe.take() {
+                        self.acknowledged = read;
+                        return Ok(Some(LegEvent::Acknowledged));
                     }
                 }
                 Message::Request(_) => {}
@@ -226,14 +226,14 @@ fn write_or_flush<'a>(
 
 #[cfg(test)]
 mod tests {
-    use mtxfleet_rtsp::Counted;
+    use mtxfleet_rtsp::ConnectionGuard;
     use mtxfleet_wire::NodeId;
     use tokio::io::AsyncReadExt as _;
 
     use super::*;
 
     #[tokio::test]
-    async fn a_node_that_is_always_behind_gets_each_packet_once_and_is_asked_between_two() {
+    async fn lagging_node_gets_each_packet_once_with_probes_between_packets() {
         let at = |ms| Mono(Duration::from_millis(ms));
         // With this buffer size, no write ends on a packet boundary.
         let (socket, mut node) = tokio::io::duplex(37);
@@ -242,18 +242,18 @@ mod tests {
             socket: Socket::Right(Box::new(socket)),
             read: bytes::BytesMut::new(),
             session: None,
-            _counted: Counted::default(),
+            _counted: ConnectionGuard::default(),
         };
         let mut ring = Ring::new(1 << 20);
         let mut leg = Leg::new(0, "rtsp://lb/cam1", connection, &ring, StartPoint::default(), at(0));
         let packets: Vec<_> = (0..10).map(|number| [&[b'$', 0, 0, 96][..], &[number; 96]].concat()).collect();
         packets.iter().for_each(|packet| ring.push(at(0), packet.clone().into()));
         let (wanted, mut read) =
-            ([packets[..3].concat(), leg.question.to_vec(), packets[3..].concat()].concat(), Vec::with_capacity(2048));
+            ([packets[..3].concat(), leg.probe.to_vec(), packets[3..].concat()].concat(), Vec::with_capacity(2048));
         // The probe becomes due while the third packet is partially written.
         for now in (0..wanted.len().div_ceil(37)).map(|turn| at(40 * turn as u64)) {
             leg.send(&ring, now).expect("open");
-            let reading = tokio::time::timeout(READS_WITHIN, node.read_buf(&mut read));
+            let reading = tokio::time::timeout(READ_TIMEOUT, node.read_buf(&mut read));
             reading.await.expect("more data should have been sent").expect("open");
         }
         assert_eq!(read, wanted);

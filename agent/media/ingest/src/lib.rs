@@ -20,7 +20,7 @@
 
 mod publishing;
 
-mod greeting;
+mod setup;
 
 mod held;
 
@@ -32,7 +32,7 @@ mod handshake;
 
 mod ring;
 
-mod bridge;
+mod keyframe_injector;
 
 mod video;
 

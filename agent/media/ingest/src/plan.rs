@@ -20,23 +20,23 @@ use mtxfleet_rtsp::node::Node;
 use mtxfleet_wire::{Mono, NodeId};
 
 /// How long a node has to accept a camera before the next node is tried. Its authentication server may be slow.
-pub const OPENS_WITHIN: Duration = Duration::from_secs(5);
+pub const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node is avoided after it rejected the camera or stopped reading.
-const AVOIDED_FOR: Duration = Duration::from_secs(10);
-const UNREACHABLE_FOR: Duration = Duration::from_secs(1);
+const REJECTED_BACKOFF: Duration = Duration::from_secs(10);
+const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(1);
 /// How long the news of a drain may take to arrive. A node can close a connection for a drain before the balancer knows
 /// of the drain.
-const HEARD_BY_ALL: Duration = Duration::from_secs(1);
+const DRAIN_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 /// A superseded leg on a node that stays in service is closed after this time. By then, all readers have switched to
 /// the new owner.
-const OLDER_FOR: Duration = Duration::from_secs(10);
+const SUPERSEDED_LEG_TIMEOUT: Duration = Duration::from_secs(10);
 /// A superseded leg on a draining node is closed after this time if the node has not closed it.
-const DRAINS_FOR: Duration = Duration::from_secs(300);
+const DRAINING_LEG_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub type LegId = u64;
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Order {
+pub enum Command {
     Open(LegId, Node),
     Close(LegId),
     End(EndReason),
@@ -77,7 +77,7 @@ struct PlannedLeg {
     node: NodeId,
     /// The time at which the leg started opening or, once `is_recording` is set, started recording.
     since: Mono,
-    records: bool,
+    is_recording: bool,
 }
 
 #[derive(Debug)]
@@ -102,7 +102,7 @@ pub struct Plan {
 impl Plan {
     /// Creates a plan with one recording leg, on the node that first accepted the camera.
     pub fn new(node: NodeId, now: Mono) -> Self {
-        let first = PlannedLeg { id: 0, node, since: now, records: true };
+        let first = PlannedLeg { id: 0, node, since: now, is_recording: true };
         Self { legs: vec![first], next: 1, ..Self::default() }
     }
 
@@ -112,17 +112,17 @@ impl Plan {
     }
 
     fn newest(&self) -> Option<&PlannedLeg> {
-        self.legs.iter().filter(|leg| leg.records).max_by_key(|leg| (leg.since, leg.id))
+        self.legs.iter().filter(|leg| leg.is_recording).max_by_key(|leg| (leg.since, leg.id))
     }
 
     /// Whether the camera has exactly one leg, and that leg is recording.
     pub fn is_settled(&self) -> bool {
-        matches!(&self.legs[..], [leg] if leg.records)
+        matches!(&self.legs[..], [leg] if leg.is_recording)
     }
 
     pub fn opened(&mut self, id: LegId, now: Mono) {
         if let Some(leg) = self.legs.iter_mut().find(|leg| leg.id == id) {
-            (leg.since, leg.records) = (now, true);
+            (leg.since, leg.is_recording) = (now, true);
             self.closed_by = None;
         }
     }
@@ -130,7 +130,7 @@ impl Plan {
     pub fn failed(&mut self, id: LegId, why: &OpenError, now: Mono) {
         if let Some(leg) = self.remove(id) {
             let is_refusal = matches!(why, OpenError::Refused(_));
-            self.avoid(leg.node, now, if is_refusal { AVOIDED_FOR } else { UNREACHABLE_FOR }, is_refusal);
+            self.avoid(leg.node, now, if is_refusal { REJECTED_BACKOFF } else { UNREACHABLE_BACKOFF }, is_refusal);
         }
     }
 
@@ -143,7 +143,7 @@ impl Plan {
         let is_owner = self.owner() == Some(id);
         let Some(leg) = self.remove(id) else { return };
         match found {
-            PathState::Gone => self.avoid(leg.node, now, UNREACHABLE_FOR, false),
+            PathState::Gone => self.avoid(leg.node, now, UNREACHABLE_BACKOFF, false),
             PathState::Taken if is_owner => self.closed_by = Some((leg.node, now)),
             PathState::Free | PathState::Taken => {}
         }
@@ -162,55 +162,55 @@ impl Plan {
         nodes: &[Node],
         ranked: impl FnOnce() -> Vec<Node>,
         is_stuck: impl Fn(LegId) -> bool,
-    ) -> Vec<Order> {
-        let mut orders = Vec::new();
+    ) -> Vec<Command> {
+        let mut commands = Vec::new();
         let is_open = |id: &NodeId| nodes.iter().any(|node| node.is_open && node.id == *id);
         let owner = self.newest().cloned();
         if let Some(owner) = &owner {
             let is_over = |leg: &mut PlannedLeg| {
-                let older_for = if is_open(&leg.node) { OLDER_FOR } else { DRAINS_FOR };
-                leg.records && leg.id != owner.id && (is_stuck(leg.id) || now.since(owner.since) >= older_for)
+                let older_for = if is_open(&leg.node) { SUPERSEDED_LEG_TIMEOUT } else { DRAINING_LEG_TIMEOUT };
+                leg.is_recording && leg.id != owner.id && (is_stuck(leg.id) || now.since(owner.since) >= older_for)
             };
             for older in self.legs.extract_if(.., is_over).collect::<Vec<_>>() {
-                orders.push(Order::Close(older.id));
+                commands.push(Command::Close(older.id));
                 if is_stuck(older.id) {
-                    self.avoid(older.node, now, AVOIDED_FOR, false);
+                    self.avoid(older.node, now, REJECTED_BACKOFF, false);
                 }
             }
         }
         if let Some((node, since)) = &self.closed_by {
             if is_open(node) {
-                if now.since(*since) >= HEARD_BY_ALL {
-                    orders.push(Order::End(EndReason::Disconnected));
+                if now.since(*since) >= DRAIN_PROPAGATION_DELAY {
+                    commands.push(Command::End(EndReason::Disconnected));
                 }
-                return orders;
+                return commands;
             }
             self.closed_by = None;
         }
-        let is_well = owner.as_ref().is_some_and(|owner| is_open(&owner.node) && !is_stuck(owner.id));
-        if is_well {
+        let is_healthy = owner.as_ref().is_some_and(|owner| is_open(&owner.node) && !is_stuck(owner.id));
+        if is_healthy {
             self.failed.retain(|_, failure| failure.avoided_until > now);
         }
-        if is_well || self.legs.iter().any(|leg| !leg.records) {
-            return orders;
+        if is_healthy || self.legs.iter().any(|leg| !leg.is_recording) {
+            return commands;
         }
         let ranked = ranked();
         let failure = |node: &Node| self.failed.get(&node.id);
         let refuses = |node: &Node| failure(node).is_some_and(|failure| failure.is_refusal);
         if owner.is_none() && !ranked.is_empty() && ranked.iter().all(refuses) {
-            orders.push(Order::End(EndReason::Refused));
-            return orders;
+            commands.push(Command::End(EndReason::Refused));
+            return commands;
         }
         let has_leg = |node: &Node| self.legs.iter().any(|leg| leg.node == node.id);
         let is_avoided = |node: &Node| failure(node).is_some_and(|failure| failure.avoided_until > now);
-        let may_be_asked = ranked.into_iter().filter(|node| !is_avoided(node) && !has_leg(node));
-        if let Some(node) = may_be_asked.min_by_key(|node| failure(node).map(|failure| failure.at)) {
+        let candidates = ranked.into_iter().filter(|node| !is_avoided(node) && !has_leg(node));
+        if let Some(node) = candidates.min_by_key(|node| failure(node).map(|failure| failure.at)) {
             let id = self.next;
             self.next += 1;
-            self.legs.push(PlannedLeg { id, node: node.id.clone(), since: now, records: false });
-            orders.push(Order::Open(id, node));
+            self.legs.push(PlannedLeg { id, node: node.id.clone(), since: now, is_recording: false });
+            commands.push(Command::Open(id, node));
         }
-        orders
+        commands
     }
 }
 

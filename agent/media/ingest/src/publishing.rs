@@ -7,15 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::BytesMut;
 use mtxfleet_rtsp::node::{self, Node};
-use mtxfleet_rtsp::{Call, Load, Logins, Sessions, Slot, Socket, Successor, Tickets};
+use mtxfleet_rtsp::{AuthFailures, HandoverConnection, Load, Sessions, Slot, Socket, Successor, Tickets};
 use mtxfleet_wire::{Mono, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::handshake::Connection;
-use crate::ring::KEPT_FOR;
-use crate::{choice, greeting, held};
+use crate::ring::RETENTION;
+use crate::{choice, held, setup};
 
 #[derive(Debug, Clone)]
 pub struct PublishSettings {
@@ -24,7 +24,7 @@ pub struct PublishSettings {
     /// Whether to send client addresses to nodes with the PROXY protocol, version 2.
     pub send_proxy: bool,
     pub successor: Successor,
-    pub logins: Logins,
+    pub logins: AuthFailures,
     pub tickets: Arc<Tickets>,
     pub sessions: Sessions,
 }
@@ -55,49 +55,49 @@ pub struct Publishing {
     /// The held cameras by path. Replacing an entry cancels the task of the previous camera.
     cameras: Mutex<BTreeMap<String, DropGuard>>,
     /// The counters. The `cameras` field is always empty here.
-    sums: Mutex<Status>,
+    counters: Mutex<Status>,
 }
 
 impl Publishing {
     pub fn new(settings: PublishSettings) -> Arc<Self> {
-        let (load, cameras, sums) = Default::default();
-        Arc::new(Self { settings, began: Instant::now(), load, cameras, sums })
+        let (load, cameras, counters) = Default::default();
+        Arc::new(Self { settings, began: Instant::now(), load, cameras, counters })
     }
 
     /// Serves a connection until it closes or is handed to the successor process.
     ///
     /// # Errors
-/// Fails on an I/O error or a timeout.
+    /// Fails on an I/O error or a timeout.
     pub async fn serve(self: &Arc<Self>, socket: Socket, client: SocketAddr, slot: &Slot) -> io::Result<()> {
-        greeting::serve(self, socket, client, slot).await
+        setup::serve(self, socket, client, slot).await
     }
 
     /// Takes over a held camera from the previous process and serves it.
     ///
     /// # Errors
     /// Fails if the handover does not complete or the connection breaks.
-    pub async fn take_over(self: &Arc<Self>, call: Call) -> io::Result<()> {
+    pub async fn take_over(self: &Arc<Self>, call: HandoverConnection) -> io::Result<()> {
         held::take_over(self, call).await
     }
 
     /// Counts a camera that was rejected because of the connection limit.
     pub fn count_refused(&self) {
-        self.sums().refused += 1;
+        self.counters().refused += 1;
     }
 
     pub fn status(&self) -> Status {
         let cameras = lock(&self.cameras).keys().cloned().collect();
-        Status { cameras, ..*self.sums() }
+        Status { cameras, ..*self.counters() }
     }
 
-    pub(crate) fn sums(&self) -> MutexGuard<'_, Status> {
-        lock(&self.sums)
+    pub(crate) fn counters(&self) -> MutexGuard<'_, Status> {
+        lock(&self.counters)
     }
 
     /// Returns the monotonic time, offset so that packets inherited from the previous process can have earlier
     /// timestamps.
     pub(crate) fn now(&self) -> Mono {
-        Mono(self.began.elapsed() + 2 * KEPT_FOR)
+        Mono(self.began.elapsed() + 2 * RETENTION)
     }
 
     /// Returns the nodes that accept new cameras, in order of preference for `path`.

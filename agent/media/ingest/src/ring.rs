@@ -8,28 +8,28 @@ use std::time::Duration;
 use bytes::Bytes;
 use mtxfleet_wire::Mono;
 
-use crate::bridge::Bridge;
+use crate::keyframe_injector::KeyframeInjector;
 
 /// How long packets are kept.
-pub const KEPT_FOR: Duration = Duration::from_secs(10);
+pub const RETENTION: Duration = Duration::from_secs(10);
 
 /// The buffer size limit per camera, regardless of bit rate.
-pub const MOST_BYTES: usize = 16 * 1024 * 1024;
+pub const MAX_BYTES: usize = 16 * 1024 * 1024;
 
 /// The maximum number of chunks per vectored write.
-const PIECES: usize = 64;
+const MAX_IO_SLICES: usize = 64;
 
 #[derive(Debug)]
 struct Chunk {
     at: u64,
-    came: Mono,
+    arrived: Mono,
     bytes: Bytes,
 }
 
 impl Chunk {
     /// Returns the chunk's bytes from stream offset `offset` onwards.
-    fn behind(&self, place: u64) -> &[u8] {
-        &self.bytes[place.saturating_sub(self.at) as usize..]
+    fn bytes_from(&self, offset: u64) -> &[u8] {
+        &self.bytes[offset.saturating_sub(self.at) as usize..]
     }
 }
 
@@ -37,7 +37,7 @@ impl Chunk {
 #[derive(Debug, Clone, Copy)]
 struct Frame {
     at: u64,
-    came: Mono,
+    arrived: Mono,
     is_keyframe: bool,
 }
 
@@ -54,16 +54,16 @@ pub struct StartPoint {
 pub struct Ring {
     chunks: VecDeque<Chunk>,
     frames: VecDeque<Frame>,
-    pub bridge: Bridge,
+    pub bridge: KeyframeInjector,
     /// The offset of the keyframe that is still being received.
     keyframe_begun: Option<u64>,
     end: u64,
-    most_bytes: usize,
+    max_bytes: usize,
 }
 
 impl Ring {
-    pub fn new(most_bytes: usize) -> Self {
-        Self { most_bytes, ..Self::default() }
+    pub fn new(max_bytes: usize) -> Self {
+        Self { max_bytes, ..Self::default() }
     }
 
     /// Returns the offset just past the newest packet.
@@ -80,10 +80,10 @@ impl Ring {
     pub fn push(&mut self, now: Mono, bytes: Bytes) {
         let at = self.end;
         self.end += bytes.len() as u64;
-        self.chunks.push_back(Chunk { at, came: now, bytes });
+        self.chunks.push_back(Chunk { at, arrived: now, bytes });
         while let Some(oldest) = self.chunks.front()
             && oldest.at < at
-            && (now.since(oldest.came) > KEPT_FOR || self.end - oldest.at > self.most_bytes as u64)
+            && (now.since(oldest.arrived) > RETENTION || self.end - oldest.at > self.max_bytes as u64)
         {
             self.chunks.pop_front();
         }
@@ -97,11 +97,11 @@ impl Ring {
     /// received (a B-frame).
     pub fn begin_frame(&mut self, now: Mono, is_late: bool) {
         if let Some(keyframe) = self.keyframe_begun.take() {
-            let chunks = self.chunks.range(self.around(keyframe)..);
+            let chunks = self.chunks.range(self.chunk_index(keyframe)..);
             self.bridge.keyframe = chunks.map(|chunk| chunk.bytes.clone()).collect();
         }
         if !is_late {
-            self.frames.push_back(Frame { at: self.end, came: now, is_keyframe: false });
+            self.frames.push_back(Frame { at: self.end, arrived: now, is_keyframe: false });
         }
     }
 
@@ -116,55 +116,58 @@ impl Ring {
     /// `wanted`, unless that keyframe arrived before `oldest`. In that case it is the last frame before `wanted`,
     /// preceded by a copy of the latest keyframe.
     pub fn start(&self, wanted: Mono, oldest: Mono) -> StartPoint {
-        let before = |frame: &&Frame| frame.came <= wanted && frame.came >= oldest;
+        let before = |frame: &&Frame| frame.arrived <= wanted && frame.arrived >= oldest;
         if let Some(keyframe) = self.frames.iter().filter(before).rfind(|frame| frame.is_keyframe) {
             return StartPoint { at: keyframe.at, first: Bytes::new() };
         }
-        let next = || self.frames.iter().find(|frame| frame.came >= wanted.max(oldest));
+        let next = || self.frames.iter().find(|frame| frame.arrived >= wanted.max(oldest));
         if let Some(frame) = self.frames.iter().rfind(before).or_else(next) {
             let replaced = self.frames.iter().rfind(|other| other.at < frame.at).map(|other| self.copy(other.at));
             return StartPoint {
                 at: frame.at,
-                first: self.bridge.before(&replaced.unwrap_or_default(), &self.copy(frame.at)),
+                first: self.bridge.inject_before(&replaced.unwrap_or_default(), &self.copy(frame.at)),
             };
         }
-        let since = self.chunks.get(self.chunks.partition_point(|chunk| chunk.came < wanted.max(oldest)));
+        let since = self.chunks.get(self.chunks.partition_point(|chunk| chunk.arrived < wanted.max(oldest)));
         StartPoint { at: since.map_or(self.end, |chunk| chunk.at), first: Bytes::new() }
     }
 
     /// Returns the arrival time of the packet at offset `at`.
-    pub fn came(&self, at: u64) -> Option<Mono> {
-        self.chunks.get(self.around(at)).map(|chunk| chunk.came)
+    pub fn arrival_time(&self, at: u64) -> Option<Mono> {
+        self.chunks.get(self.chunk_index(at)).map(|chunk| chunk.arrived)
     }
 
     /// Returns all buffered chunks with their arrival times.
     pub fn chunks(&self) -> impl Iterator<Item = (Mono, &[u8])> {
-        self.chunks.iter().map(|chunk| (chunk.came, &chunk.bytes[..]))
+        self.chunks.iter().map(|chunk| (chunk.arrived, &chunk.bytes[..]))
     }
 
     /// Returns the data from offset `from` onwards, as slices for a vectored write.
     pub fn pieces(&self, from: u64) -> impl Iterator<Item = IoSlice<'_>> {
-        self.chunks.range(self.around(from)..).take(PIECES).map(move |chunk| IoSlice::new(chunk.behind(from)))
+        self.chunks
+            .range(self.chunk_index(from)..)
+            .take(MAX_IO_SLICES)
+            .map(move |chunk| IoSlice::new(chunk.bytes_from(from)))
     }
 
     /// Returns the unwritten remainder of a partially written chunk. The caller must finish writing it even if the ring
     /// evicts the chunk.
     pub fn rest(&self, from: u64) -> Bytes {
         let rest = |chunk: &Chunk| chunk.bytes.slice(from.saturating_sub(chunk.at) as usize..);
-        self.chunks.get(self.around(from)).filter(|chunk| chunk.at < from).map(rest).unwrap_or_default()
+        self.chunks.get(self.chunk_index(from)).filter(|chunk| chunk.at < from).map(rest).unwrap_or_default()
     }
 
     /// Copies all data from offset `from` onwards.
     fn copy(&self, from: u64) -> Vec<u8> {
-        self.chunks.range(self.around(from)..).map(|chunk| chunk.behind(from)).collect::<Vec<_>>().concat()
+        self.chunks.range(self.chunk_index(from)..).map(|chunk| chunk.bytes_from(from)).collect::<Vec<_>>().concat()
     }
 
-    fn around(&self, place: u64) -> usize {
+    fn chunk_index(&self, offset: u64) -> usize {
         match self.chunks.back() {
             // Fast path for a node that keeps up. It avoids touching older chunks, which are no longer in the CPU
             // cache.
-            Some(last) if last.at <= place => self.chunks.len() - usize::from(place < self.end),
-            _ => self.chunks.partition_point(|chunk| chunk.at + (chunk.bytes.len() as u64) <= place),
+            Some(last) if last.at <= offset => self.chunks.len() - usize::from(offset < self.end),
+            _ => self.chunks.partition_point(|chunk| chunk.at + (chunk.bytes.len() as u64) <= offset),
         }
     }
 }
@@ -179,9 +182,9 @@ mod tests {
 
     /// Builds a ring with one 100-byte frame every 100 ms. Every tenth frame is a keyframe, and the seventh frame after
     /// each keyframe is a B-frame.
-    fn ring(pictures: u64, most_bytes: usize) -> Ring {
-        let mut ring = Ring::new(most_bytes);
-        for number in 0..pictures {
+    fn ring(frames: u64, max_bytes: usize) -> Ring {
+        let mut ring = Ring::new(max_bytes);
+        for number in 0..frames {
             ring.begin_frame(at(100 * number), number % 10 == 7);
             if number % 10 == 0 {
                 ring.mark_keyframe();
@@ -192,18 +195,18 @@ mod tests {
     }
 
     #[test]
-    fn the_last_ten_seconds_are_kept_and_no_more_than_fits() {
+    fn ring_is_limited_by_age_and_size() {
         assert_eq!(ring(300, usize::MAX).begin(), 100 * (299 - 100));
         assert_eq!(ring(300, 1000).begin(), 100 * 290);
         assert_eq!(ring(1, 10).begin(), 0, "the newest chunk is never evicted");
     }
 
     #[test]
-    fn a_node_begins_at_the_keyframe_before_what_is_wanted_or_is_given_it_again() {
+    fn start_point_is_a_keyframe_or_has_one_injected() {
         let ring = ring(100, usize::MAX);
         let start = |wanted, oldest| {
-            let StartPoint { at: place, first } = ring.start(at(wanted), at(oldest));
-            (place / 100, first.get(20).copied())
+            let StartPoint { at: offset, first } = ring.start(at(wanted), at(oldest));
+            (offset / 100, first.get(20).copied())
         };
         assert_eq!(start(9_900, 0), (90, None));
         assert_eq!(start(8_950, 0), (80, None));
@@ -214,11 +217,11 @@ mod tests {
     }
 
     #[test]
-    fn pieces_begin_within_one_and_its_rest_is_there_once_some_is_written() {
+    fn partially_written_chunk_can_be_resumed() {
         let ring = ring(3, usize::MAX);
         let pieces: Vec<usize> = ring.pieces(150).map(|piece| piece.len()).collect();
         assert_eq!(pieces, [50, 100]);
         assert_eq!((ring.rest(150).len(), ring.rest(200).len(), ring.rest(300).len()), (50, 0, 0));
-        assert_eq!((ring.came(150), ring.came(300)), (Some(at(100)), None));
+        assert_eq!((ring.arrival_time(150), ring.arrival_time(300)), (Some(at(100)), None));
     }
 }

@@ -26,7 +26,7 @@ pub struct Video {
     /// The track's `fmtp` attribute from the SDP.
     format: String,
     /// The RTP timestamp of the current frame, and whether the frame is known to be a keyframe.
-    picture: Option<(u32, bool)>,
+    current_frame: Option<(u32, bool)>,
     /// The latest presentation timestamp seen so far.
     newest: Option<u32>,
 }
@@ -68,7 +68,7 @@ impl Video {
                 channel: *channel,
                 codec: codec(media)?,
                 format: attribute(media, "fmtp"),
-                picture: None,
+                current_frame: None,
                 newest: None,
             })
         };
@@ -82,14 +82,14 @@ impl Video {
         (self.codec == Codec::H264).then(|| decoded.collect())
     }
 
-    pub fn look(&mut self, channel: u8, packet: &[u8]) -> PacketKind {
+    pub fn classify(&mut self, channel: u8, packet: &[u8]) -> PacketKind {
         let Some((time, payload)) = payload(packet).filter(|_| channel == self.channel) else {
             return PacketKind::default();
         };
-        let known = self.picture.filter(|(last, _)| *last == time);
+        let known = self.current_frame.filter(|(last, _)| *last == time);
         let was_keyframe = known.is_some_and(|(_, is_keyframe)| is_keyframe);
         let is_keyframe = was_keyframe || begins_keyframe(self.codec, payload);
-        self.picture = Some((time, is_keyframe));
+        self.current_frame = Some((time, is_keyframe));
         let is_late = self.newest.is_some_and(|newest| (1..SECOND).contains(&newest.wrapping_sub(time)));
         if !is_late {
             self.newest = Some(time);
@@ -115,11 +115,11 @@ pub fn payload(packet: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 /// Returns the NAL units of an aggregation packet, in which each unit has a two-byte length prefix.
-pub fn units(mut several: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn units(mut aggregated: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let [high, low, rest @ ..] = several else { return None };
+        let [high, low, rest @ ..] = aggregated else { return None };
         let (unit, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])))?;
-        several = rest;
+        aggregated = rest;
         Some(unit)
     })
 }
@@ -130,7 +130,7 @@ fn begins_keyframe(codec: Codec, payload: &[u8]) -> bool {
         Codec::H264 => first & 0x1f == 5,
         Codec::H265 => (16..=21).contains(&((first >> 1) & 0x3f)),
     };
-    let many = |several| units(several).any(|unit| unit.first().is_some_and(|first| is_idr(*first)));
+    let many = |aggregated| units(aggregated).any(|unit| unit.first().is_some_and(|first| is_idr(*first)));
     match (codec, payload) {
         (Codec::H264, [first, units @ ..]) if first & 0x1f == 24 => many(units),
         (Codec::H264, [first, fragment, ..]) if first & 0x1f == 28 => fragment & 0x80 != 0 && fragment & 0x1f == 5,
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn pictures_begin_with_a_new_time_and_keyframes_are_told_once() {
+    fn new_timestamp_starts_a_frame_and_each_keyframe_is_reported_once() {
         let (other, begins, found) = (PacketKind::default(), (true, false), (false, true));
         let seen = |(begins, is_keyframe)| PacketKind { begins, is_keyframe, is_late: false };
         let mut h264 = video("streamid=1");
@@ -183,7 +183,7 @@ mod tests {
             (2, 5, &[0x01], PacketKind { is_late: true, ..seen(begins) }),
             (2, 9, &[0x41], seen(begins)),
         ] {
-            assert_eq!(h264.look(channel, &packet(time, payload)), wanted, "{time} {payload:x?}");
+            assert_eq!(h264.classify(channel, &packet(time, payload)), wanted, "{time} {payload:x?}");
         }
         let mut h265 = video("streamid=2");
         for (time, payload, is_keyframe) in [
@@ -192,17 +192,17 @@ mod tests {
             (3, &[0x60, 1, 0, 2, 0x40, 1, 0, 2, 0x26, 1], true),
             (4, &[0x02, 1], false),
         ] {
-            assert_eq!(h265.look(2, &packet(time, payload)), seen((true, is_keyframe)), "{time} {payload:x?}");
+            assert_eq!(h265.classify(2, &packet(time, payload)), seen((true, is_keyframe)), "{time} {payload:x?}");
         }
     }
 
     #[test]
-    fn headers_of_other_lengths_are_passed_over_and_broken_ones_begin_nothing() {
+    fn header_extensions_are_skipped_and_truncated_packets_are_ignored() {
         let extended = [&packet(1, &[])[..], &[0, 0, 0, 0, 0xbe, 0xde, 0, 1, 0, 0, 0, 0, 0x65]].concat();
         let extended = [&[0x91], &extended[1..]].concat();
-        assert!(video("streamid=1").look(2, &extended).is_keyframe);
+        assert!(video("streamid=1").classify(2, &extended).is_keyframe);
         for length in 0..extended.len() {
-            assert!(!video("streamid=1").look(2, &extended[..length]).is_keyframe, "{length}");
+            assert!(!video("streamid=1").classify(2, &extended[..length]).is_keyframe, "{length}");
         }
     }
 }

@@ -16,86 +16,88 @@ use crate::fleet::Fleet;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One in this many polls goes to an agent that failed its previous poll.
-const TRY_SILENT: u32 = 20;
+const RETRY_UNRESPONSIVE_EVERY: u32 = 20;
 
 #[derive(Debug)]
 pub struct Agents {
     client: reqwest::Client,
     /// The agent URLs from the command line. They always stay in the rotation, because every discovered address may
     /// become stale.
-    named: Vec<String>,
+    seeds: Vec<String>,
     /// The API token. It is sent only to seed agents, because discovered addresses are not trusted.
     token: Option<String>,
     /// The URL of the most recently polled agent.
     last: String,
-    asked: u32,
+    poll_count: u32,
     /// Agents that failed their most recent poll. This can be permanent, because an agent may listen only on loopback.
-    silent: BTreeSet<String>,
+    unresponsive: BTreeSet<String>,
     /// Resolved addresses of nodes that advertise a host name.
     addresses: HashMap<String, SocketAddr>,
 }
 
 pub fn client() -> reqwest::ClientBuilder {
-    let client = reqwest::Client::builder().no_proxy().pool_idle_timeout(mtxfleet_wire::KEPT_FOR);
+    let client = reqwest::Client::builder().no_proxy().pool_idle_timeout(mtxfleet_wire::CLIENT_IDLE_TIMEOUT);
     // The connect timeout is divided among a host name's addresses, so one dead address does not use it all.
     client.connect_timeout(TIMEOUT / 2).timeout(TIMEOUT)
 }
 
 impl Agents {
-    pub fn new(named: &[String], token: Option<String>) -> Result<Self, reqwest::Error> {
+    pub fn new(seed_urls: &[String], token: Option<String>) -> Result<Self, reqwest::Error> {
         let client = client().build()?;
-        let named = named.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
+        let seeds = seed_urls.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
         Ok(Self {
             client,
-            named,
+            seeds,
             token,
             last: String::new(),
-            asked: 0,
-            silent: BTreeSet::new(),
+            poll_count: 0,
+            unresponsive: BTreeSet::new(),
             addresses: HashMap::new(),
         })
     }
 
     /// Polls the next agent. Agents are polled in rotation because any one of them may be partitioned from the fleet
     /// without knowing.
-    pub async fn ask(&mut self, known: &Fleet) -> Result<FleetView, reqwest::Error> {
+    pub async fn poll(&mut self, known: &Fleet) -> Result<FleetView, reqwest::Error> {
         self.last = self.next(known);
         let view = self.fleet().await;
         if view.is_ok() {
-            self.silent.remove(&self.last);
+            self.unresponsive.remove(&self.last);
         } else {
-            self.silent.insert(self.last.clone());
+            self.unresponsive.insert(self.last.clone());
         }
         view
     }
 
     /// Returns the URL of the most recently polled agent, and whether it is a seed agent.
     pub fn last(&self) -> (&str, bool) {
-        (&self.last, self.named.contains(&self.last))
+        (&self.last, self.seeds.contains(&self.last))
     }
 
     fn next(&mut self, known: &Fleet) -> String {
-        self.asked = self.asked.wrapping_add(1);
+        self.poll_count = self.poll_count.wrapping_add(1);
         // Poll each seed once first, because nodes saved by an earlier run may belong to a different fleet.
-        if let Some(url) = self.named.get(self.asked.wrapping_sub(1) as usize) {
+        if let Some(url) = self.seeds.get(self.poll_count.wrapping_sub(1) as usize) {
             return url.clone();
         }
-        let mut all: BTreeSet<&String> = known.agents().chain(&self.named).collect();
-        if all.iter().all(|url| self.silent.contains(*url)) {
+        let mut all: BTreeSet<&String> = known.agents().chain(&self.seeds).collect();
+        if all.iter().all(|url| self.unresponsive.contains(*url)) {
             // No agent is responding, so none can report that an unreachable agent has recovered. Try them all.
             all.extend(known.nodes.values().map(|node| &node.agent));
         }
-        let (silent, answering): (Vec<&String>, Vec<&String>) = all.iter().partition(|url| self.silent.contains(**url));
-        if !answering.is_empty() && !silent.is_empty() && self.asked.is_multiple_of(TRY_SILENT) {
-            return silent[(self.asked / TRY_SILENT) as usize % silent.len()].clone();
+        let (unresponsive, answering): (Vec<&String>, Vec<&String>) =
+            all.iter().partition(|url| self.unresponsive.contains(**url));
+        if !answering.is_empty() && !unresponsive.is_empty() && self.poll_count.is_multiple_of(RETRY_UNRESPONSIVE_EVERY)
+        {
+            return unresponsive[(self.poll_count / RETRY_UNRESPONSIVE_EVERY) as usize % unresponsive.len()].clone();
         }
-        let from = if answering.is_empty() { silent } else { answering };
+        let from = if answering.is_empty() { unresponsive } else { answering };
         let next = from.iter().find(|url| ***url > self.last).or_else(|| from.first());
         next.map(|url| (*url).clone()).unwrap_or_default()
     }
 
     /// Returns the streams that `nodes` are serving over HLS, according to the most recently polled agent.
-    pub async fn played_at(&self, nodes: &BTreeSet<&NodeId>) -> Result<BTreeSet<StreamName>, reqwest::Error> {
+    pub async fn hls_streams_on(&self, nodes: &BTreeSet<&NodeId>) -> Result<BTreeSet<StreamName>, reqwest::Error> {
         let streams: Vec<StreamView> = self.get("/v1/streams").await?;
         let played = streams.into_iter().filter(|view| view.stream.hls && nodes.contains(&view.node));
         Ok(played.map(|view| view.stream.name).collect())
@@ -153,13 +155,13 @@ mod tests {
     use crate::fixtures::{member, view};
 
     #[tokio::test]
-    async fn the_token_is_shown_to_agents_that_were_named_and_to_no_other() {
+    async fn token_is_sent_only_to_seed_agents() {
         _ = rustls::crypto::ring::default_provider().install_default();
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (named, heard) = (bind().await, bind().await);
+        let (named, discovered) = (bind().await, bind().await);
         let url = |listener: &TcpListener| format!("http://{}", listener.local_addr().unwrap());
         let mut agents = Agents::new(&[url(&named) + "/"], Some("secret".to_owned())).unwrap();
-        for (listener, shown) in [(named, true), (heard, false)] {
+        for (listener, expects_token) in [(named, true), (discovered, false)] {
             agents.last = url(&listener);
             let asked = async {
                 let mut request = [0; 4096];
@@ -167,12 +169,12 @@ mod tests {
                 String::from_utf8_lossy(&request[..length]).to_lowercase()
             };
             let (_, request) = tokio::join!(agents.fleet(), asked);
-            assert_eq!(request.contains("authorization: bearer secret"), shown, "{request}");
+            assert_eq!(request.contains("authorization: bearer secret"), expects_token, "{request}");
         }
     }
 
     #[tokio::test]
-    async fn a_name_leads_past_the_address_of_a_machine_that_is_gone() {
+    async fn dead_address_of_a_host_name_is_skipped() {
         _ = rustls::crypto::ring::default_provider().install_default();
         let lives = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = lives.local_addr().unwrap().port();
@@ -194,12 +196,12 @@ mod tests {
         let asks = async { while agents.fleet().await.is_err() {} };
         tokio::select! {
             () = asks => panic!("the listener never responds, so no poll can succeed"),
-            heard = timeout(30 * TIMEOUT, lives.accept()) => drop(heard.unwrap().unwrap()),
+            accepted = timeout(30 * TIMEOUT, lives.accept()) => drop(accepted.unwrap().unwrap()),
         }
     }
 
     #[tokio::test]
-    async fn slow_names_do_not_wait_for_each_other() {
+    async fn host_names_are_resolved_concurrently() {
         let (names, address) = (["a", "b", "c"].map(str::to_owned), SocketAddr::from(([10, 0, 0, 7], 8554)));
         // No lookup completes until all of them have started.
         let all = Arc::new(Barrier::new(names.len()));
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_were_named_are_asked_first() {
+    fn seed_agents_are_polled_first() {
         _ = rustls::crypto::ring::default_provider().install_default();
         let mut known = Fleet::example();
         known.nodes.values_mut().for_each(|node| node.agent = "http://10.0.0.1".to_owned());
@@ -227,44 +229,45 @@ mod tests {
     }
 
     #[test]
-    fn agents_take_turns_and_silent_ones_hold_nobody_up() {
+    fn agents_rotate_and_unresponsive_ones_are_polled_rarely() {
         _ = rustls::crypto::ring::default_provider().install_default();
         let named = ["http://a", "http://b", "http://c"].map(str::to_owned);
         let mut agents = Agents::new(&named, None).unwrap();
-        let mut next = |silent: &[&str]| {
-            agents.silent = silent.iter().map(|url| (*url).to_owned()).collect();
+        let mut next = |unresponsive: &[&str]| {
+            agents.unresponsive = unresponsive.iter().map(|url| (*url).to_owned()).collect();
             agents.last = agents.next(&Fleet::default());
             agents.last.clone()
         };
         assert_eq!([next(&[]), next(&[]), next(&[]), next(&[])], ["http://a", "http://b", "http://c", "http://a"]);
-        let asked: Vec<String> = (0..TRY_SILENT).map(|_| next(&["http://b", "http://c"])).collect();
-        assert_eq!(asked.iter().filter(|url| *url == "http://a").count() as u32, TRY_SILENT - 1);
+        let asked: Vec<String> = (0..RETRY_UNRESPONSIVE_EVERY).map(|_| next(&["http://b", "http://c"])).collect();
+        assert_eq!(asked.iter().filter(|url| *url == "http://a").count() as u32, RETRY_UNRESPONSIVE_EVERY - 1);
         assert_ne!(next(&["http://a", "http://b", "http://c"]), "", "an agent should be polled even if none responds");
     }
 
     /// Returns the agents polled during `turns` retry cycles, given which agents are unresponsive.
-    fn asked(named: &[&str], known: &Fleet, silent: &[&str], turns: u32) -> BTreeSet<String> {
+    fn asked(named: &[&str], known: &Fleet, unresponsive: &[&str], turns: u32) -> BTreeSet<String> {
         _ = rustls::crypto::ring::default_provider().install_default();
         let mut agents = Agents::new(&Vec::from_iter(named.iter().map(ToString::to_string)), None).unwrap();
-        (agents.asked, agents.silent) = (TRY_SILENT, silent.iter().map(ToString::to_string).collect());
+        (agents.poll_count, agents.unresponsive) =
+            (RETRY_UNRESPONSIVE_EVERY, unresponsive.iter().map(ToString::to_string).collect());
         let next = |_| {
             agents.last = agents.next(known);
             agents.last.clone()
         };
-        (0..turns * TRY_SILENT).map(next).collect()
+        (0..turns * RETRY_UNRESPONSIVE_EVERY).map(next).collect()
     }
 
     #[test]
-    fn an_agent_that_was_silent_once_is_asked_again_beside_one_that_is_gone_for_good() {
+    fn every_unresponsive_agent_is_retried() {
         let named = ["http://a", "http://b", "http://c"];
         assert_eq!(asked(&named, &Fleet::default(), &named[..2], 2).len(), 3);
     }
 
     #[test]
-    fn agents_that_were_away_are_asked_when_no_other_answers() {
+    fn dead_agents_are_polled_when_no_other_responds() {
         let mut known = Fleet::default();
         let members = vec![member(1, Liveness::Alive, NodeState::Active), member(2, Liveness::Dead, NodeState::Active)];
-        known.hear(Mono::default(), &view(members));
+        known.merge(Mono::default(), &view(members));
         known.nodes.iter_mut().for_each(|(id, node)| node.agent = format!("http://{id}"));
         assert!(!asked(&["http://gone"], &known, &["http://gone"], 2).contains("http://dist-2"));
         assert!(asked(&["http://gone"], &known, &["http://gone", "http://dist-1"], 1).contains("http://dist-2"));

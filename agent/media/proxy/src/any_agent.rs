@@ -9,14 +9,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::nodes::Nodes;
-use crate::server::ACCEPT_AGAIN;
+use crate::server::ACCEPT_RETRY_DELAY;
 
 /// Forwards each accepted connection to the next agent in round-robin order.
 pub(super) async fn serve(listener: TcpListener, nodes: Arc<Nodes>) {
     for turn in 0.. {
         match listener.accept().await {
-            Ok((client, _)) => drop(tokio::spawn(lead(client, nodes.watch(), turn))),
-            Err(_) => tokio::time::sleep(ACCEPT_AGAIN).await,
+            Ok((client, _)) => drop(tokio::spawn(forward(client, nodes.watch(), turn))),
+            Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
 }
@@ -24,23 +24,23 @@ pub(super) async fn serve(listener: TcpListener, nodes: Arc<Nodes>) {
 /// Forwards one connection. Unresponsive agents are tried last, and the connection is closed if its agent stops
 /// responding. A frozen machine still accepts connections and keeps them open, and a stream waits only about two
 /// request timeouts for its recording.
-async fn lead(mut client: TcpStream, mut known: watch::Receiver<Arc<Vec<Node>>>, turn: usize) {
+async fn forward(mut client: TcpStream, mut known: watch::Receiver<Arc<Vec<Node>>>, turn: usize) {
     let mut nodes: Vec<Node> = known.borrow().iter().filter(|node| node.is_alive).cloned().collect();
     let first = turn.checked_rem(nodes.len()).unwrap_or_default();
     nodes.rotate_left(first);
-    nodes.sort_by_key(|node| !node.answers);
+    nodes.sort_by_key(|node| !node.is_responding);
     for node in nodes {
         let Some((address, encryption)) = &node.agent else { continue };
         let Ok(mut agent) = node::open(*address, encryption, None).await else { continue };
         return tokio::select! {
             _ = tokio::io::copy_bidirectional(&mut client, &mut agent) => {}
-            () = falls_silent(&node.id, &mut known) => {}
+            () = wait_until_unresponsive(&node.id, &mut known) => {}
         };
     }
 }
 
-async fn falls_silent(id: &NodeId, known: &mut watch::Receiver<Arc<Vec<Node>>>) {
-    let answers = |nodes: &Arc<Vec<Node>>| nodes.iter().any(|node| node.id == *id && node.answers);
+async fn wait_until_unresponsive(id: &NodeId, known: &mut watch::Receiver<Arc<Vec<Node>>>) {
+    let answers = |nodes: &Arc<Vec<Node>>| nodes.iter().any(|node| node.id == *id && node.is_responding);
     // The sender lives as long as the process.
     _ = known.wait_for(answers).await;
     _ = known.wait_for(|nodes| !answers(nodes)).await;
@@ -57,7 +57,7 @@ mod tests {
     use crate::fleet::Fleet;
 
     #[tokio::test]
-    async fn connections_to_an_agent_that_answers_no_more_end_and_new_ones_lead_to_another() {
+    async fn unresponsive_agent_loses_its_connections_and_gets_no_new_ones() {
         let mut fleet = Fleet::example();
         let ids: Vec<NodeId> = fleet.nodes.keys().cloned().collect();
         for (number, node) in (0..).zip(fleet.nodes.values_mut()) {
@@ -73,7 +73,7 @@ mod tests {
         }
         let (nodes, listener) = (Arc::new(Nodes::new("lb-1", false)), TcpListener::bind("127.0.0.1:0").await.unwrap());
         let address = listener.local_addr().unwrap();
-        nodes.tell(&fleet, &HashMap::new(), |_| true);
+        nodes.update(&fleet, &HashMap::new(), |_| true);
         tokio::spawn(serve(listener, Arc::clone(&nodes)));
         let connect = async || {
             let mut client = TcpStream::connect(address).await.unwrap();
@@ -82,11 +82,11 @@ mod tests {
         let all = async {
             let ((first, mut to_first), (second, to_second)) = (connect().await, connect().await);
             assert_eq!((first, second), (0, 1));
-            nodes.tell(&fleet, &HashMap::new(), |node| *node != ids[0]);
+            nodes.update(&fleet, &HashMap::new(), |node| *node != ids[0]);
             assert!(to_first.read_u8().await.is_err());
             assert_eq!((connect().await.0, connect().await.0), (1, 1));
             assert!(to_second.try_read(&mut [0]).is_err(), "the connection should be open with nothing to read");
-            nodes.tell(&fleet, &HashMap::new(), |_| false);
+            nodes.update(&fleet, &HashMap::new(), |_| false);
             assert_eq!(connect().await.0, 0, "any agent should be tried if none responds");
         };
         tokio::time::timeout(Duration::from_secs(10), all).await.expect("test timed out");

@@ -14,19 +14,19 @@ use serde::{Deserialize, Serialize};
 pub const SAVED_FILE: &str = "known.json";
 
 /// The default agent-check port. It is assumed for agents of older releases, which do not advertise their port.
-const AGENT_CHECK: u16 = 8790;
+const DEFAULT_AGENT_CHECK_PORT: u16 = 8790;
 
 /// A node's agent counts as down after this many consecutive polls report it as not alive. One report is not enough,
 /// because the polled agent may itself be partitioned.
-const AWAY_AFTER: u32 = 10;
+const DOWN_AFTER_POLLS: u32 = 10;
 
 /// A node whose MediaMTX is down is removed after this many consecutive polls do not list it. One poll is not enough,
 /// because a partitioned agent eventually forgets all other nodes.
-const GONE_AFTER: u32 = 60;
+const REMOVE_AFTER_POLLS: u32 = 60;
 
 /// The balancer switches to a different fleet after seed agents report that fleet this many times in a row. A DNS name
 /// may resolve to both fleets for a while.
-const MOVED_AFTER: u32 = 10;
+const SWITCH_FLEET_AFTER_POLLS: u32 = 10;
 
 /// How long a poll result counts as current.
 const FRESH_FOR: Duration = Duration::from_secs(2);
@@ -63,10 +63,10 @@ pub struct Member {
     pub is_down: bool,
     /// The number of polls since the node's agent was last reported alive.
     #[serde(skip)]
-    silent: u32,
+    polls_since_alive: u32,
     /// The number of polls since the node was last listed.
     #[serde(skip)]
-    missing: u32,
+    polls_since_listed: u32,
 }
 
 impl Member {
@@ -81,13 +81,13 @@ impl Member {
             offers: facts.tls.clone(),
             agent_check: SocketAddr::new(
                 rtsp.ip(),
-                if facts.agent_check == 0 { AGENT_CHECK } else { facts.agent_check },
+                if facts.agent_check == 0 { DEFAULT_AGENT_CHECK_PORT } else { facts.agent_check },
             ),
             agent: facts.http.clone(),
             state: load.state,
             is_down: load.server != ServerHealth::Up,
-            silent: if member.liveness == Liveness::Alive { 0 } else { AWAY_AFTER },
-            missing: 0,
+            polls_since_alive: if member.liveness == Liveness::Alive { 0 } else { DOWN_AFTER_POLLS },
+            polls_since_listed: 0,
         })
     }
 
@@ -96,19 +96,19 @@ impl Member {
     }
 
     pub const fn has_agent(&self) -> bool {
-        self.silent < AWAY_AFTER
+        self.polls_since_alive < DOWN_AFTER_POLLS
     }
 
     /// Whether the most recent poll reported the node as alive. The polled agent may itself be partitioned, so one miss
     /// is tolerated if the node's own agent `is_responding`.
-    pub const fn is_heard(&self, answers: bool) -> bool {
-        self.silent == 0 || answers && self.silent == 1
+    pub const fn was_seen_recently(&self, is_responding: bool) -> bool {
+        self.polls_since_alive == 0 || is_responding && self.polls_since_alive == 1
     }
 
     /// Returns the encryption to use for the node's RTSP server.
     pub fn encryption(&self) -> Encryption {
         let own = if self.tls == Some(true) { Encryption::AnyCertificate } else { Encryption::Plain };
-        self.offers.rtsps.clone().map_or(own, Encryption::Vouched)
+        self.offers.rtsps.clone().map_or(own, Encryption::Pinned)
     }
 
     /// Returns the socket address of the agent's HTTP API.
@@ -128,23 +128,23 @@ pub struct Fleet {
     cluster: String,
     /// How many more responses from a different fleet are ignored before the balancer switches to that fleet.
     #[serde(skip)]
-    stays: u32,
+    polls_until_switch: u32,
     pub nodes: BTreeMap<NodeId, Member>,
     /// The time of the last successful poll.
     #[serde(skip)]
-    heard: Option<Mono>,
+    last_response: Option<Mono>,
 }
 
 impl Fleet {
     /// Reads the fleet that the balancer last saved in `dir`, or returns an empty one. `seed_count` is the number of
     /// agents given on the command line.
-    pub fn saved(dir: &Path, named: usize) -> Self {
+    pub fn saved(dir: &Path, seed_count: usize) -> Self {
         #[derive(Default, Deserialize)]
         struct Saved {
             fleet: Fleet,
         }
         let text = std::fs::read_to_string(dir.join(SAVED_FILE)).unwrap_or_default();
-        serde_json::from_str::<Saved>(&text).unwrap_or_default().fleet.after_start(named)
+        serde_json::from_str::<Saved>(&text).unwrap_or_default().fleet.after_start(seed_count)
     }
 
     /// Returns an example fleet with one node of each role.
@@ -161,8 +161,8 @@ impl Fleet {
                 agent,
                 state,
                 is_down: false,
-                silent: 0,
-                missing: 0,
+                polls_since_alive: 0,
+                polls_since_listed: 0,
             };
             Some((NodeId::new(role.as_str()).ok()?, node))
         };
@@ -172,28 +172,31 @@ impl Fleet {
     /// Prepares a loaded fleet for the first polls. The balancer switches to a different fleet only if all seed agents
     /// report that fleet.
     #[must_use]
-    pub fn after_start(self, named: usize) -> Self {
-        Self { stays: u32::try_from(named).unwrap_or(MOVED_AFTER).saturating_sub(1), ..self }
+    pub fn after_start(self, seed_count: usize) -> Self {
+        Self {
+            polls_until_switch: u32::try_from(seed_count).unwrap_or(SWITCH_FLEET_AFTER_POLLS).saturating_sub(1),
+            ..self
+        }
     }
 
     /// Returns whether to accept a response from `agent`, which belongs to the fleet named `cluster`. Only seed agents
     /// can make the balancer switch fleets. A discovered agent that belongs to a different fleet is removed.
-    pub fn is_led_by(&mut self, (agent, is_named): (&str, bool), cluster: &str) -> bool {
+    pub fn accepts_response_from(&mut self, (agent, is_seed): (&str, bool), cluster: &str) -> bool {
         if !self.cluster.is_empty() && self.cluster != cluster {
-            if !is_named {
+            if !is_seed {
                 self.nodes.retain(|_, node| node.agent != agent);
                 return false;
             }
-            if self.stays > 0 {
-                self.stays -= 1;
+            if self.polls_until_switch > 0 {
+                self.polls_until_switch -= 1;
                 return false;
             }
             tracing::info!("switching to fleet {cluster} (previously {})", self.cluster);
             *self = Self::default();
         }
         cluster.clone_into(&mut self.cluster);
-        if is_named {
-            self.stays = MOVED_AFTER;
+        if is_seed {
+            self.polls_until_switch = SWITCH_FLEET_AFTER_POLLS;
         }
         true
     }
@@ -205,10 +208,11 @@ impl Fleet {
 
     /// Merges one agent's response. A known node is updated only if the agent currently sees it as alive, because the
     /// agent's data is otherwise no newer than ours.
-    pub fn hear(&mut self, now: Mono, view: &FleetView) {
-        self.heard = Some(now);
+    pub fn merge(&mut self, now: Mono, view: &FleetView) {
+        self.last_response = Some(now);
         for node in self.nodes.values_mut() {
-            (node.silent, node.missing) = (node.silent.saturating_add(1), node.missing.saturating_add(1));
+            (node.polls_since_alive, node.polls_since_listed) =
+                (node.polls_since_alive.saturating_add(1), node.polls_since_listed.saturating_add(1));
         }
         for member in &view.members {
             match (Member::of(member), self.nodes.get_mut(&member.node)) {
@@ -220,7 +224,7 @@ impl Fleet {
                     *known = Member { tls: node.tls.or(known.tls), offers, ..node };
                 }
                 (Some(node), None) => _ = self.nodes.insert(member.node.clone(), node),
-                (_, Some(known)) => known.missing = 0,
+                (_, Some(known)) => known.polls_since_listed = 0,
                 (None, None) => {}
             }
         }
@@ -231,12 +235,12 @@ impl Fleet {
 
     /// Removes nodes that no agent lists any longer and that HAProxy cannot reach either.
     pub fn forget(&mut self, is_up: impl Fn(&NodeId) -> bool) {
-        self.nodes.retain(|id, node| node.missing < GONE_AFTER || is_up(id));
+        self.nodes.retain(|id, node| node.polls_since_listed < REMOVE_AFTER_POLLS || is_up(id));
     }
 
     /// Whether an agent responded recently enough for this view to be current.
     pub fn is_fresh(&self, now: Mono) -> bool {
-        self.heard.is_some_and(|heard| now.since(heard) < FRESH_FOR)
+        self.last_response.is_some_and(|last_response| now.since(last_response) < FRESH_FOR)
     }
 
     /// Returns the distribution nodes that are draining.

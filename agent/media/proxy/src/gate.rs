@@ -13,8 +13,8 @@ use mtxfleet_fanout::message::parse;
 use mtxfleet_fanout::{Joined, Shared, Viewer};
 use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::{
-    Call, Counted, Errand, Logins, SessionInfo, Sessions, Slot, Socket, Splice, Successor, basic, path, request_bytes,
-    unavailable, user_of,
+    AuthFailures, ConnectionGuard, HandoverConnection, HandoverKind, SessionInfo, Sessions, Slot, Socket, Splice,
+    Successor, parse_basic_auth, path, request_bytes, unavailable, user_of,
 };
 use mtxfleet_wire::StreamName;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
@@ -23,19 +23,19 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
 
 use crate::nodes::Nodes;
-use crate::upstream::{Access, Viewers, Watching};
+use crate::upstream::{Access, ViewerGuard, Viewers};
 
 /// A client that is idle for this long during the RTSP handshake is disconnected.
-const SILENT_FOR: Duration = Duration::from_secs(20);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// This is long because a node may wait for a keyframe from the camera before it responds.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum lag for a viewer whose URL has a `latest` parameter without a value.
-const LATEST: Duration = Duration::from_secs(2);
+const DEFAULT_MAX_LAG: Duration = Duration::from_secs(2);
 
 /// Query parameters that mark a client as a worker or another node rather than a viewer.
-const NO_VIEWERS: [&str; 4] = ["worker", "leg", "pull", "warm"];
+const NON_VIEWER_PARAMS: [&str; 4] = ["worker", "leg", "pull", "warm"];
 
 /// Connection counts since the process started.
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ pub(super) struct Gate {
     pub shared: Shared,
     pub totals: Totals,
     pub successor: Successor,
-    pub logins: Logins,
+    pub logins: AuthFailures,
     pub sessions: Sessions,
 }
 
@@ -81,14 +81,18 @@ struct Admitted {
 impl Admitted {
     /// Returns `None` if the client is not a viewer, or uses an authentication scheme other than Basic. Only Basic
     /// credentials can be reused to read the shared stream.
-    fn by(request: &Request<Vec<u8>>, target: &Target, (own, client): (SocketAddr, SocketAddr)) -> Option<Self> {
+    fn from_request(
+        request: &Request<Vec<u8>>,
+        target: &Target,
+        (own, client): (SocketAddr, SocketAddr),
+    ) -> Option<Self> {
         let login = match request.header(&headers::AUTHORIZATION) {
-            Some(shown) => Some(basic(shown.as_str())?),
+            Some(header) => Some(parse_basic_auth(header.as_str())?),
             None => None,
         };
         let others = target.query.split('&').filter(|pair| pair.split('=').next() != Some("latest"));
         let access = Access { login, query: others.collect::<Vec<_>>().join("&"), client };
-        let stream = StreamName::new(target.path.as_str()).ok().filter(|_| target.is_of_viewer())?;
+        let stream = StreamName::new(target.path.as_str()).ok().filter(|_| target.is_viewer())?;
         Some(Self { stream, access, own, latest: target.latest(), ticket_user: None })
     }
 }
@@ -98,7 +102,7 @@ struct NodeLink {
     node: Node,
     link: Socket,
     read: BytesMut,
-    _counted: Option<Counted>,
+    _counted: Option<ConnectionGuard>,
 }
 
 /// The path and query string of a request.
@@ -130,28 +134,28 @@ impl Target {
         if self.query.ends_with("&apart") { format!("{}?{}", self.path, self.query) } else { self.path.clone() }
     }
 
-    fn is_of_viewer(&self) -> bool {
-        !self.pairs().any(|(name, _)| NO_VIEWERS.contains(&name))
+    fn is_viewer(&self) -> bool {
+        !self.pairs().any(|(name, _)| NON_VIEWER_PARAMS.contains(&name))
     }
 
     fn latest(&self) -> Option<Duration> {
         let (_, value) = self.pairs().find(|(name, _)| *name == "latest")?;
         let seconds = value.and_then(|value| value.parse().ok());
-        Some(seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).unwrap_or(LATEST))
+        Some(seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).unwrap_or(DEFAULT_MAX_LAG))
     }
 }
 
 impl Gate {
     /// Serves a viewer or worker until it disconnects.
     pub(super) async fn serve(&self, mut client: Client) -> io::Result<()> {
-        let mut asked: Option<NodeLink> = None;
+        let mut node_link: Option<NodeLink> = None;
         loop {
-            let Some((request, length)) = next_request(&mut client, asked.as_mut()).await? else { return Ok(()) };
+            let Some((request, length)) = next_request(&mut client, node_link.as_mut()).await? else { return Ok(()) };
             let target = request.as_ref().map_or_else(|| Target::of_first_line(&client.read), Target::of);
-            let mut node = match asked.take() {
+            let mut node = match node_link.take() {
                 Some(node) => node,
                 None => match self.nodes.connect(&target.key(), client.ends.1).await {
-// RTSP over HTTP uses two connections that must reach the same node. They are not counted, because
+                    // RTSP over HTTP uses two connections that must reach the same node. They are not counted, because
                     // the first could push the node over its load limit and divert the second.
                     Ok((link, counted, node)) => {
                         NodeLink { node, link, read: BytesMut::new(), _counted: request.as_ref().and(Some(counted)) }
@@ -160,7 +164,7 @@ impl Gate {
                 },
             };
             let Some(request) = request.filter(is_options_or_describe) else {
-                return self.pass_on(client, node).await;
+                return self.forward(client, node).await;
             };
             let is_describe = request.method() == Method::Describe;
             let with_ticket = if is_describe { self.nodes.tickets.apply(&node.node, &request).await } else { None };
@@ -168,18 +172,18 @@ impl Gate {
             node.link
                 .write_all(with_ticket.as_ref().map(request_bytes).as_deref().unwrap_or(&client.read[..length]))
                 .await?;
-            let (status, tracks, answer) = timeout(ANSWERS_WITHIN, next_answer(&mut node)).await??;
-            status.into_iter().for_each(|status| self.logins.answered(client.ends.1, &request, status));
+            let (status, tracks, answer) = timeout(RESPONSE_TIMEOUT, next_response(&mut node)).await??;
+            status.into_iter().for_each(|status| self.logins.record_response(client.ends.1, &request, status));
             if is_describe && status == Some(StatusCode::Ok) {
                 client.slot.authenticated();
                 let joining = async {
-                    let admitted = Admitted::by(&request, &target, client.ends)?;
+                    let admitted = Admitted::from_request(&request, &target, client.ends)?;
                     self.join(Admitted { ticket_user: with_ticket.as_ref().map(user_of), ..admitted }, sent).await
                 };
                 let Some((joined, viewer, watching)) = joining.await.filter(|(joined, ..)| joined.tracks() == tracks)
                 else {
                     client.read.advance(length);
-                    return self.pass_on(client, node).await;
+                    return self.forward(client, node).await;
                 };
                 drop(node);
                 self.totals.shared.fetch_add(1, Relaxed);
@@ -191,24 +195,24 @@ impl Gate {
             }
             client.read.advance(length);
             client.socket.write_all(&node.read.split_to(answer)).await?;
-            asked = Some(node);
+            node_link = Some(node);
         }
     }
 
     /// Takes over a viewer from the previous process and serves it until it disconnects.
-    pub(super) async fn take_over(&self, admitted: serde_json::Value, call: Call) -> io::Result<()> {
+    pub(super) async fn take_over(&self, admitted: serde_json::Value, call: HandoverConnection) -> io::Result<()> {
         let (joined, viewer, watching) =
             self.join(serde_json::from_value(admitted)?, Instant::now()).await.ok_or(io::ErrorKind::NotFound)?;
         watching.expired.run_until_cancelled(self.shared.take_over(joined, viewer, call)).await.unwrap_or(Ok(()))
     }
 
-/// Joins the shared stream. Returns `None` if the stream cannot be shared.
-    async fn join(&self, admitted: Admitted, authenticated: Instant) -> Option<(Joined, Viewer, Watching)> {
-        let errand = Errand::Viewer(serde_json::to_value(&admitted).ok()?);
+    /// Joins the shared stream. Returns `None` if the stream cannot be shared.
+    async fn join(&self, admitted: Admitted, authenticated: Instant) -> Option<(Joined, Viewer, ViewerGuard)> {
+        let errand = HandoverKind::Viewer(serde_json::to_value(&admitted).ok()?);
         let Admitted { stream, access, own, latest, ticket_user } = admitted;
         let registration = self.sessions.register(SessionInfo {
             user: ticket_user.or_else(|| access.login.as_ref().map(|(user, _)| user.clone())).unwrap_or_default(),
-            address: self.nodes.told(access.client),
+            address: self.nodes.proxied_address(access.client),
             publishes: false,
             stream: stream.to_string(),
             authenticated,
@@ -216,11 +220,12 @@ impl Gate {
         let viewer = Viewer { ends: (own, access.client), latest, errand };
         let watching = self.viewers.add(&stream, access).until_revoked(registration);
         let joined = self.shared.join(&stream).await;
-        let joined = joined.inspect_err(|why| tracing::info!(%stream, %why, "cannot share the stream between viewers")).ok()?;
+        let joined =
+            joined.inspect_err(|why| tracing::info!(%stream, %why, "cannot share the stream between viewers")).ok()?;
         Some((joined, viewer, watching))
     }
 
-    async fn pass_on(&self, client: Client, node: NodeLink) -> io::Result<()> {
+    async fn forward(&self, client: Client, node: NodeLink) -> io::Result<()> {
         self.totals.passed.fetch_add(1, Relaxed);
         let splice = Splice { client: client.socket, node: node.link, for_node: client.read, for_client: node.read };
         splice.run_in(&client.slot, &self.successor).await
@@ -236,7 +241,7 @@ fn is_options_or_describe(request: &Request<Vec<u8>>) -> bool {
 /// parse it but a node might. Returns `Ok(None)` if the client or the node closes the connection.
 async fn next_request(
     client: &mut Client,
-    mut asked: Option<&mut NodeLink>,
+    mut node_link: Option<&mut NodeLink>,
 ) -> io::Result<Option<(Option<Request<Vec<u8>>>, usize)>> {
     loop {
         while matches!(client.read.first(), Some(b'\r' | b'\n')) {
@@ -251,20 +256,20 @@ async fn next_request(
             _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the client did not send an RTSP request")),
         }
         let node_ends = async {
-            match &mut asked {
+            match &mut node_link {
                 Some(node) => node.link.read_buf(&mut node.read).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            read = timeout(SILENT_FOR, client.socket.read_buf(&mut client.read)) => if read?? == 0 { return Ok(None) },
+            read = timeout(HANDSHAKE_TIMEOUT, client.socket.read_buf(&mut client.read)) => if read?? == 0 { return Ok(None) },
             read = node_ends => if read? == 0 { return Ok(None) },
         }
     }
 }
 
 /// Reads the node's next response. Returns its status, the number of tracks in its SDP, and its length in bytes.
-async fn next_answer(node: &mut NodeLink) -> io::Result<(Option<StatusCode>, usize, usize)> {
+async fn next_response(node: &mut NodeLink) -> io::Result<(Option<StatusCode>, usize, usize)> {
     loop {
         match parse(&node.read) {
             Ok(Some((Message::Response(answer), length))) => {
@@ -297,7 +302,7 @@ mod tests {
     const OTHER: &str = "RTSP/1.0 461 Unsupported Transport\r\n\r\n";
 
     /// A mock node that requires credentials for DESCRIBE.
-    async fn answers(mut client: TcpStream) {
+    async fn mock_node(mut client: TcpStream) {
         let mut read = Vec::new();
         while client.read_buf(&mut read).await.is_ok_and(|read| read > 0) {
             while let Some(end) = read.windows(4).position(|part| part == b"\r\n\r\n") {
@@ -318,10 +323,10 @@ mod tests {
         let at = node.local_addr().expect("bound");
         tokio::spawn(async move {
             while let Ok((client, _)) = node.accept().await {
-                tokio::spawn(answers(client));
+                tokio::spawn(mock_node(client));
             }
         });
-        let nodes = Nodes::knowing(at);
+        let nodes = Nodes::with_node(at);
         let (upstream, successor) = (Box::new(|_: &StreamName| None), Successor::default());
         let shared = Shared::new(SharedConfig {
             upstream,
@@ -335,7 +340,7 @@ mod tests {
             shared,
             totals: Totals::default(),
             successor,
-            logins: Logins::default(),
+            logins: AuthFailures::default(),
             sessions: Sessions::default(),
         };
         let (gate, (client, socket)) = (Arc::new(gate), tokio::io::duplex(4096));
@@ -349,12 +354,12 @@ mod tests {
     async fn ask(client: &mut DuplexStream, request: &str, answer: &str) {
         client.write_all(format!("{request}\r\n\r\n").as_bytes()).await.expect("write the request");
         let mut read = vec![0; answer.len()];
-        timeout(SILENT_FOR, client.read_exact(&mut read)).await.expect("an answer").expect("read the response");
+        timeout(HANDSHAKE_TIMEOUT, client.read_exact(&mut read)).await.expect("an answer").expect("read the response");
         assert_eq!(String::from_utf8_lossy(&read), answer);
     }
 
     #[tokio::test]
-    async fn a_node_refuses_and_serves_whoever_cannot_share() {
+    async fn node_authenticates_and_serves_viewers_of_unshared_streams() {
         let (gate, mut client) = connected().await;
         ask(&mut client, "DESCRIBE rtsp://lb/cam1 RTSP/1.0", REFUSAL).await;
         assert_eq!(gate.totals.passed.load(Relaxed), 0, "the viewer should be able to retry");
@@ -364,23 +369,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_worker_that_is_refused_again_and_again_is_told_until_it_is_let_in_and_passed_on() {
+    async fn repeated_auth_failures_are_reported_until_the_worker_is_accepted() {
         let (gate, mut client) = connected().await;
         let describe = "DESCRIBE rtsp://lb/cam1?worker=anpr&leg=1 RTSP/1.0";
         for _ in 0..4 {
             ask(&mut client, describe, REFUSAL).await;
         }
-        assert_eq!(gate.logins.refused()[0].why, "127.0.0.1 wants to watch it without a login");
+        assert_eq!(gate.logins.repeated_failures()[0].why, "127.0.0.1 wants to watch it without a login");
         ask(&mut client, &format!("{describe}\r\nAuthorization: Basic YW5uOnM="), DESCRIPTION).await;
-        assert_eq!((gate.totals.passed.load(Relaxed), gate.logins.refused()), (1, Vec::new()));
+        assert_eq!((gate.totals.passed.load(Relaxed), gate.logins.repeated_failures()), (1, Vec::new()));
     }
 
     #[tokio::test]
-    async fn both_halves_of_rtsp_in_http_are_passed_on_and_neither_drives_the_other_to_another_node() {
+    async fn http_tunnel_connections_are_forwarded_and_not_counted() {
         for half in ["GET", "POST"] {
             let (gate, mut client) = connected().await;
             ask(&mut client, &format!("{half} /cam1 HTTP/1.0\r\nx-sessioncookie: 1"), OTHER).await;
-            assert_eq!(gate.nodes.load.of(&gate.nodes.in_order("cam1")[0].rtsp), 0);
+            assert_eq!(gate.nodes.load.of(&gate.nodes.ranked("cam1")[0].rtsp), 0);
         }
     }
 
@@ -393,32 +398,32 @@ mod tests {
     }
 
     #[test]
-    fn workers_and_members_are_told_from_viewers_by_their_urls() {
-        for (url, is_of_viewer) in [
+    fn url_distinguishes_viewers_from_workers_and_nodes() {
+        for (url, is_viewer) in [
             ("rtsp://lb/cam1", true),
             ("rtsp://lb/cam1?token=worker", true),
             ("rtsp://lb/cam1?worker=a&leg=b", false),
             ("rtsp://lb/cam1?token=x&pull=dist-1", false),
         ] {
-            assert_eq!(target(url).is_of_viewer(), is_of_viewer, "{url}");
+            assert_eq!(target(url).is_viewer(), is_viewer, "{url}");
         }
         assert_eq!(target("rtsp://lb:9554/site/cam1/?worker=a&leg=b").key(), "site/cam1");
         assert_eq!(target("rtsp://lb:9554/cam1?worker=a&leg=b&apart").key(), "cam1?worker=a&leg=b&apart");
     }
 
     #[test]
-    fn a_viewer_may_rather_skip_frames_than_be_late() {
+    fn latest_parameter_sets_the_maximum_lag() {
         let latest = |query: &str| target(&format!("rtsp://lb/cam1?{query}")).latest();
         assert_eq!(
             [latest("a=b"), latest("latest"), latest("a&latest=0.5")],
-            [None, Some(LATEST), Some(Duration::from_millis(500))]
+            [None, Some(DEFAULT_MAX_LAG), Some(Duration::from_millis(500))]
         );
     }
 
     #[test]
-    fn only_a_basic_login_can_be_shown_again() {
-        let login = basic("basic YW5uOnM6Yw==").expect("valid Basic credentials");
+    fn only_basic_credentials_are_parsed() {
+        let login = parse_basic_auth("basic YW5uOnM6Yw==").expect("valid Basic credentials");
         assert_eq!((login.0.as_str(), login.1.as_str()), ("ann", "s:c"));
-        assert_eq!(basic("Digest username=\"ann\""), None);
+        assert_eq!(parse_basic_auth("Digest username=\"ann\""), None);
     }
 }

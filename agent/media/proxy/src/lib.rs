@@ -19,13 +19,13 @@ pub mod process;
 
 pub mod server;
 
-mod succession;
+mod handover;
 
 mod gate;
 
 mod nodes;
 
-mod words;
+mod backend_state;
 
 mod any_agent;
 

@@ -14,14 +14,14 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
-use crate::succession;
+use crate::handover;
 
 /// How long to wait for a new process to come up before starting another.
-const START_AGAIN: Duration = Duration::from_secs(5);
+const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 /// The kind of client that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Who {
+pub enum ListenerKind {
     Cameras,
     Viewers,
 }
@@ -29,7 +29,7 @@ pub enum Who {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bind {
     pub address: SocketAddr,
-    pub who: Who,
+    pub who: ListenerKind,
     pub tls: bool,
 }
 
@@ -53,9 +53,9 @@ pub struct RtspSettings {
 }
 
 impl RtspSettings {
-/// Identifies the running executable by inode, size and modification time. This works even after the file has been
+    /// Identifies the running executable by inode, size and modification time. This works even after the file has been
     /// replaced on disk.
-    pub fn this_program() -> io::Result<String> {
+    pub fn executable_id() -> io::Result<String> {
         let file = std::fs::metadata("/proc/self/exe")?;
         Ok(format!("{}-{}-{}", file.ino(), file.len(), file.mtime()))
     }
@@ -88,10 +88,10 @@ impl Process {
     /// # Errors
     /// Fails if the process cannot be started, or with [`io::ErrorKind::AddrInUse`] if another program listens on one
     /// of the addresses.
-    pub async fn tend(&mut self, has_ports: bool) -> io::Result<()> {
-        let running = succession::look(&self.dir).await?;
+    pub async fn ensure_running(&mut self, has_ports: bool) -> io::Result<()> {
+        let running = handover::running_identity(&self.dir).await?;
         if self.settings.binds.is_empty() {
-            return if running.is_some() { succession::retire(&self.dir).await } else { Ok(()) };
+            return if running.is_some() { handover::retire(&self.dir).await } else { Ok(()) };
         }
         if running.as_deref() == Some(&*self.settings.identity()?) {
             self.has_run = true;
@@ -101,11 +101,11 @@ impl Process {
             tracing::error!(%status, "the RTSP proxy process exited, see its last log lines for the reason");
             self.child = None;
         }
-        if self.started.is_some_and(|started| started.elapsed() < START_AGAIN) {
+        if self.started.is_some_and(|started| started.elapsed() < RESTART_DELAY) {
             return Ok(());
         }
         if running.is_none() && !has_ports {
-            all_free(self.settings.binds.iter().map(|bind| bind.address))?;
+            check_ports_free(self.settings.binds.iter().map(|bind| bind.address))?;
         }
         self.start().await
     }
@@ -134,7 +134,7 @@ impl Process {
 ///
 /// # Errors
 /// Fails if one of the addresses is in use.
-pub fn all_free(binds: impl IntoIterator<Item = SocketAddr>) -> io::Result<()> {
+pub fn check_ports_free(binds: impl IntoIterator<Item = SocketAddr>) -> io::Result<()> {
     let taken = |bind: &SocketAddr| {
         std::net::TcpListener::bind(bind).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
     };

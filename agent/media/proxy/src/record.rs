@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use mtxfleet_ingest::Publishing;
 use mtxfleet_sys::clock::Clock;
-use mtxfleet_wire::{BalancerRecord, StreamName, ToldRecords, text_of};
+use mtxfleet_wire::{BalancerRecord, ReportedRecords, StreamName, decode_text};
 
 use crate::gate::Gate;
 use crate::process::RtspSettings;
 
-const EVERY: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Sends reports periodically while `serving` runs, and once more when it ends. `agents` is the URL of the local proxy
 /// to the agents. After a failure, a new connection is opened, which reaches the next agent.
-pub(super) async fn tell_during(
+pub(super) async fn report_while(
     serving: impl Future<Output = ()>,
     settings: &RtspSettings,
     agents: &str,
@@ -23,25 +23,25 @@ pub(super) async fn tell_during(
 ) {
     let new_client = || crate::agents::client().build().unwrap_or_default();
     let mut client = new_client();
-    let mut tell = async || {
-        let token = settings.worker_token_file.as_ref().and_then(|file| std::fs::read(file).and_then(text_of).ok());
+    let mut report = async || {
+        let token = settings.worker_token_file.as_ref().and_then(|file| std::fs::read(file).and_then(decode_text).ok());
         let Some(token) = token else { return };
-        let told = ToldRecords { records: Vec::new(), balancer: Some(record(&settings.name, gate, publishing)) };
+        let body = ReportedRecords { records: Vec::new(), balancer: Some(record(&settings.name, gate, publishing)) };
         let request = client.post(format!("{agents}/v1/worker-records")).bearer_auth(token.trim());
-        if let Err(error) = request.json(&told).send().await.and_then(reqwest::Response::error_for_status) {
+        if let Err(error) = request.json(&body).send().await.and_then(reqwest::Response::error_for_status) {
             tracing::debug!(%error, "cannot report viewers and cameras to an agent");
             client = new_client();
         }
     };
-    let telling = async {
+    let reporting = async {
         loop {
-            tell().await;
-            tokio::time::sleep(EVERY).await;
+            report().await;
+            tokio::time::sleep(REPORT_INTERVAL).await;
         }
     };
     tokio::select! {
-        () = serving => tell().await,
-        () = telling => {}
+        () = serving => report().await,
+        () = reporting => {}
     }
 }
 
@@ -53,7 +53,7 @@ fn record(name: &str, gate: &Gate, publishing: &Publishing) -> BalancerRecord {
         process: std::process::id(),
         viewers: watched.map(|stream| (stream.stream, stream.readers.len() as u32)).collect(),
         cameras: cameras.filter_map(|path| StreamName::new(path).ok()).collect(),
-        refused: gate.logins.refused(),
+        refused: gate.logins.repeated_failures(),
         updated: Clock::wall(),
     }
 }

@@ -46,7 +46,7 @@ impl RevocationPoller {
             }
             let nodes = Arc::clone(&nodes.borrow());
             self.revisions.retain(|id, _| nodes.iter().any(|node| node.id == *id));
-            let responding: Vec<&Node> = nodes.iter().filter(|node| node.answers).collect();
+            let responding: Vec<&Node> = nodes.iter().filter(|node| node.is_responding).collect();
             let candidates = if responding.is_empty() { nodes.iter().collect() } else { responding };
             for _ in 0..candidates.len().min(MAX_AGENTS_PER_POLL) {
                 turn = turn.wrapping_add(1);

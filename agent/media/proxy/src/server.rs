@@ -13,8 +13,8 @@ use mtxfleet_ai_client::{MetricsListener, StreamConfig};
 use mtxfleet_fanout::{Shared, SharedConfig, worker};
 use mtxfleet_ingest::{PublishSettings, Publishing, Status};
 use mtxfleet_rtsp::{
-    Admission, AgentClient, Call, ClientKind, Errand, Logins, Sessions, Slot, Socket, Splice, Successor, Tickets,
-    unavailable,
+    Admission, AgentClient, AuthFailures, ClientKind, HandoverConnection, HandoverKind, Sessions, Slot, Socket, Splice,
+    Successor, Tickets, unavailable,
 };
 use mtxfleet_wire::StreamName;
 use socket2::{Domain, Protocol, Type};
@@ -27,22 +27,22 @@ use crate::agents::Agents;
 use crate::any_agent;
 use crate::fleet::Fleet;
 use crate::gate::{Client, Gate, Totals};
+use crate::handover::{self, ControlSocket};
 use crate::nodes::Nodes;
-use crate::process::{Bind, RtspSettings, Who};
+use crate::process::{Bind, ListenerKind, RtspSettings};
 use crate::record;
 use crate::revocation::RevocationPoller;
-use crate::succession::{self, Calls};
 use crate::tls::Certificate;
 use crate::upstream::Viewers;
 
 /// How long to wait for the first node list before accepting clients, so that early clients are not rejected. HAProxy's
 /// startup waits equally long.
-const HEAR_FIRST: Duration = Duration::from_secs(3);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The delay after a failed `accept`. It prevents a busy loop when the process has run out of file descriptors.
-pub(super) const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-const METRICS_AGAIN: Duration = Duration::from_secs(1);
+const METRICS_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The length of the kernel's queue of connections waiting to be accepted.
 const BACKLOG: i32 = 1024;
@@ -55,7 +55,7 @@ const LINGER: Duration = Duration::from_secs(10);
 const LEG_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// File descriptors reserved for everything other than client connections.
-const OTHER_FILES: u64 = 256;
+const RESERVED_FDS: u64 = 256;
 
 /// A refused client gets this long to send its first request, so that the 503 can repeat the `CSeq`.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -84,21 +84,21 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     );
     let agents = Agents::new(&settings.agents, settings.token.clone()).map_err(io::Error::other)?;
     let (following, known) = (Arc::clone(&nodes), Fleet::saved(dir, settings.agents.len()));
-    tokio::spawn(async move { following.follow(agents, known).await });
-    _ = tokio::time::timeout(HEAR_FIRST, nodes.are_known()).await;
+    tokio::spawn(async move { following.poll_forever(agents, known).await });
+    _ = tokio::time::timeout(DISCOVERY_TIMEOUT, nodes.wait_until_known()).await;
 
     let to_agents = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let agents_url = format!("http://{}", to_agents.local_addr()?);
     tokio::spawn(any_agent::serve(to_agents, Arc::clone(&nodes)));
 
-    let successor = Successor::at(succession::path(dir));
-    let (succeeded, connections) = (successor.has_come.clone(), TaskTracker::new());
+    let successor = Successor::at(handover::path(dir));
+    let (succeeded, connections) = (successor.started.clone(), TaskTracker::new());
     let server = Arc::new(Server::new(&settings, nodes, &agents_url, successor)?);
     let agent_client = AgentClient::new(settings.worker_token_file.clone());
     let revocations = RevocationPoller::new(&settings.name, server.gate.sessions.clone(), agent_client);
     tokio::spawn(revocations.run(server.gate.nodes.watch()));
-    let sockets = listen(&settings.binds, succession::succeed(dir).await?)?;
-    let calls = Calls::listen(dir)?;
+    let sockets = listen(&settings.binds, handover::take_listeners(dir).await?)?;
+    let calls = ControlSocket::listen(dir)?;
     for (bind, socket) in settings.binds.iter().zip(&sockets) {
         let listener = TcpListener::from_std(socket.try_clone()?)?;
         tracing::info!(address = %bind.address, who = ?bind.who, tls = bind.tls, "listening for RTSP connections");
@@ -106,18 +106,18 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
         tokio::spawn(succeeded.clone().run_until_cancelled_owned(accepting));
     }
     if let Some(listen) = settings.metrics {
-        tokio::spawn(succeeded.clone().run_until_cancelled_owned(show_metrics(listen, Arc::clone(&server))));
+        tokio::spawn(succeeded.clone().run_until_cancelled_owned(serve_metrics(listen, Arc::clone(&server))));
     }
     let identity = settings.identity()?;
     let serving = async {
-        let take_over = |errand, call| drop(connections.spawn(Arc::clone(&server).take_over(errand, call)));
-        calls.answer(&identity, sockets, take_over).await;
+        let take_over = |kind, call| drop(connections.spawn(Arc::clone(&server).take_over(kind, call)));
+        calls.serve(&identity, sockets, take_over).await;
         succeeded.cancel();
         connections.close();
         tracing::info!(connections = connections.len(), "no longer accepting connections");
         connections.wait().await;
     };
-    record::tell_during(serving, &settings, &agents_url, &server.gate, &server.publishing).await;
+    record::report_while(serving, &settings, &agents_url, &server.gate, &server.publishing).await;
     tracing::info!("all connections are closed or handed over, exiting");
     Ok(())
 }
@@ -158,22 +158,22 @@ async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connecti
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection (if file descriptors ran out, raise `ulimit -n`)");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         let server = Arc::clone(&server);
-        let kind = if bind.who == Who::Cameras { ClientKind::Camera } else { ClientKind::Viewer };
+        let kind = if bind.who == ListenerKind::Cameras { ClientKind::Camera } else { ClientKind::Viewer };
         let Some(slot) = server.admission.admit(kind) else {
             tracing::warn!(%peer, "connection rejected: the connection limit has been reached");
-            if bind.who == Who::Cameras {
+            if bind.who == ListenerKind::Cameras {
                 server.publishing.count_refused();
             }
-            tokio::spawn(async move { server.refuse( socket).await });
+            tokio::spawn(async move { server.refuse(socket).await });
             continue;
         };
         connections.spawn(async move {
-            if let Err(error) = slot.supervise( server.serve(bind, socket, peer, &slot)).await {
+            if let Err(error) = slot.supervise(server.serve(bind, socket, peer, &slot)).await {
                 tracing::debug!(%peer, %error, "connection closed with an error");
             }
         });
@@ -185,7 +185,7 @@ async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connecti
 impl Server {
     fn new(settings: &RtspSettings, nodes: Arc<Nodes>, agents_url: &str, successor: Successor) -> io::Result<Self> {
         let certificate = settings.certificate.as_deref().map(Certificate::new).transpose()?;
-        let max = settings.max_connections.map_or_else(as_many_as_fit, |max| max as usize);
+        let max = settings.max_connections.map_or_else(default_max_connections, |max| max as usize);
         let viewers = Viewers::new(Arc::clone(&nodes));
         let shared = Shared::new(SharedConfig {
             upstream: upstream(settings, &nodes, &viewers, agents_url.to_owned()),
@@ -193,7 +193,7 @@ impl Server {
             max_streams: max,
             successor: successor.clone(),
         });
-        let (logins, sessions) = (Logins::default(), Sessions::default());
+        let (logins, sessions) = (AuthFailures::default(), Sessions::default());
         let publishing = Publishing::new(PublishSettings {
             nodes: nodes.watch(),
             send_proxy: nodes.send_proxy,
@@ -203,7 +203,7 @@ impl Server {
             sessions: sessions.clone(),
         });
         let gate = Gate { nodes, viewers, shared, totals: Totals::default(), successor, logins, sessions };
-        let admission = Admission::new(max, settings.binds.iter().any(|bind| bind.who == Who::Cameras));
+        let admission = Admission::new(max, settings.binds.iter().any(|bind| bind.who == ListenerKind::Cameras));
         Ok(Self { gate, publishing, certificate, admission, refusals: Semaphore::new(MAX_PENDING_REFUSALS) })
     }
 
@@ -229,29 +229,31 @@ impl Server {
             None => Socket::Left(socket),
         };
         match bind.who {
-            Who::Viewers => self.gate.serve(Client { socket, read: BytesMut::new(), ends, slot: slot.clone() }).await,
-            Who::Cameras => self.publishing.serve(socket, peer, slot).await,
+            ListenerKind::Viewers => {
+                self.gate.serve(Client { socket, read: BytesMut::new(), ends, slot: slot.clone() }).await
+            }
+            ListenerKind::Cameras => self.publishing.serve(socket, peer, slot).await,
         }
     }
 
     /// Takes over a connection from the previous process and serves it.
-    async fn take_over(self: Arc<Self>, errand: Errand, call: Call) {
-        let kind = if matches!(errand, Errand::Viewer(_)) { ClientKind::Viewer } else { ClientKind::Camera };
-        let Some(slot) = self.admission.admit(kind) else { return };
+    async fn take_over(self: Arc<Self>, kind: HandoverKind, call: HandoverConnection) {
+        let client_kind = if matches!(kind, HandoverKind::Viewer(_)) { ClientKind::Viewer } else { ClientKind::Camera };
+        let Some(slot) = self.admission.admit(client_kind) else { return };
         slot.authenticated();
-        let served = match errand {
-            Errand::Viewer(admitted) => self.gate.take_over(admitted, call).await,
-            Errand::Camera => self.publishing.take_over(call).await,
-            Errand::Splice => self.pass_on(call).await,
-            Errand::Look | Errand::Retire | Errand::Succeed => return,
+        let served = match kind {
+            HandoverKind::Viewer(admitted) => self.gate.take_over(admitted, call).await,
+            HandoverKind::Camera => self.publishing.take_over(call).await,
+            HandoverKind::Splice => self.take_over_splice(call).await,
+            HandoverKind::GetSettings | HandoverKind::Retire | HandoverKind::TakeListeners => return,
         };
         if let Err(error) = served {
             tracing::debug!(%error, "a connection from the previous process was not taken over or closed with an error");
         }
     }
 
-    async fn pass_on(&self, call: Call) -> io::Result<()> {
-        let splice = Splice::take(call).await?;
+    async fn take_over_splice(&self, call: HandoverConnection) -> io::Result<()> {
+        let splice = Splice::take_over(call).await?;
         let _counted = match &splice.node {
             Socket::Left(node) => node.peer_addr().ok().map(|node| self.gate.nodes.load.add(node)),
             Socket::Right(_) => None,
@@ -277,44 +279,44 @@ fn upstream(
             worker_token_file: token.clone(),
             rtp_packets: true,
             leg_timeout: LEG_TIMEOUT,
-            entrance: Some(viewers.entrance(stream)),
+            connector: Some(viewers.connector(stream)),
             ..StreamConfig::new(stream.as_str(), worker(&prefix, stream), "rtsp://fleet.invalid", nodes.cluster())
         })
     })
 }
 
 /// Derives the connection limit from the file descriptor limit. Like HAProxy, it assumes two descriptors per client.
-fn as_many_as_fit() -> usize {
+fn default_max_connections() -> usize {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(1 << 20);
-    (limit.saturating_sub(OTHER_FILES) / 2).clamp(16, 500_000) as usize
+    (limit.saturating_sub(RESERVED_FDS) / 2).clamp(16, 500_000) as usize
 }
 
 /// Serves the metrics endpoint and never returns. Binding is retried, because the previous process may hold the port a
 /// little longer.
-async fn show_metrics(listen: SocketAddr, server: Arc<Server>) {
+async fn serve_metrics(listen: SocketAddr, server: Arc<Server>) {
     loop {
         let server = Arc::clone(&server);
-        match MetricsListener::start(listen, move || page(&server)).await {
+        match MetricsListener::start(listen, move || metrics_page(&server)).await {
             Ok(_listens) => return std::future::pending().await,
             Err(error) => tracing::info!(%listen, %error, "cannot listen for metrics requests, will retry"),
         }
-        tokio::time::sleep(METRICS_AGAIN).await;
+        tokio::time::sleep(METRICS_RETRY_DELAY).await;
     }
 }
 
-fn page(server: &Server) -> String {
+fn metrics_page(server: &Server) -> String {
     let Gate { totals, shared, .. } = &server.gate;
-    let viewers = figures(totals.shared.load(Relaxed), totals.passed.load(Relaxed), &server.publishing.status());
+    let viewers = render_metrics(totals.shared.load(Relaxed), totals.passed.load(Relaxed), &server.publishing.status());
     viewers + &shared.metrics()
 }
 
 /// Renders this process's metrics in the Prometheus text format.
-pub fn figures(shared: u64, passed: u64, cameras: &Status) -> String {
-    let figure = |name: &str, kind: &str, help: &str, value: u64| {
+pub fn render_metrics(shared: u64, passed: u64, cameras: &Status) -> String {
+    let metric = |name: &str, kind: &str, help: &str, value: u64| {
         let name = format!("mtxfleet_balancer_{name}");
         format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
     };
-    let counter = |name: &str, help: &str, value: u64| figure(name, "counter", help, value);
+    let counter = |name: &str, help: &str, value: u64| metric(name, "counter", help, value);
     let Status { cameras, moved, rescued, passed_on, refused, lost_bytes } = cameras;
     [
         counter("shared_total", "Viewer connections served from a shared stream.", shared),
@@ -323,12 +325,25 @@ pub fn figures(shared: u64, passed: u64, cameras: &Status) -> String {
             "Connections forwarded to a node: workers, and viewers of streams that cannot be shared.",
             passed,
         ),
-        figure("cameras", "gauge", "Publishing cameras whose connections the balancer currently holds.", cameras.len() as u64),
+        metric(
+            "cameras",
+            "gauge",
+            "Publishing cameras whose connections the balancer currently holds.",
+            cameras.len() as u64,
+        ),
         counter("cameras_moved_total", "Moves of a held camera to another node.", *moved),
         counter("cameras_rescued_total", "Moves of a held camera that were caused by a node failure.", *rescued),
-        counter("cameras_passed_total", "Camera connections that could not be held and were forwarded to a single node.", *passed_on),
+        counter(
+            "cameras_passed_total",
+            "Camera connections that could not be held and were forwarded to a single node.",
+            *passed_on,
+        ),
         counter("cameras_refused_total", "Camera connections rejected because of the connection limit.", *refused),
-        counter("cameras_lost_bytes_total", "Bytes from held cameras that were dropped because no node accepted them in time.", *lost_bytes),
+        counter(
+            "cameras_lost_bytes_total",
+            "Bytes from held cameras that were dropped because no node accepted them in time.",
+            *lost_bytes,
+        ),
     ]
     .concat()
 }
@@ -338,11 +353,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_camera_beyond_the_most_connections_is_refused_and_counted() -> io::Result<()> {
+    async fn camera_over_the_connection_limit_is_rejected_and_counted() -> io::Result<()> {
         let settings = RtspSettings { max_connections: Some(1), ..RtspSettings::default() };
         let server = Arc::new(Server::new(&settings, Arc::new(Nodes::new("lb-1", false)), "", Successor::default())?);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let bind = Bind { address: listener.local_addr()?, who: Who::Cameras, tls: false };
+        let bind = Bind { address: listener.local_addr()?, who: ListenerKind::Cameras, tls: false };
         tokio::spawn(accept(Arc::clone(&server), bind, listener, TaskTracker::new()));
         let first = server.admission.admit(ClientKind::Camera).expect("the slot is free");
         first.authenticated();
@@ -351,27 +366,30 @@ mod tests {
         let mut answer = String::new();
         tokio::time::timeout(Duration::from_secs(10), second.read_to_string(&mut answer)).await??;
         assert!(answer.starts_with("RTSP/1.0 503 ") && answer.contains("\r\nCSeq: 7\r\n"), "{answer}");
-        assert!(page(&server).contains("\nmtxfleet_balancer_cameras_refused_total 1\n"));
+        assert!(metrics_page(&server).contains("\nmtxfleet_balancer_cameras_refused_total 1\n"));
         Ok(())
     }
 
     #[tokio::test]
-    async fn a_process_that_cannot_listen_leaves_the_one_before_it_at_work() -> io::Result<()> {
+    async fn bind_failure_leaves_the_previous_process_running() -> io::Result<()> {
         _ = rustls::crypto::ring::default_provider().install_default();
         let (dir, taken) = (tempfile::tempdir()?, Listener::bind("127.0.0.1:0")?);
         let old = listen_at(([127, 0, 0, 1], 0).into())?;
-        let binds =
-            [old.local_addr()?, taken.local_addr()?].map(|address| Bind { address, who: Who::Viewers, tls: false });
-        tokio::spawn(Calls::listen(dir.path())?.answer("old", vec![old], |_, _| {}));
+        let binds = [old.local_addr()?, taken.local_addr()?].map(|address| Bind {
+            address,
+            who: ListenerKind::Viewers,
+            tls: false,
+        });
+        tokio::spawn(ControlSocket::listen(dir.path())?.serve("old", vec![old], |_, _| {}));
         let settings = RtspSettings { binds: binds.to_vec(), ..RtspSettings::default() };
         let failed = tokio::time::timeout(Duration::from_secs(10), run(settings, dir.path())).await?.unwrap_err();
         assert!(failed.to_string().starts_with(&format!("{}: ", binds[1].address)), "{failed}");
-        assert_eq!(succession::look(dir.path()).await?.as_deref(), Some("old"));
+        assert_eq!(handover::running_identity(dir.path()).await?.as_deref(), Some("old"));
         Ok(())
     }
 
     /// Starts a balancer without nodes, and returns its address.
-    async fn listening(who: Who, max_connections: u32) -> io::Result<SocketAddr> {
+    async fn listening(who: ListenerKind, max_connections: u32) -> io::Result<SocketAddr> {
         let settings = RtspSettings { max_connections: Some(max_connections), ..RtspSettings::default() };
         let server = Arc::new(Server::new(&settings, Arc::new(Nodes::new("lb-1", false)), "", Successor::default())?);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -382,7 +400,7 @@ mod tests {
 
     #[tokio::test]
     async fn idle_client_is_disconnected_to_make_room() -> io::Result<()> {
-        let address = listening(Who::Cameras, 1).await?;
+        let address = listening(ListenerKind::Cameras, 1).await?;
         let (mut idle, _camera) = (TcpStream::connect(address).await?, TcpStream::connect(address).await?);
         assert_eq!(tokio::time::timeout(Duration::from_secs(10), idle.read(&mut [0])).await??, 0);
         Ok(())
@@ -390,7 +408,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn client_that_trickles_bytes_is_disconnected_at_the_handshake_deadline() -> io::Result<()> {
-        for who in [Who::Cameras, Who::Viewers] {
+        for who in [ListenerKind::Cameras, ListenerKind::Viewers] {
             let mut client = TcpStream::connect(listening(who, 10).await?).await?;
             let began = tokio::time::Instant::now();
             for byte in b"DESCRIBE rtsp://lb/".iter().chain(std::iter::repeat(&b'a')) {

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Certificate {
     file: String,
@@ -22,16 +22,16 @@ pub(super) struct Certificate {
 
 impl Certificate {
     pub(super) fn new(file: &str) -> io::Result<Self> {
-        Ok(Self { file: file.to_owned(), read: Mutex::new((changed(file), acceptor(file)?)) })
+        Ok(Self { file: file.to_owned(), read: Mutex::new((modified_time(file), acceptor(file)?)) })
     }
 
     pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Socket> {
-        Ok(Socket::Right(Box::new(timeout(HANDSHAKE, self.acceptor().accept(socket)).await??)))
+        Ok(Socket::Right(Box::new(timeout(HANDSHAKE_TIMEOUT, self.acceptor().accept(socket)).await??)))
     }
 
     fn acceptor(&self) -> TlsAcceptor {
         let (read, acceptor) = &mut *self.read.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = changed(&self.file);
+        let now = modified_time(&self.file);
         // If loading fails, keep the old certificate. A renewal may still be writing the file.
         if now != *read
             && let Ok(new) = self::acceptor(&self.file)
@@ -42,7 +42,7 @@ impl Certificate {
     }
 }
 
-fn changed(file: &str) -> Option<SystemTime> {
+fn modified_time(file: &str) -> Option<SystemTime> {
     std::fs::metadata(file).and_then(|file| file.modified()).ok()
 }
 

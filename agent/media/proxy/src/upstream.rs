@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use mtxfleet_ai_client::{Credentials, Entrance, Pass, open_tunnel};
+use mtxfleet_ai_client::{Connector, Credentials, Route, open_tunnel};
 use mtxfleet_rtsp::Registration;
 use mtxfleet_rtsp::node::{self, Encryption};
 use mtxfleet_wire::{StreamName, split_ticket_user};
@@ -21,11 +21,11 @@ use tokio_util::sync::CancellationToken;
 use crate::nodes::Nodes;
 
 /// A new leg requested within this time of the previous one is treated as a retry after a failure.
-const SOON: Duration = Duration::from_secs(15);
+const RETRY_WINDOW: Duration = Duration::from_secs(15);
 
 /// How long rejections must continue before viewers are disconnected. This lets viewers survive a short outage of the
 /// authentication server.
-const REFUSED_FOR: Duration = Duration::from_secs(60);
+const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The credentials, query string and address with which a viewer was authorized.
 #[derive(Clone, Serialize, Deserialize)]
@@ -41,8 +41,8 @@ impl Access {
         self.login.clone().map(|(user, password)| Credentials { user, password })
     }
 
-    fn pass(&self, rtsp: String) -> Pass {
-        Pass { rtsp, is_tunnel: false, login: self.credentials(), query: self.query.clone() }
+    fn pass(&self, rtsp: String) -> Route {
+        Route { rtsp, is_tunnel: false, login: self.credentials(), query: self.query.clone() }
     }
 }
 
@@ -80,7 +80,7 @@ pub(super) struct Viewers {
 
 /// Keeps a viewer registered until this guard is dropped.
 #[derive(Debug)]
-pub(super) struct Watching {
+pub(super) struct ViewerGuard {
     viewers: Arc<Viewers>,
     stream: StreamName,
     id: u64,
@@ -89,7 +89,7 @@ pub(super) struct Watching {
     registration: Option<Registration>,
 }
 
-impl Watching {
+impl ViewerGuard {
     /// Also ends the viewer when its access is revoked.
     pub(super) fn until_revoked(mut self, registration: Registration) -> Self {
         self.expired = registration.revoked.clone();
@@ -107,16 +107,16 @@ impl Viewers {
         Arc::new(Self { nodes, streams: Mutex::default() })
     }
 
-    pub(super) fn add(self: &Arc<Self>, stream: &StreamName, access: Access) -> Watching {
+    pub(super) fn add(self: &Arc<Self>, stream: &StreamName, access: Access) -> ViewerGuard {
         let (expired, mut streams) = (CancellationToken::new(), self.lock());
         let viewers = &mut streams.entry(stream.clone()).or_default().viewers;
         let id = viewers.iter().map(|viewer| viewer.id + 1).max().unwrap_or_default();
         viewers.push(Viewer { id, access, was_refused: false, expired: expired.clone() });
-        Watching { viewers: Arc::clone(self), stream: stream.clone(), id, expired, registration: None }
+        ViewerGuard { viewers: Arc::clone(self), stream: stream.clone(), id, expired, registration: None }
     }
 
     /// Returns the connector that opens the upstream legs of `stream`.
-    pub(super) fn entrance(self: &Arc<Self>, stream: &StreamName) -> Arc<dyn Entrance> {
+    pub(super) fn connector(self: &Arc<Self>, stream: &StreamName) -> Arc<dyn Connector> {
         Arc::new(Upstream { viewers: Arc::clone(self), stream: stream.clone() })
     }
 
@@ -125,7 +125,7 @@ impl Viewers {
     }
 }
 
-impl Drop for Watching {
+impl Drop for ViewerGuard {
     fn drop(&mut self) {
         let mut streams = self.viewers.lock();
         let Some(stream) = streams.get_mut(&self.stream) else { return };
@@ -143,14 +143,14 @@ struct Upstream {
 }
 
 impl Upstream {
-    async fn enter(&self, named: Option<&str>, apart: bool) -> io::Result<Pass> {
+    async fn prepare_leg(&self, requested: Option<&str>, apart: bool) -> io::Result<Route> {
         let nodes = &self.viewers.nodes;
         let (node, mut access) = {
             let mut streams = self.viewers.lock();
             let watched =
                 streams.get_mut(&self.stream).and_then(|stream| Some((stream.viewers.last()?.access.clone(), stream)));
             let (access, stream) = watched.ok_or_else(|| io::Error::other("the stream has no viewers left"))?;
-            let node = match named {
+            let node = match requested {
                 Some(node) => {
                     stream.last = node.parse().ok().map(|node| (node, Instant::now()));
                     node.to_owned()
@@ -167,50 +167,52 @@ impl Upstream {
         if let Some(login) = access.login.take() {
             access.login = Some(nodes.credentials_at(address, login).await);
         }
-        let (encryption, told) = (nodes.encryption_of(address)?, nodes.told(access.client));
-        let Some(address) = address.filter(|_| encryption != Encryption::Plain || told.is_some()) else {
+        let (encryption, proxied_client) = (nodes.encryption_of(address)?, nodes.proxied_address(access.client));
+        let Some(address) = address.filter(|_| encryption != Encryption::Plain || proxied_client.is_some()) else {
             return Ok(access.pass(node));
         };
-        let server = node::open(address, &encryption, told).await;
-        let tunnel = open_tunnel(server.inspect_err(|_| nodes.failed(address))?).await?;
-        Ok(Pass { is_tunnel: true, ..access.pass(tunnel.to_string()) })
+        let server = node::open(address, &encryption, proxied_client).await;
+        let tunnel = open_tunnel(server.inspect_err(|_| nodes.mark_failed(address))?).await?;
+        Ok(Route { is_tunnel: true, ..access.pass(tunnel.to_string()) })
     }
 
     fn choose(&self, stream: &mut Stream, apart: bool) -> io::Result<SocketAddr> {
-        let vain = stream.last.filter(|(_, at)| apart || at.elapsed() < SOON).map(|(node, _)| node);
-        let order = self.viewers.nodes.in_order(self.stream.as_str());
-        let best = order.iter().find(|node| node.is_open && Some(node.rtsp) != vain).or_else(|| order.first());
+        let avoided = stream.last.filter(|(_, at)| apart || at.elapsed() < RETRY_WINDOW).map(|(node, _)| node);
+        let order = self.viewers.nodes.ranked(self.stream.as_str());
+        let best = order.iter().find(|node| node.is_open && Some(node.rtsp) != avoided).or_else(|| order.first());
         let node = best.ok_or_else(|| io::Error::other("no distribution node is known"))?.rtsp;
         stream.last = Some((node, Instant::now()));
         Ok(node)
     }
 }
 
-impl Entrance for Upstream {
-    fn pass<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, io::Result<Pass>> {
-        self.enter(node, apart).boxed()
+impl Connector for Upstream {
+    fn route<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, io::Result<Route>> {
+        self.prepare_leg(node, apart).boxed()
     }
 
-    fn viewer(&self) -> Option<(Pass, IpAddr)> {
+    fn viewer(&self) -> Option<(Route, IpAddr)> {
         let access = self.viewers.lock().get(&self.stream)?.viewers.last()?.access.clone();
         Some((access.pass(String::new()), access.client.ip()))
     }
 
-    fn refused(&self, pass: &Pass) {
+    fn refused(&self, pass: &Route) {
         let mut streams = self.viewers.lock();
         let Some(stream) = streams.get_mut(&self.stream) else { return };
         let has_login = |viewer: &Viewer| match pass.login.as_ref().map(|login| split_ticket_user(&login.user)) {
             Some((name, Some(_))) => viewer.access.login.as_ref().is_some_and(|(user, _)| user == name),
             _ => viewer.access.credentials() == pass.login,
         };
-        let is_his = |viewer: &Viewer| has_login(viewer) && viewer.access.query == pass.query;
-        stream.viewers.iter_mut().for_each(|viewer| viewer.was_refused |= is_his(viewer));
+        let uses_rejected_credentials = |viewer: &Viewer| has_login(viewer) && viewer.access.query == pass.query;
+        stream.viewers.iter_mut().for_each(|viewer| viewer.was_refused |= uses_rejected_credentials(viewer));
         // Move the rejected viewers to the front, so that their credentials are tried last.
-        stream.viewers.sort_by_key(|viewer| !is_his(viewer));
-        let since =
-            stream.refused.filter(|(_, last)| last.elapsed() < SOON).map_or_else(Instant::now, |(since, _)| since);
+        stream.viewers.sort_by_key(|viewer| !uses_rejected_credentials(viewer));
+        let since = stream
+            .refused
+            .filter(|(_, last)| last.elapsed() < RETRY_WINDOW)
+            .map_or_else(Instant::now, |(since, _)| since);
         stream.refused = Some((since, Instant::now()));
-        if since.elapsed() >= REFUSED_FOR {
+        if since.elapsed() >= REJECTION_GRACE_PERIOD {
             tracing::warn!(stream = %self.stream, "nodes keep rejecting viewers' credentials, disconnecting those viewers so that they \
              authenticate again");
             stream.viewers.iter().filter(|viewer| viewer.was_refused).for_each(|viewer| viewer.expired.cancel());
@@ -223,32 +225,32 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_refused_login_gives_way_to_anothers_and_only_when_all_are_refused_for_long_they_log_in_anew() {
+    async fn rejected_credentials_rotate_and_viewers_expire_after_the_grace_period() {
         let at: SocketAddr = ([127, 0, 0, 1], 1).into();
-        let (viewers, stream) = (Viewers::new(Nodes::knowing(at)), StreamName::new("cam1").expect("a name"));
+        let (viewers, stream) = (Viewers::new(Nodes::with_node(at)), StreamName::new("cam1").expect("a name"));
         let login = |user: &str| Some((user.to_owned(), "secret".to_owned()));
         let add = |user| viewers.add(&stream, Access { login: login(user), query: String::new(), client: at });
         let watching = ["ann", "bob"].map(add);
-        let entrance = viewers.entrance(&stream);
+        let connector = viewers.connector(&stream);
         for (number, user) in ["bob", "ann"].into_iter().cycle().take(13).enumerate() {
             assert!(!watching.iter().any(|viewer| viewer.expired.is_cancelled()), "{number}");
-            let pass = entrance.pass(None, false).await.expect("a node is known");
+            let pass = connector.route(None, false).await.expect("a node is known");
             assert_eq!((pass.login.as_ref().map(|login| &*login.user), &*pass.rtsp), (Some(user), "127.0.0.1:1"));
-            entrance.refused(&pass);
+            connector.refused(&pass);
             tokio::time::advance(Duration::from_secs(5)).await;
         }
         assert!(watching.iter().all(|viewer| viewer.expired.is_cancelled()));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_was_not_refused_stays_however_many_tokens_of_others_have_expired() {
+    async fn valid_viewer_stays_connected_when_other_tokens_expire() {
         let at: SocketAddr = ([127, 0, 0, 1], 1).into();
-        let (viewers, stream) = (Viewers::new(Nodes::knowing(at)), StreamName::new("cam1").expect("a name"));
+        let (viewers, stream) = (Viewers::new(Nodes::with_node(at)), StreamName::new("cam1").expect("a name"));
         let add = |token| viewers.add(&stream, Access { login: None, query: format!("token={token}"), client: at });
         let (good, expired) = (add(0), Vec::from_iter((1..=25).map(add)));
-        let entrance = viewers.entrance(&stream);
+        let connector = viewers.connector(&stream);
         for _ in &expired {
-            entrance.refused(&entrance.pass(None, false).await.expect("a node is known"));
+            connector.refused(&connector.route(None, false).await.expect("a node is known"));
             tokio::time::advance(Duration::from_secs(3)).await;
         }
         assert!(expired.iter().all(|viewer| viewer.expired.is_cancelled()) && !good.expired.is_cancelled());

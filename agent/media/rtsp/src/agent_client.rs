@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_tls::{Trusted, trusting};
-use mtxfleet_wire::text_of;
+use mtxfleet_wire::decode_text;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -46,13 +46,13 @@ impl AgentClient {
         let (address, encryption) =
             node.agent.as_ref().ok_or_else(|| io::Error::other("the agent's address is unknown"))?;
         let (scheme, fingerprint) = match encryption {
-            Encryption::Vouched(pinned) => ("https", pinned.fingerprint.as_str()),
+            Encryption::Pinned(pinned) => ("https", pinned.fingerprint.as_str()),
             Encryption::Plain | Encryption::AnyCertificate => ("http", ""),
         };
         let file =
             self.worker_token_file.as_ref().ok_or_else(|| io::Error::other("the balancer has no worker token"))?;
         // The file is read each time, because the token can be replaced.
-        let tokens = std::fs::read(file).and_then(text_of)?;
+        let tokens = std::fs::read(file).and_then(decode_text)?;
         let token = tokens.split_whitespace().next().unwrap_or_default();
         let send = async {
             let request = self.client(fingerprint)?.post(format!("{scheme}://{address}{path}")).json(body);
@@ -70,7 +70,7 @@ impl AgentClient {
             clients.clear();
         }
         // A preconfigured TLS backend also avoids loading the system's root certificates.
-        let builder = reqwest::Client::builder().no_proxy().pool_idle_timeout(mtxfleet_wire::KEPT_FOR);
+        let builder = reqwest::Client::builder().no_proxy().pool_idle_timeout(mtxfleet_wire::CLIENT_IDLE_TIMEOUT);
         let client = builder.tls_backend_preconfigured(trusting(Trusted::Only(fingerprint.to_owned()))).build()?;
         clients.insert(fingerprint.to_owned(), client.clone());
         Ok(client)

@@ -10,7 +10,7 @@ mod agent_client;
 
 mod load;
 
-mod logins;
+mod auth_failures;
 
 mod sessions;
 
@@ -25,11 +25,11 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 pub use admission::{Admission, ClientKind, HANDSHAKE_TIMEOUT, Slot};
 pub use agent_client::AgentClient;
-pub use load::{Counted, Load};
-pub use logins::{Logins, basic, user_of};
+pub use auth_failures::{AuthFailures, parse_basic_auth, user_of};
+pub use load::{ConnectionGuard, Load};
 pub use sessions::{Registration, SessionInfo, Sessions};
 pub use splice::Splice;
-pub use successor::{Call, Errand, Successor};
+pub use successor::{HandoverConnection, HandoverKind, Successor};
 pub use tickets::Tickets;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -43,14 +43,14 @@ pub fn unavailable(request: &[u8]) -> Vec<u8> {
 }
 /// Finds a header among the complete lines of an RTSP or HTTP request, which need not be complete or valid itself.
 fn header_value<'a>(request: &'a [u8], name: &str) -> Option<&'a str> {
-    let lines = request.split_inclusive(|byte| *byte = = b'\n').filter(|line| line.ends_with(b"\n"));
+    let lines = request.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
     let mut headers = lines.filter_map(|line| std::str::from_utf8(line).ok()?.split_once(':'));
     headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
 }
 /// Serializes a request.
 pub fn request_bytes(request: &rtsp_types::Request<Vec<u8>>) -> Vec<u8> {
     let mut bytes = Vec::new();
-// Writing to memory does not fail.
+    // Writing to memory does not fail.
     _ = request.write(&mut bytes);
     bytes
 }
@@ -63,7 +63,7 @@ pub type Socket = Either<TcpStream, Box<dyn Duplex>>;
 
 /// Returns the file descriptor of a plain TCP connection, which can be passed to another process. Returns `None` for
 /// TLS connections, because their session state cannot be passed along.
-pub fn file(socket: &Socket) -> Option<BorrowedFd<'_>> {
+pub fn plain_fd(socket: &Socket) -> Option<BorrowedFd<'_>> {
     match socket {
         Either::Left(plain) => Some(plain.as_fd()),
         Either::Right(_) => None,

@@ -10,7 +10,7 @@ pub struct Load<K>(Mutex<BTreeMap<K, Arc<()>>>);
 
 /// A guard that keeps one connection counted until the guard is dropped.
 #[derive(Debug, Default)]
-pub struct Counted {
+pub struct ConnectionGuard {
     _entry: Arc<()>,
 }
 
@@ -21,10 +21,10 @@ impl<K> Default for Load<K> {
 }
 
 impl<K: Ord> Load<K> {
-    pub fn add(&self, node: K) -> Counted {
+    pub fn add(&self, node: K) -> ConnectionGuard {
         let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         nodes.retain(|_, entry| Arc::strong_count(entry) > 1);
-        Counted { _entry: Arc::clone(nodes.entry(node).or_default()) }
+        ConnectionGuard { _entry: Arc::clone(nodes.entry(node).or_default()) }
     }
 
     pub fn of(&self, node: &K) -> usize {
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_counts_until_it_is_dropped_and_a_node_without_any_is_forgotten() {
+    fn connection_counts_until_dropped_and_idle_nodes_are_removed() {
         let load = Load::default();
         let (first, second) = (load.add("a"), load.add("a"));
         drop(first);

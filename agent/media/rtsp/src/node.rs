@@ -15,10 +15,10 @@ use crate::Socket;
 
 /// A machine that is down does not refuse connections, so only a timeout detects it. Connecting within a site takes
 /// milliseconds.
-const CONNECT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The kernel still accepts connections for a frozen server, so the TLS handshake needs its own timeout.
-const GREETS: Duration = Duration::from_secs(2);
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The information that the balancer uses to choose a node.
 #[derive(Debug, Clone, PartialEq)]
@@ -32,7 +32,7 @@ pub struct Node {
     /// Whether the fleet has seen the node recently.
     pub is_alive: bool,
     /// Whether the node's agent responded to the most recent poll.
-    pub answers: bool,
+    pub is_responding: bool,
     /// The node's relative share of new connections. Always greater than 0.
     pub weight: f64,
     /// The address and encryption of the agent's HTTP API.
@@ -44,11 +44,11 @@ pub struct Node {
 pub enum Encryption {
     #[default]
     Plain,
-/// A TLS-only node that announces no certificate, because its agent runs an earlier release. Its identity is not verified.
+    /// A TLS-only node that announces no certificate, because its agent runs an earlier release. Its identity is not verified.
     AnyCertificate,
     /// Connect with TLS to the given port instead of the plain port, and accept only the certificate with the given
     /// fingerprint.
-    Vouched(Rtsps),
+    Pinned(Rtsps),
 }
 
 /// Connects to `node`. If `client` is set, sends that address first in a PROXY protocol header.
@@ -59,19 +59,19 @@ pub async fn open(mut node: SocketAddr, encryption: &Encryption, client: Option<
     let tls = match encryption {
         Encryption::Plain => None,
         Encryption::AnyCertificate => Some(Tls::of_this_machine()),
-        Encryption::Vouched(Rtsps { port, fingerprint }) => {
+        Encryption::Pinned(Rtsps { port, fingerprint }) => {
             node.set_port(*port);
             Some(Tls::new(&Trust::Certificate(fingerprint.clone()), "localhost"))
         }
     };
-    let mut server = timeout(CONNECT, TcpStream::connect(node)).await??;
+    let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(node)).await??;
     // RTP packets are small and sensitive to latency, so disable Nagle's algorithm.
     server.set_nodelay(true)?;
     if let Some(client) = client {
         server.write_all(&proxy_header(client, node)).await?;
     }
     match tls.transpose().map_err(io::Error::other)? {
-        Some(tls) => Ok(Socket::Right(Box::new(timeout(GREETS, tls.wrap(server)).await??))),
+        Some(tls) => Ok(Socket::Right(Box::new(timeout(TLS_HANDSHAKE_TIMEOUT, tls.wrap(server)).await??))),
         None => Ok(Socket::Left(server)),
     }
 }
@@ -102,11 +102,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_client_stands_before_the_server_in_one_family() {
-        let told = proxy_header("192.0.2.7:5000".parse().unwrap(), "10.0.0.1:8554".parse().unwrap());
-        assert_eq!(told[12..], [0x21, 0x11, 0, 12, 192, 0, 2, 7, 10, 0, 0, 1, 0x13, 0x88, 0x21, 0x6a]);
+    fn proxy_header_lists_client_then_server_in_one_address_family() {
+        let header = proxy_header("192.0.2.7:5000".parse().unwrap(), "10.0.0.1:8554".parse().unwrap());
+        assert_eq!(header[12..], [0x21, 0x11, 0, 12, 192, 0, 2, 7, 10, 0, 0, 1, 0x13, 0x88, 0x21, 0x6a]);
         let mapped = proxy_header("[::ffff:192.0.2.7]:5000".parse().unwrap(), "10.0.0.1:8554".parse().unwrap());
-        assert_eq!(mapped, told);
+        assert_eq!(mapped, header);
         let wide = proxy_header("[2001:db8::7]:5000".parse().unwrap(), "10.0.0.1:8554".parse().unwrap());
         assert_eq!((&wide[12..16], wide.len()), (&[0x21, 0x21, 0, 36][..], 52));
         assert_eq!(wide[42..48], [0xff, 0xff, 10, 0, 0, 1]);

@@ -12,13 +12,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
-use crate::{Call, Errand, Slot, Socket, Successor, adopt, file, header_value};
+use crate::{HandoverConnection, HandoverKind, Slot, Socket, Successor, adopt, header_value, plain_fd};
 
 const READ_SIZE: usize = 32 * 1024;
 
 /// After one direction closes, the other stays open for this long. The remaining peer may be frozen or may have
 /// vanished without closing.
-const HALF_CLOSED_FOR: Duration = Duration::from_secs(10);
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node sends these headers only in response to a SETUP or PLAY that it accepted.
 const ACCEPTANCE_HEADERS: [&[u8]; 2] = [b"\r\nTransport: ", b"\r\nRTP-Info: "];
@@ -36,7 +36,7 @@ pub struct Splice {
 }
 
 impl Splice {
-/// Like [`Self::run`], for a client that may not be authenticated yet. The slot is marked when the node accepts the client.
+    /// Like [`Self::run`], for a client that may not be authenticated yet. The slot is marked when the node accepts the client.
     ///
     /// # Errors
     /// Fails if either connection breaks.
@@ -48,7 +48,7 @@ impl Splice {
         }
         self.run(successor).await
     }
-/// Relays until the node accepts the client or either side closes. No byte is lost if this future is dropped.
+    /// Relays until the node accepts the client or either side closes. No byte is lost if this future is dropped.
     async fn relay_handshake(&mut self, slot: &Slot) -> io::Result<()> {
         let (mut requests, mut responses) = (Vec::new(), Vec::new());
         loop {
@@ -77,29 +77,29 @@ impl Splice {
             }
         }
     }
-/// Forwards data until both directions have closed or the connection has been handed to the successor process.
+    /// Forwards data until both directions have closed or the connection has been handed to the successor process.
     ///
     /// # Errors
     /// Fails if reading from or writing to either socket fails.
     pub async fn run(mut self, successor: &Successor) -> io::Result<()> {
-        let are_plain = file(&self.client).is_some() && file(&self.node).is_some();
+        let are_plain = plain_fd(&self.client).is_some() && plain_fd(&self.node).is_some();
         for tries in 0.. {
             let Self { client, node, for_node, for_client } = &mut self;
             let (mut ended, mut last) = ([false; 2], None);
             let passing = poll_fn(|cx| {
-                ended[0] = ended[0] || pass(cx, client, for_node, node)?.is_ready();
-                ended[1] = ended[1] || pass(cx, node, for_client, client)?.is_ready();
+                ended[0] = ended[0] || poll_copy(cx, client, for_node, node)?.is_ready();
+                ended[1] = ended[1] || poll_copy(cx, node, for_client, client)?.is_ready();
                 match ended {
                     [true, true] => Poll::Ready(Ok(())),
                     [false, false] => Poll::Pending,
-                    _ => last.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_FOR))).as_mut().poll(cx).map(Ok),
+                    _ => last.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_TIMEOUT))).as_mut().poll(cx).map(Ok),
                 }
             });
-            let call = tokio::select! {
+            let handover = tokio::select! {
                 ended = passing => return ended,
-                call = successor.call(&Errand::Splice, tries), if are_plain => call,
+                handover = successor.connect(&HandoverKind::Splice, tries), if are_plain => handover,
             };
-            match self.give(call).await {
+            match self.hand_over(handover).await {
                 Ok(()) => break,
                 Err(error) => tracing::info!(%error, "connection handover failed, will retry"),
             }
@@ -107,28 +107,28 @@ impl Splice {
         Ok(())
     }
 
-    async fn give(&mut self, mut call: Call) -> io::Result<()> {
-        let files: Vec<_> = [&self.client, &self.node].into_iter().filter_map(file).collect();
-        call.say(&[&self.for_node[..], &self.for_client[..]], &files).await?;
-        call.give().await
+    async fn hand_over(&mut self, mut handover: HandoverConnection) -> io::Result<()> {
+        let files: Vec<_> = [&self.client, &self.node].into_iter().filter_map(plain_fd).collect();
+        handover.send_json(&[&self.for_node[..], &self.for_client[..]], &files).await?;
+        handover.give().await
     }
 
     /// Takes over a spliced connection from the previous process.
     ///
     /// # Errors
     /// Fails if the handover does not complete. The previous process then keeps the connection.
-    pub async fn take(mut call: Call) -> io::Result<Self> {
-        let (pending, files) = call.hear::<[Vec<u8>; 2]>().await?;
+    pub async fn take_over(mut handover: HandoverConnection) -> io::Result<Self> {
+        let (pending, files) = handover.receive_json::<[Vec<u8>; 2]>().await?;
         let [client, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
         let [for_node, for_client] = pending.map(|bytes| BytesMut::from(&bytes[..]));
         let taken =
             Self { client: Socket::Left(adopt(client)?), node: Socket::Left(adopt(node)?), for_node, for_client };
-        call.take().await.map(|()| taken)
+        handover.take().await.map(|()| taken)
     }
 }
 
 /// Copies data in one direction until end of file, then shuts down the destination.
-fn pass(cx: &mut Context<'_>, from: &mut Socket, read: &mut BytesMut, to: &mut Socket) -> Poll<io::Result<()>> {
+fn poll_copy(cx: &mut Context<'_>, from: &mut Socket, read: &mut BytesMut, to: &mut Socket) -> Poll<io::Result<()>> {
     loop {
         while !read.is_empty() {
             if ready!(poll_write_buf(Pin::new(&mut *to), cx, read))? == 0 {
@@ -155,25 +155,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_never_closes_is_not_kept_after_its_node_has_left() {
+    async fn half_closed_connection_times_out() {
         let ((_viewer, client), (server, node)) = (tokio::io::duplex(64), tokio::io::duplex(64));
         let (client, node) = (Socket::Right(Box::new(client)), Socket::Right(Box::new(node)));
         let splice = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::new() };
         let (successor, minute) = (Successor::default(), Duration::from_secs(60));
         let mut running = std::pin::pin!(splice.run(&successor));
-        assert!(tokio::time::timeout(minute, &mut running).await.is_err(), "the splice should run while both sides are open");
+        assert!(
+            tokio::time::timeout(minute, &mut running).await.is_err(),
+            "the splice should run while both sides are open"
+        );
         drop(server);
         assert!(tokio::time::timeout(minute, running).await.is_ok());
     }
 
     #[tokio::test]
-    async fn no_byte_is_lost_with_a_successor_that_fails_at_first_and_then_takes_over() -> io::Result<()> {
+    async fn retried_handover_loses_no_bytes() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("socket");
         let (listener, successor) = (UnixListener::bind(&path)?, Successor::at(path));
         let ((mut viewer, client), (mut server, node)) = (pair().await?, pair().await?);
         let old = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::from(&b"first"[..]) };
-        successor.has_come.cancel();
+        successor.started.cancel();
         // Send more than the socket buffers hold, so that the old splice has data in flight during the handover.
         let sent: Vec<u8> = (0..16 << 20).map(|at: u32| (at % 251) as u8).collect();
         let sends = async {
@@ -188,9 +191,9 @@ mod tests {
         };
         let new = async {
             drop(listener.accept().await?);
-            let mut call = Call::from(listener.accept().await?.0);
-            assert_eq!(call.hear::<Errand>().await?.0, Errand::Splice);
-            Splice::take(call).await?.run(&Successor::default()).await
+            let mut handover = HandoverConnection::from(listener.accept().await?.0);
+            assert_eq!(handover.receive_json::<HandoverKind>().await?.0, HandoverKind::Splice);
+            Splice::take_over(handover).await?.run(&Successor::default()).await
         };
         let all = async { tokio::try_join!(sends, reads, new) };
         let ((), read, ()) = tokio::time::timeout(Duration::from_secs(60), all).await??;

@@ -33,30 +33,32 @@ use tokio_util::sync::CancellationToken;
 
 /// The peer process normally responds within a millisecond. The client connection is paused during its handover, so
 /// this must be short.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before a connection's first handover attempt. It doubles with each retry.
-const PAUSE: Duration = Duration::from_millis(250);
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Handovers are staggered by this interval, in `STAGGER_SLOTS` slots, so that they do not all start together.
-const TURN: Duration = Duration::from_millis(5);
-const TURNS: u32 = 400;
+const STAGGER_INTERVAL: Duration = Duration::from_millis(5);
+const STAGGER_SLOTS: u32 = 400;
 
 /// The largest message carries the listening sockets: two for cameras and two for viewers.
-const MOST_FILES: usize = 4;
+const MAX_FDS: usize = 4;
 
 /// The size limit for one message. It must fit everything that a process buffers for one camera.
-const MOST_BYTES: usize = 32 << 20;
+const MAX_MESSAGE_BYTES: usize = 32 << 20;
 
 /// The first message on a handover connection, which states what the caller wants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Errand {
+pub enum HandoverKind {
     /// Asks the running process for its settings.
-    Look,
+    #[serde(rename = "Look")]
+    GetSettings,
     /// Tells the running process to stop accepting connections.
     Retire,
     /// Like `Retire`, but the running process also passes its listening sockets to the caller.
-    Succeed,
+    #[serde(rename = "Succeed")]
+    TakeListeners,
     /// Hands over two sockets between which all bytes are forwarded.
     Splice,
     Camera,
@@ -69,8 +71,8 @@ pub enum Errand {
 pub struct Successor {
     socket: Arc<PathBuf>,
     /// Cancelled once a successor has started.
-    pub has_come: CancellationToken,
-    turn: Arc<AtomicU32>,
+    pub started: CancellationToken,
+    next_slot: Arc<AtomicU32>,
 }
 
 impl Successor {
@@ -80,14 +82,14 @@ impl Successor {
 
     /// Waits for a successor to start and for this connection's stagger slot, then connects to the successor. `tries`
     /// is the number of earlier failed handovers of this connection, and sets the backoff.
-    pub async fn call(&self, errand: &Errand, mut tries: u32) -> Call {
+    pub async fn connect(&self, kind: &HandoverKind, mut tries: u32) -> HandoverConnection {
         // This future is polled for every packet. A child token avoids contending with other connections for the parent
         // token's lock.
-        self.has_come.child_token().cancelled().await;
+        self.started.child_token().cancelled().await;
         loop {
-            let pause = PAUSE.saturating_mul(2_u32.saturating_pow(tries)).min(LONGEST_PAUSE);
-            tokio::time::sleep(pause + TURN * (self.turn.fetch_add(1, Relaxed) % TURNS)).await;
-            match Call::to(&self.socket, errand).await {
+            let pause = INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(tries)).min(MAX_BACKOFF);
+            tokio::time::sleep(pause + STAGGER_INTERVAL * (self.next_slot.fetch_add(1, Relaxed) % STAGGER_SLOTS)).await;
+            match HandoverConnection::to(&self.socket, kind).await {
                 Ok(call) => return call,
                 Err(_) => tries += 1,
             }
@@ -98,27 +100,27 @@ impl Successor {
 /// A Unix socket connection between the old and the new process, used for one request. Every method fails if the peer
 /// disconnects or times out.
 #[derive(Debug)]
-pub struct Call(UnixStream);
+pub struct HandoverConnection(UnixStream);
 
-impl From<UnixStream> for Call {
+impl From<UnixStream> for HandoverConnection {
     fn from(stream: UnixStream) -> Self {
         Self(stream)
     }
 }
 
-impl Call {
-    pub async fn to(socket: &Path, errand: &Errand) -> io::Result<Self> {
+impl HandoverConnection {
+    pub async fn to(socket: &Path, kind: &HandoverKind) -> io::Result<Self> {
         let mut call = Self(UnixStream::connect(socket).await?);
-        call.say(errand, &[]).await?;
+        call.send_json(kind, &[]).await?;
         Ok(call)
     }
 
-    pub async fn say(&mut self, what: &impl Serialize, files: &[BorrowedFd<'_>]) -> io::Result<()> {
-        self.send(&serde_json::to_vec(what)?, files).await
+    pub async fn send_json(&mut self, message: &impl Serialize, files: &[BorrowedFd<'_>]) -> io::Result<()> {
+        self.send(&serde_json::to_vec(message)?, files).await
     }
 
-    pub async fn hear<T: DeserializeOwned>(&mut self) -> io::Result<(T, Vec<OwnedFd>)> {
-        let (bytes, files) = timeout(ANSWERS_WITHIN, self.receive()).await??;
+    pub async fn receive_json<T: DeserializeOwned>(&mut self) -> io::Result<(T, Vec<OwnedFd>)> {
+        let (bytes, files) = timeout(RESPONSE_TIMEOUT, self.receive()).await??;
         Ok((serde_json::from_slice(&bytes)?, files))
     }
 
@@ -131,13 +133,13 @@ impl Call {
     /// Commits the handover on the sending side. On success the peer owns the client connection, so the caller must
     /// drop its sockets without shutting them down.
     pub async fn give(mut self) -> io::Result<()> {
-        self.hear::<()>().await?;
-        self.say(&(), &[]).await
+        self.receive_json::<()>().await?;
+        self.send_json(&(), &[]).await
     }
 
     /// Commits the handover on the receiving side. On success this process owns the client connection.
     pub async fn take(mut self) -> io::Result<()> {
-        self.say(&(), &[]).await?;
+        self.send_json(&(), &[]).await?;
         // No timeout here: once the peer has committed, no other process serves the connection. A peer that aborts
         // closes the socket.
         self.receive().await.map(drop)
@@ -147,7 +149,7 @@ impl Call {
     pub async fn send(&mut self, bytes: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<()> {
         let sending = async {
             let first = || {
-                let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MOST_FILES))];
+                let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_FDS))];
                 let mut control = SendAncillaryBuffer::new(&mut space);
                 control.push(SendAncillaryMessage::ScmRights(files));
                 Ok(sendmsg(&self.0, &[IoSlice::new(b"!")], &mut control, SendFlags::NOSIGNAL)?)
@@ -156,13 +158,13 @@ impl Call {
             self.0.write_u64(bytes.len() as u64).await?;
             self.0.write_all(bytes).await
         };
-        timeout(ANSWERS_WITHIN, sending).await?
+        timeout(RESPONSE_TIMEOUT, sending).await?
     }
 
     /// Receives one message and its file descriptors, without a timeout.
     pub async fn receive(&mut self) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
         let first = || {
-            let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MOST_FILES))];
+            let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MAX_FDS))];
             let mut control = RecvAncillaryBuffer::new(&mut space);
             recvmsg(&self.0, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
             let files = control.drain().filter_map(|message| match message {
@@ -173,7 +175,7 @@ impl Call {
         };
         let files = self.0.async_io(Interest::READABLE, first).await?;
         let length = self.0.read_u64().await?;
-        let length = usize::try_from(length).ok().filter(|length| *length <= MOST_BYTES);
+        let length = usize::try_from(length).ok().filter(|length| *length <= MAX_MESSAGE_BYTES);
         let mut bytes = vec![0; length.ok_or(io::ErrorKind::InvalidData)?];
         self.0.read_exact(&mut bytes).await?;
         Ok((bytes, files))

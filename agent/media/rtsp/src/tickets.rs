@@ -17,7 +17,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use crate::node::{Encryption, Node};
-use crate::{AgentClient, basic};
+use crate::{AgentClient, parse_basic_auth};
 
 /// Connections that open together share one request to the agent. The agent has the long-lived cache.
 const CACHE_TTL: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ impl Tickets {
         let own = BasicCredentials { user: login.0, password: login.1 };
         // The password must not travel in clear to the agent of a node that receives it encrypted.
         let agent_is_plain = node.agent.as_ref().is_none_or(|(_, encryption)| *encryption == Encryption::Plain);
-        if !node.answers || !self.agents.has_token() || agent_is_plain && node.encryption != Encryption::Plain {
+        if !node.is_responding || !self.agents.has_token() || agent_is_plain && node.encryption != Encryption::Plain {
             return (own.user, own.password);
         }
         let ticket = self.lookup(node, &own).get_or_init(|| self.request(node, &own)).await.clone();
@@ -65,7 +65,7 @@ impl Tickets {
 
     /// Returns a copy of the request with a ticket in its `Authorization` header, or `None` if the request is to be sent unchanged.
     pub async fn apply(&self, node: &Node, request: &Request<Vec<u8>>) -> Option<Request<Vec<u8>>> {
-        let own = basic(request.header(&headers::AUTHORIZATION)?.as_str())?;
+        let own = parse_basic_auth(request.header(&headers::AUTHORIZATION)?.as_str())?;
         let (user, password) = Some(self.credentials(node, own.clone()).await).filter(|sent| *sent != own)?;
         let mut request = request.clone();
         request
@@ -123,7 +123,7 @@ mod tests {
             encryption: Encryption::Plain,
             is_open: true,
             is_alive: true,
-            answers: true,
+            is_responding: true,
             weight: 100.0,
             agent: Some((address, Encryption::Plain)),
         };

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The properties of a complete access unit that alignment compares. Lists of these are in decode order.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Mark {
+pub(crate) struct UnitSummary {
     pub(crate) time: i64,
     pub(crate) first_seq: i64,
     pub(crate) last_seq: i64,
@@ -21,7 +21,7 @@ pub(crate) struct Mark {
     /// The content hash, or `None` for an emitted unit whose payload has been discarded.
     pub(crate) hash: Option<u64>,
     /// True if nothing is missing between the previous unit and this unit.
-    pub(crate) joined: bool,
+    pub(crate) contiguous: bool,
     pub(crate) received: Duration,
 }
 
@@ -45,17 +45,17 @@ pub(crate) enum Search {
     /// Exactly one offset fits, but the evidence is weak. The search should continue while time remains.
     Likely(Offsets),
     /// Several offsets fit, or the only one that fits has too little evidence.
-    Open,
+    Ambiguous,
     /// The leg and the output have no units in common.
     Nothing,
 }
 
 /// The number of matching payload bytes of unique content that rules out an accidental match.
-const TELLING_BYTES: usize = 1000;
+const MIN_UNIQUE_BYTES: usize = 1000;
 
 /// Searches for the offset between `leg` and `output`. Units received more than `max_skew` apart never match.
-pub(crate) fn search(output: &[Mark], leg: &[Mark], max_skew: Duration, min_run: usize) -> Search {
-    let near = |ours: &Mark, theirs: &Mark| ours.received.abs_diff(theirs.received) <= max_skew;
+pub(crate) fn search(output: &[UnitSummary], leg: &[UnitSummary], max_skew: Duration, min_run: usize) -> Search {
+    let near = |ours: &UnitSummary, theirs: &UnitSummary| ours.received.abs_diff(theirs.received) <= max_skew;
     if same_packets(output, leg, near) {
         return Search::Proven(Offsets::SAME);
     }
@@ -68,22 +68,27 @@ pub(crate) fn search(output: &[Mark], leg: &[Mark], max_skew: Duration, min_run:
         return Search::Proven(same.offsets(0));
     }
     let fits = |(_, candidate): &(&i64, &Candidate)| !candidate.refuted;
-    let mut told = candidates.iter().filter(fits).filter(|(_, candidate)| candidate.telling > 0);
-    match (told.next(), told.next()) {
-        (Some((time, only)), None) if only.telling >= min_run => Search::Proven(only.offsets(*time)),
-        (Some((time, only)), None) if only.bytes >= TELLING_BYTES && (only.telling > 1 || only.to_the_end) => {
+    let mut supported = candidates.iter().filter(fits).filter(|(_, candidate)| candidate.unique > 0);
+    match (supported.next(), supported.next()) {
+        (Some((time, only)), None) if only.unique >= min_run => Search::Proven(only.offsets(*time)),
+        (Some((time, only)), None) if only.bytes >= MIN_UNIQUE_BYTES && (only.unique > 1 || only.to_the_end) => {
             Search::Likely(only.offsets(*time))
         }
         (None, _) if !candidates.iter().any(|candidate| fits(&candidate)) => Search::Nothing,
-        _ => Search::Open,
+        _ => Search::Ambiguous,
     }
 }
 
 /// Returns whether `leg` matches `output` when shifted by `offsets`, which are taken from another leg. This detects a
 /// second relay of a camera that was pulled again, and works even if the content is repetitive, such as silent audio.
-pub(crate) fn shares_numbers(output: &[Mark], leg: &[Mark], offsets: Offsets, max_skew: Duration) -> bool {
-    let near = |ours: &Mark, theirs: &Mark| ours.received.abs_diff(theirs.received) <= max_skew;
-    let shifted = leg.iter().map(|mark| Mark {
+pub(crate) fn shares_numbers(
+    output: &[UnitSummary],
+    leg: &[UnitSummary],
+    offsets: Offsets,
+    max_skew: Duration,
+) -> bool {
+    let near = |ours: &UnitSummary, theirs: &UnitSummary| ours.received.abs_diff(theirs.received) <= max_skew;
+    let shifted = leg.iter().map(|mark| UnitSummary {
         time: mark.time + offsets.time,
         first_seq: mark.first_seq + offsets.seq,
         last_seq: mark.last_seq + offsets.seq,
@@ -93,9 +98,14 @@ pub(crate) fn shares_numbers(output: &[Mark], leg: &[Mark], offsets: Offsets, ma
 }
 
 /// Returns whether both lists contain a unit with the same sequence numbers, timestamp, length and (if known) content.
-fn same_packets(output: &[Mark], leg: &[Mark], near: impl Fn(&Mark, &Mark) -> bool) -> bool {
+fn same_packets(
+    output: &[UnitSummary],
+    leg: &[UnitSummary],
+    near: impl Fn(&UnitSummary, &UnitSummary) -> bool,
+) -> bool {
     // The key includes the sequence number because timestamps repeat when a camera's clock goes back.
-    let named: HashMap<(i64, i64), &Mark> = output.iter().map(|mark| ((mark.time, mark.last_seq), mark)).collect();
+    let named: HashMap<(i64, i64), &UnitSummary> =
+        output.iter().map(|mark| ((mark.time, mark.last_seq), mark)).collect();
     leg.iter().any(|ours| {
         named.get(&(ours.time, ours.last_seq)).is_some_and(|theirs| {
             near(ours, theirs)
@@ -112,7 +122,7 @@ struct Candidate {
     run: usize,
     /// The number of matching units whose content occurs once in the output and once on the leg. `bytes` is their total
     /// size.
-    telling: usize,
+    unique: usize,
     bytes: usize,
     /// True if the last unit of the output is one of the matching units.
     to_the_end: bool,
@@ -135,12 +145,16 @@ struct Occurrences {
 }
 
 impl Occurrences {
-    fn telling(&self, hash: u64) -> bool {
+    fn is_unique(&self, hash: u64) -> bool {
         self.output.get(&hash).is_some_and(|places| places.len() == 1) && self.leg.get(&hash) == Some(&1)
     }
 }
 
-fn candidates(output: &[Mark], leg: &[Mark], near: impl Fn(&Mark, &Mark) -> bool) -> HashMap<i64, Candidate> {
+fn candidates(
+    output: &[UnitSummary],
+    leg: &[UnitSummary],
+    near: impl Fn(&UnitSummary, &UnitSummary) -> bool,
+) -> HashMap<i64, Candidate> {
     let mut seen = Occurrences { output: HashMap::new(), leg: HashMap::new() };
     for (at, hash) in output.iter().enumerate().filter_map(|(at, mark)| Some((at, mark.hash?))) {
         seen.output.entry(hash).or_default().push(at);
@@ -162,14 +176,14 @@ fn candidates(output: &[Mark], leg: &[Mark], near: impl Fn(&Mark, &Mark) -> bool
 
 /// Follows a run of matching units from its first unit to its end, and records the evidence in `candidates`.
 fn follow_run(
-    (output, theirs): (&[Mark], usize),
-    (leg, ours): (&[Mark], usize),
+    (output, theirs): (&[UnitSummary], usize),
+    (leg, ours): (&[UnitSummary], usize),
     seen: &Occurrences,
     candidates: &mut HashMap<i64, Candidate>,
 ) {
     let time = output[theirs].time - leg[ours].time;
     // If neither list has a gap before these positions, the units must match or the offset is wrong.
-    let comparable = |theirs: usize, ours: usize| output[theirs].joined && leg[ours].joined;
+    let comparable = |theirs: usize, ours: usize| output[theirs].contiguous && leg[ours].contiguous;
     let equal = |theirs: usize, ours: usize| {
         let (theirs, ours) = (&output[theirs], &leg[ours]);
         theirs.hash.is_none() || theirs.hash == ours.hash && theirs.time - ours.time == time
@@ -190,8 +204,8 @@ fn follow_run(
         let seq = output_unit.last_seq.wrapping_sub(leg_unit.last_seq);
         let same_count = output_unit.last_seq - output_unit.first_seq == leg_unit.last_seq - leg_unit.first_seq;
         candidate.run += 1;
-        if leg_unit.hash.is_some_and(|hash| seen.telling(hash)) {
-            candidate.telling += 1;
+        if leg_unit.hash.is_some_and(|hash| seen.is_unique(hash)) {
+            candidate.unique += 1;
             candidate.bytes += leg_unit.len;
         }
         candidate.to_the_end |= theirs + 1 == output.len();

@@ -19,11 +19,11 @@ const STALE_WINDOW: i16 = 64;
 
 /// After this many consecutive single-packet units without a marker bit (as in G.711 and Opus), every packet of a
 /// [`Codec::Other`] track is treated as a unit. Units then need not wait for the next timestamp.
-const LONE_PACKETS: u32 = 4;
+const SINGLE_PACKET_THRESHOLD: u32 = 4;
 
 /// What the legs of a track have learned about how the sender packetizes access units.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Habits {
+pub(crate) struct PacketizationHints {
     pub(crate) end: UnitEnd,
     /// Bit sets of the NAL unit types that have started complete units: index 0 for non-keyframes, index 1 for
     /// keyframes. After a gap, a unit that starts with any other type has lost its first packets.
@@ -32,12 +32,12 @@ pub(crate) struct Habits {
     first_starts: [u64; 2],
     /// True if a [`Codec::Other`] track has had multi-packet units (MJPEG, metadata). Such payloads do not show whether
     /// a packet starts a unit.
-    several: bool,
+    multi_packet: bool,
 }
 
-impl Default for Habits {
+impl Default for PacketizationHints {
     fn default() -> Self {
-        Self { end: UnitEnd::Marker, starts: [0; 2], first_starts: [0; 2], several: false }
+        Self { end: UnitEnd::Marker, starts: [0; 2], first_starts: [0; 2], multi_packet: false }
     }
 }
 
@@ -54,14 +54,14 @@ pub(crate) enum UnitEnd {
 
 /// Context for interpreting the first packet of a leg.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Joining {
+pub(crate) struct JoinContext {
     /// The extended sequence number and timestamp near which the packet's values are unwrapped.
     pub(crate) near: Option<(i64, i64)>,
     /// True if the leg has been open for longer than a unit takes to arrive, so the packet must start a unit.
     pub(crate) waited: bool,
 }
 
-impl Joining {
+impl JoinContext {
     /// Returns whether the packet is known to start a unit.
     fn begins(&self, seq: i64, time: i64) -> bool {
         self.waited || self.near.is_some_and(|(last, last_time)| seq == last + 1 && time != last_time)
@@ -174,8 +174,8 @@ impl Assembler {
         &mut self,
         now: Duration,
         packet: RtpPacket,
-        joining: Joining,
-        habits: &mut Habits,
+        joining: JoinContext,
+        hints: &mut PacketizationHints,
         mut whole: impl FnMut(Unit),
     ) {
         let Some((last_seq, last_time)) = self.last else {
@@ -189,7 +189,7 @@ impl Assembler {
                 _ => payload::unit_start(self.codec, &packet.payload),
             };
             self.begin(seq, time, packet, start);
-            return self.end_with_packet(now, habits, &mut whole);
+            return self.end_with_packet(now, hints, &mut whole);
         };
         let step = packet.sequence.wrapping_sub(last_seq as u16) as i16;
         if step <= 0 && step > -STALE_WINDOW {
@@ -210,7 +210,7 @@ impl Assembler {
                     }
                 }
                 Some(_) => {
-                    self.finish(now, seq - 1, habits, &mut whole);
+                    self.finish(now, seq - 1, hints, &mut whole);
                     self.begin(seq, time, packet, UnitStart::Sure);
                 }
                 None if time != last_time => self.begin(seq, time, packet, UnitStart::Sure),
@@ -222,7 +222,7 @@ impl Assembler {
                 None => {
                     // Either the marker bit came too early or several units share a timestamp. Both are handled the
                     // same way.
-                    habits.end = UnitEnd::NextTimestamp;
+                    hints.end = UnitEnd::NextTimestamp;
                     self.begin(seq, time, packet, UnitStart::Sure);
                 }
             }
@@ -236,7 +236,7 @@ impl Assembler {
                 if time == last_time { UnitStart::No } else { payload::unit_start(self.codec, &packet.payload) };
             self.begin(seq, time, packet, start);
         }
-        self.end_with_packet(now, habits, &mut whole);
+        self.end_with_packet(now, hints, &mut whole);
     }
 
     fn begin(&mut self, seq: i64, time: i64, packet: RtpPacket, start: UnitStart) {
@@ -254,22 +254,22 @@ impl Assembler {
     }
 
     #[inline]
-    fn end_with_packet(&mut self, now: Duration, habits: &mut Habits, whole: &mut impl FnMut(Unit)) {
+    fn end_with_packet(&mut self, now: Duration, hints: &mut PacketizationHints, whole: &mut impl FnMut(Unit)) {
         let Some(packet) = self.open.as_ref().and_then(|open| open.packets.last()) else { return };
-        let ended = match habits.end {
+        let ended = match hints.end {
             UnitEnd::Marker => packet.marker,
             UnitEnd::NextTimestamp => false,
             UnitEnd::EachPacket => true,
         };
         if let (true, Some((seq, _))) = (ended, self.last) {
-            self.finish(now, seq, habits, whole);
+            self.finish(now, seq, hints, whole);
         }
     }
 
-    fn finish(&mut self, now: Duration, last_seq: i64, habits: &mut Habits, whole: &mut impl FnMut(Unit)) {
+    fn finish(&mut self, now: Duration, last_seq: i64, hints: &mut PacketizationHints, whole: &mut impl FnMut(Unit)) {
         let Some(open) = self.open.take() else { return };
-        self.observe_end(&open, habits);
-        if !self.starts_whole(&open, habits) {
+        self.observe_end(&open, hints);
+        if !self.starts_whole(&open, hints) {
             return;
         }
         let gap = match self.whole_until {
@@ -288,36 +288,36 @@ impl Assembler {
 
     /// Returns whether the unit's start was received, judging by how the sender has started earlier units. Also updates
     /// the hints.
-    fn starts_whole(&self, open: &Unit, habits: &mut Habits) -> bool {
+    fn starts_whole(&self, open: &Unit, hints: &mut PacketizationHints) -> bool {
         if self.codec == Codec::Other {
-            habits.several |= open.packets.len() > 1;
-            return open.start == UnitStart::Sure || !habits.several;
+            hints.multi_packet |= open.packets.len() > 1;
+            return open.start == UnitStart::Sure || !hints.multi_packet;
         }
         let nal_type = payload::first_nal_type(self.codec, &open.packets[0].payload);
         let (class, bit) = (usize::from(open.keyframe), 1 << nal_type);
         if open.start == UnitStart::Sure {
-            habits.starts[class] |= bit;
+            hints.starts[class] |= bit;
             return true;
         }
-        if habits.starts[class] != 0 {
-            return habits.starts[class] & bit != 0;
+        if hints.starts[class] != 0 {
+            return hints.starts[class] & bit != 0;
         }
         if !self.began {
-            habits.first_starts[class] |= bit;
+            hints.first_starts[class] |= bit;
             return true;
         }
-        !open.keyframe || habits.first_starts[class] & bit != 0 || payload::leads_keyframe(self.codec, nal_type)
+        !open.keyframe || hints.first_starts[class] & bit != 0 || payload::leads_keyframe(self.codec, nal_type)
     }
 
     /// Detects [`Codec::Other`] tracks whose units are single packets without marker bits.
-    fn observe_end(&mut self, open: &Unit, habits: &mut Habits) {
-        if self.codec != Codec::Other || habits.end != UnitEnd::Marker {
+    fn observe_end(&mut self, open: &Unit, hints: &mut PacketizationHints) {
+        if self.codec != Codec::Other || hints.end != UnitEnd::Marker {
             return;
         }
         let lone = open.packets.len() == 1 && !open.packets[0].marker;
         self.lone_packets = if lone { self.lone_packets + 1 } else { 0 };
-        if self.lone_packets >= LONE_PACKETS {
-            habits.end = UnitEnd::EachPacket;
+        if self.lone_packets >= SINGLE_PACKET_THRESHOLD {
+            hints.end = UnitEnd::EachPacket;
         }
     }
 }

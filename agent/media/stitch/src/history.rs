@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::alignment::Mark;
+use crate::alignment::UnitSummary;
 use crate::payload;
 use crate::types::{Codec, RtpPacket, StitchConfig};
 
 #[derive(Debug)]
 pub(crate) struct History {
     /// The emitted units, with timestamps and sequence numbers in the output's numbering.
-    entries: VecDeque<Mark>,
+    entries: VecDeque<UnitSummary>,
     /// Index of `entries[0]`, counting all units ever emitted on the track.
     first_index: u64,
     /// The packets of the newest entries. They are discarded when they exceed the age or size limit. After that, an
@@ -46,15 +46,15 @@ impl History {
         self.first_index + self.entries.len() as u64
     }
 
-    pub(crate) fn last(&self) -> Option<&Mark> {
+    pub(crate) fn last(&self) -> Option<&UnitSummary> {
         self.entries.back()
     }
 
-    pub(crate) fn get(&self, index: u64) -> Option<&Mark> {
+    pub(crate) fn get(&self, index: u64) -> Option<&UnitSummary> {
         self.entries.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
-    pub(crate) fn push(&mut self, emitted: Mark, packets: Arc<Vec<RtpPacket>>) {
+    pub(crate) fn push(&mut self, emitted: UnitSummary, packets: Arc<Vec<RtpPacket>>) {
         self.entries.push_back(emitted);
         self.packets.push_back(packets);
         self.retained_bytes += emitted.len;
@@ -82,11 +82,11 @@ impl History {
         self.renumbered
     }
 
-    pub(crate) fn first(&self) -> Option<&Mark> {
+    pub(crate) fn first(&self) -> Option<&UnitSummary> {
         self.entries.front()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Mark> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &UnitSummary> {
         self.entries.iter()
     }
 
@@ -102,7 +102,7 @@ impl History {
 
     /// Returns the index of the newest unit after index `after` that satisfies `is`. `None` searches all units. The
     /// position directly after `after` is checked first, because a leg without loss matches there.
-    pub(crate) fn find(&self, after: Option<u64>, is: impl Fn(u64, &Mark) -> bool) -> Option<u64> {
+    pub(crate) fn find(&self, after: Option<u64>, is: impl Fn(u64, &UnitSummary) -> bool) -> Option<u64> {
         let start = after.map_or(0, |index| index + 1);
         let is = |index: u64| self.get(index).is_some_and(|entry| is(index, entry));
         if is(start) && !is(start + 1) {
@@ -113,7 +113,7 @@ impl History {
 
     /// Returns the units received at or after `since`, oldest first. Computes the hashes of units whose packets are
     /// still retained.
-    pub(crate) fn since(&mut self, since: Duration, codec: Codec) -> Vec<Mark> {
+    pub(crate) fn since(&mut self, since: Duration, codec: Codec) -> Vec<UnitSummary> {
         let skipped = self.entries.partition_point(|entry| entry.received < since);
         for (entry, packets) in self.entries.range_mut(skipped..).rev().zip(self.packets.iter().rev()) {
             entry.hash.get_or_insert_with(|| payload::content_hash(codec, packets));

@@ -12,8 +12,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::alignment::{Mark, Offsets};
-use crate::assembler::{Assembler, Gap, Habits, Joining, Unit};
+use crate::alignment::{Offsets, UnitSummary};
+use crate::assembler::{Assembler, Gap, JoinContext, PacketizationHints, Unit};
 use crate::history::History;
 use crate::types::{Codec, Counters, DiscontinuityKind, LegKey, RtpPacket, StitchConfig};
 
@@ -43,7 +43,7 @@ pub(crate) struct LegTrack {
     /// The arrival time of the first unit that is waiting for alignment.
     pub(crate) searching_since: Option<Duration>,
     /// The time of the last packet, or the time the leg was opened if no packet has arrived.
-    pub(crate) active: Duration,
+    pub(crate) last_active: Duration,
     /// The discontinuity, if any, that was emitted before this leg's first unit.
     pub(crate) entry: Option<DiscontinuityKind>,
 }
@@ -60,17 +60,23 @@ impl LegTrack {
             met: None,
             placed: None,
             searching_since: None,
-            active: now,
+            last_active: now,
             entry: None,
         }
     }
 
     /// Adds a packet and returns the number of units that it completed.
     #[inline]
-    pub(crate) fn push(&mut self, now: Duration, packet: RtpPacket, joining: Joining, habits: &mut Habits) -> usize {
-        self.active = now;
+    pub(crate) fn push(
+        &mut self,
+        now: Duration,
+        packet: RtpPacket,
+        joining: JoinContext,
+        hints: &mut PacketizationHints,
+    ) -> usize {
+        self.last_active = now;
         let (queue, cost, mut count) = (&mut self.queue, &mut self.queue_cost, 0);
-        self.assembler.push(now, packet, joining, habits, |unit| {
+        self.assembler.push(now, packet, joining, hints, |unit| {
             *cost += unit.cost();
             queue.push_back(unit);
             count += 1;
@@ -166,7 +172,7 @@ impl LegTrack {
 
     /// Returns whether `unit` is the emitted unit at `index`. Timestamps repeat when a clock goes back, so the content
     /// must also match. If the content is no longer known, the sequence numbers are compared instead.
-    fn is_same(&self, unit: &Unit, index: u64, emitted: &Mark, history: &History) -> bool {
+    fn is_same(&self, unit: &Unit, index: u64, emitted: &UnitSummary, history: &History) -> bool {
         let Some(offsets) = self.offsets() else { return false };
         if unit.time + offsets.time != emitted.time {
             return false;
@@ -174,7 +180,7 @@ impl LegTrack {
         match (unit.hash, emitted.hash) {
             (Some(ours), Some(theirs)) => ours == theirs,
             // Overlapping ranges are enough, because a relay may split packets.
-            _ if self.numbers_hold(history) && history.renumbered().is_none_or(|last| last <= index) => {
+            _ if self.seq_is_comparable(history) && history.renumbered().is_none_or(|last| last <= index) => {
                 unit.first_seq + offsets.seq <= emitted.last_seq && emitted.first_seq <= unit.last_seq + offsets.seq
             }
             _ => true,
@@ -204,20 +210,20 @@ impl LegTrack {
 
     /// Returns whether this leg's sequence numbers, after applying the offset, are comparable with those at the end of
     /// the output.
-    pub(crate) fn numbers_hold(&self, history: &History) -> bool {
+    pub(crate) fn seq_is_comparable(&self, history: &History) -> bool {
         self.offsets().is_some_and(|offsets| offsets.seq_steady) && self.met.max(self.placed) >= history.renumbered()
     }
 
     /// Returns whether the front of the queue directly follows the last emitted unit.
     #[inline]
-    pub(crate) fn goes_on_from(&self, history: &History) -> bool {
+    pub(crate) fn continues_from(&self, history: &History) -> bool {
         let Some((front, offsets)) = self.front() else { return false };
         if front.gap == Gap::None && self.met.is_some() && self.met == history.next_index().checked_sub(1) {
             return true;
         }
         // The leg has not matched the last emitted unit, but comparable sequence numbers are equally good evidence.
         front.gap != Gap::Restart
-            && self.numbers_hold(history)
+            && self.seq_is_comparable(history)
             && history.last().is_some_and(|last| last.last_seq + 1 == front.first_seq + offsets.seq)
     }
 
@@ -227,7 +233,7 @@ impl LegTrack {
         match front.gap {
             Gap::Restart => None,
             Gap::Lost(packets) if self.met == history.next_index().checked_sub(1) => Some(packets),
-            _ if self.numbers_hold(history) => {
+            _ if self.seq_is_comparable(history) => {
                 u64::try_from(front.first_seq + offsets.seq - history.last()?.last_seq - 1).ok()
             }
             _ => None,
@@ -239,7 +245,7 @@ impl LegTrack {
     pub(crate) fn front_is_late(&self, history: &History) -> bool {
         let (Some((front, offsets)), Some(last)) = (self.front(), history.last()) else { return false };
         front.gap != Gap::Restart
-            && self.numbers_hold(history)
+            && self.seq_is_comparable(history)
             && front.last_seq + offsets.seq <= last.last_seq
             && front.time + offsets.time <= last.time
     }
@@ -251,15 +257,15 @@ impl LegTrack {
 
     /// Returns the queued units for [`alignment::search`](crate::alignment::search). If the leg is aligned, they use
     /// the output's numbering.
-    pub(crate) fn marks(&mut self, codec: Codec) -> impl Iterator<Item = Mark> {
+    pub(crate) fn summaries(&mut self, codec: Codec) -> impl Iterator<Item = UnitSummary> {
         let offsets = self.offsets().unwrap_or(Offsets::SAME);
-        self.queue.iter_mut().map(move |unit| Mark {
+        self.queue.iter_mut().map(move |unit| UnitSummary {
             time: unit.time + offsets.time,
             first_seq: unit.first_seq + offsets.seq,
             last_seq: unit.last_seq + offsets.seq,
             len: unit.len,
             hash: Some(unit.hash(codec)),
-            joined: unit.gap == Gap::None,
+            contiguous: unit.gap == Gap::None,
             received: unit.received,
         })
     }

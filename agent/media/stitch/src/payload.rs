@@ -62,7 +62,7 @@ fn is_key(codec: Codec, nal_type: u8) -> bool {
 }
 
 /// The structure of an RTP payload (RFC 6184 section 5.2, RFC 7798 section 4.4).
-enum Form<'a> {
+enum PayloadStructure<'a> {
     /// The payload is one NAL unit.
     Single,
     /// Length-prefixed NAL units (STAP-A, AP).
@@ -77,25 +77,29 @@ enum Form<'a> {
     Opaque,
 }
 
-fn form(codec: Codec, payload: &[u8]) -> Form<'_> {
+fn payload_structure(codec: Codec, payload: &[u8]) -> PayloadStructure<'_> {
     match (codec, payload) {
         (Codec::H264, [indicator, rest @ ..]) => match (indicator & 0x1f, rest) {
-            (1..=23, _) => Form::Single,
-            (24, units) => Form::Aggregate(units),
-            (28, [fu, piece @ ..]) => {
-                Form::Fragment { header: [(indicator & 0xe0) | (fu & 0x1f), 0], first: fu & 0x80 != 0, piece }
-            }
-            _ => Form::Opaque,
+            (1..=23, _) => PayloadStructure::Single,
+            (24, units) => PayloadStructure::Aggregate(units),
+            (28, [fu, piece @ ..]) => PayloadStructure::Fragment {
+                header: [(indicator & 0xe0) | (fu & 0x1f), 0],
+                first: fu & 0x80 != 0,
+                piece,
+            },
+            _ => PayloadStructure::Opaque,
         },
         (Codec::H265, [first, second, rest @ ..]) => match ((first >> 1) & 0x3f, rest) {
-            (0..=47, _) => Form::Single,
-            (48, units) => Form::Aggregate(units),
-            (49, [fu, piece @ ..]) => {
-                Form::Fragment { header: [(first & 0x81) | ((fu & 0x3f) << 1), *second], first: fu & 0x80 != 0, piece }
-            }
-            _ => Form::Opaque,
+            (0..=47, _) => PayloadStructure::Single,
+            (48, units) => PayloadStructure::Aggregate(units),
+            (49, [fu, piece @ ..]) => PayloadStructure::Fragment {
+                header: [(first & 0x81) | ((fu & 0x3f) << 1), *second],
+                first: fu & 0x80 != 0,
+                piece,
+            },
+            _ => PayloadStructure::Opaque,
         },
-        _ => Form::Opaque,
+        _ => PayloadStructure::Opaque,
     }
 }
 
@@ -116,13 +120,13 @@ fn walk(codec: Codec, packets: &[RtpPacket], sink: &mut impl NalSink) {
     for packet in packets {
         let payload = &packet.payload[..];
         let was_in_fragment = std::mem::take(&mut in_fragment);
-        match form(codec, payload) {
-            Form::Single => {
+        match payload_structure(codec, payload) {
+            PayloadStructure::Single => {
                 let (header, data) = payload.split_at(header_len);
                 sink.begin(header);
                 sink.data(data);
             }
-            Form::Aggregate(units) => {
+            PayloadStructure::Aggregate(units) => {
                 for unit in aggregated(units) {
                     if let Some((header, data)) = unit.split_at_checked(header_len) {
                         sink.begin(header);
@@ -130,31 +134,33 @@ fn walk(codec: Codec, packets: &[RtpPacket], sink: &mut impl NalSink) {
                     }
                 }
             }
-            Form::Fragment { header, first, piece } if first || was_in_fragment => {
+            PayloadStructure::Fragment { header, first, piece } if first || was_in_fragment => {
                 if first {
                     sink.begin(&header[..header_len]);
                 }
                 sink.data(piece);
                 in_fragment = true;
             }
-            Form::Fragment { .. } | Form::Opaque => sink.opaque(payload),
+            PayloadStructure::Fragment { .. } | PayloadStructure::Opaque => sink.opaque(payload),
         }
     }
 }
 
 /// Whether an access unit can start with this payload.
 pub(crate) fn unit_start(codec: Codec, payload: &[u8]) -> UnitStart {
-    match form(codec, payload) {
+    match payload_structure(codec, payload) {
         _ if codec == Codec::Other => UnitStart::Likely,
-        Form::Single => nal_start(codec, payload),
-        Form::Aggregate(units) => aggregated(units).next().map_or(UnitStart::No, |unit| nal_start(codec, unit)),
-        Form::Fragment { header, first: true, piece } => {
+        PayloadStructure::Single => nal_start(codec, payload),
+        PayloadStructure::Aggregate(units) => {
+            aggregated(units).next().map_or(UnitStart::No, |unit| nal_start(codec, unit))
+        }
+        PayloadStructure::Fragment { header, first: true, piece } => {
             let header_len = header_len(codec);
             let mut nal = [header[0], header[1], 0];
             nal[header_len] = piece.first().copied().unwrap_or(0);
             nal_start(codec, &nal[..=header_len])
         }
-        Form::Fragment { .. } | Form::Opaque => UnitStart::No,
+        PayloadStructure::Fragment { .. } | PayloadStructure::Opaque => UnitStart::No,
     }
 }
 
@@ -176,30 +182,30 @@ fn nal_start(codec: Codec, nal: &[u8]) -> UnitStart {
 /// Returns the type of the first NAL unit or fragment in the payload, or 0 if there is none. The result is always below
 /// 64.
 pub(crate) fn first_nal_type(codec: Codec, payload: &[u8]) -> u8 {
-    match form(codec, payload) {
-        Form::Single => nal_type(codec, payload[0]),
-        Form::Aggregate(units) => {
+    match payload_structure(codec, payload) {
+        PayloadStructure::Single => nal_type(codec, payload[0]),
+        PayloadStructure::Aggregate(units) => {
             aggregated(units).next().and_then(<[u8]>::first).map_or(0, |header| nal_type(codec, *header))
         }
-        Form::Fragment { header, .. } => nal_type(codec, header[0]),
-        Form::Opaque => 0,
+        PayloadStructure::Fragment { header, .. } => nal_type(codec, header[0]),
+        PayloadStructure::Opaque => 0,
     }
 }
 
 /// Returns whether the payload contains a NAL unit or fragment whose type satisfies `is`.
-fn holds(codec: Codec, payload: &[u8], is: impl Fn(Codec, u8) -> bool) -> bool {
+fn contains_nal(codec: Codec, payload: &[u8], is: impl Fn(Codec, u8) -> bool) -> bool {
     let is = |header: &u8| is(codec, nal_type(codec, *header));
-    match form(codec, payload) {
-        Form::Single => is(&payload[0]),
-        Form::Aggregate(units) => aggregated(units).filter_map(<[u8]>::first).any(is),
-        Form::Fragment { header, .. } => is(&header[0]),
-        Form::Opaque => false,
+    match payload_structure(codec, payload) {
+        PayloadStructure::Single => is(&payload[0]),
+        PayloadStructure::Aggregate(units) => aggregated(units).filter_map(<[u8]>::first).any(is),
+        PayloadStructure::Fragment { header, .. } => is(&header[0]),
+        PayloadStructure::Opaque => false,
     }
 }
 
 /// Returns whether the payload contains slice data. Always false for [`Codec::Other`].
 pub fn is_slice(codec: Codec, payload: &[u8]) -> bool {
-    holds(codec, payload, is_vcl)
+    contains_nal(codec, payload, is_vcl)
 }
 
 /// Returns whether this NAL unit type normally comes first in a keyframe, ignoring an optional access unit delimiter.
@@ -213,13 +219,13 @@ pub(crate) fn leads_keyframe(codec: Codec, nal_type: u8) -> bool {
 
 /// Returns whether the payload contains part of a keyframe.
 pub(crate) fn is_keyframe(codec: Codec, payload: &[u8]) -> bool {
-    codec == Codec::Other || holds(codec, payload, is_key)
+    codec == Codec::Other || contains_nal(codec, payload, is_key)
 }
 
 /// Returns whether the access unit has a recovery point SEI message (Annex D of H.264 and H.265). Some cameras send no
 /// keyframes, or only one at startup, and use this message to mark where decoding can begin.
 pub(crate) fn is_recovery_point(codec: Codec, packets: &[RtpPacket]) -> bool {
-    let says_so = |nal: &[u8]| {
+    let is_recovery_sei = |nal: &[u8]| {
         let is_sei = match (codec, nal.first()) {
             (Codec::H264, Some(header)) => nal_type(codec, *header) == 6,
             (Codec::H265, Some(header)) => nal_type(codec, *header) == 39,
@@ -229,10 +235,10 @@ pub(crate) fn is_recovery_point(codec: Codec, packets: &[RtpPacket]) -> bool {
     };
     // SEI messages precede the slices, so the search stops at the first slice.
     for payload in packets.iter().map(|packet| &packet.payload[..]) {
-        let found = match form(codec, payload) {
-            Form::Single => says_so(payload),
-            Form::Aggregate(units) => aggregated(units).any(says_so),
-            Form::Fragment { .. } | Form::Opaque => false,
+        let found = match payload_structure(codec, payload) {
+            PayloadStructure::Single => is_recovery_sei(payload),
+            PayloadStructure::Aggregate(units) => aggregated(units).any(is_recovery_sei),
+            PayloadStructure::Fragment { .. } | PayloadStructure::Opaque => false,
         };
         if found || is_slice(codec, payload) {
             return found;

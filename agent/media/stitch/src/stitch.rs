@@ -53,7 +53,7 @@ impl Stitch {
             track.push(now, leg, packet, &mut self.sink);
         }
         if !self.uncovered.is_empty() {
-            self.say_covered(now);
+            self.report_covered(now);
         }
     }
 
@@ -63,7 +63,7 @@ impl Stitch {
         for track in &mut self.tracks {
             track.close_leg(now, leg, &mut self.sink);
         }
-        self.say_covered(now);
+        self.report_covered(now);
     }
 
     /// Applies timeouts. Call this about ten times per second, whether or not packets arrive.
@@ -71,7 +71,7 @@ impl Stitch {
         for track in &mut self.tracks {
             track.advance(now, &mut self.sink);
         }
-        self.say_covered(now);
+        self.report_covered(now);
     }
 
     /// Returns the next output, or `None` if no output is ready.
@@ -83,7 +83,7 @@ impl Stitch {
         self.sink.counters
     }
 
-    fn say_covered(&mut self, now: Duration) {
+    fn report_covered(&mut self, now: Duration) {
         for leg in self.uncovered.extract_if(.., |leg| self.tracks.iter().all(|track| track.covered_by(*leg, now))) {
             let entries = || self.tracks.iter().filter_map(|track| track.entry(leg));
             let lossless = entries().next().is_none();

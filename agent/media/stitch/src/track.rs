@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::alignment::{self, Mark, Offsets, Search};
-use crate::assembler::{Habits, Joining, Unit};
+use crate::alignment::{self, Offsets, Search, UnitSummary};
+use crate::assembler::{JoinContext, PacketizationHints, Unit};
 use crate::history::History;
 use crate::leg::{LegState, LegTrack};
 use crate::stitch::Sink;
@@ -18,7 +18,7 @@ use crate::types::{
 use crate::unevenness::unevenness;
 
 /// The maximum time that the packets of one access unit take to arrive.
-const LONGEST_UNIT: Duration = Duration::from_secs(1);
+const MAX_UNIT_ARRIVAL_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct Track {
@@ -27,12 +27,19 @@ pub(crate) struct Track {
     limits: StitchConfig,
     pub(crate) legs: Vec<LegTrack>,
     pub(crate) history: History,
-    habits: Habits,
+    hints: PacketizationHints,
 }
 
 impl Track {
     pub(crate) fn new(id: TrackId, config: TrackConfig, limits: StitchConfig) -> Self {
-        Self { id, config, limits, legs: Vec::new(), history: History::new(&limits), habits: Habits::default() }
+        Self {
+            id,
+            config,
+            limits,
+            legs: Vec::new(),
+            history: History::new(&limits),
+            hints: PacketizationHints::default(),
+        }
     }
 
     pub(crate) fn open_leg(&mut self, now: Duration, key: LegKey) {
@@ -49,24 +56,25 @@ impl Track {
     #[inline]
     pub(crate) fn push(&mut self, now: Duration, key: LegKey, packet: RtpPacket, sink: &mut Sink) {
         let Some(at) = self.legs.iter().position(|leg| leg.key == key && !leg.closed) else { return };
-        let joining = if self.legs[at].assembler.last().is_none() { self.joining(at, now) } else { Joining::default() };
-        let units = self.legs[at].push(now, packet, joining, &mut self.habits);
+        let joining =
+            if self.legs[at].assembler.last().is_none() { self.joining(at, now) } else { JoinContext::default() };
+        let units = self.legs[at].push(now, packet, joining, &mut self.hints);
         if units > 0 {
-            self.units_came(now, at, units, sink);
+            self.on_units(now, at, units, sink);
         }
     }
 
     /// Returns the context for a leg's first packet. The packet is unwrapped near the end of the output or, if nothing
     /// was emitted yet, near another leg's last packet.
-    fn joining(&self, at: usize, now: Duration) -> Joining {
+    fn joining(&self, at: usize, now: Duration) -> JoinContext {
         let near = match self.history.last() {
             Some(last) => Some((last.last_seq, last.time)),
             None => self.legs.iter().find_map(|leg| leg.assembler.last()),
         };
-        Joining { near, waited: now.saturating_sub(self.legs[at].active) >= LONGEST_UNIT }
+        JoinContext { near, waited: now.saturating_sub(self.legs[at].last_active) >= MAX_UNIT_ARRIVAL_TIME }
     }
 
-    fn units_came(&mut self, now: Duration, at: usize, units: usize, sink: &mut Sink) {
+    fn on_units(&mut self, now: Duration, at: usize, units: usize, sink: &mut Sink) {
         let leg = &mut self.legs[at];
         match leg.place {
             LegState::Retired => leg.clear(),
@@ -76,7 +84,7 @@ impl Track {
                 self.search(at, sink);
             }
             LegState::Aligned(_) => {
-                if !leg.goes_on_from(&self.history) {
+                if !leg.continues_from(&self.history) {
                     leg.drop_emitted(&self.history, units, &mut sink.counters);
                 }
                 sink.counters.overflow_dropped += leg.bound(self.limits.max_buffered_bytes, usize::MAX);
@@ -92,7 +100,7 @@ impl Track {
             return true;
         }
         // An idle track counts as covered: this leg has nothing queued, and no leg is receiving packets.
-        let silent = |leg: &LegTrack| now.saturating_sub(leg.active) >= self.limits.silent_track;
+        let silent = |leg: &LegTrack| now.saturating_sub(leg.last_active) >= self.limits.silent_track;
         leg.queue.is_empty() && self.legs.iter().filter(|leg| !leg.closed).all(silent)
     }
 
@@ -116,7 +124,7 @@ impl Track {
             self.emit(at, None, sink);
             return true;
         }
-        if let Some(at) = self.legs.iter().position(|leg| leg.goes_on_from(&self.history)) {
+        if let Some(at) = self.legs.iter().position(|leg| leg.continues_from(&self.history)) {
             self.emit(at, None, sink);
             return true;
         }
@@ -171,8 +179,10 @@ impl Track {
             self.legs.iter().enumerate().any(|(other, leg)| other != at && leg.place != LegState::Retired);
         let hash = is_compared.then(|| unit.hash(self.config.codec));
         let (joined, packets) = (break_before.is_none(), Arc::new(unit.packets));
-        self.history
-            .push(Mark { time, first_seq, last_seq, len: unit.len, hash, joined, received }, Arc::clone(&packets));
+        self.history.push(
+            UnitSummary { time, first_seq, last_seq, len: unit.len, hash, contiguous: joined, received },
+            Arc::clone(&packets),
+        );
         if renumbers {
             self.history.mark_renumbered();
         }
@@ -203,9 +213,9 @@ impl Track {
         let codec = self.config.codec;
         let mut output = self.history.since(oldest.saturating_sub(self.limits.max_skew), codec);
         for leg in self.legs.iter_mut().filter(|leg| leg.offsets().is_some()) {
-            output.extend(leg.marks(codec));
+            output.extend(leg.summaries(codec));
         }
-        let waiting: Vec<Mark> = self.legs[at].marks(codec).collect();
+        let waiting: Vec<UnitSummary> = self.legs[at].summaries(codec).collect();
         let as_another = self.numbered_as_another(at).into_iter().find(|offsets| {
             offsets.seq_steady && alignment::shares_numbers(&output, &waiting, *offsets, self.limits.max_skew)
         });
@@ -215,7 +225,7 @@ impl Track {
         };
         if let Search::Proven(offsets) = found {
             let waiting = |leg: &&LegTrack| leg.front().is_some();
-            let numbers_hold = self.legs.iter().filter(waiting).all(|leg| leg.numbers_hold(&self.history));
+            let numbers_hold = self.legs.iter().filter(waiting).all(|leg| leg.seq_is_comparable(&self.history));
             let leg = &mut self.legs[at];
             leg.align(offsets, &self.history, &mut sink.counters);
             if numbers_hold && leg.met.is_none() {
@@ -254,7 +264,7 @@ impl Track {
                 other.key == leg.key
                     || other.offsets().is_none()
                     || other.closed
-                    || now.saturating_sub(other.active) >= self.limits.silent_track
+                    || now.saturating_sub(other.last_active) >= self.limits.silent_track
             });
             let over = leg.searching_since.is_some_and(|since| now.saturating_sub(since) >= self.limits.alignment_wait);
             if (others_ended || over) && self.adopt_leg(at, now, others_ended, over, sink) {
@@ -293,12 +303,12 @@ impl Track {
         let ahead = front.first_seq - last.last_seq;
         let (pace, tolerance) = (self.packets_per_second(), self.tolerance());
         // Beyond half of the sequence number space, the order of two numbers is ambiguous.
-        let most = (pace * (by_clock.max(0.0) + 2.0 * tolerance) + 64.0).min(f64::from(i16::MAX));
+        let max_ahead = (pace * (by_clock.max(0.0) + 2.0 * tolerance) + 64.0).min(f64::from(i16::MAX));
         // On a busy machine, a metadata document that is sent every few seconds can arrive seconds late.
-        let late = (by_clock / 2.0).clamp(0.0, LATE_AT_MOST_S);
+        let late = (by_clock / 2.0).clamp(0.0, MAX_LATENESS_S);
         (by_time - by_clock).abs() <= tolerance + late
             && (ahead > 1 || ahead == 1 && self.is_one_step(front.time - last.time))
-            && ahead as f64 <= most
+            && ahead as f64 <= max_ahead
             && pace * by_clock < f64::from(i16::MAX)
             && self.history.renumbered().is_none()
             && self.history.find(None, |_, emitted| emitted.time == front.time).is_none()
@@ -309,7 +319,7 @@ impl Track {
     /// Consecutive sequence numbers do not prove that no frame is missing. A held camera has the same timestamps on
     /// every node, but its sequence numbers differ slightly if nodes split its packets.
     fn is_one_step(&self, ticks: i64) -> bool {
-        let pairs = self.history.iter().zip(self.history.iter().skip(1)).filter(|(_, next)| next.joined);
+        let pairs = self.history.iter().zip(self.history.iter().skip(1)).filter(|(_, next)| next.contiguous);
         let longest = pairs.map(|(unit, next)| (next.time - unit.time).abs()).max();
         self.config.codec == Codec::Other || longest.is_none_or(|longest| 2 * ticks <= 3 * longest)
     }
@@ -318,7 +328,7 @@ impl Track {
     /// legs.
     fn tolerance(&self) -> f64 {
         let frames = self.history.iter().map(|emitted| (emitted.time, emitted.received));
-        NUMBERS_TOLERANCE_S + unevenness(frames, self.config.clock_rate).as_secs_f64()
+        BASE_TOLERANCE_S + unevenness(frames, self.config.clock_rate).as_secs_f64()
     }
 
     /// Returns twice the average packet rate of the history, to allow for bursts.
@@ -381,16 +391,16 @@ impl Track {
 
 /// The fixed part of [`Track::tolerance`], in seconds. It covers skew, jitter and B-frame reordering with a wide
 /// margin.
-const NUMBERS_TOLERANCE_S: f64 = 2.0;
+const BASE_TOLERANCE_S: f64 = 2.0;
 
 /// Sparse tracks such as metadata may be late by half the interval between two units, up to this many seconds.
-const LATE_AT_MOST_S: f64 = 3.0;
+const MAX_LATENESS_S: f64 = 3.0;
 
 /// Whether `a`'s front unit belongs before `b`'s.
 fn comes_before(a: &LegTrack, b: &LegTrack, history: &History) -> bool {
     let (Some((ours, our)), Some((theirs, their))) = (a.front(), b.front()) else { return false };
     let (our_time, their_time) = (ours.time + our.time, theirs.time + their.time);
-    if a.numbers_hold(history) && b.numbers_hold(history) {
+    if a.seq_is_comparable(history) && b.seq_is_comparable(history) {
         let (our_first, their_first) = (ours.first_seq + our.seq, theirs.first_seq + their.seq);
         let apart = ours.last_seq + our.seq < their_first || theirs.last_seq + their.seq < our_first;
         if our_time != their_time || apart {

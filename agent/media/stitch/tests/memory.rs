@@ -47,20 +47,20 @@ impl Held {
 struct Scene {
     stitch: Stitch,
     held: Held,
-    most: usize,
+    peak: usize,
 }
 
 impl Scene {
     fn new() -> Self {
         let config = StitchConfig { max_buffered_bytes: BOUND, max_retained_bytes: BOUND, ..StitchConfig::default() };
         let stitch = Stitch::new(vec![TrackConfig { codec: Codec::H264, clock_rate: 90_000 }], config);
-        Self { stitch, held: Held::default(), most: 0 }
+        Self { stitch, held: Held::default(), peak: 0 }
     }
 
     fn push(&mut self, now: Duration, leg: LegKey, packet: RtpPacket) {
         self.stitch.push(now, leg, TrackId(0), packet);
         while self.stitch.poll().is_some() {}
-        self.most = self.most.max(self.held.bytes());
+        self.peak = self.peak.max(self.held.bytes());
     }
 
     /// Pushes a unit that consists of one packet.
@@ -71,32 +71,32 @@ impl Scene {
 }
 
 #[test]
-fn a_unit_without_an_end_is_dropped_at_the_bound() {
+fn endless_unit_is_dropped_at_the_limit() {
     let mut scene = Scene::new();
     let leg = scene.stitch.open_leg(Duration::ZERO);
     for number in 0..PACKETS {
         let packet = scene.held.packet(number, 0, false, 0);
         scene.push(Duration::ZERO, leg, packet);
     }
-    assert!(scene.most > BOUND / 2 && scene.most <= BOUND, "{} bytes", scene.most);
+    assert!(scene.peak > BOUND / 2 && scene.peak <= BOUND, "{} bytes", scene.peak);
 }
 
 #[test]
-fn a_leg_that_cannot_be_placed_waits_within_the_bound() {
+fn unalignable_leg_stays_within_the_limit() {
     let mut scene = Scene::new();
-    let (old, strange) = (scene.stitch.open_leg(Duration::ZERO), scene.stitch.open_leg(Duration::ZERO));
+    let (old, unrelated) = (scene.stitch.open_leg(Duration::ZERO), scene.stitch.open_leg(Duration::ZERO));
     for number in 0..PACKETS {
         let now = Duration::from_millis(u64::from(number));
         scene.unit(now, old, number, u32::from(number));
         // This leg has distant sequence numbers and no frames in common with the old leg.
-        scene.unit(now, strange, number.wrapping_add(30_000), 1_000_000 + u32::from(number));
+        scene.unit(now, unrelated, number.wrapping_add(30_000), 1_000_000 + u32::from(number));
     }
     assert!(scene.stitch.counters().overflow_dropped > 0);
-    assert!(scene.most > BOUND / 2 && scene.most <= 2 * BOUND, "{} bytes", scene.most);
+    assert!(scene.peak > BOUND / 2 && scene.peak <= 2 * BOUND, "{} bytes", scene.peak);
 }
 
 #[test]
-fn a_leg_past_a_gap_that_another_may_fill_waits_within_the_bound() {
+fn leg_waiting_behind_a_gap_stays_within_the_limit() {
     let mut scene = Scene::new();
     let (torn, hung) = (scene.stitch.open_leg(Duration::ZERO), scene.stitch.open_leg(Duration::ZERO));
     for number in 0..10 {
@@ -108,5 +108,5 @@ fn a_leg_past_a_gap_that_another_may_fill_waits_within_the_bound() {
         scene.unit(Duration::ZERO, torn, number, u32::from(number));
     }
     assert!(scene.stitch.counters().overflow_dropped > 0);
-    assert!(scene.most > BOUND / 2 && scene.most <= 2 * BOUND, "{} bytes", scene.most);
+    assert!(scene.peak > BOUND / 2 && scene.peak <= 2 * BOUND, "{} bytes", scene.peak);
 }

@@ -3,10 +3,10 @@
 //!
 //! | State | Response | Effect in HAProxy 2.6 |
 //! |---|---|---|
-//! | [`BalancerWord::Up`] | `up 75%` | Sets the weight. A manual drain by an operator stays in effect. |
-//! | [`BalancerWord::Ready`] | `ready up 75%` | Also clears `drain` and `maint`. [`ReadyHeard`] tracks which pollers still need this. |
-//! | [`BalancerWord::Drain`] | `drain` | Stops new connections. Existing ones continue. |
-//! | [`BalancerWord::Down`] | `down` | Stops new connections. Player sessions stay, because generated files have `option persist`. |
+//! | [`BackendState::Up`] | `up 75%` | Sets the weight. A manual drain by an operator stays in effect. |
+//! | [`BackendState::Ready`] | `ready up 75%` | Also clears `drain` and `maint`. [`ReadyTracker`] tracks which pollers still need this. |
+//! | [`BackendState::Drain`] | `drain` | Stops new connections. Existing ones continue. |
+//! | [`BackendState::Down`] | `down` | Stops new connections. Player sessions stay, because generated files have `option persist`. |
 //!
 //! HAProxy applies the percentage to the server's configured weight and rounds down. The default weight is 1, so 90 %
 //! would give 0 and take the node out of service. A percentage below 100 is therefore sent only if `agent-send` has
@@ -26,8 +26,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mediamtx_config::haproxy::HAS_WEIGHTS;
-use mtxfleet_node::effect::BalancerWord;
-use mtxfleet_node::publishing::ready_heard::ReadyHeard;
+use mtxfleet_node::effect::BackendState;
+use mtxfleet_node::publishing::ready_tracker::ReadyTracker;
 use mtxfleet_state_dir::state_file::StateFile;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -35,25 +35,25 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::LoadBalancer;
-use super::players::{self, Shown};
+use super::players::{self, AnnouncedPage};
 
 /// How long to wait for a poller's identification. A poller that sends none gets its response only after this delay,
 /// plus 40 ms by which its kernel delays the end of the handshake. An `agent-inter` of 100 ms, which is also the poll's
 /// timeout, therefore requires `agent-send`.
-const LINE: Duration = Duration::from_millis(50);
+const GREETING_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The maximum number of bytes to read from a poller.
 const MAX_LINE: usize = 256;
 
 /// The timeout for responding and closing the connection.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The connection limit. A load balancer polls once per second for each backend, and each poll takes a few
 /// milliseconds.
 const MAX_CONNECTIONS: usize = 64;
 
 /// The delay after `accept` fails, which happens when the process runs out of file descriptors.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone)]
 pub struct AgentCheckSettings {
@@ -61,7 +61,7 @@ pub struct AgentCheckSettings {
     pub listen: SocketAddr,
     /// The pollers that had already received `ready` before the agent restarted. They do not get it again, so an
     /// operator's manual drain in HAProxy survives the restart.
-    pub ready_heard: BTreeSet<String>,
+    pub ready_reported: BTreeSet<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -76,9 +76,9 @@ pub struct AgentCheckError {
 pub struct Poll {
     /// The poller's name, which is the first line of its `agent-send` without the weight marker, or else its IP
     /// address. Each backend of a load balancer polls separately, and only `agent-send` tells them apart.
-    pub who: String,
+    pub poller: String,
     /// The state that the poller received. It may differ from the current state if this record is read late.
-    pub said: BalancerWord,
+    pub state: BackendState,
     pub from: IpAddr,
 }
 
@@ -105,10 +105,10 @@ pub struct AgentCheck {
 /// The state that the connection tasks share.
 #[derive(Debug, Default)]
 struct Responder {
-    word: watch::Sender<Option<BalancerWord>>,
+    state: watch::Sender<Option<BackendState>>,
     served: watch::Sender<BTreeSet<String>>,
-    ready_heard: watch::Sender<ReadyHeard>,
-    shown: watch::Sender<Option<Shown>>,
+    ready_reported: watch::Sender<ReadyTracker>,
+    player_page: watch::Sender<Option<AnnouncedPage>>,
     counters: watch::Sender<AgentCheckCounters>,
 }
 
@@ -121,22 +121,22 @@ impl AgentCheck {
     /// # Errors
     /// Fails if the address cannot be bound.
     pub async fn start(settings: AgentCheckSettings, polls: mpsc::Sender<Poll>) -> Result<Self, AgentCheckError> {
-        let AgentCheckSettings { listen, ready_heard } = settings;
+        let AgentCheckSettings { listen, ready_reported } = settings;
         let failed = |source| AgentCheckError { listen, source };
         let listener = TcpListener::bind(listen).await.map_err(failed)?;
         let local = listener.local_addr().map_err(failed)?;
-        let ready_heard = watch::Sender::new(ReadyHeard::before(ready_heard));
-        let responder = Arc::new(Responder { ready_heard, ..Responder::default() });
+        let ready_reported = watch::Sender::new(ReadyTracker::restore(ready_reported));
+        let responder = Arc::new(Responder { ready_reported, ..Responder::default() });
         let task = tokio::spawn(serve(listener, Arc::clone(&responder), polls)).abort_handle();
         Ok(Self { local, responder, task })
     }
 
     /// Saves the set of pollers that have received `ready` to this file, until the responder is dropped.
-    pub fn keep_in(&self, file: StateFile<BTreeSet<String>>) {
-        let mut ready_heard = self.responder.ready_heard.subscribe();
+    pub fn persist_to(&self, file: StateFile<BTreeSet<String>>) {
+        let mut ready_reported = self.responder.ready_reported.subscribe();
         tokio::spawn(async move {
-            while ready_heard.changed().await.is_ok() {
-                let by = ready_heard.borrow_and_update().by();
+            while ready_reported.changed().await.is_ok() {
+                let by = ready_reported.borrow_and_update().completed();
                 if let Err(error) = file.save(Some(by)).await {
                     tracing::warn!(%error, "cannot save the load balancer state; check the free space in node.state_dir");
                 }
@@ -149,8 +149,8 @@ impl AgentCheck {
     }
 
     /// Returns the address of the player page that a balancer announced most recently.
-    pub fn shown(&self) -> watch::Receiver<Option<Shown>> {
-        self.responder.shown.subscribe()
+    pub fn player_page(&self) -> watch::Receiver<Option<AnnouncedPage>> {
+        self.responder.player_page.subscribe()
     }
 
     pub fn counters(&self) -> AgentCheckCounters {
@@ -160,8 +160,8 @@ impl AgentCheck {
 
 impl LoadBalancer for AgentCheck {
     /// Every poll that is answered after this call receives this state.
-    fn set_word(&self, word: BalancerWord) {
-        self.responder.word.send_replace(Some(word));
+    fn set_state(&self, state: BackendState) {
+        self.responder.state.send_replace(Some(state));
     }
 
     fn set_served(&self, zones: BTreeSet<String>) {
@@ -178,25 +178,25 @@ impl Drop for AgentCheck {
 impl Responder {
     /// Returns the state to send to a poller, waiting until one is set. Call this just before responding, so that no
     /// poll gets an outdated state.
-    async fn word_for(&self, who: &str) -> io::Result<BalancerWord> {
-        let word = *self.word.subscribe().wait_for(Option::is_some).await.map_err(io::Error::other)?;
-        let mut word = word.ok_or(io::ErrorKind::NotConnected)?;
-        self.ready_heard.send_if_modified(|ready_heard| {
-            let before = ready_heard.by();
-            word = ready_heard.answer(who, word);
-            ready_heard.by() != before
+    async fn state_for(&self, poller: &str) -> io::Result<BackendState> {
+        let state = *self.state.subscribe().wait_for(Option::is_some).await.map_err(io::Error::other)?;
+        let mut state = state.ok_or(io::ErrorKind::NotConnected)?;
+        self.ready_reported.send_if_modified(|ready_reported| {
+            let before = ready_reported.completed();
+            state = ready_reported.answer(poller, state);
+            ready_reported.completed() != before
         });
-        match &mut word {
-            BalancerWord::Up { weight } | BalancerWord::Ready { weight } if self.is_served(who) => *weight = 1,
+        match &mut state {
+            BackendState::Up { weight } | BackendState::Ready { weight } if self.is_served(poller) => *weight = 1,
             _ => {}
         }
-        Ok(word)
+        Ok(state)
     }
 
     /// Returns true if the poller's own zone has enough nodes. Its identification starts with `NAME.ZONE`, followed by
     /// a slash.
-    fn is_served(&self, who: &str) -> bool {
-        let name = who.split('/').next().unwrap_or_default();
+    fn is_served(&self, poller: &str) -> bool {
+        let name = poller.split('/').next().unwrap_or_default();
         let is_of = |zone: &String| name.strip_suffix(zone.as_str()).is_some_and(|name| name.ends_with('.'));
         self.served.borrow().iter().any(is_of)
     }
@@ -212,7 +212,7 @@ async fn serve(listener: TcpListener, responder: Arc<Responder>, polls: mpsc::Se
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept an agent-check connection; if the process is out of file descriptors, \
                      raise LimitNOFILE");
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
             Some(_) = connections.join_next() => while connections.try_join_next().is_some() {},
@@ -222,29 +222,29 @@ async fn serve(listener: TcpListener, responder: Arc<Responder>, polls: mpsc::Se
 
 async fn handle(mut stream: TcpStream, peer: SocketAddr, responder: Arc<Responder>, polls: mpsc::Sender<Poll>) {
     let sent = first_line(&mut stream).await;
-    if players::is_question(&sent) {
-        if let Some(shown) = players::page(&sent, peer.ip()) {
-            responder.shown.send_replace(Some(shown));
+    if players::is_http_request(&sent) {
+        if let Some(player_page) = players::page(&sent, peer.ip()) {
+            responder.player_page.send_replace(Some(player_page));
         }
-        let word = *responder.word.borrow();
+        let state = *responder.state.borrow();
         // The client may disconnect at any time.
-        let _ = tokio::time::timeout(ANSWER, players::answer(sent, stream, word)).await;
+        let _ = tokio::time::timeout(RESPONSE_TIMEOUT, players::answer(sent, stream, state)).await;
         return;
     }
     let Greeting { name, has_weights } = Greeting::of(&sent);
-    let who = if name.is_empty() { peer.ip().to_string() } else { name };
+    let poller = if name.is_empty() { peer.ip().to_string() } else { name };
     let answer = async {
-        let word = responder.word_for(&who).await?;
-        stream.write_all(text(word, has_weights).as_bytes()).await?;
+        let state = responder.state_for(&poller).await?;
+        stream.write_all(text(state, has_weights).as_bytes()).await?;
         stream.shutdown().await?;
-        Ok::<_, io::Error>(word)
+        Ok::<_, io::Error>(state)
     };
-    let Ok(Ok(said)) = tokio::time::timeout(ANSWER, answer).await else {
+    let Ok(Ok(state)) = tokio::time::timeout(RESPONSE_TIMEOUT, answer).await else {
         responder.counters.send_modify(|counted| counted.broken += 1);
         return;
     };
     responder.counters.send_modify(|counted| counted.answered += 1);
-    if polls.try_send(Poll { who, said, from: peer.ip() }).is_err() {
+    if polls.try_send(Poll { poller, state, from: peer.ip() }).is_err() {
         responder.counters.send_modify(|counted| counted.unreported += 1);
     }
 }
@@ -263,14 +263,14 @@ async fn first_line(stream: &mut TcpStream) -> Vec<u8> {
     let mut sent = Vec::with_capacity(MAX_LINE);
     let read = async {
         while sent.len() < MAX_LINE && !sent.contains(&b'\n') && !sent.ends_with(HAS_WEIGHTS.as_bytes()) {
-            let most = (MAX_LINE - sent.len()) as u64;
-            if !matches!(stream.take(most).read_buf(&mut sent).await, Ok(1..)) {
+            let remaining = (MAX_LINE - sent.len()) as u64;
+            if !matches!(stream.take(remaining).read_buf(&mut sent).await, Ok(1..)) {
                 break;
             }
         }
     };
     // On a timeout, use whatever has arrived.
-    let _ = tokio::time::timeout(LINE, read).await;
+    let _ = tokio::time::timeout(GREETING_TIMEOUT, read).await;
     sent
 }
 
@@ -289,13 +289,13 @@ impl Greeting {
     }
 }
 
-fn text(word: BalancerWord, has_weights: bool) -> String {
+fn text(state: BackendState, has_weights: bool) -> String {
     let share = |weight| if has_weights { weight } else { 100 };
-    match word {
-        BalancerWord::Up { weight } => format!("up {}%\n", share(weight)),
-        BalancerWord::Ready { weight } => format!("ready up {}%\n", share(weight)),
-        BalancerWord::Drain => "drain\n".to_owned(),
-        BalancerWord::Down => "down\n".to_owned(),
+    match state {
+        BackendState::Up { weight } => format!("up {}%\n", share(weight)),
+        BackendState::Ready { weight } => format!("ready up {}%\n", share(weight)),
+        BackendState::Drain => "drain\n".to_owned(),
+        BackendState::Down => "down\n".to_owned(),
     }
 }
 

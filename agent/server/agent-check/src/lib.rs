@@ -4,10 +4,10 @@
 #[doc(hidden)]
 pub mod fuzzing;
 mod haproxy;
-mod kind;
+mod load_balancer;
 mod players;
 pub mod settings;
 
 pub use haproxy::{AgentCheck, AgentCheckCounters, AgentCheckError, AgentCheckSettings, Poll};
-pub use kind::LoadBalancer;
-pub use players::Shown;
+pub use load_balancer::LoadBalancer;
+pub use players::AnnouncedPage;

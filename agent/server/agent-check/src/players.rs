@@ -19,24 +19,24 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use mtxfleet_node::effect::BalancerWord;
-use mtxfleet_node::verdict::names::Page;
+use mtxfleet_node::effect::BackendState;
+use mtxfleet_node::problems::names::Page;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
 /// A balancer's source address and the player page that it announced. The source address is used if the page listens on
 /// a wildcard address.
-pub type Shown = (IpAddr, Page);
+pub type AnnouncedPage = (IpAddr, Page);
 
 const PLAYER: &str = include_str!("../../../../players/mtxfleet.js");
 
 /// Returns true if these bytes start an HTTP request rather than an agent check.
-pub(super) fn is_question(sent: &[u8]) -> bool {
+pub(super) fn is_http_request(sent: &[u8]) -> bool {
     sent.starts_with(b"GET /")
 }
 
 /// Extracts the player page address from the `?page=` parameter of a balancer's health check.
-pub(super) fn page(sent: &[u8], from: IpAddr) -> Option<Shown> {
+pub(super) fn page(sent: &[u8], from: IpAddr) -> Option<AnnouncedPage> {
     let line = std::str::from_utf8(sent).ok()?.lines().next()?;
     let (_, page) = line.split(' ').nth(1)?.split_once("?page=")?;
     let (scheme, at) = page.split_once("://")?;
@@ -52,19 +52,24 @@ pub(super) fn page(sent: &[u8], from: IpAddr) -> Option<Shown> {
 ///
 /// # Errors
 /// Fails if the connection breaks or the request is not valid HTTP.
-pub(super) async fn answer(sent: Vec<u8>, stream: TcpStream, word: Option<BalancerWord>) -> hyper::Result<()> {
+pub(super) async fn answer(sent: Vec<u8>, stream: TcpStream, state: Option<BackendState>) -> hyper::Result<()> {
     let (read, write) = stream.into_split();
     let io = TokioIo::new(tokio::io::join(Cursor::new(sent).chain(read), write));
-    let service = service_fn(|asked: Request<Incoming>| ready(Ok::<_, Infallible>(respond(asked.uri().path(), word))));
+    let service =
+        service_fn(|request: Request<Incoming>| ready(Ok::<_, Infallible>(respond(request.uri().path(), state))));
     http1::Builder::new().keep_alive(false).serve_connection(io, service).await
 }
 
-fn respond(path: &str, word: Option<BalancerWord>) -> Response<Full<Bytes>> {
-    let is_leaving = matches!(word, Some(BalancerWord::Drain | BalancerWord::Down));
+fn respond(path: &str, state: Option<BackendState>) -> Response<Full<Bytes>> {
+    let is_leaving = matches!(state, Some(BackendState::Drain | BackendState::Down));
     let (status, kind, text) = match path {
         "/mtxfleet/leaving" => (StatusCode::OK, "application/json", if is_leaving { "true" } else { "false" }),
         "/mtxfleet/player.js" => (StatusCode::OK, "text/javascript; charset=utf-8", PLAYER),
-        _ => (StatusCode::NOT_FOUND, "text/plain", "not found; the available paths are /mtxfleet/leaving and /mtxfleet/player.js"),
+        _ => (
+            StatusCode::NOT_FOUND,
+            "text/plain",
+            "not found; the available paths are /mtxfleet/leaving and /mtxfleet/player.js",
+        ),
     };
     let answer = Response::builder().status(status).header(CONTENT_TYPE, kind).header(CACHE_CONTROL, "max-age=1");
     let answer = answer.header(ACCESS_CONTROL_ALLOW_ORIGIN, "*").body(Full::from(text));

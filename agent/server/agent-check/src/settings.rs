@@ -39,8 +39,11 @@ pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Balancer {
         names,
         addresses,
         agent_check: section
-            .key("agent_check", "Address to listen on for HAProxy's agent checks. The default uses `[::]` if `node.advertise` \
-             is an IPv6 address.")
+            .key(
+                "agent_check",
+                "Address to listen on for HAProxy's agent checks. The default uses `[::]` if `node.advertise` \
+             is an IPv6 address.",
+            )
             .text(&listen_for(node, 8790), socket),
         expected_pollers: section
             .key(
@@ -50,7 +53,12 @@ pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Balancer {
                  row, and up to 10 s for any other.",
             )
             .list(&["lb-1/distribution_rtsp/dist-1"], poller),
-        quiet: section.key("quiet", "After all load balancers have polled, phase 2 waits until no new session has arrived for this long.").duration("1s", "0s"..="10m"),
+        quiet: section
+            .key(
+                "quiet",
+                "After all load balancers have polled, phase 2 waits until no new session has arrived for this long.",
+            )
+            .duration("1s", "0s"..="10m"),
     }
 }
 
@@ -65,5 +73,9 @@ fn host_name(text: &str) -> Result<String, String> {
     };
     let name = text.strip_suffix('.').unwrap_or(text);
     let fits = name.len() < 254 && name.split('.').all(is_label) && name.parse::<IpAddr>().is_err();
-    if fits { Ok(name.to_owned()) } else { Err(format!("{text:?} is not a DNS name; use for example \"live.example\"")) }
+    if fits {
+        Ok(name.to_owned())
+    } else {
+        Err(format!("{text:?} is not a DNS name; use for example \"live.example\""))
+    }
 }

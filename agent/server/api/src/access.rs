@@ -11,8 +11,8 @@ use mtxfleet_wire::{
     split_ticket_user,
 };
 
-use super::api::{Login, Routes};
-use super::orders::Order;
+use super::api::{RequiredAuth, Routes};
+use super::commands::JsonBody;
 use super::routes::AppState;
 use super::serve::Remote;
 
@@ -23,30 +23,30 @@ const MAX_NAME_CHARS: usize = 200;
 
 pub(super) fn add_to(api: &mut Routes) {
     api.post("/v1/tickets", ticket)
-        .says("Exchanges a user's password for credentials that this node's MediaMTX verifies without Argon2.")
+        .summary("Exchanges a user's password for credentials that this node's MediaMTX verifies without Argon2.")
         .details(
             "Balancers call this. A ticket has the permissions and networks of its user, and is valid for as long as the \
              password. A wrong password gets a ticket that MediaMTX refuses.",
         )
-        .needs(Login::Worker)
-        .takes::<BasicCredentials>()
-        .gives::<TicketView>();
+        .needs(RequiredAuth::Worker)
+        .body::<BasicCredentials>()
+        .returns::<TicketView>();
     api.post("/v1/revocations/check", check)
-        .says("Tells a balancer which of its sessions have lost their access.")
+        .summary("Tells a balancer which of its sessions have lost their access.")
         .details("A balancer polls with an empty list, and sends its sessions when `revision` has changed.")
-        .needs(Login::Worker)
-        .takes::<SessionCheck>()
-        .gives::<SessionCheckResult>();
+        .needs(RequiredAuth::Worker)
+        .body::<SessionCheck>()
+        .returns::<SessionCheckResult>();
     api.get("/v1/revocations", ended)
-        .says("Lists the sessions that were disconnected because their access was revoked.")
+        .summary("Lists the sessions that were disconnected because their access was revoked.")
         .details("It has the sessions of this node, and those of balancers that asked this agent.")
-        .needs(Login::Operator)
-        .gives::<RevocationsView>();
+        .needs(RequiredAuth::Operator)
+        .returns::<RevocationsView>();
 }
 
-async fn ticket(app: AppState, Order(credentials): Order<BasicCredentials>) -> Json<TicketView> {
+async fn ticket(app: AppState, JsonBody(credentials): JsonBody<BasicCredentials>) -> Json<TicketView> {
     let settings = &app.settings;
-    let ticket = match settings.doorman.ticket(&settings.key, &credentials).await {
+    let ticket = match settings.authenticator.ticket(&settings.key, &credentials).await {
         // MediaMTX lacks the entry if its file is not written yet, is written by hand, or names an authentication server.
         Some(ticket) if settings.mediamtx.has_user(&ticket.user).await => Some(ticket),
         _ => None,
@@ -57,7 +57,7 @@ async fn ticket(app: AppState, Order(credentials): Order<BasicCredentials>) -> J
 async fn check(
     app: AppState,
     remote: Option<Extension<Remote>>,
-    Order(SessionCheck { balancer, sessions }): Order<SessionCheck, MAX_CHECK_BYTES>,
+    JsonBody(SessionCheck { balancer, sessions }): JsonBody<SessionCheck, MAX_CHECK_BYTES>,
 ) -> Json<SessionCheckResult> {
     let (revocations, now) = (&app.settings.revocations, Clock::wall());
     let balancer_address = remote.map(|Extension(Remote(address))| address.to_canonical());

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use mtxfleet_sys::figures;
+use mtxfleet_sys::metrics;
 use mtxfleet_wire::{NodeId, Role};
 
 use super::Snapshot;
 use super::metrics::Sample;
 
-figures! {
-    FIGURES;
+metrics! {
+    METRICS;
     gauge AMPLIFICATION = "mtxfleet_pull_amplification",
         "Streams pulled by all distribution nodes, divided by the number of distinct streams pulled. The \
          minimum is 1. Higher values mean that ingestion nodes send the same stream several times.";

@@ -37,22 +37,22 @@ pub(super) struct Operation {
     pub summary: &'static str,
     /// The description that follows the summary. May be empty.
     pub details: &'static str,
-    pub needs: Option<Login>,
+    pub needs: Option<RequiredAuth>,
     /// The schema of an object whose fields are the query parameters.
     pub query: Option<SchemaOf>,
     /// The name and description of a request header.
     pub header: Option<(&'static str, &'static str)>,
     pub body: Option<Body>,
-    pub answers: Vec<Answer>,
+    pub responses: Vec<ResponseSpec>,
     /// Error statuses in addition to those that `errors` infers.
     fails: Vec<StatusCode>,
     /// An error status whose body has extra fields, and the schema of those fields.
-    pub refuses: Option<(StatusCode, SchemaOf)>,
+    pub error_fields: Option<(StatusCode, SchemaOf)>,
 }
 
 /// The credentials that an operation requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Login {
+pub(super) enum RequiredAuth {
     Operator,
     Worker,
     /// The token that agents use with each other.
@@ -70,7 +70,7 @@ pub(super) struct Body {
     pub is_required: bool,
 }
 
-pub(super) struct Answer {
+pub(super) struct ResponseSpec {
     pub status: StatusCode,
     pub media_type: &'static str,
     /// `None` if the body is not JSON.
@@ -99,11 +99,11 @@ impl Routes {
     }
 
     /// Adds a `GET` route that serves part of the latest snapshot as JSON.
-    pub(super) fn shows<T>(&mut self, path: &'static str, part: fn(&Snapshot) -> T) -> &mut Operation
+    pub(super) fn get_from_snapshot<T>(&mut self, path: &'static str, part: fn(&Snapshot) -> T) -> &mut Operation
     where
         T: Serialize + JsonSchema + 'static,
     {
-        self.get(path, move |app: AppState| async move { app.answers.json(path, &app.now(), part) }).gives::<T>()
+        self.get(path, move |app: AppState| async move { app.answers.json(path, &app.now(), part) }).returns::<T>()
     }
 
     fn add(&mut self, method: Method, path: &'static str, handler: MethodRouter<Arc<App>>) -> &mut Operation {
@@ -113,8 +113,8 @@ impl Routes {
 
     pub(super) fn router(self, auth: &Arc<Auth>) -> Router<Arc<App>> {
         self.operations.into_iter().fold(Router::new(), |router, Operation { path, handler, needs, .. }| match needs {
-            Some(login) => {
-                router.route(path, handler.route_layer(from_fn_with_state((Arc::clone(auth), login), guard)))
+            Some(required) => {
+                router.route(path, handler.route_layer(from_fn_with_state((Arc::clone(auth), required), guard)))
             }
             None => router.route(path, handler),
         })
@@ -123,16 +123,16 @@ impl Routes {
 
 /// Middleware that rejects requests without the required credentials.
 async fn guard(
-    State((auth, login)): State<(Arc<Auth>, Login)>,
+    State((auth, required)): State<(Arc<Auth>, RequiredAuth)>,
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
     let (mut head, body) = request.into_parts();
-    match login {
-        Login::Operator => auth.operator(&head.headers)?,
-        Login::Worker => auth.worker(&head.headers)?,
-        Login::Agent => auth.agent(&head.headers)?,
-        Login::Reader => {
+    match required {
+        RequiredAuth::Operator => auth.operator(&head.headers)?,
+        RequiredAuth::Worker => auth.worker(&head.headers)?,
+        RequiredAuth::Agent => auth.agent(&head.headers)?,
+        RequiredAuth::Reader => {
             let path = Path::<String>::from_request_parts(&mut head, &()).await;
             let Path(stream) = path.map_err(|refused| ApiError::new(refused.status(), refused.body_text()))?;
             // Validate the name as a MediaMTX path. Otherwise `..` could select a different stream in the URL forwarded
@@ -147,7 +147,7 @@ async fn guard(
 }
 
 impl Operation {
-    pub(super) fn says(&mut self, summary: &'static str) -> &mut Self {
+    pub(super) fn summary(&mut self, summary: &'static str) -> &mut Self {
         self.summary = summary;
         self
     }
@@ -157,12 +157,12 @@ impl Operation {
         self
     }
 
-    pub(super) fn needs(&mut self, login: Login) -> &mut Self {
-        self.needs = Some(login);
+    pub(super) fn needs(&mut self, required: RequiredAuth) -> &mut Self {
+        self.needs = Some(required);
         self
     }
 
-    pub(super) fn asks<T: JsonSchema>(&mut self) -> &mut Self {
+    pub(super) fn query<T: JsonSchema>(&mut self) -> &mut Self {
         self.query = Some(T::json_schema);
         self
     }
@@ -172,45 +172,45 @@ impl Operation {
         self
     }
 
-    pub(super) fn takes<T: JsonSchema>(&mut self) -> &mut Self {
+    pub(super) fn body<T: JsonSchema>(&mut self) -> &mut Self {
         self.body = Some(Body { name: T::schema_name().into_owned(), schema: T::json_schema, is_required: true });
         self
     }
 
     /// Declares a request body that may be omitted.
-    pub(super) fn may_take<T: JsonSchema>(&mut self) -> &mut Self {
+    pub(super) fn optional_body<T: JsonSchema>(&mut self) -> &mut Self {
         self.body = Some(Body { name: T::schema_name().into_owned(), schema: T::json_schema, is_required: false });
         self
     }
 
-    pub(super) fn gives<T: JsonSchema>(&mut self) -> &mut Self {
-        self.gives_as::<T>(StatusCode::OK)
+    pub(super) fn returns<T: JsonSchema>(&mut self) -> &mut Self {
+        self.returns_with_status::<T>(StatusCode::OK)
     }
 
-    pub(super) fn gives_as<T: JsonSchema>(&mut self, status: StatusCode) -> &mut Self {
+    pub(super) fn returns_with_status<T: JsonSchema>(&mut self, status: StatusCode) -> &mut Self {
         let schema: SchemaOf = SchemaGenerator::subschema_for::<T>;
-        self.answers.push(Answer { status, media_type: "application/json", schema: Some(schema) });
+        self.responses.push(ResponseSpec { status, media_type: "application/json", schema: Some(schema) });
         self
     }
 
-    pub(super) fn gives_other(&mut self, media_type: &'static str) -> &mut Self {
-        self.answers.push(Answer { status: StatusCode::OK, media_type, schema: None });
+    pub(super) fn returns_media(&mut self, media_type: &'static str) -> &mut Self {
+        self.responses.push(ResponseSpec { status: StatusCode::OK, media_type, schema: None });
         self
     }
 
-    pub(super) fn fails(&mut self, statuses: &[StatusCode]) -> &mut Self {
+    pub(super) fn fails_with(&mut self, statuses: &[StatusCode]) -> &mut Self {
         self.fails.extend(statuses);
         self
     }
 
     /// Declares an error status whose body has the fields of `T` in addition to the standard ones.
-    pub(super) fn refuses<T: JsonSchema>(&mut self, status: StatusCode) -> &mut Self {
-        self.refuses = Some((status, SchemaGenerator::subschema_for::<T>));
+    pub(super) fn error_fields<T: JsonSchema>(&mut self, status: StatusCode) -> &mut Self {
+        self.error_fields = Some((status, SchemaGenerator::subschema_for::<T>));
         self
     }
 
     /// Whether the path ends in a stream name, which may contain slashes.
-    pub(super) fn is_of_stream(&self) -> bool {
+    pub(super) fn has_stream_param(&self) -> bool {
         self.path.contains("{*")
     }
 
@@ -219,8 +219,8 @@ impl Operation {
         let mut all: BTreeSet<StatusCode> = self.fails.iter().copied().collect();
         // Any route can return 503, because of the connection limit or a busy agent.
         all.insert(StatusCode::SERVICE_UNAVAILABLE);
-        all.extend(self.refuses.as_ref().map(|(status, _)| *status));
-        if self.query.is_some() || self.body.is_some() || self.is_of_stream() {
+        all.extend(self.error_fields.as_ref().map(|(status, _)| *status));
+        if self.query.is_some() || self.body.is_some() || self.has_stream_param() {
             all.insert(StatusCode::BAD_REQUEST);
         }
         if self.body.is_some() {

@@ -17,9 +17,9 @@ use std::time::Duration;
 use axum::http::{HeaderMap, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use mtxfleet_auth::{Doorman, Network, Question};
-use mtxfleet_sys::figures;
-use mtxfleet_wire::{LOGIN_HEADER, QUERY_HEADER, StreamName};
+use mtxfleet_auth::{AuthRequest, Authenticator, Network};
+use mtxfleet_sys::metrics;
+use mtxfleet_wire::{CREDENTIALS_HEADER, QUERY_HEADER, StreamName};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 
@@ -28,8 +28,8 @@ use super::metrics::Collector;
 
 /// The maximum number of concurrent credential checks per client address. A failed check holds its slot for
 /// [`FAILURE_DELAY`], as in MediaMTX, which slows down password guessing.
-const TRIED_AT_ONCE: usize = 4;
-const PAUSE: Duration = Duration::from_secs(2);
+const MAX_ATTEMPTS_PER_ADDRESS: usize = 4;
+const FAILURE_DELAY: Duration = Duration::from_secs(2);
 
 /// The accepted tokens for each kind of client. Several can be valid at once, so that a token can be rotated without
 /// downtime.
@@ -40,7 +40,7 @@ pub struct Keys {
     /// The agents' tokens, derived from the cluster key.
     pub agents: Vec<String>,
     /// Checks users' credentials.
-    pub doorman: Option<Arc<Doorman>>,
+    pub authenticator: Option<Arc<Authenticator>>,
     /// Enables strict mode, in which a worker needs valid user credentials as well as its token to fetch recordings.
     /// The value lists the load balancers whose `X-Forwarded-For` header is trusted.
     pub strict: Option<Vec<Network>>,
@@ -48,19 +48,19 @@ pub struct Keys {
 
 #[derive(Debug)]
 pub struct Auth {
-    tokens: RwLock<Vec<(Holder, Token)>>,
-    doorman: Option<Arc<Doorman>>,
+    tokens: RwLock<Vec<(Principal, Token)>>,
+    authenticator: Option<Arc<Authenticator>>,
     strict: RwLock<Option<Vec<Network>>>,
     /// One semaphore for each client address that has a credential check in progress.
     tries: Mutex<HashMap<Option<IpAddr>, Arc<Semaphore>>>,
-    counts: Mutex<BTreeMap<(Door, Holder, bool), u64>>,
+    counts: Mutex<BTreeMap<(EndpointGroup, Principal, bool), u64>>,
     /// Whether the warning about a worker using the operator token has been logged.
     warned: AtomicBool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Door {
-    Orders,
+enum EndpointGroup {
+    Commands,
     Reports,
     Recordings,
     Settings,
@@ -68,31 +68,31 @@ enum Door {
 
 /// The kind of client that the request's credentials identify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Holder {
+enum Principal {
     Operator,
     Worker,
     Agent,
     User,
     /// The credentials are not valid.
-    Stranger,
+    Unknown,
     /// The request has no credentials.
-    Nobody,
+    Anonymous,
 }
 
-impl Door {
-    const fn takes(self, holder: Holder) -> bool {
-        match holder {
-            Holder::Operator => !matches!(self, Self::Settings),
-            Holder::Worker => matches!(self, Self::Reports | Self::Recordings),
-            Holder::Agent => !matches!(self, Self::Orders),
-            Holder::User => matches!(self, Self::Recordings),
-            Holder::Stranger | Holder::Nobody => false,
+impl EndpointGroup {
+    const fn allows(self, principal: Principal) -> bool {
+        match principal {
+            Principal::Operator => !matches!(self, Self::Settings),
+            Principal::Worker => matches!(self, Self::Reports | Self::Recordings),
+            Principal::Agent => !matches!(self, Self::Commands),
+            Principal::User => matches!(self, Self::Recordings),
+            Principal::Unknown | Principal::Anonymous => false,
         }
     }
 
     const fn name(self) -> &'static str {
         match self {
-            Self::Orders => "orders",
+            Self::Commands => "orders",
             Self::Reports => "reports",
             Self::Recordings => "recordings",
             Self::Settings => "settings",
@@ -100,15 +100,15 @@ impl Door {
     }
 }
 
-impl Holder {
+impl Principal {
     const fn name(self) -> &'static str {
         match self {
             Self::Operator => "operator",
             Self::Worker => "worker",
             Self::Agent => "agent",
             Self::User => "user",
-            Self::Stranger => "unknown",
-            Self::Nobody => "none",
+            Self::Unknown => "unknown",
+            Self::Anonymous => "none",
         }
     }
 }
@@ -128,14 +128,14 @@ impl Token {
     }
 
     fn is(&self, other: &Self) -> bool {
-        mtxfleet_auth::password::same(&self.0, &other.0)
+        mtxfleet_auth::password::constant_time_eq(&self.0, &other.0)
     }
 }
 
 impl Auth {
     pub(crate) fn new(keys: Keys) -> Self {
         Self {
-            doorman: keys.doorman.clone(),
+            authenticator: keys.authenticator.clone(),
             strict: RwLock::new(keys.strict.clone()),
             tokens: RwLock::new(tokens(keys)),
             tries: Mutex::default(),
@@ -152,35 +152,35 @@ impl Auth {
 
     /// Checks that the request carries the operator token.
     pub(super) fn operator(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        if !self.knows(Holder::Operator) {
+        if !self.has_token_for(Principal::Operator) {
             return Err(ApiError::forbidden(
                 "commands are disabled because no API token is configured. Set `token` or `token_file` in \
                  the [http] section of the agent's configuration, then run: systemctl reload mtxfleet",
             ));
         }
-        self.open(Door::Orders, self.holder(headers))
+        self.authorize(EndpointGroup::Commands, self.principal(headers))
     }
 
     /// Checks that the request may submit worker reports.
     pub(super) fn worker(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        let holder = self.holder(headers);
-        if holder != Holder::Agent && !self.takes_reports() {
+        let principal = self.principal(headers);
+        if principal != Principal::Agent && !self.accepts_reports() {
             return Err(ApiError::forbidden(
                 "worker reports are disabled because no API token is configured. Set `worker_token` in the \
                  [http] section of the agent's configuration, then run: systemctl reload mtxfleet",
             ));
         }
-        self.open(Door::Reports, holder)
+        self.authorize(EndpointGroup::Reports, principal)
     }
 
     /// Checks that the request comes from another agent of the fleet.
     pub(super) fn agent(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        self.open(Door::Settings, self.holder(headers))
+        self.authorize(EndpointGroup::Settings, self.principal(headers))
     }
 
     /// Whether a token is configured that workers can use to report.
-    pub(crate) fn takes_reports(&self) -> bool {
-        self.knows(Holder::Operator) || self.knows(Holder::Worker)
+    pub(crate) fn accepts_reports(&self) -> bool {
+        self.has_token_for(Principal::Operator) || self.has_token_for(Principal::Worker)
     }
 
     /// Checks that the request may play the recordings of `stream`.
@@ -190,34 +190,40 @@ impl Auth {
         from: Option<IpAddr>,
         stream: &StreamName,
     ) -> Result<(), ApiError> {
-        let doorman = self.doorman.as_ref().filter(|doorman| doorman.guards());
-        let question = || question(credential(headers, header::AUTHORIZATION.as_str()), from, stream);
-        let holder = match (self.holder(headers), doorman) {
-            (Holder::Worker, Some(doorman)) => {
-                self.may_watch(doorman, headers, from, stream).await?;
-                Holder::Worker
+        let authenticator = self.authenticator.as_ref().filter(|authenticator| authenticator.has_access_section());
+        let question = || playback_request(credential(headers, header::AUTHORIZATION.as_str()), from, stream);
+        let principal = match (self.principal(headers), authenticator) {
+            (Principal::Worker, Some(authenticator)) => {
+                self.may_watch(authenticator, headers, from, stream).await?;
+                Principal::Worker
             }
             // Clients on some networks are allowed without credentials.
-            (Holder::Nobody, Some(doorman)) if doorman.allows_here(&question()).await => Holder::User,
-            (Holder::Stranger, Some(doorman)) if self.is_user(doorman, &question(), from).await => Holder::User,
-            (holder, _) => holder,
+            (Principal::Anonymous, Some(authenticator)) if authenticator.allows_local(&question()).await => {
+                Principal::User
+            }
+            (Principal::Unknown, Some(authenticator)) if self.is_user(authenticator, &question(), from).await => {
+                Principal::User
+            }
+            (principal, _) => principal,
         };
-        let is_asked = doorman.is_some();
-        if !matches!(holder, Holder::Agent | Holder::User) && !is_asked && !self.takes_reports() {
+        let requires_credentials = authenticator.is_some();
+        if !matches!(principal, Principal::Agent | Principal::User) && !requires_credentials && !self.accepts_reports()
+        {
             return Err(ApiError::forbidden(
                 "recordings are disabled because no API token is configured. Set `worker_token` in the \
                  [http] section of the agent's configuration, then run: systemctl reload mtxfleet",
             ));
         }
         // The Basic challenge makes browsers prompt for a user name and password.
-        let asking = |refused: ApiError| refused.with_header("www-authenticate", "Basic realm=\"mtxfleet\"");
-        self.open(Door::Recordings, holder).map_err(|refused| if is_asked { asking(refused) } else { refused })
+        let with_challenge = |refused: ApiError| refused.with_header("www-authenticate", "Basic realm=\"mtxfleet\"");
+        self.authorize(EndpointGroup::Recordings, principal)
+            .map_err(|refused| if requires_credentials { with_challenge(refused) } else { refused })
     }
 
     /// In strict mode, checks that a client with the worker token also has credentials that may read `stream`.
     async fn may_watch(
         &self,
-        doorman: &Doorman,
+        authenticator: &Authenticator,
         headers: &HeaderMap,
         from: Option<IpAddr>,
         stream: &StreamName,
@@ -225,9 +231,12 @@ impl Auth {
         let Some(balancers) = self.strict.read().unwrap_or_else(PoisonError::into_inner).clone() else { return Ok(()) };
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let is_balancer = from.is_some_and(|from| balancers.iter().any(|network| network.contains(from)));
-        let from = text("x-forwarded-for").filter(|_| is_balancer).and_then(|told| told.parse().ok()).or(from);
-        let mut asked =
-            Question { action: "read".to_owned(), ..question(credential(headers, LOGIN_HEADER), from, stream) };
+        let from =
+            text("x-forwarded-for").filter(|_| is_balancer).and_then(|forwarded| forwarded.parse().ok()).or(from);
+        let mut asked = AuthRequest {
+            action: "read".to_owned(),
+            ..playback_request(credential(headers, CREDENTIALS_HEADER), from, stream)
+        };
         let query = text(QUERY_HEADER).unwrap_or_default();
         if let Some((_, token)) =
             url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "token" || key == "jwt")
@@ -236,72 +245,81 @@ impl Auth {
         }
         asked.rest.insert("query".to_owned(), query.into());
         // The worker sends its credentials only after a challenge, so this first attempt does not count as a failure.
-        let is_first = text(LOGIN_HEADER) == Some("") && query.is_empty();
-        if if is_first { doorman.allows_here(&asked).await } else { self.is_user(doorman, &asked, from).await } {
+        let is_first = text(CREDENTIALS_HEADER) == Some("") && query.is_empty();
+        if if is_first {
+            authenticator.allows_local(&asked).await
+        } else {
+            self.is_user(authenticator, &asked, from).await
+        } {
             return Ok(());
         }
         if !is_first {
-            self.count(Door::Recordings, Holder::Worker, false);
+            self.count(EndpointGroup::Recordings, Principal::Worker, false);
         }
         let why = "this fleet lets a worker fetch recordings only of streams that its credentials may read. Older \
          releases of the worker library do not send credentials";
         // This header asks the worker to send its credentials along with its token.
-        Err(ApiError::unauthorised(why).with_header(LOGIN_HEADER, "wanted"))
+        Err(ApiError::unauthorised(why).with_header(CREDENTIALS_HEADER, "wanted"))
     }
 
-    fn count(&self, door: Door, holder: Holder, opens: bool) {
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry((door, holder, opens)).or_default() += 1;
+    fn count(&self, group: EndpointGroup, principal: Principal, allowed: bool) {
+        *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry((group, principal, allowed)).or_default() +=
+            1;
     }
 
-    async fn is_user(&self, doorman: &Doorman, question: &Question, from: Option<IpAddr>) -> bool {
+    async fn is_user(&self, authenticator: &Authenticator, question: &AuthRequest, from: Option<IpAddr>) -> bool {
         let tries = {
             let mut tries = self.tries.lock().unwrap_or_else(PoisonError::into_inner);
             tries.retain(|_, tries| Arc::strong_count(tries) > 1);
-            let new = || Arc::new(Semaphore::new(TRIED_AT_ONCE));
+            let new = || Arc::new(Semaphore::new(MAX_ATTEMPTS_PER_ADDRESS));
             Arc::clone(tries.entry(from.map(|address| address.to_canonical())).or_insert_with(new))
         };
-        let Ok(place) = tries.acquire_owned().await else { return false };
-        let is_user = doorman.allows_here(question).await;
+        let Ok(permit) = tries.acquire_owned().await else { return false };
+        let is_user = authenticator.allows_local(question).await;
         if !is_user {
             tokio::spawn(async move {
-                tokio::time::sleep(PAUSE).await;
-                drop(place);
+                tokio::time::sleep(FAILURE_DELAY).await;
+                drop(permit);
             });
         }
         is_user
     }
 
-    fn knows(&self, holder: Holder) -> bool {
-        self.tokens.read().unwrap_or_else(PoisonError::into_inner).iter().any(|(of, _)| *of == holder)
+    fn has_token_for(&self, principal: Principal) -> bool {
+        self.tokens.read().unwrap_or_else(PoisonError::into_inner).iter().any(|(of, _)| *of == principal)
     }
 
-    fn holder(&self, headers: &HeaderMap) -> Holder {
+    fn principal(&self, headers: &HeaderMap) -> Principal {
         match credential(headers, header::AUTHORIZATION.as_str()) {
-            None => Holder::Nobody,
-            Some((scheme, _)) if !scheme.eq_ignore_ascii_case("bearer") => Holder::Stranger,
+            None => Principal::Anonymous,
+            Some((scheme, _)) if !scheme.eq_ignore_ascii_case("bearer") => Principal::Unknown,
             Some((_, sent)) => {
                 let sent = Token::new(sent);
                 let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
-                tokens.iter().find(|(_, token)| token.is(&sent)).map_or(Holder::Stranger, |(holder, _)| *holder)
+                tokens.iter().find(|(_, token)| token.is(&sent)).map_or(Principal::Unknown, |(principal, _)| *principal)
             }
         }
     }
 
-    fn open(&self, door: Door, holder: Holder) -> Result<(), ApiError> {
-        let opens = door.takes(holder);
-        self.count(door, holder, opens);
-        if opens && door != Door::Orders && holder == Holder::Operator && !self.warned.swap(true, Ordering::Relaxed) {
+    fn authorize(&self, group: EndpointGroup, principal: Principal) -> Result<(), ApiError> {
+        let allowed = group.allows(principal);
+        self.count(group, principal, allowed);
+        if allowed
+            && group != EndpointGroup::Commands
+            && principal == Principal::Operator
+            && !self.warned.swap(true, Ordering::Relaxed)
+        {
             tracing::warn!(
                 "a worker is using http.token, which also allows it to drain nodes. Give workers \
                  http.worker_token instead"
             );
         }
-        match holder {
-            _ if opens => Ok(()),
-            Holder::Nobody => {
+        match principal {
+            _ if allowed => Ok(()),
+            Principal::Anonymous => {
                 Err(ApiError::unauthorised("a token is required: send the header `Authorization: Bearer TOKEN`"))
             }
-            Holder::Worker | Holder::Agent if door == Door::Orders => Err(ApiError::unauthorised(
+            Principal::Worker | Principal::Agent if group == EndpointGroup::Commands => Err(ApiError::unauthorised(
                 "this token cannot issue commands: use `http.token` from the agent's configuration",
             )),
             _ => Err(ApiError::unauthorised("the token does not match this agent's configuration")),
@@ -313,9 +331,9 @@ impl Auth {
         let auth = Arc::clone(self);
         Box::new(move || {
             let counts = auth.counts.lock().unwrap_or_else(PoisonError::into_inner);
-            let sample = |(&(door, holder, opens), &count): (&(Door, Holder, bool), &u64)| {
-                let answer = if opens { "allowed" } else { "refused" };
-                LOGINS.labelled(&[("door", door.name()), ("as", holder.name()), ("answer", answer)], count as f64)
+            let sample = |(&(group, principal, allowed), &count): (&(EndpointGroup, Principal, bool), &u64)| {
+                let answer = if allowed { "allowed" } else { "refused" };
+                LOGINS.labelled(&[("door", group.name()), ("as", principal.name()), ("answer", answer)], count as f64)
             };
             counts.iter().map(sample).collect()
         })
@@ -323,12 +341,12 @@ impl Auth {
 }
 
 /// Hashes the tokens. Empty tokens are dropped, so that an empty header never authenticates.
-fn tokens(keys: Keys) -> Vec<(Holder, Token)> {
-    let of = |holder: Holder, tokens: Vec<String>| {
-        tokens.into_iter().filter(|text| !text.is_empty()).map(move |text| (holder, Token::new(&text)))
+fn tokens(keys: Keys) -> Vec<(Principal, Token)> {
+    let of = |principal: Principal, tokens: Vec<String>| {
+        tokens.into_iter().filter(|text| !text.is_empty()).map(move |text| (principal, Token::new(&text)))
     };
-    let ours = of(Holder::Operator, keys.operators).chain(of(Holder::Worker, keys.workers));
-    ours.chain(of(Holder::Agent, keys.agents)).collect()
+    let ours = of(Principal::Operator, keys.operators).chain(of(Principal::Worker, keys.workers));
+    ours.chain(of(Principal::Agent, keys.agents)).collect()
 }
 
 /// Splits an authorization header into its scheme and value.
@@ -338,12 +356,12 @@ fn credential<'a>(headers: &'a HeaderMap, name: &str) -> Option<(&'a str, &'a st
 }
 
 /// Builds the same authentication request that MediaMTX sends for its own playback server.
-fn question(credential: Option<(&str, &str)>, from: Option<IpAddr>, stream: &StreamName) -> Question {
-    let mut question = Question {
+fn playback_request(credential: Option<(&str, &str)>, from: Option<IpAddr>, stream: &StreamName) -> AuthRequest {
+    let mut question = AuthRequest {
         ip: from.map(|address| address.to_canonical().to_string()).unwrap_or_default(),
         action: "playback".to_owned(),
         path: stream.to_string(),
-        ..Question::default()
+        ..AuthRequest::default()
     };
     let Some((scheme, sent)) = credential else { return question };
     if scheme.eq_ignore_ascii_case("basic") {
@@ -359,8 +377,8 @@ fn question(credential: Option<(&str, &str)>, from: Option<IpAddr>, stream: &Str
     question
 }
 
-figures! {
-    FIGURES;
+metrics! {
+    METRICS;
     counter LOGINS = "mtxfleet_http_logins_total",
         "Requests to this agent that required credentials, by endpoint group, kind of client and result. \
          Labels: `door`: `orders`, `reports`, `recordings`, `settings`; `as`: `operator`, `worker`, \

@@ -16,12 +16,12 @@ use super::recordings::fetch;
 use super::{Days, Snapshot};
 
 /// How long to wait after discovering the first other node. Gossip delivers the remaining nodes within this time.
-const HEARD_ALL: Duration = Duration::from_secs(3);
+const DISCOVERY_DELAY: Duration = Duration::from_secs(3);
 /// The number of agents to fetch from. One is not enough, because it may have been partitioned when it started.
-const ENOUGH: usize = 3;
-const WITHIN: Duration = Duration::from_secs(10);
+const MAX_SOURCES: usize = 3;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Several times the size of the history of 4,000 streams.
-const LONGEST: usize = 32 << 20;
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
 /// Waits, without a timeout, until other agents are known, then sends their availability records to `learned`.
 pub async fn from_others(
@@ -35,7 +35,7 @@ pub async fn from_others(
         match record.and_then(|record| state_dir::state(&record).map_err(|error| error.to_string())) {
             Ok(record) => {
                 answers += 1;
-                if learned.send(record).await.is_err() || answers == ENOUGH {
+                if learned.send(record).await.is_err() || answers == MAX_SOURCES {
                     return;
                 }
             }
@@ -46,9 +46,9 @@ pub async fn from_others(
 
 /// Fetches the status page's 24-hour history from the longest-running agent that responds.
 pub async fn last_day(client: reqwest::Client, snapshots: watch::Receiver<Arc<Snapshot>>, days: Days) {
-    for agent in others(snapshots).await.iter().take(ENOUGH) {
+    for agent in others(snapshots).await.iter().take(MAX_SOURCES) {
         if let Ok(page) = read(&client, agent, "/page.json").await {
-            return days.learn(&page);
+            return days.import(&page);
         }
     }
 }
@@ -57,7 +57,7 @@ pub async fn last_day(client: reqwest::Client, snapshots: watch::Receiver<Arc<Sn
 /// first.
 async fn others(mut snapshots: watch::Receiver<Arc<Snapshot>>) -> Vec<String> {
     if snapshots.wait_for(|seen| !oldest_first(seen).is_empty()).await.is_ok() {
-        tokio::time::sleep(HEARD_ALL).await;
+        tokio::time::sleep(DISCOVERY_DELAY).await;
     }
     oldest_first(&snapshots.borrow())
 }
@@ -72,5 +72,5 @@ fn oldest_first(seen: &Snapshot) -> Vec<String> {
 }
 
 async fn read(client: &reqwest::Client, agent: &str, path: &str) -> Result<Vec<u8>, String> {
-    fetch(client.get(format!("{agent}{path}")).timeout(WITHIN), LONGEST).await
+    fetch(client.get(format!("{agent}{path}")).timeout(REQUEST_TIMEOUT), MAX_RESPONSE_BYTES).await
 }

@@ -12,41 +12,39 @@ use serde::Serialize;
 use super::error::ApiError;
 
 /// Smaller responses are exempt, because the connection limit already bounds them.
-const LONG: usize = 64 * 1024;
+const MIN_COUNTED_BYTES: usize = 64 * 1024;
 
 /// The memory budget for large responses. Clones share the same budget.
 #[derive(Debug, Clone)]
 pub(super) struct Budget {
-    at_most: usize,
-    taken: Arc<AtomicUsize>,
+    max_bytes: usize,
+    used_bytes: Arc<AtomicUsize>,
 }
 
 /// A response body that counts against the budget until its last reference is dropped.
 struct Counted {
-    answer: Vec<u8>,
+    body: Vec<u8>,
     budget: Budget,
 }
 
 impl Budget {
-    pub(super) fn new(at_most: usize) -> Self {
-        Self { at_most, taken: Arc::default() }
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self { max_bytes, used_bytes: Arc::default() }
     }
 
     /// Charges a response body to the budget.
     ///
     /// # Errors
     /// Fails with status 503 if the budget is exhausted.
-    pub(super) fn hold(&self, answer: Vec<u8>) -> Result<Bytes, ApiError> {
-        if answer.len() < LONG {
-            return Ok(answer.into());
+    pub(super) fn hold(&self, body: Vec<u8>) -> Result<Bytes, ApiError> {
+        if body.len() < MIN_COUNTED_BYTES {
+            return Ok(body.into());
         }
-        let before = self.taken.fetch_add(answer.len(), Ordering::Relaxed);
-        let held = Counted { answer, budget: self.clone() };
+        let before = self.used_bytes.fetch_add(body.len(), Ordering::Relaxed);
+        let held = Counted { body, budget: self.clone() };
         // A single response may exceed the budget if no other is held.
-        if before > 0 && before + held.answer.len() > self.at_most {
-            return Err(ApiError::unavailable(
-                "too much memory is held by responses to slow clients, try again later",
-            ));
+        if before > 0 && before + held.body.len() > self.max_bytes {
+            return Err(ApiError::unavailable("too much memory is held by responses to slow clients, try again later"));
         }
         Ok(Bytes::from_owner(held))
     }
@@ -55,27 +53,27 @@ impl Budget {
     ///
     /// # Errors
     /// Fails if the budget is exhausted or serialization fails.
-    pub(super) fn write(&self, answer: &impl Serialize) -> Result<Bytes, ApiError> {
+    pub(super) fn write(&self, body: &impl Serialize) -> Result<Bytes, ApiError> {
         let unwritten =
             |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the response: {error}"));
-        self.hold(serde_json::to_vec(answer).map_err(unwritten)?)
+        self.hold(serde_json::to_vec(body).map_err(unwritten)?)
     }
 }
 
 impl AsRef<[u8]> for Counted {
     fn as_ref(&self) -> &[u8] {
-        &self.answer
+        &self.body
     }
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.budget.taken.fetch_sub(self.answer.len(), Ordering::Relaxed);
+        self.budget.used_bytes.fetch_sub(self.body.len(), Ordering::Relaxed);
     }
 }
 
-pub(super) fn json(answer: Bytes) -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], answer).into_response()
+pub(super) fn json(body: Bytes) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
 #[cfg(test)]
@@ -83,12 +81,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_answers_that_clients_hold_are_bounded_together() {
-        let budget = Budget::new(8 * LONG);
+    fn large_responses_share_one_budget() {
+        let budget = Budget::new(8 * MIN_COUNTED_BYTES);
         let ask = |length: usize| budget.hold(vec![0; length]);
-        let held: Vec<Bytes> = (0..8).map(|_| ask(LONG).expect("the budget should have room")).collect();
-        assert!(ask(LONG).is_err() && ask(LONG - 1).is_ok());
+        let held: Vec<Bytes> = (0..8).map(|_| ask(MIN_COUNTED_BYTES).expect("the budget should have room")).collect();
+        assert!(ask(MIN_COUNTED_BYTES).is_err() && ask(MIN_COUNTED_BYTES - 1).is_ok());
         drop(held);
-        assert!(ask(16 * LONG).is_ok(), "the budget should be free again");
+        assert!(ask(16 * MIN_COUNTED_BYTES).is_ok(), "the budget should be free again");
     }
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use mtxfleet_wire::pem_of;
+use mtxfleet_wire::decode_pem;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
@@ -22,12 +22,12 @@ pub struct CertificateFiles {
 }
 
 /// The modification times of the certificate file and the key file.
-type Written = [Option<SystemTime>; 2];
+type ModifiedTimes = [Option<SystemTime>; 2];
 
 #[derive(Debug)]
 struct Current {
     files: CertificateFiles,
-    shown: Mutex<(Written, Arc<CertifiedKey>)>,
+    loaded: Mutex<(ModifiedTimes, Arc<CertifiedKey>)>,
 }
 
 impl CertificateFiles {
@@ -36,20 +36,20 @@ impl CertificateFiles {
     /// # Errors
     /// Returns the name of the file that cannot be loaded, and the reason.
     pub fn acceptor(self) -> Result<TlsAcceptor, String> {
-        let shown = Mutex::new((self.written(), Arc::new(self.read()?)));
-        let current = Arc::new(Current { files: self, shown });
+        let loaded = Mutex::new((self.modified(), Arc::new(self.read()?)));
+        let current = Arc::new(Current { files: self, loaded });
         let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
         Ok(TlsAcceptor::from(Arc::new(builder.with_no_client_auth().with_cert_resolver(current))))
     }
 
-    fn written(&self) -> Written {
+    fn modified(&self) -> ModifiedTimes {
         [&self.certificate, &self.key].map(|file| std::fs::metadata(file).and_then(|file| file.modified()).ok())
     }
 
     fn read(&self) -> Result<CertifiedKey, String> {
         let fault = |file: &Path, error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
-        let read = |file: &Path| std::fs::read(file).map(pem_of).map_err(|error| fault(file, &error));
+        let read = |file: &Path| std::fs::read(file).map(decode_pem).map_err(|error| fault(file, &error));
         let chain = CertificateDer::pem_slice_iter(&read(&self.certificate)?).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| fault(&self.certificate, &error))?;
         if chain.is_empty() {
@@ -63,17 +63,17 @@ impl CertificateFiles {
 impl ResolvesServerCert for Current {
     /// Checks both files on every handshake. This is cheap enough, because browsers open few connections.
     fn resolve(&self, _client: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let written = self.files.written();
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-        if shown.0 != written {
+        let modified = self.files.modified();
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        if loaded.0 != modified {
             match self.files.read() {
-                Ok(key) => *shown = (written, Arc::new(key)),
+                Ok(key) => *loaded = (modified, Arc::new(key)),
                 // A renewal may have replaced only one of the two files so far.
                 Err(fault) => {
                     tracing::warn!(fault, "cannot reload the HTTP API certificate, keeping the previous one")
                 }
             }
         }
-        Some(Arc::clone(&shown.1))
+        Some(Arc::clone(&loaded.1))
     }
 }

@@ -1,14 +1,14 @@
 //! Converts the totals of this node's drains into Prometheus metrics.
 
 use mtxfleet_node::drain::totals::{PHASE_BUCKETS, PhaseTimes, Totals};
-use mtxfleet_sys::figures;
+use mtxfleet_sys::metrics;
 use mtxfleet_wire::Phase;
 use prometheus::proto::{Bucket, Histogram, Metric as Point, MetricFamily, MetricType};
 
 use super::metrics::{Sample, family, label};
 
-figures! {
-    FIGURES;
+metrics! {
+    METRICS;
     counter DRAINS = "mtxfleet_drains_total",
         "Drains of this node that have ended since the agent started. Labels: `outcome`: `completed`, \
          `cancelled`.";

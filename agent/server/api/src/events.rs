@@ -13,23 +13,23 @@ use axum::extract::rejection::QueryRejection;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt as _;
-use mtxfleet_node::verdict::kinds;
-use mtxfleet_wire::{MOST_NAMED, WorkerId};
+use mtxfleet_node::problems::kinds;
+use mtxfleet_wire::{MAX_WORKER_FILTERS, WorkerId};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::watch;
 
 use super::Snapshot;
 use super::error::ApiError;
-use super::feed::{Listener, REPLAYED, Replay};
+use super::feed::{REPLAY_CAPACITY, Replay, Subscription};
 use super::routes::AppState;
 use super::serve::Remote;
 
 /// After this long without contact with another node, the agent closes workers' event streams, because it cannot notify
 /// them of drains.
-const ALONE_FOR: Duration = Duration::from_secs(10);
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The value of `workers` for a process that has too many workers to list.
 const ANY: &str = "*";
@@ -54,40 +54,43 @@ pub(super) async fn events(
         ApiError::bad("invalid query: `replay` must be a number from 0 to 256, and `workers` a list of worker names")
     })?;
     let of_workers = query.workers.is_some();
-    let workers = query.workers.as_deref().filter(|names| *names != ANY).map(named).transpose();
+    let workers = query.workers.as_deref().filter(|names| *names != ANY).map(parse_worker_names).transpose();
     let workers =
         workers.map_err(|()| ApiError::bad("`workers` must be a comma-separated list of 1 to 100 worker names"))?;
     let last_seen = headers.get("last-event-id").and_then(|value| value.to_str().ok());
     let replay = match (query.replay, last_seen) {
         (_, Some(id)) => Replay::After(id.to_owned()),
         (Some(count), None) => Replay::Last(count),
-        (None, None) => Replay::Last(REPLAYED),
+        (None, None) => Replay::Last(REPLAY_CAPACITY),
     };
     let from = remote.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |Extension(Remote(address))| address);
-    let events = app.feed.subscribe(Listener { from, replay, workers }).ok_or_else(|| {
-        ApiError::unavailable("this agent has too many /v1/events clients: use another agent, or read the events from Redis")
+    let events = app.feed.subscribe(Subscription { from, replay, workers }).ok_or_else(|| {
+        ApiError::unavailable(
+            "this agent has too many /v1/events clients: use another agent, or read the events from Redis",
+        )
     })?;
-    let shown = app.snapshot.clone();
-    let alone = async move { if of_workers { hears_nobody(shown).await } else { std::future::pending().await } };
+    let snapshots = app.snapshot.clone();
+    let alone =
+        async move { if of_workers { wait_until_isolated(snapshots).await } else { std::future::pending().await } };
     // Ending the stream makes the workers reconnect, possibly to another agent.
     let events = events.take_until(alone);
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], Body::from_stream(events)).into_response())
 }
 
-fn named(workers: &str) -> Result<BTreeSet<WorkerId>, ()> {
+fn parse_worker_names(workers: &str) -> Result<BTreeSet<WorkerId>, ()> {
     let workers: BTreeSet<WorkerId> = workers.split(',').map(str::parse).collect::<Result<_, _>>().map_err(drop)?;
-    if workers.len() > MOST_NAMED { Err(()) } else { Ok(workers) }
+    if workers.len() > MAX_WORKER_FILTERS { Err(()) } else { Ok(workers) }
 }
 
 /// Completes once this agent has been without contact with the rest of its fleet for [`ISOLATION_TIMEOUT`]. Never
 /// completes in a single-node fleet.
-pub(super) async fn hears_nobody(shown: watch::Receiver<Arc<Snapshot>>) {
+pub(super) async fn wait_until_isolated(snapshots: watch::Receiver<Arc<Snapshot>>) {
     let mut alone = Duration::ZERO;
-    while alone < ALONE_FOR {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let now = Arc::clone(&shown.borrow());
+    while alone < ISOLATION_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let now = Arc::clone(&snapshots.borrow());
         let mut findings = now.node.load.iter().flat_map(|load| &load.findings);
         let is_alone = findings.any(|finding| finding.problem == kinds::HEARS_NOBODY.id);
-        alone = if is_alone { alone + LOOK_EVERY } else { Duration::ZERO };
+        alone = if is_alone { alone + POLL_INTERVAL } else { Duration::ZERO };
     }
 }

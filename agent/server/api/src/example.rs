@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_auth::Doorman;
+use mtxfleet_auth::Authenticator;
 use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_mediamtx::{MediaMtx, MediaMtxSettings};
 use mtxfleet_sys::tls::install_crypto;
@@ -32,7 +32,7 @@ pub fn settings_handle() -> SettingsHandle {
         own: watch::channel(Vec::new()).1,
         key: ClusterKey::new([15; 32]),
         mediamtx: Arc::new(MediaMtx::new(server).expect("valid")),
-        doorman: Arc::new(Doorman::new(None, Vec::new()).expect("created")),
+        authenticator: Arc::new(Authenticator::new(None, Vec::new()).expect("created")),
     }
 }
 
@@ -66,7 +66,10 @@ pub fn full_snapshot() -> Snapshot {
     });
     let seconds = mtxfleet_wire::Availability { available_seconds: 1, watched_seconds: 2 };
     let line = |of| mtxfleet_wire::AvailabilityLine { of, up_since: None, day: seconds, week: seconds, month: seconds };
-    let subjects = [mtxfleet_wire::Subject::Cluster(Role::Ingestion), mtxfleet_wire::Subject::Stream("cam1".into())];
+    let subjects = [
+        mtxfleet_wire::AvailabilitySubject::Cluster(Role::Ingestion),
+        mtxfleet_wire::AvailabilitySubject::Stream("cam1".into()),
+    ];
     snapshot.availability =
         Arc::new(mtxfleet_wire::AvailabilityView { at: UnixMillis(1), lines: subjects.map(line).into() });
     snapshot.node.cameras = Some(mtxfleet_wire::CamerasReport { listed: 3, ..Default::default() });
@@ -90,7 +93,7 @@ pub fn full_snapshot() -> Snapshot {
         role: Role::Distribution,
         leader: Some(node()),
         epoch: Some(7),
-        standing: mtxfleet_wire::StandingView::Acting,
+        standing: mtxfleet_wire::ElectionStatusView::Acting,
         why: String::new(),
         off: false,
         dry_run: false,

@@ -17,19 +17,19 @@ use tokio::sync::broadcast;
 use tokio::time::Instant;
 
 use self::frame::Frame;
-use super::places::{ClientLimit, Permit};
+use super::client_limit::{ClientLimit, Permit};
 
 /// The number of recent events retained for clients that reconnect or connect late.
-pub const REPLAYED: usize = 256;
+pub const REPLAY_CAPACITY: usize = 256;
 
 /// Older events are not replayed to worker processes, because they cannot concern a leg that is still open.
-const LOOK_BACK: Duration = Duration::from_secs(60);
+const WORKER_REPLAY_WINDOW: Duration = Duration::from_secs(60);
 
 /// A client that lags by this many events is disconnected. It can reconnect with `Last-Event-ID` without missing any.
-const BEHIND_AT_MOST: usize = 256;
+const MAX_LAG: usize = 256;
 
 /// The maximum number of clients. Each worker process uses one connection, which costs about 20 KiB.
-const CLIENTS: usize = 1024;
+const MAX_CLIENTS: usize = 1024;
 
 /// An idle stream gets a comment at this interval, so that both ends can detect a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 pub struct EventFeed {
     ring: Arc<Mutex<VecDeque<Arc<Frame>>>>,
     sender: broadcast::Sender<Arc<Frame>>,
-    places: Arc<ClientLimit>,
+    client_limit: Arc<ClientLimit>,
     published: Arc<AtomicU64>,
     dropped: Arc<AtomicU64>,
 }
@@ -48,8 +48,8 @@ impl Default for EventFeed {
     fn default() -> Self {
         Self {
             ring: Arc::default(),
-            sender: broadcast::Sender::new(BEHIND_AT_MOST),
-            places: Arc::new(ClientLimit::new(CLIENTS)),
+            sender: broadcast::Sender::new(MAX_LAG),
+            client_limit: Arc::new(ClientLimit::new(MAX_CLIENTS)),
             published: Arc::default(),
             dropped: Arc::default(),
         }
@@ -67,7 +67,7 @@ pub(super) enum Replay {
 
 /// The parameters of a new subscription.
 #[derive(Debug)]
-pub(super) struct Listener {
+pub(super) struct Subscription {
     pub from: IpAddr,
     pub replay: Replay,
     /// Restricts the feed to events that concern these workers. `None` selects all events.
@@ -79,7 +79,7 @@ impl EventFeed {
     pub fn publish(&self, event: &FleetEvent) {
         for frame in Frame::of(event).into_iter().map(Arc::new) {
             let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
-            if ring.len() == REPLAYED {
+            if ring.len() == REPLAY_CAPACITY {
                 ring.pop_front();
             }
             ring.push_back(Arc::clone(&frame));
@@ -93,27 +93,27 @@ impl EventFeed {
     /// Returns the client's event stream, or `None` if the client limit has been reached.
     pub(super) fn subscribe(
         &self,
-        listener: Listener,
+        listener: Subscription,
     ) -> Option<impl Stream<Item = Result<Bytes, Infallible>> + use<>> {
-        let Listener { from, replay, workers } = listener;
-        let place = self.places.take(from)?;
+        let Subscription { from, replay, workers } = listener;
+        let permit = self.client_limit.take(from)?;
         let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
         let skip = match &replay {
             Replay::After(id) => ring.iter().position(|frame| frame.id.as_str() == id.as_str()).map_or(0, |at| at + 1),
             Replay::Last(_) => 0,
         };
-        let is_told = |frame: &&Arc<Frame>| {
-            let is_theirs = |workers| frame.published.elapsed() < LOOK_BACK && frame.concerns(workers);
+        let is_relevant = |frame: &&Arc<Frame>| {
+            let is_theirs = |workers| frame.published.elapsed() < WORKER_REPLAY_WINDOW && frame.concerns(workers);
             workers.as_ref().is_none_or(is_theirs)
         };
-        let mut waiting: VecDeque<_> = ring.iter().skip(skip).filter(is_told).cloned().collect();
+        let mut waiting: VecDeque<_> = ring.iter().skip(skip).filter(is_relevant).cloned().collect();
         // Apply the count after filtering. Otherwise the events of a large drain elsewhere could displace all relevant
         // ones.
         if let Replay::Last(count) = replay {
             waiting.drain(..waiting.len().saturating_sub(count));
         }
         let new = self.sender.subscribe();
-        let client = Client { waiting, new, workers, feed: self.clone(), _place: place };
+        let client = Client { waiting, new, workers, feed: self.clone(), _permit: permit };
         let events = stream::unfold(client, |mut client| async {
             let bytes = client.next().await?;
             Some((Ok(bytes), client))
@@ -124,7 +124,7 @@ impl EventFeed {
     }
 
     pub(super) fn clients(&self) -> usize {
-        self.places.taken()
+        self.client_limit.taken()
     }
 
     pub(super) fn published(&self) -> u64 {
@@ -142,7 +142,7 @@ struct Client {
     new: broadcast::Receiver<Arc<Frame>>,
     workers: Option<BTreeSet<WorkerId>>,
     feed: EventFeed,
-    _place: Permit,
+    _permit: Permit,
 }
 
 impl Client {
@@ -163,7 +163,7 @@ impl Client {
                 },
             };
             let Some(workers) = &self.workers else { return Some(frame.whole.clone()) };
-            if let Some(theirs) = frame.share(workers) {
+            if let Some(theirs) = frame.for_workers(workers) {
                 return Some(theirs);
             }
         }

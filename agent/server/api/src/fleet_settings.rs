@@ -10,39 +10,39 @@ use axum::Json;
 use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
 use axum::http::StatusCode;
-use mtxfleet_auth::Doorman;
+use mtxfleet_auth::Authenticator;
 use mtxfleet_auth::revocation::Revocations;
 use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_fleet_settings::{History, Outdated};
 use mtxfleet_mediamtx::MediaMtx;
-use mtxfleet_wire::{SettingsOrder, SettingsVersion, SettingsView, StrangerView};
+use mtxfleet_wire::{SettingsCommand, SettingsVersion, SettingsView, UnauthenticatedClientView};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::api::{Login, Routes};
+use super::api::{RequiredAuth, Routes};
+use super::commands::{JsonBody, busy, send_and_wait};
 use super::error::ApiError;
-use super::orders::{Order, answered, busy};
 use super::routes::AppState;
 
 /// The size limit for the settings text. It is enough for several thousand cameras and users.
-pub const LONGEST: usize = 1 << 20;
+pub const MAX_TEXT_BYTES: usize = 1 << 20;
 
 /// JSON escaping can double the size of the text.
-const BODY: usize = 2 * LONGEST;
+const MAX_BODY_BYTES: usize = 2 * MAX_TEXT_BYTES;
 
 /// Long enough to wait out a stalled disk write and then reload the configuration.
-const ANSWER_WITHIN: Duration = Duration::from_secs(9);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// A request to change the fleet settings, with the channel for the reply.
-pub type SettingsRequest = (SettingsOrder, oneshot::Sender<Result<SettingsVersion, SettingsRefusal>>);
+pub type SettingsRequest = (SettingsCommand, oneshot::Sender<Result<SettingsVersion, SettingsRefusal>>);
 
 /// The reason why a change was rejected. The settings are unchanged.
 #[derive(Debug)]
 pub enum SettingsRefusal {
     Outdated(Outdated),
     /// The validation errors, one per line.
-    Wrong(String),
+    Invalid(String),
 }
 
 /// The API's access to the fleet settings, for reading and changing them.
@@ -55,53 +55,60 @@ pub struct SettingsHandle {
     pub key: ClusterKey,
     /// Used with the authenticator to list connected clients that lack valid credentials.
     pub mediamtx: Arc<MediaMtx>,
-    pub doorman: Arc<Doorman>,
+    pub authenticator: Arc<Authenticator>,
     pub revocations: Arc<Revocations>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct Which {
+#[schemars(rename = "Which")]
+struct VersionQuery {
     /// The number or name of a version. Defaults to the latest.
     version: Option<String>,
 }
 
 pub(super) fn add_to(api: &mut Routes) {
     api.get("/v1/settings", show)
-        .says("Returns the fleet settings, including passwords.")
-        .needs(Login::Operator)
-        .asks::<Which>()
-        .gives::<SettingsView>()
-        .fails(&[StatusCode::NOT_FOUND]);
+        .summary("Returns the fleet settings, including passwords.")
+        .needs(RequiredAuth::Operator)
+        .query::<VersionQuery>()
+        .returns::<SettingsView>()
+        .fails_with(&[StatusCode::NOT_FOUND]);
     api.post("/v1/settings", change)
-        .says("Changes the fleet settings on all nodes. Fails if they are invalid or were changed in the meantime.")
-        .needs(Login::Operator)
-        .takes::<SettingsOrder>()
-        .gives::<SettingsVersion>()
-        .fails(&[StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY]);
+        .summary("Changes the fleet settings on all nodes. Fails if they are invalid or were changed in the meantime.")
+        .needs(RequiredAuth::Operator)
+        .body::<SettingsCommand>()
+        .returns::<SettingsVersion>()
+        .fails_with(&[StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY]);
     api.get("/v1/settings/history", all_versions)
-        .says("Lists the versions of the fleet settings, newest first, with author, time and reason.")
-        .needs(Login::Operator)
-        .gives::<Vec<SettingsVersion>>();
-    api.get("/v1/strangers", strangers)
-        .says("Lists the clients connected to this node that would be rejected if they reconnected.")
-        .needs(Login::Operator)
-        .gives::<Vec<StrangerView>>();
+        .summary("Lists the versions of the fleet settings, newest first, with author, time and reason.")
+        .needs(RequiredAuth::Operator)
+        .returns::<Vec<SettingsVersion>>();
+    api.get("/v1/strangers", unauthenticated_clients)
+        .summary("Lists the clients connected to this node that would be rejected if they reconnected.")
+        .needs(RequiredAuth::Operator)
+        .returns::<Vec<UnauthenticatedClientView>>();
     api.post(exchange::ADDRESS, versions)
-        .says("Returns the settings versions that the calling agent lacks, encrypted with the cluster key.")
-        .needs(Login::Agent)
-        .takes::<exchange::KnownVersions>()
-        .gives_other("application/octet-stream");
+        .summary("Returns the settings versions that the calling agent lacks, encrypted with the cluster key.")
+        .needs(RequiredAuth::Agent)
+        .body::<exchange::KnownVersions>()
+        .returns_media("application/octet-stream");
 }
 
 fn history(app: &AppState) -> Arc<History> {
     Arc::clone(&app.settings.history.borrow())
 }
 
-async fn show(app: AppState, query: Result<Query<Which>, QueryRejection>) -> Result<Json<SettingsView>, ApiError> {
-    let Query(Which { version }) = query.map_err(|_| ApiError::bad("invalid query: the only parameter is `version`, a number or a name"))?;
+async fn show(
+    app: AppState,
+    query: Result<Query<VersionQuery>, QueryRejection>,
+) -> Result<Json<SettingsView>, ApiError> {
+    let Query(VersionQuery { version }) =
+        query.map_err(|_| ApiError::bad("invalid query: the only parameter is `version`, a number or a name"))?;
     let history = history(&app);
-    let unknown = |name| ApiError::not_found(format!("version {name} does not exist: GET /v1/settings/history lists all versions"));
+    let unknown = |name| {
+        ApiError::not_found(format!("version {name} does not exist: GET /v1/settings/history lists all versions"))
+    };
     let found = match &version {
         Some(name) => Some(history.find(name).ok_or_else(|| unknown(name))?),
         None => history.newest(),
@@ -111,12 +118,15 @@ async fn show(app: AppState, query: Result<Query<Which>, QueryRejection>) -> Res
     Ok(Json(SettingsView { version: found.map(|version| history.view(version)), text, own }))
 }
 
-async fn change(app: AppState, Order(order): Order<SettingsOrder, BODY>) -> Result<Json<SettingsVersion>, ApiError> {
+async fn change(
+    app: AppState,
+    JsonBody(order): JsonBody<SettingsCommand, MAX_BODY_BYTES>,
+) -> Result<Json<SettingsVersion>, ApiError> {
     let help = "check GET /v1/settings/history to see whether the change took effect";
-    match answered(&app.settings.changes, |answer| (order, answer), ANSWER_WITHIN, help).await? {
+    match send_and_wait(&app.settings.changes, |answer| (order, answer), REPLY_TIMEOUT, help).await? {
         Ok(version) => Ok(Json(version)),
         Err(SettingsRefusal::Outdated(why)) => Err(ApiError::conflict(why.to_string())),
-        Err(SettingsRefusal::Wrong(why)) => Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, why)),
+        Err(SettingsRefusal::Invalid(why)) => Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, why)),
     }
 }
 
@@ -125,13 +135,16 @@ async fn all_versions(app: AppState) -> Json<Vec<SettingsVersion>> {
     Json(history.versions().map(|version| history.view(version)).collect())
 }
 
-async fn strangers(app: AppState) -> Result<Json<Vec<StrangerView>>, ApiError> {
-    let here = super::strangers::here(&app.settings.mediamtx, &app.settings.doorman).await;
+async fn unauthenticated_clients(app: AppState) -> Result<Json<Vec<UnauthenticatedClientView>>, ApiError> {
+    let here = super::unauthenticated::list(&app.settings.mediamtx, &app.settings.authenticator).await;
     here.map(Json).map_err(|why| ApiError::unavailable(why.to_string()))
 }
 
-async fn versions(app: AppState, Order(known): Order<exchange::KnownVersions, BODY>) -> Result<Vec<u8>, ApiError> {
+async fn versions(
+    app: AppState,
+    JsonBody(known): JsonBody<exchange::KnownVersions, MAX_BODY_BYTES>,
+) -> Result<Vec<u8>, ApiError> {
     let (history, key) = (history(&app), app.settings.key);
-    let sealed = tokio::task::spawn_blocking(move || exchange::answer(&history, &known, &key)).await;
+    let sealed = tokio::task::spawn_blocking(move || exchange::encrypt_missing(&history, &known, &key)).await;
     sealed.map_err(|_| busy())?.map_err(|error| ApiError::unavailable(format!("{error:#}")))
 }

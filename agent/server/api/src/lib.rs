@@ -22,7 +22,10 @@ mod api;
 mod auth;
 pub mod backfill;
 mod budget;
+mod cache;
 mod certificate;
+mod client_limit;
+mod commands;
 mod drains;
 mod error;
 mod events;
@@ -31,18 +34,15 @@ pub mod example;
 mod feed;
 pub mod fleet_settings;
 pub mod metrics;
-mod once;
 mod openapi;
-mod orders;
 mod page;
-mod places;
 pub(crate) mod recordings;
 mod reference;
 mod routes;
 mod serve;
 pub mod settings;
-mod silent_cameras;
-pub mod strangers;
+pub mod unauthenticated;
+mod unreachable_cameras;
 pub mod workers;
 
 #[cfg(test)]
@@ -51,7 +51,7 @@ mod tests;
 pub use auth::{Auth, Keys};
 pub use certificate::CertificateFiles;
 pub use feed::EventFeed;
-pub use metrics::{Metrics, figures};
+pub use metrics::{Metrics, metric_definitions};
 pub use openapi::document;
 pub use page::live::Days;
 pub use recordings::PlaybackSettings;
@@ -64,9 +64,9 @@ use std::sync::Arc;
 use mtxfleet_node::drain::totals::Totals;
 use mtxfleet_registry::RecordsInRedis;
 use mtxfleet_wire::{
-    AvailabilityView, Control, ControlOrder, DecisionView, DrainOrder, DrainRefusal, DrainView, FleetView, Forgotten,
-    HealthView, Liveness, MemberView, NodeId, OrchestratorView, ReloadView, RenewalOrder, StreamName, StreamReport,
-    StreamView, UnixMillis, WorkerReport,
+    AvailabilityView, Control, ControlCommand, DecisionView, DrainCommand, DrainRefusal, DrainView, FleetView,
+    Forgotten, HealthView, Liveness, MemberView, NodeId, OrchestratorView, ReloadView, RenewalCommand, StreamName,
+    StreamReport, StreamView, UnixMillis, WorkerReport,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -88,12 +88,12 @@ pub struct HttpSettings {
     /// The file that stores the availability history.
     pub record: PathBuf,
     /// The channel to the task that reloads the configuration.
-    pub reloads: mpsc::Sender<ReloadOrder>,
+    pub reloads: mpsc::Sender<ReloadRequest>,
     pub settings: SettingsHandle,
 }
 
 /// A request to reload the configuration. The reply is the result of the reload, or the errors in a rejected file.
-pub type ReloadOrder = oneshot::Sender<Result<ReloadView, String>>;
+pub type ReloadRequest = oneshot::Sender<Result<ReloadView, String>>;
 
 /// The state that the API serves, as last published by the event loop.
 #[derive(Debug, Clone, PartialEq)]
@@ -130,7 +130,7 @@ impl Snapshot {
             let view = |stream: &StreamReport| StreamView { stream: stream.clone(), node: node.clone(), why: None };
             streams.iter().map(view).collect::<Vec<_>>()
         };
-        silent_cameras::among(self.streams.iter().flat_map(views).collect(), &self.fleet, owned)
+        unreachable_cameras::merge_into(self.streams.iter().flat_map(views).collect(), &self.fleet, owned)
     }
 
     /// Returns the snapshot that is served until the event loop publishes its first one.
@@ -147,7 +147,7 @@ impl Snapshot {
                 settings: None,
             },
             fleet: FleetView { cluster: cluster.to_owned(), seen_by: node.clone(), at, members: Vec::new() },
-            health: mtxfleet_node::verdict::starting(cluster, node, at),
+            health: mtxfleet_node::problems::starting(cluster, node, at),
             streams: Vec::new(),
             drain: None,
             drained: Totals::default(),
@@ -164,7 +164,7 @@ impl Snapshot {
 #[derive(Debug)]
 pub enum HttpRequest {
     Drain {
-        order: DrainOrder,
+        order: DrainCommand,
         answer: oneshot::Sender<Result<DrainView, DrainRefusal>>,
     },
     Undrain {
@@ -172,13 +172,13 @@ pub enum HttpRequest {
     },
     /// Pauses or resumes autoscaling for a role.
     Control {
-        order: ControlOrder,
+        order: ControlCommand,
         paused: bool,
         answer: oneshot::Sender<Control>,
     },
     /// Starts or stops the replacement of all machines of a role.
     Renew {
-        order: RenewalOrder,
+        order: RenewalCommand,
         answer: oneshot::Sender<Control>,
     },
     /// Turns scale-in protection for this node on or off.
@@ -246,12 +246,12 @@ impl HttpServer {
         metrics.register_collector(serve::collector(Arc::clone(&counts), feed.clone()));
         let auth = Arc::new(auth::Auth::new(settings.keys));
         metrics.register_collector(auth.collector());
-        let budget = budget::Budget::new(limits.answers);
+        let budget = budget::Budget::new(limits.response_budget);
         let client = settings.playback.agent_login.client().build().map_err(std::io::Error::other)?;
         let recordings = recordings::Recordings::new(settings.playback, budget.clone());
         let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client);
         let days = Days::default();
-        let mut tasks = vec![tokio::spawn(days.clone().keep(snapshot.clone()))];
+        let mut tasks = vec![tokio::spawn(days.clone().record(snapshot.clone()))];
         let router = routes::router(routes::App {
             snapshot,
             requests,
@@ -261,9 +261,9 @@ impl HttpServer {
             auth: Arc::clone(&auth),
             recordings,
             workers: workers.clone(),
-            record: Arc::new(once::OfFile::new(settings.record, budget.clone())),
+            record: Arc::new(cache::CachedFile::new(settings.record, budget.clone())),
             live: Arc::new(page::live::Live::new(days.clone(), budget.clone())),
-            answers: once::Answers::new(budget),
+            answers: cache::ResponseCache::new(budget),
             settings: settings.settings,
         });
         if let Some((listener, acceptor)) = tls {

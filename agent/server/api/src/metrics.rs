@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use mtxfleet_node::verdict::kinds;
+use mtxfleet_node::problems::kinds;
 use mtxfleet_sys::clock::Clock;
-use mtxfleet_sys::figures;
-pub use mtxfleet_sys::figures::{Collector, Metric, Sample};
-use mtxfleet_wire::{Bitrate, Ill, Liveness, NodeState, Problem, Role, ServerHealth, StandingView, Subject};
+use mtxfleet_sys::metrics;
+pub use mtxfleet_sys::metrics::{Collector, Metric, Sample};
+use mtxfleet_wire::{
+    AvailabilitySubject, Bitrate, ElectionStatusView, HealthFault, Liveness, NodeState, Problem, Role, ServerHealth,
+};
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric as Point, MetricFamily, MetricType};
 use prometheus::{Encoder, TextEncoder};
 
@@ -51,10 +53,10 @@ fn families(samples: Vec<Sample>) -> Vec<MetricFamily> {
     let mut families: BTreeMap<&'static str, MetricFamily> = BTreeMap::new();
     for sample in samples {
         let metric = sample.metric;
-        let kind = if metric.counts { MetricType::COUNTER } else { MetricType::GAUGE };
+        let kind = if metric.is_counter { MetricType::COUNTER } else { MetricType::GAUGE };
         let family = families.entry(metric.name).or_insert_with(|| family(metric.name, metric.help, kind));
         let mut point = Point::from_label(sample.labels.into_iter().map(label).collect());
-        if metric.counts {
+        if metric.is_counter {
             let mut counter = Counter::default();
             counter.set_value(sample.value);
             point.set_counter(counter);
@@ -83,8 +85,8 @@ pub(super) fn label((name, value): (&str, String)) -> LabelPair {
     label
 }
 
-figures! {
-    FIGURES;
+metrics! {
+    METRICS;
     gauge BUILD = "mtxfleet_build_info", "Always 1. Labels: `version`.";
     gauge NODE = "mtxfleet_node_info", "Always 1. Labels: `node`, `cluster`, `role`, `zone`.";
     gauge STARTED = "mtxfleet_start_time_seconds", "Start time of the agent, as a Unix timestamp.";
@@ -108,11 +110,11 @@ figures! {
     gauge SERVER = "mtxfleet_mediamtx_up", "1 if MediaMTX is responding normally.";
     gauge SAMPLE_AGE = "mtxfleet_sample_age_seconds",
         "Age of the latest MediaMTX and machine metrics. They are ignored once older than 10 s.";
-    gauge ILL = "mtxfleet_node_ill",
+    gauge HEALTH_FAULT = "mtxfleet_node_ill",
         "1 for each health check that is failing on this node. Labels: `ill`: `server`, `api`, `rtsp`, \
          `streams`, `disk`.";
     gauge RESTARTS = "mtxfleet_mediamtx_restarts", "Restarts of MediaMTX by the agent since the node became unhealthy.";
-    gauge HOPELESS = "mtxfleet_node_hopeless", "1 if this node has asked to be replaced.";
+    gauge NEEDS_REPLACEMENT = "mtxfleet_node_hopeless", "1 if this node has asked to be replaced.";
     gauge UNREACHABLE = "mtxfleet_peers_unreachable", "Live nodes whose RTSP port this node cannot reach.";
     gauge AVAILABILITY = "mtxfleet_availability_ratio",
         "Fraction of the observed time in which this node or a cluster was available. Labels: `of`: `node`, \
@@ -164,8 +166,8 @@ figures! {
 }
 
 /// Returns all metrics that this crate defines, for the generated reference.
-pub fn figures() -> impl Iterator<Item = &'static Metric> {
-    let lists = [FIGURES, amplification::FIGURES, auth::FIGURES, drains::FIGURES, serve::FIGURES];
+pub fn metric_definitions() -> impl Iterator<Item = &'static Metric> {
+    let lists = [METRICS, amplification::METRICS, auth::METRICS, drains::METRICS, serve::METRICS];
     lists.into_iter().flatten().copied()
 }
 
@@ -243,11 +245,11 @@ fn this_node(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
         (&DISCARDED, Some(load.discarded_packets as f64)),
     ];
     if let Some(health) = &load.health {
-        for ill in Ill::ALL {
-            samples.push(ILL.labelled(&[("ill", ill.as_str())], flag(health.ills.contains(&ill))));
+        for fault in HealthFault::ALL {
+            samples.push(HEALTH_FAULT.labelled(&[("ill", fault.as_str())], flag(health.faults.contains(&fault))));
         }
         samples.push(RESTARTS.sample(f64::from(health.restarts)));
-        samples.push(HOPELESS.sample(flag(health.hopeless)));
+        samples.push(NEEDS_REPLACEMENT.sample(flag(health.needs_replacement)));
         samples.push(UNREACHABLE.sample(health.unreachable.len() as f64));
     }
     samples.extend(known.into_iter().filter_map(|(metric, value)| Some(metric.sample(value?))));
@@ -259,11 +261,11 @@ fn cameras(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
     samples.push(INVENTORY_OK.sample(flag(report.inventory.is_some() && report.problem.is_none())));
     let wrong = [
         ("unreachable", report.unreachable.count),
-        ("in_the_way", report.in_the_way.count),
+        ("in_the_way", report.conflicting.count),
         ("refused", report.refused.count),
     ];
-    let sound = report.pulled.saturating_sub(wrong.iter().map(|(_, count)| count).sum());
-    for (state, count) in [("sound", sound)].into_iter().chain(wrong) {
+    let healthy = report.pulled.saturating_sub(wrong.iter().map(|(_, count)| count).sum());
+    for (state, count) in [("sound", healthy)].into_iter().chain(wrong) {
         samples.push(PULLED.labelled(&[("state", state)], f64::from(count)));
     }
     let alive = snapshot.fleet.members.iter().filter(|member| member.liveness == Liveness::Alive);
@@ -301,9 +303,9 @@ fn members(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
 fn availability(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
     for line in &snapshot.availability.lines {
         let (of, name) = match &line.of {
-            Subject::Cluster(role) => ("cluster", role.as_str()),
-            Subject::Node(name) if *name == snapshot.node.node.as_str() => ("node", name.as_str()),
-            Subject::Node(_) | Subject::Stream(_) => continue,
+            AvailabilitySubject::Cluster(role) => ("cluster", role.as_str()),
+            AvailabilitySubject::Node(name) if *name == snapshot.node.node.as_str() => ("node", name.as_str()),
+            AvailabilitySubject::Node(_) | AvailabilitySubject::Stream(_) => continue,
         };
         for (window, seconds) in [("day", line.day), ("week", line.week), ("month", line.month)] {
             if let Some(ratio) = seconds.ratio() {
@@ -316,7 +318,7 @@ fn availability(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
 fn orchestrators(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
     for view in &snapshot.orchestrators {
         let role = [("role", view.role.as_str())];
-        samples.push(ACTING.labelled(&role, flag(view.standing == StandingView::Acting)));
+        samples.push(ACTING.labelled(&role, flag(view.standing == ElectionStatusView::Acting)));
         samples.push(PAUSED.labelled(&role, flag(view.paused.is_some())));
         samples.push(DRY_RUN.labelled(&role, flag(view.dry_run)));
         samples.extend(view.epoch.map(|epoch| EPOCH.labelled(&role, epoch as f64)));

@@ -7,7 +7,7 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema as _, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-use super::api::{Login, Operation};
+use super::api::{Operation, RequiredAuth};
 use super::error::{ApiProblem, PROBLEM};
 
 /// The path at which every agent serves the document.
@@ -30,19 +30,19 @@ pub fn document() -> Value {
     // are fully inlined.
     let mut written = settings.clone().for_serialize().into_generator();
     let mut read = settings.for_deserialize().with(|settings| settings.inline_subschemas = true).into_generator();
-    let mut orders = Map::new();
+    let mut request_schemas = Map::new();
     let mut paths = Map::new();
     for operation in &super::routes::api().operations {
         if let Some(body) = &operation.body {
-            orders.insert(body.name.clone(), (body.schema)(&mut read).to_value());
+            request_schemas.insert(body.name.clone(), (body.schema)(&mut read).to_value());
         }
         let path = paths.entry(operation.path.replace("{*", "{")).or_insert_with(|| json!({}));
-        path[operation.method.as_str().to_ascii_lowercase()] = said(operation, &mut written, &mut read);
+        path[operation.method.as_str().to_ascii_lowercase()] = describe_operation(operation, &mut written, &mut read);
     }
     // Add the event schema explicitly. No route references it, because events are sent as a stream.
     written.subschema_for::<FleetEvent>();
     let mut schemas = written.take_definitions(false);
-    schemas.extend(orders);
+    schemas.extend(request_schemas);
     let mut document = json!({
         "openapi": "3.1.0",
         "info": {
@@ -68,18 +68,18 @@ pub fn document() -> Value {
     document
 }
 
-fn said(operation: &Operation, written: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Value {
+fn describe_operation(operation: &Operation, written: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Value {
     let mut responses = Map::new();
-    for answer in &operation.answers {
-        let schema = answer.schema.map_or_else(|| json!({ "type": "string" }), |schema| schema(written).to_value());
-        let response = responses.entry(answer.status.as_str()).or_insert_with(
-            || json!({ "description": answer.status.canonical_reason().unwrap_or_default(), "content": {} }),
+    for spec in &operation.responses {
+        let schema = spec.schema.map_or_else(|| json!({ "type": "string" }), |schema| schema(written).to_value());
+        let response = responses.entry(spec.status.as_str()).or_insert_with(
+            || json!({ "description": spec.status.canonical_reason().unwrap_or_default(), "content": {} }),
         );
-        response["content"][answer.media_type] = json!({ "schema": schema });
+        response["content"][spec.media_type] = json!({ "schema": schema });
     }
     for status in operation.errors() {
         let usual = written.subschema_for::<ApiProblem>().to_value();
-        let schema = match &operation.refuses {
+        let schema = match &operation.error_fields {
             Some((refused, fields)) if *refused == status => json!({ "allOf": [usual, fields(written).to_value()] }),
             _ => usual,
         };
@@ -88,37 +88,37 @@ fn said(operation: &Operation, written: &mut SchemaGenerator, read: &mut SchemaG
         responses.insert(status.as_str().to_owned(), response);
     }
     let mut parameters = Vec::new();
-    if operation.is_of_stream() {
+    if operation.has_stream_param() {
         let mut schema = StreamName::json_schema(read).to_value();
         schema["pattern"] = PATH_NAME.into();
         parameters.push(json!({ "name": "stream", "in": "path", "required": true, "schema": schema }));
     }
-    parameters.extend(operation.query.iter().flat_map(|query| of_query(query(read))));
+    parameters.extend(operation.query.iter().flat_map(|query| query_parameters(query(read))));
     parameters.extend(operation.header.map(|(name, meaning)| {
         json!({ "name": name, "in": "header", "description": meaning, "schema": { "type": "string" } })
     }));
-    let mut said = json!({
+    let mut description = json!({
         "operationId": id(&operation.method, operation.path),
         "summary": operation.summary,
         "security": match operation.needs {
             None => json!([]),
-            Some(Login::Operator) => json!([{ "operator": [] }]),
-            Some(Login::Worker) => json!([{ "worker": [] }]),
-            Some(Login::Agent) => json!([{ "agent": [] }]),
-            Some(Login::Reader) => json!([{ "worker": [] }, { "reader": [] }, { "reader_token": [] }]),
+            Some(RequiredAuth::Operator) => json!([{ "operator": [] }]),
+            Some(RequiredAuth::Worker) => json!([{ "worker": [] }]),
+            Some(RequiredAuth::Agent) => json!([{ "agent": [] }]),
+            Some(RequiredAuth::Reader) => json!([{ "worker": [] }, { "reader": [] }, { "reader_token": [] }]),
         },
         "parameters": parameters,
         "responses": responses,
     });
     if !operation.details.is_empty() {
-        said["description"] = operation.details.into();
+        description["description"] = operation.details.into();
     }
     if let Some(body) = &operation.body {
         let schema = json!({ "$ref": format!("#{SCHEMAS}/{}", body.name) });
-        said["requestBody"] =
+        description["requestBody"] =
             json!({ "required": body.is_required, "content": { "application/json": { "schema": schema } } });
     }
-    said
+    description
 }
 
 /// Derives an operation ID such as `get_recordings` or `post_worker_reports`.
@@ -129,7 +129,7 @@ fn id(method: &Method, path: &str) -> String {
 }
 
 /// Converts each field of an object schema into a query parameter. Optional parameters are omitted, never null.
-fn of_query(query: Schema) -> Vec<Value> {
+fn query_parameters(query: Schema) -> Vec<Value> {
     let mut query = query.to_value();
     let required = query["required"].take();
     let is_required = |name: &str| required.as_array().is_some_and(|all| all.iter().any(|one| one == name));
@@ -179,15 +179,15 @@ fn tidy(value: &mut Value) {
                 let words = [("[`", "`"), ("`]", "`"), ("crate::", ""), ("`None`", "`null`")];
                 *text = words.iter().fold(std::mem::take(text), |text, (rust, json)| text.replace(rust, json));
             }
-            let most = match map.get("format").and_then(Value::as_str) {
+            let maximum = match map.get("format").and_then(Value::as_str) {
                 Some("uint32") => Some(u64::from(u32::MAX)),
                 Some("uint64" | "uint") => Some(u64::MAX),
                 _ => None,
             };
-            if let Some(most) = most {
-                map.entry("maximum").or_insert_with(|| most.into());
+            if let Some(maximum) = maximum {
+                map.entry("maximum").or_insert_with(|| maximum.into());
                 // `uint` is not a registered OpenAPI format.
-                map.insert("format".to_owned(), if most > u64::from(u32::MAX) { "uint64" } else { "uint32" }.into());
+                map.insert("format".to_owned(), if maximum > u64::from(u32::MAX) { "uint64" } else { "uint32" }.into());
             }
             map.values_mut().for_each(tidy);
         }

@@ -21,6 +21,6 @@ pub(super) fn add_to(api: &mut Routes) {
     ];
     for (path, summary, media_type, text) in files {
         let headers = [(header::CONTENT_TYPE, media_type), (header::CONTENT_SECURITY_POLICY, POLICY)];
-        api.get(path, (headers, text)).says(summary).gives_other(media_type);
+        api.get(path, (headers, text)).summary(summary).returns_media(media_type);
     }
 }

@@ -13,10 +13,10 @@
 //! needed. Older recordings, and those of nodes that no longer exist, come from the archive (`archived`).
 
 mod archived;
-mod asked;
-mod folders;
+mod directories;
+mod query;
 mod segments;
-mod whose;
+mod sources;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use axum::{BoxError, Extension};
 use futures::{Stream, StreamExt as _};
 use mtxfleet_archive::Archive;
 use mtxfleet_mediamtx::{Credentials, rfc3339};
-use mtxfleet_sys::agent_login::AgentLogin;
+use mtxfleet_sys::agent_credentials::AgentCredentials;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
     NodeClock, NodeId, RecordedSpan, RecordingsView, StreamName, UnansweredNode, UnixMillis, with_causes,
@@ -45,33 +45,33 @@ use super::Snapshot;
 use super::budget::{Budget, json};
 use super::error::ApiError;
 use super::routes::AppState;
-use asked::{HOW_TO_ASK, Wanted, check_time};
-pub(super) use asked::{ListQuery, PlaybackQuery};
-use folders::Folders;
-use whose::{Peer, dead, holder, owner, peers, source};
+use directories::Directories;
+pub(super) use query::{ListQuery, PlaybackQuery};
+use query::{PLAYBACK_USAGE, PlaybackRange, check_time};
+use sources::{Peer, dead, holder, owner, peers, source};
 
 /// The maximum number of concurrent playback responses per agent. Most are waiting for a worker to read, and cost only
 /// a connection.
-pub(super) const AT_A_TIME: usize = 128;
+pub(super) const MAX_CONCURRENT_PLAYBACKS: usize = 128;
 
 /// The timeout for a list request, and for the response headers of a playback request.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for each node's list when a worker is asking. The worker waits 5 s in total, and another node's list may
 /// have what it needs.
-const SOON: Duration = Duration::from_secs(2);
+const WORKER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum gap between two chunks of a response body.
-const STALL: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size limit for MediaMTX's list of one path. The list grows by about 100 bytes per gap in the recording.
-const LIST_BYTES: usize = 4 << 20;
+const MAX_LIST_BYTES: usize = 4 << 20;
 
 /// The size limit for another agent's list. Older releases list every file, which takes 10 MB for a month.
-const AGENT_ANSWER_BYTES: usize = 16 << 20;
+const MAX_AGENT_LIST_BYTES: usize = 16 << 20;
 
 /// MediaMTX's playback server returns this text with status 400 for a stream that it has never recorded.
-const NO_FOLDER: &str = "no such file or directory";
+const NO_DIRECTORY: &str = "no such file or directory";
 
 /// The sources of recordings.
 #[derive(Debug, Clone)]
@@ -79,13 +79,13 @@ pub struct PlaybackSettings {
     /// MediaMTX's playback server on this node; `None` on a distribution node.
     pub server: Option<Url>,
     /// The directory to which MediaMTX records. `None` if it is unknown or recording is off.
-    pub folder: Option<PathBuf>,
+    pub directory: Option<PathBuf>,
     /// The object storage that keeps recordings beyond a node's lifetime, if configured.
     pub archive: Option<Archive>,
     /// The fleet's internal user, for the playback server.
     pub credentials: Credentials,
     /// The credentials for requests to other agents.
-    pub agent_login: AgentLogin,
+    pub agent_login: AgentCredentials,
     /// Counts the responses currently being served from this node's own recordings.
     pub fetched: Arc<AtomicU32>,
 }
@@ -94,8 +94,8 @@ pub struct PlaybackSettings {
 pub(super) struct Recordings {
     settings: PlaybackSettings,
     http: reqwest::Client,
-    free: Arc<Semaphore>,
-    folders: Arc<Folders>,
+    playback_slots: Arc<Semaphore>,
+    directories: Arc<Directories>,
     budget: Budget,
 }
 
@@ -109,9 +109,9 @@ struct Entry {
 impl Recordings {
     pub(super) fn new(settings: PlaybackSettings, budget: Budget) -> Self {
         // Building the client fails only without a TLS provider, and `main` installs one.
-        let http = settings.agent_login.client().connect_timeout(ANSWER_WITHIN).read_timeout(STALL).build();
-        let free = Arc::new(Semaphore::new(AT_A_TIME));
-        Self { settings, http: http.unwrap_or_default(), free, folders: Arc::default(), budget }
+        let http = settings.agent_login.client().connect_timeout(RESPONSE_TIMEOUT).read_timeout(READ_TIMEOUT).build();
+        let playback_slots = Arc::new(Semaphore::new(MAX_CONCURRENT_PLAYBACKS));
+        Self { settings, http: http.unwrap_or_default(), playback_slots, directories: Arc::default(), budget }
     }
 
     /// Lists the recordings of `stream` on all ingestion nodes, excluding the archive.
@@ -160,51 +160,58 @@ impl Recordings {
         &self,
         snapshot: &Snapshot,
         stream: &StreamName,
-        wanted: &Wanted,
+        wanted: &PlaybackRange,
     ) -> Result<(NodeId, UnixMillis), ApiError> {
-        let listed = self.listed(snapshot, stream, &wanted.in_lists()).await;
+        let listed = self.listed(snapshot, stream, &wanted.list_query()).await;
         // If the lists fail, fall back to the current owner, whose start time is then unknown.
         let owner = || Some((owner(snapshot, stream)?, UnixMillis(u64::MAX)));
-        holder(&listed, wanted).or_else(owner).ok_or_else(|| gone(stream))
+        holder(&listed, wanted).or_else(owner).ok_or_else(|| recording_not_found(stream))
     }
 
     /// Serves the recording from `peer`, or from this node if `peer` is `None`.
-    async fn of_node(&self, peer: Option<Peer>, stream: &StreamName, wanted: &Wanted) -> Result<Response, ApiError> {
-        let permit = Arc::clone(&self.free).try_acquire_owned().map_err(|_| busy())?;
-        let under_way = || UnderWay::of(&self.settings.fetched);
+    async fn serve_from_node(
+        &self,
+        peer: Option<Peer>,
+        stream: &StreamName,
+        wanted: &PlaybackRange,
+    ) -> Result<Response, ApiError> {
+        let permit = Arc::clone(&self.playback_slots).try_acquire_owned().map_err(|_| busy())?;
+        let in_flight = || InFlightGuard::of(&self.settings.fetched);
         let request = match (&peer, wanted, &self.settings.server) {
             (Some(peer), ..) => {
                 let node = ("node", peer.node.to_string());
                 self.remote(peer, "playback", stream).query(&wanted.query()).query(&[node])
             }
-            (None, Wanted::Segment(place), _) => {
-                return match self.own_segment(stream, place, (permit, under_way())).await {
-                    Ok(answer) => answer.ok_or_else(|| gone(stream)),
+            (None, PlaybackRange::Segment(position), _) => {
+                return match self.own_segment(stream, position, (permit, in_flight())).await {
+                    Ok(answer) => answer.ok_or_else(|| recording_not_found(stream)),
                     Err(error) => Err(gateway(&format!("cannot read the recording: {error}"))),
                 };
             }
-            (None, Wanted::Time { .. }, Some(server)) => {
+            (None, PlaybackRange::Time { .. }, Some(server)) => {
                 let rest = [("path", stream.as_str()), ("format", "fmp4")];
                 self.local(server, "get").query(&wanted.query()).query(&rest)
             }
-            (None, Wanted::Time { .. }, None) => {
+            (None, PlaybackRange::Time { .. }, None) => {
                 return Err(ApiError::not_found("distribution nodes have no recordings"));
             }
         };
-        let answer = tokio::time::timeout(ANSWER_WITHIN, request.send())
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, request.send())
             .await
-            .map_err(|_| gateway(&format!("the recording server did not respond within {} s", ANSWER_WITHIN.as_secs())))?
+            .map_err(|_| {
+                gateway(&format!("the recording server did not respond within {} s", RESPONSE_TIMEOUT.as_secs()))
+            })?
             .map_err(|error| gateway(&format!("cannot reach the recording server: {}", with_causes(&error))))?;
         let status = answer.status();
         if status == StatusCode::OK {
-            return Ok(mp4(answer.bytes_stream(), (permit, peer.is_none().then(under_way))));
+            return Ok(mp4(answer.bytes_stream(), (permit, peer.is_none().then(in_flight))));
         }
         let is_missing = status == StatusCode::NOT_FOUND
             || (status == StatusCode::BAD_REQUEST
                 && peer.is_none()
-                && bounded(answer, LIST_BYTES).await.is_ok_and(|body| holds(&body, NO_FOLDER)));
+                && read_limited(answer, MAX_LIST_BYTES).await.is_ok_and(|body| body_contains(&body, NO_DIRECTORY)));
         Err(match status {
-            _ if is_missing => gone(stream),
+            _ if is_missing => recording_not_found(stream),
             StatusCode::SERVICE_UNAVAILABLE if peer.is_some() => busy(),
             status => gateway(&format!("the recording server responded with {status}")),
         })
@@ -218,12 +225,12 @@ impl Recordings {
     ) -> Result<Vec<RecordedSpan>, String> {
         let Some(server) = &self.settings.server else { return Ok(Vec::new()) };
         let request = self.local(server, "list").query(&[("path", stream.as_str())]).query(&query.range());
-        let answer = request.timeout(query.within()).send().await.map_err(|error| with_causes(&error))?;
+        let answer = request.timeout(query.timeout()).send().await.map_err(|error| with_causes(&error))?;
         let status = answer.status();
-        let body = bounded(answer, LIST_BYTES).await?;
+        let body = read_limited(answer, MAX_LIST_BYTES).await?;
         match status {
             StatusCode::NOT_FOUND => return Ok(Vec::new()),
-            StatusCode::BAD_REQUEST if holds(&body, NO_FOLDER) => return Ok(Vec::new()),
+            StatusCode::BAD_REQUEST if body_contains(&body, NO_DIRECTORY) => return Ok(Vec::new()),
             StatusCode::OK => {}
             status => return Err(format!("MediaMTX's playback server responded with {status}")),
         }
@@ -240,11 +247,11 @@ impl Recordings {
 
     async fn spans_of(&self, peer: &Peer, stream: &StreamName, query: &ListQuery) -> Result<RecordingsView, String> {
         let request = self.remote(peer, "recordings", stream).query(&query.range()).query(&[("ago", query.ago)]);
-        let answer = request.timeout(query.within()).send().await.map_err(|error| with_causes(&error))?;
+        let answer = request.timeout(query.timeout()).send().await.map_err(|error| with_causes(&error))?;
         if answer.status() != StatusCode::OK {
             return Err(format!("the node's agent responded with {}", answer.status()));
         }
-        let body = bounded(answer, AGENT_ANSWER_BYTES).await?;
+        let body = read_limited(answer, MAX_AGENT_LIST_BYTES).await?;
         serde_json::from_slice(&body).map_err(|error| error.to_string())
     }
 
@@ -265,7 +272,8 @@ pub(super) async fn list(
     Extension(stream): Extension<StreamName>,
     query: Result<Query<ListQuery>, QueryRejection>,
 ) -> Result<Response, ApiError> {
-    let Query(query) = query.map_err(|_| ApiError::bad("invalid query: `here` must be true or false, and `ago` a number of seconds"))?;
+    let Query(query) = query
+        .map_err(|_| ApiError::bad("invalid query: `here` must be true or false, and `ago` a number of seconds"))?;
     for time in [&query.start, &query.end].into_iter().flatten() {
         check_time(time)?;
     }
@@ -287,8 +295,8 @@ pub(super) async fn playback(
     Extension(stream): Extension<StreamName>,
     query: Result<Query<PlaybackQuery>, QueryRejection>,
 ) -> Result<Response, ApiError> {
-    let Query(query) = query.map_err(|_| ApiError::bad(HOW_TO_ASK))?;
-    let wanted = Wanted::of(&query)?;
+    let Query(query) = query.map_err(|_| ApiError::bad(PLAYBACK_USAGE))?;
+    let wanted = PlaybackRange::of(&query)?;
     let snapshot = app.now();
     // If the request names a node, do not fall back to the archive.
     let may_be_archived = !query.here && query.node.as_deref().is_none_or(|node| node == Archive::NAME);
@@ -297,7 +305,7 @@ pub(super) async fn playback(
         false => Ok(None),
     };
     let mut rest = None;
-    let whose = match &query.node {
+    let source_node = match &query.node {
         _ if query.here => Ok(snapshot.node.node.to_string()),
         Some(node) => Ok(node.clone()),
         None => {
@@ -315,8 +323,8 @@ pub(super) async fn playback(
             })
         }
     };
-    let answer = match whose.and_then(|whose| source(&snapshot, &whose)) {
-        Ok(from) => app.recordings.of_node(from, &stream, rest.as_ref().unwrap_or(&wanted)).await,
+    let answer = match source_node.and_then(|name| source(&snapshot, &name)) {
+        Ok(from) => app.recordings.serve_from_node(from, &stream, rest.as_ref().unwrap_or(&wanted)).await,
         Err(nowhere) => Err(nowhere),
     };
     match answer {
@@ -326,16 +334,16 @@ pub(super) async fn playback(
 }
 
 /// Increments a counter for as long as the guard exists.
-struct UnderWay(Arc<AtomicU32>);
+struct InFlightGuard(Arc<AtomicU32>);
 
-impl UnderWay {
+impl InFlightGuard {
     fn of(count: &Arc<AtomicU32>) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(count))
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -354,28 +362,30 @@ fn mp4<E: Into<BoxError> + 'static>(
 }
 
 /// Sends the request and returns the body of a successful response, up to `max_bytes`.
-pub(crate) async fn fetch(request: reqwest::RequestBuilder, most: usize) -> Result<Vec<u8>, String> {
+pub(crate) async fn fetch(request: reqwest::RequestBuilder, max_bytes: usize) -> Result<Vec<u8>, String> {
     let answer = request.send().await.and_then(reqwest::Response::error_for_status);
-    bounded(answer.map_err(|error| with_causes(&error))?, most).await
+    read_limited(answer.map_err(|error| with_causes(&error))?, max_bytes).await
 }
 
-async fn bounded(mut answer: reqwest::Response, most: usize) -> Result<Vec<u8>, String> {
+async fn read_limited(mut answer: reqwest::Response, max_bytes: usize) -> Result<Vec<u8>, String> {
     let mut body = Vec::new();
     while let Some(piece) = answer.chunk().await.map_err(|error| with_causes(&error))? {
-        if body.len() + piece.len() > most {
-            return Err(format!("the response exceeds {most} bytes"));
+        if body.len() + piece.len() > max_bytes {
+            return Err(format!("the response exceeds {max_bytes} bytes"));
         }
         body.extend_from_slice(&piece);
     }
     Ok(body)
 }
 
-fn holds(body: &[u8], text: &str) -> bool {
+fn body_contains(body: &[u8], text: &str) -> bool {
     String::from_utf8_lossy(body).contains(text)
 }
 
-fn gone(stream: &StreamName) -> ApiError {
-    ApiError::not_found(format!("no matching recording of {stream} was found: GET /v1/recordings/{stream} lists the available ones"))
+fn recording_not_found(stream: &StreamName) -> ApiError {
+    ApiError::not_found(format!(
+        "no matching recording of {stream} was found: GET /v1/recordings/{stream} lists the available ones"
+    ))
 }
 
 fn busy() -> ApiError {

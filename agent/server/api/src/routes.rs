@@ -11,35 +11,37 @@ use axum::response::Response;
 use axum::{Json, Router};
 use mtxfleet_state_dir::availability_file;
 use mtxfleet_wire::{
-    Control, ControlOrder, DecisionView, DrainOrder, DrainRefusal, DrainView, ForgetOrder, Forgotten, MemberView,
-    RecordingsView, ReloadView, Renewal, RenewalOrder, Role, ToldRecords, WorkerReport, WorkersView,
+    Control, ControlCommand, DecisionView, DrainCommand, DrainRefusal, DrainView, ForgetCommand, Forgotten, MemberView,
+    RecordingsView, ReloadView, Renewal, RenewalCommand, ReportedRecords, Role, WorkerReport, WorkersView,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
-use super::api::{Login, Routes};
+use super::api::{RequiredAuth, Routes};
 use super::auth::Auth;
 use super::budget::json;
-use super::error::{ApiError, NotReady, explained};
-use super::once::{Answers, OfFile};
-use super::page::live::{Live, NewsQuery};
+use super::cache::{CachedFile, ResponseCache};
+use super::error::{ApiError, NotReady, render_errors};
+use super::page::live::{Live, UpdateQuery};
 use super::recordings::{self, Recordings};
-use super::{EventFeed, HttpRequest, Metrics, ReloadOrder, Snapshot, events, fleet_settings, openapi, orders, page};
+use super::{
+    EventFeed, HttpRequest, Metrics, ReloadRequest, Snapshot, commands, events, fleet_settings, openapi, page,
+};
 use crate::fleet_settings::SettingsHandle;
 use crate::workers::WorkerRecords;
 
 pub(super) struct App {
     pub snapshot: watch::Receiver<Arc<Snapshot>>,
     pub requests: mpsc::Sender<HttpRequest>,
-    pub reloads: mpsc::Sender<ReloadOrder>,
+    pub reloads: mpsc::Sender<ReloadRequest>,
     pub feed: EventFeed,
     pub metrics: Arc<Metrics>,
     pub auth: Arc<Auth>,
     pub recordings: Recordings,
     pub workers: WorkerRecords,
-    pub record: Arc<OfFile>,
-    pub answers: Answers,
+    pub record: Arc<CachedFile>,
+    pub answers: ResponseCache,
     pub live: Arc<Live>,
     pub settings: SettingsHandle,
 }
@@ -54,55 +56,55 @@ pub(super) type AppState = State<Arc<App>>;
 
 pub(super) fn router(app: App) -> Router {
     let api = api().router(&app.auth).fallback(unknown).method_not_allowed_fallback(wrong_method);
-    api.layer(middleware::from_fn(explained)).with_state(Arc::new(app))
+    api.layer(middleware::from_fn(render_errors)).with_state(Arc::new(app))
 }
 
 /// Declares all routes.
 pub(super) fn api() -> Routes {
     let mut api = Routes::default();
     api.get("/livez", livez)
-        .says("Checks that the agent is running.")
+        .summary("Checks that the agent is running.")
         .details(
             "Returns `ok` while the process and its event loop are running, regardless of Redis, MediaMTX \
              or other nodes. Restart the agent only if this check fails.",
         )
-        .gives_other("text/plain");
+        .returns_media("text/plain");
     api.get("/readyz", readyz)
-        .says("Checks that the node accepts new sessions.")
-        .gives::<Ready>()
-        .refuses::<NotReady>(StatusCode::SERVICE_UNAVAILABLE);
-    api.get("/metrics", metrics).says("Returns metrics in the Prometheus text format.").gives_other("text/plain");
-    api.shows("/v1/health", |now| now.health.clone())
-        .says("Returns the health of the fleet, with a remedy for each problem.")
+        .summary("Checks that the node accepts new sessions.")
+        .returns::<Ready>()
+        .error_fields::<NotReady>(StatusCode::SERVICE_UNAVAILABLE);
+    api.get("/metrics", metrics).summary("Returns metrics in the Prometheus text format.").returns_media("text/plain");
+    api.get_from_snapshot("/v1/health", |now| now.health.clone())
+        .summary("Returns the health of the fleet, with a remedy for each problem.")
         .details(
             "The status is always 200, even if there are problems. `well` is false for the first few \
              seconds after the agent starts, until it has discovered the other nodes.",
         );
-    api.shows("/v1/node", |now| now.node.clone()).says("Returns this node.");
-    api.shows("/v1/fleet", |now| now.fleet.clone()).says("Lists all nodes.");
-    api.shows("/v1/streams", Snapshot::stream_views).says("Lists all streams on all nodes.");
+    api.get_from_snapshot("/v1/node", |now| now.node.clone()).summary("Returns this node.");
+    api.get_from_snapshot("/v1/fleet", |now| now.fleet.clone()).summary("Lists all nodes.");
+    api.get_from_snapshot("/v1/streams", Snapshot::stream_views).summary("Lists all streams on all nodes.");
     api.get("/v1/workers", workers)
-        .says("Lists the status records of AI workers and balancers.")
+        .summary("Lists the status records of AI workers and balancers.")
         .details(
             "The records are gathered from all agents and Redis at most once per second, and the 2,000 most \
              recent are returned. Once this agent has seen a worker's record change, `updated` is \
              corrected to the agent's clock. Returns 503 if Redis cannot be read and no agent knows of any \
              worker.",
         )
-        .gives::<WorkersView>();
-    api.shows("/v1/availability", |now| Arc::clone(&now.availability))
-        .says("Returns the availability of clusters, nodes and streams.");
+        .returns::<WorkersView>();
+    api.get_from_snapshot("/v1/availability", |now| Arc::clone(&now.availability))
+        .summary("Returns the availability of clusters, nodes and streams.");
     api.get(availability_file::ADDRESS, record)
-        .says("Returns this agent's stored availability history, for newly started agents.")
+        .summary("Returns this agent's stored availability history, for newly started agents.")
         .details(
             "The history is at most one minute old, and its format may change between releases. A starting \
              agent fetches it from the three longest-running agents to learn the hours at which each camera \
              is usually online.",
         )
-        .gives::<serde_json::Value>()
-        .fails(&[StatusCode::NOT_FOUND]);
+        .returns::<serde_json::Value>()
+        .fails_with(&[StatusCode::NOT_FOUND]);
     api.get("/v1/events", events::events)
-        .says("Streams server-sent events. Each `data` field is a FleetEvent.")
+        .summary("Streams server-sent events. Each `data` field is a FleetEvent.")
         .details(
             "The response stays open. A new client first receives the last 256 events, so that it misses none when it \
              connects late or reconnects. Discard duplicates by `id`. An idle stream carries a comment every 10 s. A client \
@@ -115,120 +117,120 @@ pub(super) fn api() -> Routes {
              An agent that has had no contact with any other node for 10 s closes such a stream, because it cannot know \
              about drains. The client should then connect to another agent.",
         )
-        .asks::<events::EventsQuery>()
+        .query::<events::EventsQuery>()
         .header("Last-Event-ID", "The ID of the last event received. The events after it are replayed first.")
-        .gives_other("text/event-stream");
+        .returns_media("text/event-stream");
     api.get("/v1/drain", drain_view)
-        .says("Returns the current drain, or else the most recent one.")
-        .gives::<DrainView>()
-        .fails(&[StatusCode::NOT_FOUND]);
-    api.post("/v1/drain", orders::drain)
-        .says("Starts or previews a drain of this node.")
+        .summary("Returns the current drain, or else the most recent one.")
+        .returns::<DrainView>()
+        .fails_with(&[StatusCode::NOT_FOUND]);
+    api.post("/v1/drain", commands::drain)
+        .summary("Starts or previews a drain of this node.")
         .details(
             "Returns 202 once the drain has been admitted. With `dry_run`, returns 200 with a preview in \
              `outlook`. A preview does not consult Redis, which may still reject the drain because of a \
              concurrent one.",
         )
-        .needs(Login::Operator)
-        .may_take::<DrainOrder>()
-        .gives::<DrainView>()
-        .gives_as::<DrainView>(StatusCode::ACCEPTED)
-        .refuses::<DrainRefusal>(StatusCode::CONFLICT);
-    api.delete("/v1/drain", orders::undrain)
-        .says("Cancels the drain, or returns a drained node to service.")
-        .needs(Login::Operator)
-        .gives::<DrainView>()
-        .refuses::<DrainRefusal>(StatusCode::CONFLICT);
-    api.shows("/v1/orchestrators", |now| now.orchestrators.clone())
-        .says("Returns each role's orchestrator, plan and recent decisions.");
+        .needs(RequiredAuth::Operator)
+        .optional_body::<DrainCommand>()
+        .returns::<DrainView>()
+        .returns_with_status::<DrainView>(StatusCode::ACCEPTED)
+        .error_fields::<DrainRefusal>(StatusCode::CONFLICT);
+    api.delete("/v1/drain", commands::undrain)
+        .summary("Cancels the drain, or returns a drained node to service.")
+        .needs(RequiredAuth::Operator)
+        .returns::<DrainView>()
+        .error_fields::<DrainRefusal>(StatusCode::CONFLICT);
+    api.get_from_snapshot("/v1/orchestrators", |now| now.orchestrators.clone())
+        .summary("Returns each role's orchestrator, plan and recent decisions.");
     api.get("/v1/decisions", decisions)
-        .says("Lists scaling decisions with their inputs and reasons, oldest first.")
+        .summary("Lists scaling decisions with their inputs and reasons, oldest first.")
         .details("The orchestrator keeps the last 200 decisions. Other agents know the last ten.")
-        .asks::<DecisionsQuery>()
-        .gives::<Vec<DecisionView>>();
-    api.post("/v1/pause", |app, order| orders::control(app, order, true))
-        .says("Pauses autoscaling for a role.")
+        .query::<DecisionsQuery>()
+        .returns::<Vec<DecisionView>>();
+    api.post("/v1/pause", |app, order| commands::control(app, order, true))
+        .summary("Pauses autoscaling for a role.")
         .details(
             "The orchestrator still records its decisions, but does not launch machines or start or cancel \
              drains. Drains in progress continue. Any agent accepts this command. It spreads by gossip, and \
              every agent stores it.",
         )
-        .needs(Login::Operator)
-        .takes::<ControlOrder>()
-        .gives::<Control>();
-    api.post("/v1/resume", |app, order| orders::control(app, order, false))
-        .says("Resumes autoscaling for a role.")
-        .needs(Login::Operator)
-        .takes::<ControlOrder>()
-        .gives::<Control>();
-    api.post("/v1/renew", orders::renew)
-        .says("Replaces all machines of a role, one at a time.")
+        .needs(RequiredAuth::Operator)
+        .body::<ControlCommand>()
+        .returns::<Control>();
+    api.post("/v1/resume", |app, order| commands::control(app, order, false))
+        .summary("Resumes autoscaling for a role.")
+        .needs(RequiredAuth::Operator)
+        .body::<ControlCommand>()
+        .returns::<Control>();
+    api.post("/v1/renew", commands::renew)
+        .summary("Replaces all machines of a role, one at a time.")
         .details(
             "Only `begin` accepts `image`. With `image`, a machine is due for replacement while its \
              `facts.image` in `/v1/fleet` is in `old_images`, the other images in use when the renewal \
              started. Without `image`, it is due while its `load.joined_after` is less than `since`. \
              Returns 409 if no machine was launched by a cloud driver, or none reports its image.",
         )
-        .needs(Login::Operator)
-        .takes::<RenewalOrder>()
-        .gives::<Option<Renewal>>()
-        .fails(&[StatusCode::CONFLICT]);
-    api.post("/v1/protect", |app| orders::protect(app, true))
-        .says("Protects this node from being drained by autoscaling.")
+        .needs(RequiredAuth::Operator)
+        .body::<RenewalCommand>()
+        .returns::<Option<Renewal>>()
+        .fails_with(&[StatusCode::CONFLICT]);
+    api.post("/v1/protect", |app| commands::protect(app, true))
+        .summary("Protects this node from being drained by autoscaling.")
         .details(
             "The orchestrator does not replace a protected node either. If a plan has already drained the \
              node, its instance is not terminated. An operator can still drain it.",
         )
-        .needs(Login::Operator)
-        .gives::<MemberView>();
-    api.delete("/v1/protect", |app| orders::protect(app, false))
-        .says("Removes this node's protection from autoscaling.")
-        .needs(Login::Operator)
-        .gives::<MemberView>();
-    api.post("/v1/forget", orders::forget)
-        .says("Stops this agent from reporting a decommissioned camera or load balancer as missing.")
+        .needs(RequiredAuth::Operator)
+        .returns::<MemberView>();
+    api.delete("/v1/protect", |app| commands::protect(app, false))
+        .summary("Removes this node's protection from autoscaling.")
+        .needs(RequiredAuth::Operator)
+        .returns::<MemberView>();
+    api.post("/v1/forget", commands::forget)
+        .summary("Stops this agent from reporting a decommissioned camera or load balancer as missing.")
         .details(
             "Each agent tracks missing cameras independently, so send this to all of them, as `mtxfleet \
              forget` does. An agent that is down learns it from the others when it starts. Returns 409 \
              while the camera is online.",
         )
-        .needs(Login::Operator)
-        .takes::<ForgetOrder>()
-        .gives::<Forgotten>()
-        .fails(&[StatusCode::CONFLICT]);
-    api.post("/v1/reload", orders::reload)
-        .says("Reloads this node's configuration and applies the keys that can change at runtime.")
+        .needs(RequiredAuth::Operator)
+        .body::<ForgetCommand>()
+        .returns::<Forgotten>()
+        .fails_with(&[StatusCode::CONFLICT]);
+    api.post("/v1/reload", commands::reload)
+        .summary("Reloads this node's configuration and applies the keys that can change at runtime.")
         .details("If the file is invalid, returns 409 with all of its errors and changes nothing.")
-        .needs(Login::Operator)
-        .gives::<ReloadView>()
-        .fails(&[StatusCode::CONFLICT]);
-    api.post("/v1/worker-reports", orders::worker_report)
-        .says("Accepts a worker's report on the drain of any node.")
-        .needs(Login::Worker)
-        .takes::<WorkerReport>()
-        .gives_as::<orders::Accepted>(StatusCode::ACCEPTED);
+        .needs(RequiredAuth::Operator)
+        .returns::<ReloadView>()
+        .fails_with(&[StatusCode::CONFLICT]);
+    api.post("/v1/worker-reports", commands::worker_report)
+        .summary("Accepts a worker's report on the drain of any node.")
+        .needs(RequiredAuth::Worker)
+        .body::<WorkerReport>()
+        .returns_with_status::<commands::Accepted>(StatusCode::ACCEPTED);
     api.get("/v1/worker-records", worker_records)
-        .says("Lists the status records that workers have sent to this agent.")
-        .gives::<WorkersView>();
-    api.post("/v1/worker-records", orders::worker_records)
-        .says("Accepts status records from balancers, and from workers that cannot reach Redis.")
+        .summary("Lists the status records that workers have sent to this agent.")
+        .returns::<WorkersView>();
+    api.post("/v1/worker-records", commands::worker_records)
+        .summary("Accepts status records from balancers, and from workers that cannot reach Redis.")
         .details("Workers send a record every 3 s. An agent keeps up to 5,000 records, each for one minute.")
-        .needs(Login::Worker)
-        .takes::<ToldRecords>()
-        .gives_as::<orders::Accepted>(StatusCode::ACCEPTED);
+        .needs(RequiredAuth::Worker)
+        .body::<ReportedRecords>()
+        .returns_with_status::<commands::Accepted>(StatusCode::ACCEPTED);
     api.get("/v1/recordings/{*stream}", recordings::list)
-        .says("Lists the recordings of a stream and the nodes that have them.")
+        .summary("Lists the recordings of a stream and the nodes that have them.")
         .details(
             "Every live ingestion node is queried, even if it is out of service, because former owners keep \
              their recordings. Without a time range, each node lists its newest 2,880 segments. Without \
              `start`, the archive lists its last 30 days, with `archive` as the `node`. If the archive's \
              list is truncated, `unanswered` gives the `start` for the next request.",
         )
-        .needs(Login::Reader)
-        .asks::<recordings::ListQuery>()
-        .gives::<RecordingsView>();
+        .needs(RequiredAuth::Reader)
+        .query::<recordings::ListQuery>()
+        .returns::<RecordingsView>();
     api.get("/v1/playback/{*stream}", recordings::playback)
-        .says("Returns a recording as fragmented MP4, or the frame index of a segment.")
+        .summary("Returns a recording as fragmented MP4, or the frame index of a segment.")
         .details(
             "Playback starts at the last keyframe at or before `start` and covers what MediaMTX has written \
              so far, which lags by 200 ms. Playback from the archive ends where recording was restarted, \
@@ -237,16 +239,16 @@ pub(super) fn api() -> Routes {
              minute at a time so that other clients get their turn. The response ends if its source sends \
              no data for 10 s.",
         )
-        .needs(Login::Reader)
-        .asks::<recordings::PlaybackQuery>()
-        .gives_other("video/mp4")
-        .gives::<serde_json::Value>()
-        .fails(&[StatusCode::NOT_FOUND, StatusCode::BAD_GATEWAY]);
-    api.get(openapi::ADDRESS, document).says("Returns the OpenAPI document.").gives::<serde_json::Value>();
-    api.get("/page.json", page_news)
-        .says("Returns updates for the status page, in a private format.")
-        .asks::<NewsQuery>()
-        .gives::<serde_json::Value>();
+        .needs(RequiredAuth::Reader)
+        .query::<recordings::PlaybackQuery>()
+        .returns_media("video/mp4")
+        .returns::<serde_json::Value>()
+        .fails_with(&[StatusCode::NOT_FOUND, StatusCode::BAD_GATEWAY]);
+    api.get(openapi::ADDRESS, document).summary("Returns the OpenAPI document.").returns::<serde_json::Value>();
+    api.get("/page.json", page_updates)
+        .summary("Returns updates for the status page, in a private format.")
+        .query::<UpdateQuery>()
+        .returns::<serde_json::Value>();
     fleet_settings::add_to(&mut api);
     super::access::add_to(&mut api);
     page::add_to(&mut api);
@@ -266,10 +268,11 @@ struct Ready {
     ready: bool,
 }
 
-async fn page_news(app: AppState, query: Result<Query<NewsQuery>, QueryRejection>) -> Result<Response, ApiError> {
-    let Query(asked) =
-        query.map_err(|_| ApiError::bad("invalid query: the parameters are `since`, from the previous response, and `all=1`"))?;
-    app.live.answer(app.snapshot.clone(), Some(&app.workers), &asked).await.map(json)
+async fn page_updates(app: AppState, query: Result<Query<UpdateQuery>, QueryRejection>) -> Result<Response, ApiError> {
+    let Query(params) = query.map_err(|_| {
+        ApiError::bad("invalid query: the parameters are `since`, from the previous response, and `all=1`")
+    })?;
+    app.live.answer(app.snapshot.clone(), Some(&app.workers), &params).await.map(json)
 }
 
 /// The liveness probe. It succeeds while the HTTP server and the event loop are running.
@@ -287,7 +290,7 @@ async fn readyz(app: AppState) -> Result<Json<Ready>, ApiError> {
 }
 
 async fn metrics(app: AppState) -> Result<Response, ApiError> {
-    app.answers.figures(&app.now(), |now| app.metrics.render(now))
+    app.answers.metrics(&app.now(), |now| app.metrics.render(now))
 }
 
 async fn drain_view(app: AppState) -> Result<Response, ApiError> {
@@ -309,9 +312,8 @@ struct DecisionsQuery {
 }
 
 async fn decisions(app: AppState, query: Result<Query<DecisionsQuery>, QueryRejection>) -> Result<Response, ApiError> {
-    let Query(query) = query.map_err(|_| {
-        ApiError::bad("invalid query: `role` must be ingestion or distribution, and `last` a number")
-    })?;
+    let Query(query) = query
+        .map_err(|_| ApiError::bad("invalid query: `role` must be ingestion or distribution, and `last` a number"))?;
     let now = app.now();
     let of_role: Vec<_> = now.decisions.iter().filter(|view| query.role.is_none_or(|role| view.role == role)).collect();
     match query.last.filter(|last| *last < of_role.len()) {
@@ -324,7 +326,9 @@ async fn record(app: AppState) -> Result<Response, ApiError> {
     let file = Arc::clone(&app.record);
     let read = tokio::task::spawn_blocking(move || file.content()).await;
     let Ok(Ok(record)) = read else {
-        return Err(ApiError::not_found("this agent has not saved its availability history yet, which it does once a minute"));
+        return Err(ApiError::not_found(
+            "this agent has not saved its availability history yet, which it does once a minute",
+        ));
     };
     record.map(json)
 }
@@ -334,23 +338,28 @@ async fn worker_records(app: AppState) -> Result<Response, ApiError> {
 }
 
 async fn workers(app: AppState) -> Result<Response, ApiError> {
-    let found = app.workers.read().await.map_err(|why| {
-        ApiError::unavailable(format!("cannot read worker records from Redis: {why}"))
-    })?;
+    let found = app
+        .workers
+        .read()
+        .await
+        .map_err(|why| ApiError::unavailable(format!("cannot read worker records from Redis: {why}")))?;
     app.answers.workers(&found)
 }
 
 async fn unknown(request: Request) -> ApiError {
-    static THERE: LazyLock<String> = LazyLock::new(|| {
-        let mut there: Vec<&str> = api().operations.iter().map(|operation| operation.path).collect();
-        there.dedup();
-        there.join(", ")
+    static KNOWN_PATHS: LazyLock<String> = LazyLock::new(|| {
+        let mut paths: Vec<&str> = api().operations.iter().map(|operation| operation.path).collect();
+        paths.dedup();
+        paths.join(", ")
     });
-    ApiError::not_found(format!("{} does not exist. The available paths are {}", request.uri().path(), *THERE))
+    ApiError::not_found(format!("{} does not exist. The available paths are {}", request.uri().path(), *KNOWN_PATHS))
 }
 
 async fn wrong_method(request: Request) -> ApiError {
-    let text =
-        format!("{} does not support {}: the `Allow` header lists the supported methods", request.uri().path(), request.method());
+    let text = format!(
+        "{} does not support {}: the `Allow` header lists the supported methods",
+        request.uri().path(),
+        request.method()
+    );
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, text)
 }

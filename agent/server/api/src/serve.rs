@@ -12,7 +12,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use mtxfleet_sys::figures;
+use mtxfleet_sys::metrics;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -20,9 +20,9 @@ use tokio::time::{Sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::EventFeed;
+use super::client_limit::{ClientLimit, Permit};
 use super::error::{ApiError, PROBLEM};
 use super::metrics::Collector;
-use super::places::{ClientLimit, Permit};
 
 /// The resource limits for HTTP clients.
 #[derive(Debug, Clone, Copy)]
@@ -31,34 +31,33 @@ pub(super) struct Limits {
     /// connections get a 503 response.
     pub connections: usize,
     /// The timeout for receiving request headers. It is also the idle timeout between requests.
-    pub head_within: Duration,
+    pub header_timeout: Duration,
     /// A client is disconnected if, within this time, it reads neither all pending data nor [`MIN_PROGRESS_BYTES`].
     pub stall: Duration,
     /// The memory budget in bytes for large responses, shared by all clients.
-    pub answers: usize,
+    pub response_budget: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
             connections: 1536,
-            head_within: mtxfleet_wire::CLOSED_AFTER,
+            header_timeout: mtxfleet_wire::SERVER_IDLE_TIMEOUT,
             stall: Duration::from_secs(15),
-            answers: 128 << 20,
+            response_budget: 128 << 20,
         }
     }
 }
 
 /// The amount that a client must read per stall timeout. It corresponds to 35 kbit/s.
-const ENOUGH: usize = 64 * 1024;
+const MIN_PROGRESS_BYTES: usize = 64 * 1024;
 
 /// The size limit for request headers and read-ahead data.
-const BUFFER: usize = 32 * 1024;
+const MAX_BUFFER_BYTES: usize = 32 * 1024;
 
 /// The response for clients over the connection limit. It is sent without reading a request.
 static TOO_MANY: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let body =
-        ApiError::unavailable("too many connections in total or from your address, try again later").body(None);
+    let body = ApiError::unavailable("too many connections in total or from your address, try again later").body(None);
     let head = format!(
         "HTTP/1.1 503 Service Unavailable\r\ncontent-type: {PROBLEM}\r\nretry-after: 1\r\nconnection: close\r\n\
          content-length: {}\r\n\r\n",
@@ -82,10 +81,10 @@ pub(super) struct Tls {
 }
 
 /// The content type of a TLS handshake record (RFC 8446, section 5.1). No HTTP request starts with this byte.
-const HANDSHAKE: u8 = 22;
+const TLS_HANDSHAKE: u8 = 22;
 
 pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts: Arc<Counts>, limits: Limits) {
-    let places = ClientLimit::new(limits.connections);
+    let client_limit = ClientLimit::new(limits.connections);
     // Dropping the set closes all connections when this task is aborted.
     let mut connections = JoinSet::new();
     // This listener's current contribution to `counts.open`, which all listeners share.
@@ -93,10 +92,10 @@ pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts:
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => match places.take(from.ip()) {
-                    Some(place) => {
+                Ok((stream, from)) => match client_limit.take(from.ip()) {
+                    Some(permit) => {
                         let _ = stream.set_nodelay(true);
-                        let client = (Remote(from.ip()), place);
+                        let client = (Remote(from.ip()), permit);
                         connections.spawn(serve(stream, client, tls.clone(), router.clone(), limits));
                     }
                     None => {
@@ -120,12 +119,12 @@ pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts:
     }
 }
 
-async fn serve(stream: TcpStream, (remote, _place): (Remote, Permit), tls: Tls, router: Router, limits: Limits) {
+async fn serve(stream: TcpStream, (remote, _permit): (Remote, Permit), tls: Tls, router: Router, limits: Limits) {
     let mut first = [0];
-    let Ok(Ok(1)) = timeout(limits.head_within, stream.peek(&mut first)).await else { return };
-    if first != [HANDSHAKE] && !tls.is_required {
+    let Ok(Ok(1)) = timeout(limits.header_timeout, stream.peek(&mut first)).await else { return };
+    if first != [TLS_HANDSHAKE] && !tls.is_required {
         connection(stream, remote, router, limits).await;
-    } else if let Ok(Ok(stream)) = timeout(limits.head_within, tls.acceptor.accept(stream)).await {
+    } else if let Ok(Ok(stream)) = timeout(limits.header_timeout, tls.acceptor.accept(stream)).await {
         connection(stream, remote, router, limits).await;
     }
 }
@@ -143,16 +142,16 @@ where
         request.extensions_mut().insert(remote);
         router.call(request)
     });
-    let io = TokioIo::new(Unstalled::new(stream, limits.stall));
+    let io = TokioIo::new(StallTimeout::new(stream, limits.stall));
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(limits.head_within).max_buf_size(BUFFER);
+    builder.timer(TokioTimer::new()).header_read_timeout(limits.header_timeout).max_buf_size(MAX_BUFFER_BYTES);
     if let Err(error) = builder.serve_connection(io, service).await {
         tracing::debug!(%error, "HTTP connection closed with an error");
     }
 }
 
 /// Wraps a connection and fails writes once the client has stalled for longer than [`Limits::stall`].
-struct Unstalled<S> {
+struct StallTimeout<S> {
     stream: S,
     limit: Duration,
     /// The timer that runs while the client is not accepting all pending data.
@@ -161,7 +160,7 @@ struct Unstalled<S> {
     taken: usize,
 }
 
-impl<S> Unstalled<S> {
+impl<S> StallTimeout<S> {
     const fn new(stream: S, limit: Duration) -> Self {
         Self { stream, limit, stalled: None, taken: 0 }
     }
@@ -176,7 +175,7 @@ impl<S> Unstalled<S> {
         if let Poll::Ready(done) = &poll {
             let (taken, of) = done.as_ref().map_or((0, 0), taken);
             self.taken += taken;
-            if taken == of || self.taken >= ENOUGH {
+            if taken == of || self.taken >= MIN_PROGRESS_BYTES {
                 (self.stalled, self.taken) = (None, 0);
                 return poll;
             }
@@ -190,13 +189,13 @@ impl<S> Unstalled<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Unstalled<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for StallTimeout<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Unstalled<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for StallTimeout<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<std::io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write(cx, buf);
         self.watch(cx, poll, |taken| (*taken, buf.len()))
@@ -226,8 +225,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Unstalled<S> {
     }
 }
 
-figures! {
-    FIGURES;
+metrics! {
+    METRICS;
     gauge OPEN = "mtxfleet_http_connections", "Open connections to the HTTP API.";
     counter REFUSED = "mtxfleet_http_connections_refused_total",
         "Connections to the HTTP API rejected because of the total or per-address limit.";
@@ -254,18 +253,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_takes_an_answer_byte_by_byte_is_dropped_and_whoever_has_a_slow_line_is_not() {
-        for (at_once, arrives) in [(1, false), (ENOUGH, true)] {
+    async fn trickling_client_is_disconnected_but_slow_link_is_not() {
+        for (chunk_size, arrives) in [(1, false), (MIN_PROGRESS_BYTES, true)] {
             let (server, mut client) = tokio::io::duplex(1024);
             let reading = tokio::spawn(async move {
-                let mut taken = vec![0; at_once];
+                let mut taken = vec![0; chunk_size];
                 while client.read_exact(&mut taken).await.is_ok() {
                     tokio::time::sleep(Duration::from_secs(14)).await;
                 }
             });
-            let mut server = Unstalled::new(server, Limits::default().stall);
-            let answered = server.write_all(&vec![0; 4 * ENOUGH]).await;
-            assert_eq!(answered.is_ok(), arrives, "{at_once} bytes every 14 s: {answered:?}");
+            let mut server = StallTimeout::new(server, Limits::default().stall);
+            let answered = server.write_all(&vec![0; 4 * MIN_PROGRESS_BYTES]).await;
+            assert_eq!(answered.is_ok(), arrives, "{chunk_size} bytes every 14 s: {answered:?}");
             drop(server);
             reading.await.expect("no panic");
         }

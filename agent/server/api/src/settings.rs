@@ -23,11 +23,16 @@ pub struct HttpSection {
 pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
     section.about("The agent's [HTTP API](http-api.md).");
     let listen = section
-        .key("listen", "The address on which the API listens. Workers and other nodes cannot reach it on a loopback address.")
+        .key(
+            "listen",
+            "The address on which the API listens. Workers and other nodes cannot reach it on a loopback address.",
+        )
         .text("127.0.0.1:8780", socket);
     let default = "`http://`, `node.advertise` and the port of `listen`";
-    let advertise =
-        section.key("advertise", "The URL at which workers and other nodes reach the API.").otherwise(default).optional("http://10.0.0.7:8780", http_url);
+    let advertise = section
+        .key("advertise", "The URL at which workers and other nodes reach the API.")
+        .otherwise(default)
+        .optional("http://10.0.0.7:8780", http_url);
     let tokens = section
         .key(
             "token",
@@ -36,10 +41,13 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
         )
         .secrets("token_file", "a long random text", token);
     let worker_tokens = section
-        .key("worker_token", "The bearer token for workers and relays, in the same format as `token`. It is valid only for their \
-         reports and for recordings.")
+        .key(
+            "worker_token",
+            "The bearer token for workers and relays, in the same format as `token`. It is valid only for their \
+         reports and for recordings.",
+        )
         .secrets("worker_token_file", "a long random text", token);
-    let beside = |text: &str| path(text).map(|path| section.folder().join(path));
+    let relative_path = |text: &str| path(text).map(|path| section.dir().join(path));
     let tls_listen = section
         .key("tls_listen", "An additional address that serves the API and the status page over TLS.")
         .optional("0.0.0.0:8743", socket);
@@ -49,12 +57,14 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
             "The PEM file for `tls_listen`, with the server certificate followed by any intermediate \
              certificates. It is reloaded when it changes.",
         )
-        .optional("/etc/mtxfleet/tls.crt", beside);
-    let key = section.key("certificate_key", "The PEM file with the private key for `certificate`.").optional("/etc/mtxfleet/tls.key", beside);
+        .optional("/etc/mtxfleet/tls.crt", relative_path);
+    let key = section
+        .key("certificate_key", "The PEM file with the private key for `certificate`.")
+        .optional("/etc/mtxfleet/tls.key", relative_path);
     let tls = match (tls_listen, certificate, key) {
         (None, None, None) => None,
         (Some(listen), Some(certificate), Some(key)) => Some((listen, CertificateFiles { certificate, key })),
-        _ if !section.are_good(&["tls_listen", "certificate", "certificate_key"]) => None,
+        _ if !section.are_valid(&["tls_listen", "certificate", "certificate_key"]) => None,
         _ => {
             section.refuse("tls_listen", "requires certificate and certificate_key: set all three or none");
             None
@@ -63,11 +73,12 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
     // An invalid [node] section rejects the file, but callers may still need the listen address.
     let host = node.map_or_else(|| listen.to_string(), |node| host_port(node, listen.port()));
     let advertise = advertise.or_else(|| {
-        let refuse =
-            |error| section.refuse("advertise", format!("cannot build a URL from {host}: {error}. Correct node.advertise"));
+        let refuse = |error| {
+            section.refuse("advertise", format!("cannot build a URL from {host}: {error}. Correct node.advertise"))
+        };
         Url::parse(&format!("http://{host}")).map_err(refuse).ok()
     })?;
-    section.is_good().then_some(HttpSection { listen, tls, advertise, tokens, worker_tokens })
+    section.is_valid().then_some(HttpSection { listen, tls, advertise, tokens, worker_tokens })
 }
 
 /// Validates a token. Short tokens are rejected because they could be guessed over the network.

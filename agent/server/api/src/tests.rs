@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use mtxfleet_config_reader::section;
 use mtxfleet_mediamtx::Credentials;
-use mtxfleet_sys::agent_login::AgentLogin;
+use mtxfleet_sys::agent_credentials::AgentCredentials;
 use mtxfleet_sys::tls::install_crypto;
 use mtxfleet_wire::{
     DrainId, EventId, EventKind, FleetEvent, LegId, NodeFacts, Role, SCHEMA, StitchCounters, StreamName, WorkerId,
@@ -16,17 +16,17 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::budget::Budget;
+use super::cache::{CachedFile, ResponseCache};
 use super::example::{decision, full_snapshot, node, settings_handle};
-use super::feed::{Listener, Replay};
-use super::once::{Answers, OfFile};
+use super::feed::{Replay, Subscription};
 use super::serve::Limits;
 use super::*;
 use crate::workers::WorkerRecords;
 
+mod authentication;
 mod backfill;
 mod document;
 mod events;
-mod logins;
 mod page;
 mod recordings;
 mod slow_clients;
@@ -71,20 +71,20 @@ fn event(number: usize) -> FleetEvent {
 }
 
 /// Returns a subscription to all events from a local client.
-fn here(replay: Replay) -> Listener {
-    Listener { from: [127, 0, 0, 1].into(), replay, workers: None }
+fn local_subscription(replay: Replay) -> Subscription {
+    Subscription { from: [127, 0, 0, 1].into(), replay, workers: None }
 }
 
 fn no_playback() -> PlaybackSettings {
     let credentials = Credentials { user: "fleet".to_owned(), password: "secret".to_owned() };
     PlaybackSettings {
         server: None,
-        folder: None,
+        directory: None,
         archive: None,
         credentials,
-        agent_login: AgentLogin {
+        agent_login: AgentCredentials {
             token: "agent".to_owned(),
-            before: watch::Sender::new(Some("worker".to_owned())),
+            legacy_token: watch::Sender::new(Some("worker".to_owned())),
             certificates: Vec::new(),
         },
         fetched: Arc::default(),
@@ -116,11 +116,11 @@ fn tokens() -> HttpSettings {
 }
 
 /// Builds an authenticator from the given `[access]` configuration.
-fn doorman(access: &str) -> Arc<mtxfleet_auth::Doorman> {
+fn authenticator(access: &str) -> Arc<mtxfleet_auth::Authenticator> {
     install_crypto();
     let read = |root: section::Section<'_>| mtxfleet_auth::settings::access(&root.table("access"), false);
     let access = section::read(access, "agent.toml", read).expect("valid");
-    Arc::new(mtxfleet_auth::Doorman::new(access.as_ref(), Vec::new()).expect("created"))
+    Arc::new(mtxfleet_auth::Authenticator::new(access.as_ref(), Vec::new()).expect("created"))
 }
 
 /// Builds the router's state without starting a server.
@@ -128,7 +128,7 @@ fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequ
     let auth = Arc::new(auth::Auth::new(keys()));
     install_crypto();
     let workers = WorkerRecords::new(None, snapshot.clone(), Arc::clone(&auth), reqwest::Client::new());
-    let budget = Budget::new(Limits::default().answers);
+    let budget = Budget::new(Limits::default().response_budget);
     routes::App {
         snapshot,
         requests,
@@ -138,9 +138,9 @@ fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequ
         workers,
         auth,
         recordings: super::recordings::Recordings::new(no_playback(), budget.clone()),
-        record: Arc::new(OfFile::new(PathBuf::from("/nowhere"), budget.clone())),
+        record: Arc::new(CachedFile::new(PathBuf::from("/nowhere"), budget.clone())),
         live: Arc::new(super::page::live::Live::new(super::Days::default(), budget.clone())),
-        answers: Answers::new(budget),
+        answers: ResponseCache::new(budget),
         settings: crate::example::settings_handle(),
     }
 }
@@ -148,10 +148,11 @@ fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequ
 async fn api_with(settings: HttpSettings, limits: Limits) -> Api {
     install_crypto();
     let (snapshot, shown) = watch::channel(Arc::new(Snapshot::starting("test", &node(), UnixMillis(1))));
-    let (orders, requests) = mpsc::channel(4);
+    let (commands, requests) = mpsc::channel(4);
     let feed = EventFeed::default();
     let metrics = Arc::new(Metrics::default());
-    let server = HttpServer::start_with(settings, shown, orders, feed.clone(), metrics, limits).await.expect("listens");
+    let server =
+        HttpServer::start_with(settings, shown, commands, feed.clone(), metrics, limits).await.expect("listens");
     Api { server, snapshot, requests, feed, client: reqwest::Client::new() }
 }
 
@@ -180,8 +181,8 @@ impl Api {
 }
 
 #[tokio::test]
-async fn any_agent_knows_what_workers_told_the_others_whether_there_is_a_redis_or_not() {
-    let (told, other) = (api().await, api().await);
+async fn agents_share_worker_records_without_redis() {
+    let (first, other) = (api().await, api().await);
     let counters = StitchCounters { frames: 7, ..StitchCounters::default() };
     let record = |stream: &str, updated| WorkerRecord {
         worker: WorkerId::new("w1").expect("id"),
@@ -193,13 +194,13 @@ async fn any_agent_knows_what_workers_told_the_others_whether_there_is_a_redis_o
         updated: UnixMillis(updated),
     };
     let body = |records: &[WorkerRecord]| serde_json::json!({ "records": records }).to_string();
-    let tell = async |api: &Api, token, records: &[WorkerRecord]| {
+    let post_records = async |api: &Api, token, records: &[WorkerRecord]| {
         api.send(reqwest::Method::POST, "/v1/worker-records", token, &body(records)).await.0
     };
-    assert_eq!(tell(&told, None, &[record("cam1", 1)]).await, 401);
-    assert_eq!(tell(&told, Some("worker"), &[record("cam1", 2), record("cam2", 2)]).await, 202);
+    assert_eq!(post_records(&first, None, &[record("cam1", 1)]).await, 401);
+    assert_eq!(post_records(&first, Some("worker"), &[record("cam1", 2), record("cam2", 2)]).await, 202);
     // The worker loses its agent and reports to another one.
-    assert_eq!(tell(&other, Some("worker"), &[record("cam1", 3)]).await, 202);
+    assert_eq!(post_records(&other, Some("worker"), &[record("cam1", 3)]).await, 202);
     let read = async || -> mtxfleet_wire::WorkersView {
         let (status, body) = other.get("/v1/workers").await;
         assert_eq!(status, 200, "{body}");
@@ -208,7 +209,7 @@ async fn any_agent_knows_what_workers_told_the_others_whether_there_is_a_redis_o
     let mut snapshot = full_snapshot();
     let mut member = snapshot.node.clone();
     member.node = NodeId::new("d2").expect("id");
-    member.facts.as_mut().expect("set").http = told.url("");
+    member.facts.as_mut().expect("set").http = first.url("");
     snapshot.fleet.members = vec![snapshot.node.clone(), member.clone()];
     other.snapshot.send_replace(Arc::new(snapshot.clone()));
     let view = read().await;
@@ -217,7 +218,7 @@ async fn any_agent_knows_what_workers_told_the_others_whether_there_is_a_redis_o
     member.facts.as_mut().expect("set").http = "http://127.0.0.1:1".to_owned();
     snapshot.fleet.members[1] = member;
     other.snapshot.send_replace(Arc::new(snapshot));
-    let asked_anew = async {
+    let refreshed = async {
         loop {
             let view = read().await;
             if !view.whole {
@@ -226,16 +227,16 @@ async fn any_agent_knows_what_workers_told_the_others_whether_there_is_a_redis_o
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let workers = tokio::time::timeout(LIMIT, asked_anew).await.expect("the cached result should expire");
+    let workers = tokio::time::timeout(LIMIT, refreshed).await.expect("the cached result should expire");
     assert_eq!(workers, [record("cam1", 3)]);
 }
 
 #[tokio::test]
-async fn workers_figures_are_503_while_redis_cannot_be_read_and_no_agent_has_any() {
+async fn workers_route_returns_503_when_redis_is_down_and_no_agent_has_records() {
     let registry = mtxfleet_registry::RegistrySettings {
         // Nothing listens on this port.
         url: "redis://127.0.0.1:1".to_owned(),
-        authority: None,
+        ca_file: None,
         cluster: mtxfleet_wire::ClusterName::new("test").expect("name"),
         timeout: Duration::from_millis(300),
         event_log_length: 1,
@@ -250,7 +251,7 @@ async fn workers_figures_are_503_while_redis_cannot_be_read_and_no_agent_has_any
 }
 
 /// Replies to one drain or undrain command.
-async fn answer(requests: &mut mpsc::Receiver<HttpRequest>, with: Result<DrainView, DrainRefusal>) -> DrainOrder {
+async fn answer(requests: &mut mpsc::Receiver<HttpRequest>, with: Result<DrainView, DrainRefusal>) -> DrainCommand {
     match requests.recv().await.expect("a command") {
         HttpRequest::Drain { order, answer } => {
             answer.send(with).expect("the caller is waiting");
@@ -258,14 +259,14 @@ async fn answer(requests: &mut mpsc::Receiver<HttpRequest>, with: Result<DrainVi
         }
         HttpRequest::Undrain { answer } => {
             answer.send(with).expect("the caller is waiting");
-            DrainOrder::default()
+            DrainCommand::default()
         }
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn reads_show_the_newest_snapshot() {
+async fn reads_serve_the_latest_snapshot() {
     let api = api().await;
     assert_eq!(api.get("/livez").await, (200, "ok\n".to_owned()));
     let (status, body) = api.get("/readyz").await;
@@ -285,7 +286,7 @@ async fn reads_show_the_newest_snapshot() {
 }
 
 #[tokio::test]
-async fn a_process_whose_event_loop_ended_is_not_alive() {
+async fn livez_fails_when_the_event_loop_has_stopped() {
     let Api { server, client, requests, snapshot: _snapshot, .. } = api().await;
     drop(requests);
     let response = client.get(format!("http://{}/livez", server.address())).send().await.expect("a response");
@@ -293,7 +294,7 @@ async fn a_process_whose_event_loop_ended_is_not_alive() {
 }
 
 #[tokio::test]
-async fn nothing_is_changed_without_the_right_token() {
+async fn commands_require_the_operator_token() {
     use reqwest::Method;
     let mut without = tokens();
     without.keys = Keys { operators: vec![String::new()], agents: keys().agents, ..Keys::default() };
@@ -322,7 +323,7 @@ async fn nothing_is_changed_without_the_right_token() {
 }
 
 #[tokio::test]
-async fn pauses_and_protection_need_a_token_and_are_answered() {
+async fn pause_and_protect_require_a_token_and_return_the_result() {
     use mtxfleet_wire::Control;
     use reqwest::Method;
     let mut api = api().await;
@@ -359,7 +360,7 @@ async fn pauses_and_protection_need_a_token_and_are_answered() {
 }
 
 #[tokio::test]
-async fn a_new_image_is_ordered_only_where_machines_say_theirs() {
+async fn renewal_with_an_image_requires_machines_that_report_theirs() {
     let api = api().await;
     let order = r#"{"role":"distribution","image":"ami-2"}"#;
     for (instance, why) in [(None, "launched by a cloud driver"), (Some("i-1"), "omit the image")] {
@@ -375,7 +376,7 @@ async fn a_new_image_is_ordered_only_where_machines_say_theirs() {
 }
 
 #[tokio::test]
-async fn decisions_are_shown_by_role_and_as_many_as_asked_for() {
+async fn decisions_are_filtered_by_role_and_count() {
     let api = api().await;
     let mut snapshot = Snapshot::starting("test", &node(), UnixMillis(1));
     snapshot.decisions = (1..=4).map(|n| decision(Role::Distribution, n)).collect();
@@ -398,7 +399,7 @@ async fn decisions_are_shown_by_role_and_as_many_as_asked_for() {
 }
 
 #[tokio::test]
-async fn a_drain_is_ordered_answered_and_refused() {
+async fn drain_command_is_accepted_previewed_or_refused() {
     use reqwest::Method;
     let Api { server: _server, client, mut requests, snapshot: _snapshot, .. } = api().await;
     let url = format!("http://{}/v1/drain", _server.address());
@@ -406,7 +407,7 @@ async fn a_drain_is_ordered_answered_and_refused() {
 
     let (response, order) =
         tokio::join!(post(r#"{"force":true,"keep":true,"reason":"upgrade"}"#), answer(&mut requests, Ok(drain_view())));
-    let ordered = DrainOrder { force: true, keep: true, reason: "upgrade".to_owned(), ..DrainOrder::default() };
+    let ordered = DrainCommand { force: true, keep: true, reason: "upgrade".to_owned(), ..DrainCommand::default() };
     assert_eq!(order, ordered);
     let response = response.expect("a response");
     assert_eq!(response.status().as_u16(), 202);
@@ -414,7 +415,7 @@ async fn a_drain_is_ordered_answered_and_refused() {
 
     let refusal = DrainRefusal::BelowMinimum { role: Role::Distribution, serving: 1, minimum: 2 };
     let (response, order) = tokio::join!(post(""), answer(&mut requests, Err(refusal.clone())));
-    assert_eq!(order, DrainOrder::default());
+    assert_eq!(order, DrainCommand::default());
     let response = response.expect("a response");
     assert_eq!(response.status().as_u16(), 409);
     let body: Value = response.json().await.expect("JSON");
@@ -432,7 +433,7 @@ async fn a_drain_is_ordered_answered_and_refused() {
 }
 
 #[tokio::test]
-async fn a_worker_reports_with_any_token_and_who_came_is_counted() {
+async fn reports_accept_any_valid_token_and_are_counted() {
     use reqwest::Method;
     let mut api = api().await;
     let report = WorkerReport::Acknowledged {
@@ -449,17 +450,17 @@ async fn a_worker_reports_with_any_token_and_who_came_is_counted() {
         assert_eq!(came, report);
     }
     assert_eq!(api.send(Method::POST, "/v1/drain", Some("worker"), "").await.0, 401);
-    let (_, figures) = api.get("/metrics").await;
+    let (_, metrics_text) = api.get("/metrics").await;
     for (answer, by, door) in
         [("allowed", "worker", "reports"), ("allowed", "operator", "reports"), ("refused", "worker", "orders")]
     {
         let line = format!("mtxfleet_http_logins_total{{door=\"{door}\",as=\"{by}\",answer=\"{answer}\"}} 1");
-        assert!(figures.contains(&line), "{line} is not in:\n{figures}");
+        assert!(metrics_text.contains(&line), "{line} is not in:\n{metrics_text}");
     }
 }
 
 #[tokio::test]
-async fn bad_requests_get_an_error_that_says_what_is_wrong() {
+async fn bad_requests_get_a_descriptive_error() {
     use reqwest::Method;
     let mut api = api().await;
     let long = "x".repeat(65 * 1024);
@@ -483,11 +484,11 @@ async fn bad_requests_get_an_error_that_says_what_is_wrong() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_order_that_nobody_answers_ends_in_time() {
+async fn unanswered_command_times_out() {
     use hyper::service::Service;
     let (_snapshot, shown) = watch::channel(Arc::new(full_snapshot()));
-    let (orders, requests) = mpsc::channel(1);
-    let service = hyper_util::service::TowerToHyperService::new(routes::router(app(shown, orders)));
+    let (commands, requests) = mpsc::channel(1);
+    let service = hyper_util::service::TowerToHyperService::new(routes::router(app(shown, commands)));
     let request = || {
         let request = axum::http::Request::post("/v1/drain").header("authorization", "bearer secret");
         request.body(axum::body::Body::empty()).expect("a request")
@@ -509,7 +510,8 @@ async fn ids(response: reqwest::Response, count: usize) -> Vec<String> {
     let mut chunks = response.bytes_stream();
     let read = async {
         while text.matches("\ndata: ").count() < count || !text.ends_with("\n\n") {
-            text += std::str::from_utf8(&chunks.next().await.expect("the stream continues").expect("bytes")).expect("UTF-8");
+            text += std::str::from_utf8(&chunks.next().await.expect("the stream continues").expect("bytes"))
+                .expect("UTF-8");
         }
     };
     tokio::time::timeout(LIMIT, read).await.expect("timed out waiting for events");
@@ -517,7 +519,7 @@ async fn ids(response: reqwest::Response, count: usize) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn events_come_live_and_those_missed_come_again() {
+async fn events_are_streamed_and_missed_ones_replayed() {
     let api = api().await;
     for number in 0..300 {
         api.feed.publish(&event(number));
@@ -540,9 +542,9 @@ async fn events_come_live_and_those_missed_come_again() {
 }
 
 #[tokio::test]
-async fn an_event_is_named_and_carries_the_same_json_as_elsewhere() {
+async fn event_frame_has_its_name_and_json_payload() {
     let feed = EventFeed::default();
-    let mut stream = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a client slot"));
+    let mut stream = Box::pin(feed.subscribe(local_subscription(Replay::Last(0))).expect("a client slot"));
     feed.publish(&event(7));
     let _opening = stream.next().await;
     let frame = stream.next().await.expect("the stream continues").expect("no error");
@@ -552,9 +554,9 @@ async fn an_event_is_named_and_carries_the_same_json_as_elsewhere() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quiet_stream_is_kept_alive() {
+async fn idle_event_stream_gets_keep_alives() {
     let feed = EventFeed::default();
-    let mut stream = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a client slot"));
+    let mut stream = Box::pin(feed.subscribe(local_subscription(Replay::Last(0))).expect("a client slot"));
     let _opening = stream.next().await;
     let began = tokio::time::Instant::now();
     for _ in 0..3 {
@@ -564,9 +566,9 @@ async fn a_quiet_stream_is_kept_alive() {
 }
 
 #[tokio::test]
-async fn a_client_too_slow_is_dropped_and_too_many_are_refused() {
+async fn lagging_client_is_dropped_and_excess_clients_are_rejected() {
     let feed = EventFeed::default();
-    let mut slow = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a client slot"));
+    let mut slow = Box::pin(feed.subscribe(local_subscription(Replay::Last(0))).expect("a client slot"));
     for number in 0..300 {
         feed.publish(&event(number));
     }
@@ -574,10 +576,14 @@ async fn a_client_too_slow_is_dropped_and_too_many_are_refused() {
     assert!(slow.next().await.is_none(), "a client that lags by 300 events should be disconnected");
     assert_eq!(feed.dropped(), 1);
     drop(slow);
-    let clients: Vec<_> = std::iter::from_fn(|| feed.subscribe(here(Replay::Last(0)))).take(2_000).collect();
+    let clients: Vec<_> =
+        std::iter::from_fn(|| feed.subscribe(local_subscription(Replay::Last(0)))).take(2_000).collect();
     assert_eq!(clients.len(), 1_024);
     drop(clients);
-    assert!(feed.subscribe(here(Replay::Last(0))).is_some(), "slots of disconnected clients should be reused");
+    assert!(
+        feed.subscribe(local_subscription(Replay::Last(0))).is_some(),
+        "slots of disconnected clients should be reused"
+    );
 }
 
 /// Reads until the server closes the connection.
@@ -590,8 +596,8 @@ async fn until_closed(stream: &mut TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn connections_are_bounded_in_number_and_in_time() {
-    let limits = Limits { connections: 2, head_within: Duration::from_secs(2), ..Limits::default() };
+async fn connections_are_limited_in_number_and_idle_time() {
+    let limits = Limits { connections: 2, header_timeout: Duration::from_secs(2), ..Limits::default() };
     let api = api_with(tokens(), limits).await;
     let connect = || TcpStream::connect(api.server.address());
     let mut idle = connect().await.expect("connects");
@@ -608,12 +614,12 @@ async fn connections_are_bounded_in_number_and_in_time() {
     until_closed(&mut idle).await;
     until_closed(&mut slow).await;
     assert_eq!(api.get("/livez").await.0, 200);
-    let (_, figures) = api.get("/metrics").await;
-    assert!(figures.contains("\nmtxfleet_http_connections_refused_total 1\n"), "{figures}");
+    let (_, metrics_text) = api.get("/metrics").await;
+    assert!(metrics_text.contains("\nmtxfleet_http_connections_refused_total 1\n"), "{metrics_text}");
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_its_answer_is_dropped() {
+async fn client_that_does_not_read_is_disconnected() {
     let limits = Limits { connections: 1, stall: Duration::from_millis(300), ..Limits::default() };
     let api = api_with(tokens(), limits).await;
     let mut snapshot = full_snapshot();
@@ -633,7 +639,7 @@ async fn a_client_that_does_not_read_its_answer_is_dropped() {
 }
 
 #[tokio::test]
-async fn garbage_instead_of_http_ends_that_connection_only() {
+async fn invalid_http_closes_only_that_connection() {
     let api = api().await;
     for garbage in
         [&b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc"[..], b"DESCRIBE rtsp://x RTSP/1.0\r\n\r\n", &[b'A'; 100_000]]
@@ -646,7 +652,7 @@ async fn garbage_instead_of_http_ends_that_connection_only() {
 }
 
 #[tokio::test]
-async fn metrics_are_in_base_units_and_leave_out_what_is_unknown() {
+async fn metrics_use_base_units_and_omit_unknown_values() {
     let api = api().await;
     let (_, starting) = api.get("/metrics").await;
     assert!(!starting.contains("mtxfleet_cpu_ratio"), "an unknown metric should be omitted: {starting}");
@@ -674,7 +680,7 @@ async fn metrics_are_in_base_units_and_leave_out_what_is_unknown() {
 }
 
 #[test]
-fn a_stream_that_two_distribution_nodes_pull_counts_twice_and_its_owners_copy_not() {
+fn amplification_counts_each_pull_but_not_the_owner() {
     let mut snapshot = full_snapshot();
     let (streams, puller) = (Arc::clone(&snapshot.streams[0].1), snapshot.node.clone());
     let owner = MemberView { facts: Some(NodeFacts::of(Role::Ingestion)), ..puller.clone() };

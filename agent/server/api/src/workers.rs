@@ -21,25 +21,25 @@ use super::{Auth, Snapshot};
 
 /// How long a result, including a failure, is cached. This limits the load on Redis and other agents, however many
 /// clients there are.
-const GOOD_FOR: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The timeout for requests to other agents.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-const ANSWER_BYTES: usize = 4 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// The maximum number of records returned, keeping the most recent. This allows for 200 cameras with ten workers each,
 /// which a browser can still display.
-pub(super) const AT_MOST: usize = 2_000;
+pub(super) const MAX_RETURNED: usize = 2_000;
 
 /// The maximum number of records that this agent stores, keeping the most recent. Each takes about 500 bytes.
-const KEPT: usize = 5_000;
+const MAX_STORED: usize = 5_000;
 
 /// Workers report every 3 s. A worker that stays quiet for this long has exited or reports to another agent.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const RECORD_TTL: Duration = Duration::from_secs(60);
 
 /// Each balancer reports to one agent every 2 s.
-const BALANCER_KEPT_FOR: Duration = Duration::from_secs(7);
-const BALANCERS_KEPT: usize = 32;
+const BALANCER_RECORD_TTL: Duration = Duration::from_secs(7);
+const MAX_BALANCER_RECORDS: usize = 32;
 
 /// The result of [`WorkerRecords::read`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub struct FoundWorkers {
     pub whole: bool,
     /// The time of each worker's last record, keyed by [`worker_field`]. Includes omitted records, except unparsable
     /// ones.
-    pub heard: BTreeMap<String, UnixMillis>,
+    pub last_seen: BTreeMap<String, UnixMillis>,
     pub has_unreadable: bool,
     /// Whether workers may be missing because a source did not respond or no agent accepts worker reports.
     pub is_unsure: bool,
@@ -66,7 +66,7 @@ impl FoundWorkers {
     }
 }
 
-type Answer = Result<Arc<FoundWorkers>, String>;
+type ReadResult = Result<Arc<FoundWorkers>, String>;
 
 /// Stores and gathers worker records. Clones share the same state.
 #[derive(Debug, Clone)]
@@ -76,37 +76,37 @@ pub struct WorkerRecords(Arc<Sources>);
 struct Sources {
     redis: Option<RecordsInRedis>,
     /// The records that workers sent to this agent, with their arrival times.
-    told: Mutex<BTreeMap<String, (Instant, WorkerRecord)>>,
+    received: Mutex<BTreeMap<String, (Instant, WorkerRecord)>>,
     /// The records that balancers sent to this agent, oldest first.
     balancers: Mutex<Vec<(Instant, BalancerRecord)>>,
     fleet: watch::Receiver<Arc<Snapshot>>,
     auth: Arc<Auth>,
     http: reqwest::Client,
-    last: Arc<tokio::sync::Mutex<Option<(Instant, Answer)>>>,
-    spoken: Mutex<Spoken>,
+    last: Arc<tokio::sync::Mutex<Option<(Instant, ReadResult)>>>,
+    timestamps: Mutex<RecordTimes>,
 }
 
 /// Translates record timestamps to this agent's clock, because a worker's clock may be wrong.
 #[derive(Debug, Default)]
-struct Spoken {
+struct RecordTimes {
     /// The time at which the records were last read.
     read: UnixMillis,
     /// Each record's own timestamp and its corrected one, keyed by [`worker_field`].
     times: BTreeMap<String, (UnixMillis, UnixMillis)>,
 }
 
-impl Spoken {
+impl RecordTimes {
     /// Corrects the timestamps. A record that has changed since the last read must have been written after that read.
     fn correct(&mut self, now: UnixMillis, records: &mut [WorkerRecord]) {
         let (read, before) = (std::mem::replace(&mut self.read, now), std::mem::take(&mut self.times));
         for record in records {
-            let (name, said) = (worker_field(&record.worker, &record.stream), record.updated);
+            let (name, reported) = (worker_field(&record.worker, &record.stream), record.updated);
             record.updated = match before.get(&name) {
-                Some((known, here)) if *known == said => *here,
-                Some(_) => said.max(read).min(now),
-                None => said.min(now),
+                Some((known, here)) if *known == reported => *here,
+                Some(_) => reported.max(read).min(now),
+                None => reported.min(now),
             };
-            self.times.insert(name, (said, record.updated));
+            self.times.insert(name, (reported, record.updated));
         }
     }
 }
@@ -118,18 +118,18 @@ impl WorkerRecords {
         auth: Arc<Auth>,
         http: reqwest::Client,
     ) -> Self {
-        let (told, balancers, last, spoken) = Default::default();
-        Self(Arc::new(Sources { redis, told, balancers, fleet, auth, http, last, spoken }))
+        let (received, balancers, last, timestamps) = Default::default();
+        Self(Arc::new(Sources { redis, received, balancers, fleet, auth, http, last, timestamps }))
     }
 
     /// Returns the records from all sources. This may take a few seconds, and the result may be up to one second old.
     ///
     /// # Errors
     /// Fails if Redis cannot be read and no agent knows of any worker.
-    pub async fn read(&self) -> Answer {
+    pub async fn read(&self) -> ReadResult {
         let mut last = Arc::clone(&self.0.last).lock_owned().await;
         if let Some((at, answer)) = &*last
-            && at.elapsed() < GOOD_FOR
+            && at.elapsed() < CACHE_TTL
         {
             return answer.clone();
         }
@@ -148,37 +148,39 @@ impl WorkerRecords {
         self.0.here()
     }
 
-    pub fn take_of_balancer(&self, record: BalancerRecord) {
-        let mut told = self.0.balancers.lock().unwrap_or_else(PoisonError::into_inner);
-        told.retain(|(_, known)| by_process(known, &record).is_ne());
-        if told.len() >= BALANCERS_KEPT {
-            told.remove(0);
+    pub fn store_balancer(&self, record: BalancerRecord) {
+        let mut received = self.0.balancers.lock().unwrap_or_else(PoisonError::into_inner);
+        received.retain(|(_, known)| by_process(known, &record).is_ne());
+        if received.len() >= MAX_BALANCER_RECORDS {
+            received.remove(0);
         }
-        told.push((Instant::now(), record));
+        received.push((Instant::now(), record));
     }
 
     /// Stores the records that a worker process sent, one per stream.
-    pub fn take(&self, records: Vec<WorkerRecord>) {
+    pub fn store(&self, records: Vec<WorkerRecord>) {
         let now = Instant::now();
-        let mut told = self.0.told.lock().unwrap_or_else(PoisonError::into_inner);
-        told.extend(records.into_iter().map(|record| (worker_field(&record.worker, &record.stream), (now, record))));
-        if told.len() > KEPT {
-            let mut by_age: Vec<(Instant, String)> = told.iter().map(|(name, (at, _))| (*at, name.clone())).collect();
+        let mut received = self.0.received.lock().unwrap_or_else(PoisonError::into_inner);
+        received
+            .extend(records.into_iter().map(|record| (worker_field(&record.worker, &record.stream), (now, record))));
+        if received.len() > MAX_STORED {
+            let mut by_age: Vec<(Instant, String)> =
+                received.iter().map(|(name, (at, _))| (*at, name.clone())).collect();
             by_age.sort_unstable();
-            by_age.iter().take(told.len() - KEPT).for_each(|(_, name)| _ = told.remove(name));
+            by_age.iter().take(received.len() - MAX_STORED).for_each(|(_, name)| _ = received.remove(name));
         }
     }
 }
 
 impl Sources {
     fn here(&self) -> WorkersView {
-        let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let fresh = told.values().filter(|(at, _)| at.elapsed() < KEPT_FOR);
+        let received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let fresh = received.values().filter(|(at, _)| at.elapsed() < RECORD_TTL);
         let workers = fresh.map(|(_, record)| record.clone()).collect();
-        let told = self.balancers.lock().unwrap_or_else(PoisonError::into_inner);
-        let fresh = told.iter().filter(|(at, _)| at.elapsed() < BALANCER_KEPT_FOR);
+        let received = self.balancers.lock().unwrap_or_else(PoisonError::into_inner);
+        let fresh = received.iter().filter(|(at, _)| at.elapsed() < BALANCER_RECORD_TTL);
         let balancers = fresh.map(|(_, record)| record.clone()).collect();
-        WorkersView { at: Clock::wall(), workers, left_out: 0, whole: self.auth.takes_reports(), balancers }
+        WorkersView { at: Clock::wall(), workers, left_out: 0, whole: self.auth.accepts_reports(), balancers }
     }
 
     async fn gather(&self) -> Result<FoundWorkers, String> {
@@ -197,8 +199,8 @@ impl Sources {
         };
         let (in_redis, answers) = tokio::join!(in_redis, join_all(agents.into_iter().map(|agent| self.ask(agent))));
         let mut whole = here.whole && answers.iter().all(|view| view.as_ref().is_some_and(|view| view.whole));
-        let nobody_takes = !here.whole && !answers.iter().flatten().any(|view| view.whole);
-        let mut is_unsure = nobody_takes || answers.iter().any(Option::is_none);
+        let none_accepts_reports = !here.whole && !answers.iter().flatten().any(|view| view.whole);
+        let mut is_unsure = none_accepts_reports || answers.iter().any(Option::is_none);
         let (mut records, mut balancers) = (here.workers, here.balancers);
         for view in answers.into_iter().flatten() {
             records.extend(view.workers);
@@ -219,23 +221,23 @@ impl Sources {
         // A worker that switched between Redis and agents has several records, so keep the newest.
         records.sort_by(|a, b| by_name(a, b).then(b.updated.cmp(&a.updated)));
         records.dedup_by(|a, b| by_name(a, b).is_eq());
-        let spoke = |record: &WorkerRecord| (worker_field(&record.worker, &record.stream), record.updated);
-        let heard = records.iter().map(spoke).collect();
-        self.spoken.lock().unwrap_or_else(PoisonError::into_inner).correct(Clock::wall(), &mut records);
-        if records.len() > AT_MOST {
-            left_out += records.len() - AT_MOST;
+        let last_update = |record: &WorkerRecord| (worker_field(&record.worker, &record.stream), record.updated);
+        let last_seen = records.iter().map(last_update).collect();
+        self.timestamps.lock().unwrap_or_else(PoisonError::into_inner).correct(Clock::wall(), &mut records);
+        if records.len() > MAX_RETURNED {
+            left_out += records.len() - MAX_RETURNED;
             records.sort_by_key(|record| std::cmp::Reverse(record.updated));
-            records.truncate(AT_MOST);
+            records.truncate(MAX_RETURNED);
             records.sort_by(by_name);
         }
-        Ok(FoundWorkers { records, left_out, whole, heard, has_unreadable, is_unsure, balancers })
+        Ok(FoundWorkers { records, left_out, whole, last_seen, has_unreadable, is_unsure, balancers })
     }
 
     /// Fetches another agent's records. Returns `None` if the agent does not respond or is too old to have this
     /// endpoint.
     async fn ask(&self, agent: Option<String>) -> Option<WorkersView> {
         let url = format!("{}/v1/worker-records", agent?);
-        serde_json::from_slice(&fetch(self.http.get(url).timeout(ANSWER_WITHIN), ANSWER_BYTES).await.ok()?).ok()
+        serde_json::from_slice(&fetch(self.http.get(url).timeout(REQUEST_TIMEOUT), MAX_RESPONSE_BYTES).await.ok()?).ok()
     }
 }
 
@@ -278,25 +280,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_agent_keeps_what_workers_told_it_last_within_bounds_and_for_a_minute() {
+    async fn stored_records_are_limited_by_count_and_age() {
         let workers = alone(None);
-        workers.take((0..KEPT).map(|number| record(number, 1)).collect());
+        workers.store((0..MAX_STORED).map(|number| record(number, 1)).collect());
         tokio::time::advance(Duration::from_secs(1)).await;
-        workers.take(vec![record(0, 2), record(KEPT, 2)]);
+        workers.store(vec![record(0, 2), record(MAX_STORED, 2)]);
         let kept = workers.here().workers;
-        assert_eq!((kept.len(), &kept[0], &kept[1]), (KEPT, &record(0, 2), &record(2, 1)), "the oldest record should be evicted");
-        tokio::time::advance(KEPT_FOR).await;
+        assert_eq!(
+            (kept.len(), &kept[0], &kept[1]),
+            (MAX_STORED, &record(0, 2), &record(2, 1)),
+            "the oldest record should be evicted"
+        );
+        tokio::time::advance(RECORD_TTL).await;
         assert_eq!(workers.here().workers, []);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_worker_that_speaks_is_not_taken_for_silent_though_its_clock_is_slow() {
+    async fn active_worker_with_a_slow_clock_is_not_considered_stale() {
         let (workers, began) = (alone(None), Clock::wall());
         let mut seen = Vec::new();
         for updated in [1, 2, 2] {
-            workers.take(vec![record(0, updated)]);
+            workers.store(vec![record(0, updated)]);
             seen.push(workers.read().await.expect("read").records[0].updated);
-            tokio::time::advance(GOOD_FOR).await;
+            tokio::time::advance(CACHE_TTL).await;
         }
         assert!(seen[0] == UnixMillis(1) && seen[1] >= began && seen[2] == seen[1], "{seen:?}");
     }

@@ -7,9 +7,9 @@
 //!        +----- cleanup <-------- uploaded files are deleted locally after a while
 //! ```
 
+mod cleanup;
 mod on_disk;
-mod playing;
-mod tidying;
+mod playback;
 mod upload;
 
 #[cfg(test)]
@@ -27,28 +27,28 @@ use mtxfleet_wire::{NodeId, RecordedSpan, StreamName, UnixMillis};
 use crate::settings;
 
 /// How far before a requested time to start listing. MediaMTX's segments are one hour long by default.
-const USUAL: Duration = Duration::from_secs(2 * 3600);
+const DEFAULT_LOOKBACK: Duration = Duration::from_secs(2 * 3600);
 /// How far back to search if the first listing does not cover the requested time. A segment can be a day long.
-const LONGEST: Duration = Duration::from_secs(25 * 3600);
+const MAX_LOOKBACK: Duration = Duration::from_secs(25 * 3600);
 
 /// The largest gap between two segments that still counts as continuous, to allow for rounding.
-const SEAM: Duration = Duration::from_millis(100);
+const MAX_GAP: Duration = Duration::from_millis(100);
 
 /// The maximum number of segments in one listing. It covers a [`MONTH`] of 30-second segments.
-const MOST: usize = 100_000;
+const MAX_SEGMENTS: usize = 100_000;
 
 /// The period that is listed if the client gives no start time.
 const MONTH: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// How many times the default period is shortened if it has too many segments for one listing.
-const NARROWED: usize = 5;
+const MAX_NARROWINGS: usize = 5;
 
 /// A handle to the archive. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Archive {
     storage: Storage,
     /// The maximum number of segments in one listing.
-    most: usize,
+    max_segments: usize,
 }
 
 /// A segment in the archive.
@@ -67,7 +67,7 @@ struct Segment {
 struct Segments {
     found: Vec<Segment>,
     /// If the listing was truncated, the start time of the first omitted segment.
-    goes_on: Option<UnixMillis>,
+    continues_at: Option<UnixMillis>,
 }
 
 impl Segment {
@@ -99,19 +99,20 @@ impl Archive {
         let region = archive.region.clone().or(role.as_ref().map(|(_, region)| region.clone()));
         let keys = match (&archive.keys, role) {
             (Some((id, secret)), _) => Keys::Fixed { id: id.clone(), secret: secret.expose().to_owned() },
-            (None, Some((aws, _))) => Keys::OfRole(aws),
+            (None, Some((aws, _))) => Keys::InstanceRole(aws),
             (None, None) => anyhow::bail!("archive.access_key is missing"),
         };
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
-        Ok(Self { storage: Storage::new(&archive.url, region, keys, Clock::wall)?, most: MOST })
+        Ok(Self { storage: Storage::new(&archive.url, region, keys, Clock::wall)?, max_segments: MAX_SEGMENTS })
     }
 
     /// Lists the segments that overlap the time range. If there are too many, returns the earliest.
     async fn segments(&self, stream: &StreamName, from: UnixMillis, to: UnixMillis) -> Result<Segments, StorageError> {
         let before = |time: Duration| from.0.saturating_sub(time.as_millis() as u64);
-        let mut segments = self.begun_since(before(USUAL), stream, from, to).await?;
-        if before(USUAL) > 0 && segments.found.first().is_none_or(|first| first.begin > from) {
-            let earlier = self.begun_since(before(LONGEST), stream, from, UnixMillis(before(USUAL) - 1)).await?;
+        let mut segments = self.begun_since(before(DEFAULT_LOOKBACK), stream, from, to).await?;
+        if before(DEFAULT_LOOKBACK) > 0 && segments.found.first().is_none_or(|first| first.begin > from) {
+            let earlier =
+                self.begun_since(before(MAX_LOOKBACK), stream, from, UnixMillis(before(DEFAULT_LOOKBACK) - 1)).await?;
             segments.found.splice(0..0, earlier.found);
         }
         Ok(segments)
@@ -124,18 +125,18 @@ impl Archive {
         from: UnixMillis,
         to: UnixMillis,
     ) -> Result<Segments, StorageError> {
-        let (mut after, mut goes_on) = (format!("{stream}/{earliest:013}"), None);
+        let (mut after, mut continues_at) = (format!("{stream}/{earliest:013}"), None);
         // A segment that grew after its upload appears twice. The longer copy sorts last and wins.
         let mut found: BTreeMap<(UnixMillis, String, u64), Segment> = BTreeMap::new();
-        while goes_on.is_none() {
+        while continues_at.is_none() {
             let objects = self.storage.list(stream.as_str(), &after).await?;
             // Stop if the listing makes no progress, or a faulty storage would cause an endless loop.
             let Some(last) = objects.last().filter(|last| last.key > after) else { break };
             after.clone_from(&last.key);
             let segments = objects.iter().filter_map(Segment::of);
             let mut segments = segments.filter(|segment| segment.end > from && segment.begin <= to).peekable();
-            if found.len() >= self.most {
-                goes_on = segments.peek().map(|next| next.begin);
+            if found.len() >= self.max_segments {
+                continues_at = segments.peek().map(|next| next.begin);
             } else {
                 found.extend(segments.map(|segment| ((segment.begin, segment.run.clone(), segment.number), segment)));
             }
@@ -143,7 +144,7 @@ impl Archive {
                 break;
             }
         }
-        Ok(Segments { found: found.into_values().collect(), goes_on })
+        Ok(Segments { found: found.into_values().collect(), continues_at })
     }
 
     /// Returns the archived time spans of a stream, one for each gapless part of a recording run. If the list is
@@ -162,8 +163,8 @@ impl Archive {
         let before = |time: Duration| UnixMillis(to.min(Clock::wall()).0.saturating_sub(time.as_millis() as u64));
         let mut since = from.unwrap_or_else(|| before(MONTH));
         let mut listed = self.segments(stream, since, to).await.map_err(failed)?;
-        for _ in 0..NARROWED {
-            let (None, Some(next), Some(first)) = (from, listed.goes_on, listed.found.first()) else { break };
+        for _ in 0..MAX_NARROWINGS {
+            let (None, Some(next), Some(first)) = (from, listed.continues_at, listed.found.first()) else { break };
             // Assume that segments are equally dense at the end of the period, and take 90 % so that the loop
             // converges.
             since = before(next.since(first.begin) * 9 / 10);
@@ -174,7 +175,7 @@ impl Archive {
         for segment in listed.found {
             match spans.last_mut() {
                 Some(last) if segment.end <= last.end => {}
-                Some(last) if segment.run == last.run && segment.begin.since(last.end) <= SEAM => {
+                Some(last) if segment.run == last.run && segment.begin.since(last.end) <= MAX_GAP => {
                     last.end = segment.end;
                 }
                 // Two runs can overlap when a camera moves between nodes. Start this span where the last one ends, so
@@ -189,6 +190,6 @@ impl Archive {
             let seconds = end.since(begin).as_secs_f64();
             RecordedSpan { node: node.clone(), start: begin, seconds }
         };
-        Ok((spans.into_iter().map(span).collect(), listed.goes_on))
+        Ok((spans.into_iter().map(span).collect(), listed.continues_at))
     }
 }

@@ -34,20 +34,21 @@ pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Opt
     let region = section
         .key("region", "Region for signing requests. It falls back to `us-east-1` outside AWS.")
         .otherwise("the instance's region")
-        .optional("eu-central-1", word);
+        .optional("eu-central-1", printable);
     let key = section
         .key("access_key", "Access key ID. Required unless `cloud.driver` is `aws`.")
         .otherwise("the instance's IAM role")
-        .optional("AKIA...", word);
-    let secret = section.key("secret_key", "Secret key for `access_key`.").secret("secret_key_file", "...", word);
-    if !section.is_there() || !section.is_good() {
+        .optional("AKIA...", printable);
+    let secret = section.key("secret_key", "Secret key for `access_key`.").secret("secret_key_file", "...", printable);
+    if !section.is_present() || !section.is_valid() {
         return None;
     }
     if url.is_none() {
         section.absent_key("url", &format!("is missing; set it, for example url = {example:?}"));
     }
     if !has_recordings {
-        section.refuse("url", "nothing would be archived; set mediamtx.recording_dir to MediaMTX's recording directory");
+        section
+            .refuse("url", "nothing would be archived; set mediamtx.recording_dir to MediaMTX's recording directory");
     }
     if key.is_some() != secret.is_some() {
         section.refuse("access_key", "access_key and secret_key belong together; set both or neither");
@@ -66,7 +67,11 @@ fn bucket(text: &str) -> Result<Url, String> {
     if has_bucket { Ok(url) } else { Err(format!("{text:?} does not name a bucket; {write}")) }
 }
 
-fn word(text: &str) -> Result<String, String> {
+fn printable(text: &str) -> Result<String, String> {
     let is_good = !text.is_empty() && text.chars().all(|c| c.is_ascii_graphic());
-    if is_good { Ok(text.to_owned()) } else { Err("must consist of printable ASCII characters without spaces".to_owned()) }
+    if is_good {
+        Ok(text.to_owned())
+    } else {
+        Err("must consist of printable ASCII characters without spaces".to_owned())
+    }
 }

@@ -21,24 +21,24 @@ use tokio::time::Instant;
 
 use super::rules::Permission;
 use super::settings;
-use super::{ANSWER_WITHIN, Question};
+use super::{AUTH_TIMEOUT, AuthRequest};
 
 /// How often the key set is refreshed. A key that was removed from the set stays valid for up to this long.
-const READ_AGAIN: Duration = Duration::from_secs(300);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The minimum delay before another fetch after a failed one.
-const READ_SOONEST: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The minimum interval between fetches that are triggered by an unknown key, because anyone can forge such tokens. A
 /// new key may be rejected for this long.
-const READ_FOR_NEW: Duration = Duration::from_secs(2);
+const UNKNOWN_KEY_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum size of a key set.
-const LONGEST_SET: usize = 256 * 1024;
+const MAX_JWKS_BYTES: usize = 256 * 1024;
 
 #[derive(Debug)]
-pub(super) struct Tokens {
-    settings: settings::Tokens,
+pub(super) struct TokenVerifier {
+    settings: settings::JwtSettings,
     client: reqwest::Client,
     known: Mutex<KeySet>,
     pub(super) last_error: LastError,
@@ -51,34 +51,34 @@ struct KeySet {
     failed: bool,
 }
 
-impl Tokens {
-    pub(super) fn new(settings: settings::Tokens, client: reqwest::Client) -> Self {
+impl TokenVerifier {
+    pub(super) fn new(settings: settings::JwtSettings, client: reqwest::Client) -> Self {
         Self { settings, client, known: Mutex::default(), last_error: LastError::default() }
     }
 
-    pub(super) async fn allow(&self, question: &Question) -> bool {
-        let Some(token) = Token::parse(&question.token) else { return false };
+    pub(super) async fn allow(&self, request: &AuthRequest) -> bool {
+        let Some(token) = Token::parse(&request.token) else { return false };
         let keys = self.keys(&token).await;
         let Some(claims) = token.claims(&keys) else { return false };
         let now = Clock::wall().0 / 1000;
-        claims.are_good(&self.settings, now)
-            && claims.permissions(&self.settings.claim).iter().any(|permission| permission.allows(question))
+        claims.are_valid(&self.settings, now)
+            && claims.permissions(&self.settings.claim).iter().any(|permission| permission.allows(request))
     }
 
     /// Returns the keys, refreshing them first if necessary. Concurrent callers wait for the same refresh.
     async fn keys(&self, token: &Token<'_>) -> Arc<[Key]> {
         let mut known = self.known.lock().await;
-        let is_known = known.keys.iter().any(|key| key.is_meant_by(token));
+        let is_known = known.keys.iter().any(|key| key.matches_key_id(token));
         let after = match (known.failed, is_known) {
-            (true, _) => READ_SOONEST,
-            (false, true) => READ_AGAIN,
-            (false, false) => READ_FOR_NEW,
+            (true, _) => RETRY_DELAY,
+            (false, true) => REFRESH_INTERVAL,
+            (false, false) => UNKNOWN_KEY_DELAY,
         };
         if known.read.is_none_or(|read| read.elapsed() >= after) {
             // Mark the fetch as failed until it completes, because this future is dropped if the client disconnects.
             (known.read, known.failed) = (Some(Instant::now()), true);
             // All token holders wait for this fetch, so use a shorter timeout if cached keys are available.
-            let within = if known.keys.is_empty() { ANSWER_WITHIN } else { ANSWER_WITHIN / 4 };
+            let within = if known.keys.is_empty() { AUTH_TIMEOUT } else { AUTH_TIMEOUT / 4 };
             let set = tokio::time::timeout(within, self.read()).await;
             let set = set.unwrap_or_else(|_| Err("timed out".to_owned()));
             known.failed = set.is_err();
@@ -99,18 +99,18 @@ impl Tokens {
     }
 
     async fn read(&self) -> Result<Arc<[Key]>, String> {
-        let told = |error: reqwest::Error| with_causes(&error.without_url());
-        let answer = self.client.get(self.settings.jwks.clone()).send().await.map_err(told)?;
-        let mut answer = answer.error_for_status().map_err(told)?;
+        let describe = |error: reqwest::Error| with_causes(&error.without_url());
+        let answer = self.client.get(self.settings.jwks.clone()).send().await.map_err(describe)?;
+        let mut answer = answer.error_for_status().map_err(describe)?;
         let mut body = Vec::new();
-        while let Some(piece) = answer.chunk().await.map_err(told)? {
-            if body.len() + piece.len() > LONGEST_SET {
-                return Err(format!("more than {LONGEST_SET} bytes"));
+        while let Some(piece) = answer.chunk().await.map_err(describe)? {
+            if body.len() + piece.len() > MAX_JWKS_BYTES {
+                return Err(format!("more than {MAX_JWKS_BYTES} bytes"));
             }
             body.extend_from_slice(&piece);
         }
         let set: Set = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-        Ok(set.good().into())
+        Ok(set.usable_keys().into())
     }
 }
 
@@ -121,7 +121,7 @@ struct Set {
 
 impl Set {
     /// Returns the keys that can verify signatures, and ignores all others.
-    fn good(self) -> Vec<Key> {
+    fn usable_keys(self) -> Vec<Key> {
         self.keys.into_iter().filter_map(Key::of).collect()
     }
 }
@@ -160,7 +160,7 @@ impl Key {
         Some(Self { id: text("kid").map(str::to_owned), public })
     }
 
-    fn is_meant_by(&self, token: &Token<'_>) -> bool {
+    fn matches_key_id(&self, token: &Token<'_>) -> bool {
         self.id.is_none() || token.header.kid.is_none() || self.id == token.header.kid
     }
 
@@ -216,7 +216,7 @@ impl<'a> Token<'a> {
 
     /// Returns the claims, or `None` if none of the keys verifies the signature.
     fn claims(&self, keys: &[Key]) -> Option<Claims> {
-        keys.iter().find(|key| key.is_meant_by(self) && key.has_signed(self))?;
+        keys.iter().find(|key| key.matches_key_id(self) && key.has_signed(self))?;
         part(self.signed.split_once('.')?.1)
     }
 }
@@ -238,7 +238,7 @@ struct Claims {
 }
 
 impl Claims {
-    fn are_good(&self, wanted: &settings::Tokens, now: u64) -> bool {
+    fn are_valid(&self, wanted: &settings::JwtSettings, now: u64) -> bool {
         let is_for = |audience: &String| match &self.aud {
             Value::Array(all) => all.iter().any(|one| one == audience),
             one => one == audience,
@@ -264,11 +264,11 @@ impl Claims {
 /// invalid.
 pub(crate) fn read(text: &str) -> Option<bool> {
     let (token, set) = text.split_once('\n').unwrap_or((text, ""));
-    let keys: Vec<Key> = serde_json::from_str::<Set>(set).map_or_else(|_| Vec::new(), Set::good);
+    let keys: Vec<Key> = serde_json::from_str::<Set>(set).map_or_else(|_| Vec::new(), Set::usable_keys);
     let token = Token::parse(token)?;
     let claims: Claims = token.claims(&keys).or_else(|| part(token.signed.split_once('.')?.1))?;
-    let question = Question { action: "read".to_owned(), path: "cam1".to_owned(), ..Question::default() };
-    Some(claims.permissions("mediamtx_permissions").iter().any(|permission| permission.allows(&question)))
+    let request = AuthRequest { action: "read".to_owned(), path: "cam1".to_owned(), ..AuthRequest::default() };
+    Some(claims.permissions("mediamtx_permissions").iter().any(|permission| permission.allows(&request)))
 }
 
 #[cfg(test)]

@@ -28,10 +28,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use mtxfleet_config_reader::{ClusterKey, Credentials};
-use mtxfleet_node::verdict::kinds;
-use mtxfleet_sys::figures;
-use mtxfleet_sys::figures::Collector;
+use mtxfleet_node::problems::kinds;
 use mtxfleet_sys::last_error::{Finder, LastError};
+use mtxfleet_sys::metrics;
+use mtxfleet_sys::metrics::Collector;
 use mtxfleet_wire::{Attempt, BasicCredentials, Mono, NodeId, Refusals};
 use reqwest::StatusCode;
 use reqwest::header::CONTENT_TYPE;
@@ -43,27 +43,27 @@ use self::rules::User;
 use self::verifier::Verifier;
 
 pub use mediamtx_config::Network;
-pub use server::DoormanServer;
-pub use settings::{Access, Tokens};
+pub use server::AuthListener;
+pub use settings::{Access, JwtSettings};
 
 /// The timeout for upstream requests. It is below MediaMTX's default `readTimeout` of 10 s for the whole
 /// authentication.
-const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+const AUTH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a failure of the authentication server is reported. Rejected clients retry sooner, which refreshes or
 /// clears the report.
-const AWAY_FOR: Duration = Duration::from_secs(300);
+const FAILURE_REPORT_DURATION: Duration = Duration::from_secs(300);
 
 /// The maximum number of concurrent password checks for MediaMTX. Each takes a few milliseconds of CPU time and 4 MiB.
-const TRIED_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_CHECKS: usize = 4;
 
 /// A separate limit for the agent's playback API, so that its checks cannot delay those of MediaMTX.
-const TRIED_HERE: usize = 2;
+const MAX_CONCURRENT_LOCAL_CHECKS: usize = 2;
 
 /// The request that MediaMTX sends to an HTTP authentication server (see "Authentication" in its documentation).
 /// Unknown fields are preserved for forwarding.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Question {
+pub struct AuthRequest {
     #[serde(default)]
     pub ip: String,
     #[serde(default)]
@@ -79,7 +79,7 @@ pub struct Question {
     pub rest: serde_json::Map<String, serde_json::Value>,
 }
 
-impl Question {
+impl AuthRequest {
     fn address(&self) -> Option<IpAddr> {
         self.ip.parse().ok()
     }
@@ -87,7 +87,7 @@ impl Question {
 
 /// Decides authentication requests according to the `[access]` section.
 #[derive(Debug)]
-pub struct Doorman {
+pub struct Authenticator {
     rules: RwLock<Arc<Rules>>,
     client: reqwest::Client,
     /// The client for fetching the JSON Web Key Set. Unlike `client`, it honours proxy settings.
@@ -104,8 +104,8 @@ pub struct Doorman {
 struct Rules {
     fleet: Vec<Credentials>,
     users: Vec<User>,
-    guards: bool,
-    tokens: Option<(Tokens, Arc<jwt::Tokens>)>,
+    has_access_section: bool,
+    tokens: Option<(JwtSettings, Arc<jwt::TokenVerifier>)>,
     http: Option<(Url, Arc<LastError>)>,
 }
 
@@ -117,45 +117,46 @@ struct Counts {
     unanswered: AtomicU64,
 }
 
-impl Doorman {
+impl Authenticator {
     /// `access` is `None` if there is no `[access]` section. `fleet` lists the accepted internal credentials of the
     /// fleet's nodes.
     ///
     /// # Errors
     /// Fails if an HTTP client cannot be created.
     pub fn new(access: Option<&Access>, fleet: Vec<Credentials>) -> reqwest::Result<Self> {
-        let builder = || reqwest::Client::builder().timeout(ANSWER_WITHIN);
+        let builder = || reqwest::Client::builder().timeout(AUTH_TIMEOUT);
         // Do not follow redirects, because a sign-in page returns 200 and would count as success. Bypass proxies, which
         // must not see passwords.
         let client = builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
-        let doorman = Self {
+        let authenticator = Self {
             rules: RwLock::default(),
             client,
             jwks: builder().build()?,
-            verifier: Verifier::new(TRIED_AT_ONCE),
-            recordings_verifier: Verifier::new(TRIED_HERE),
+            verifier: Verifier::new(MAX_CONCURRENT_CHECKS),
+            recordings_verifier: Verifier::new(MAX_CONCURRENT_LOCAL_CHECKS),
             counts: Counts::default(),
             refusals: Mutex::default(),
             began: Instant::now(),
         };
-        doorman.follow(access, fleet);
-        Ok(doorman)
+        authenticator.reconfigure(access, fleet);
+        Ok(authenticator)
     }
 
-/// Answers by these from now on; without `[access]` everybody is a user.
-    pub fn follow(&self, access: Option<&Access>, fleet: Vec<Credentials>) {
-        let (guards, open, before) = (access.is_some(), Access::of_everybody(), self.rules());
+    /// Answers by these from now on; without `[access]` everybody is a user.
+    pub fn reconfigure(&self, access: Option<&Access>, fleet: Vec<Credentials>) {
+        let (has_access_section, open, before) = (access.is_some(), Access::allow_all(), self.rules());
         let access = access.unwrap_or(&open);
         // Keep the cached keys, so that tokens stay valid while the key server is down.
         let tokens = access.tokens.clone().map(|tokens| match &before.tokens {
             Some(same) if same.0 == tokens => same.clone(),
-            _ => (tokens.clone(), Arc::new(jwt::Tokens::new(tokens, self.jwks.clone()))),
+            _ => (tokens.clone(), Arc::new(jwt::TokenVerifier::new(tokens, self.jwks.clone()))),
         });
         let http = access.http.clone().map(|url| match &before.http {
             Some(same) if same.0 == url => same.clone(),
             _ => (url, Arc::default()),
         });
-        let rules = Rules { fleet, users: access.users.iter().map(User::from).collect(), guards, tokens, http };
+        let rules =
+            Rules { fleet, users: access.users.iter().map(User::from).collect(), has_access_section, tokens, http };
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
     }
 
@@ -165,54 +166,54 @@ impl Doorman {
 
     /// Returns true if this user would still be allowed once authentication is required, ignoring the password. With an
     /// authentication server or tokens this cannot be checked, so any named user counts.
-    pub fn knows(&self, question: &Question) -> bool {
+    pub fn knows(&self, request: &AuthRequest) -> bool {
         let rules = self.rules();
-        let has_credentials = !question.user.is_empty() || !question.token.is_empty();
+        let has_credentials = !request.user.is_empty() || !request.token.is_empty();
         let is_elsewhere = (rules.http.is_some() || rules.tokens.is_some()) && has_credentials;
-        is_elsewhere || self.has_user(question)
+        is_elsewhere || self.has_user(request)
     }
 
-    fn has_user(&self, question: &Question) -> bool {
-        self.rules().users.iter().any(|user| !user.is_anybody() && user.may(question))
+    fn has_user(&self, request: &AuthRequest) -> bool {
+        self.rules().users.iter().any(|user| !user.is_anonymous() && user.may(request))
     }
 
-    pub fn lets_anybody(&self) -> bool {
-        self.rules().users.iter().any(User::is_anybody)
+    pub fn allows_anonymous(&self) -> bool {
+        self.rules().users.iter().any(User::is_anonymous)
     }
 
     /// Returns true if an `[access]` section exists. Without one, anyone may watch, but that does not include
     /// recordings.
-    pub fn guards(&self) -> bool {
-        self.rules().guards
+    pub fn has_access_section(&self) -> bool {
+        self.rules().has_access_section
     }
 
     /// Decides a request from MediaMTX.
-    pub async fn allows(&self, question: &Question) -> bool {
-        self.answer(question, false).await
+    pub async fn allows(&self, request: &AuthRequest) -> bool {
+        self.answer(request, false).await
     }
 
     /// Decides a request for the agent's playback API. The response time does not reveal whether the user exists.
-    pub async fn allows_here(&self, question: &Question) -> bool {
-        self.answer(question, true).await
+    pub async fn allows_local(&self, request: &AuthRequest) -> bool {
+        self.answer(request, true).await
     }
 
-    async fn answer(&self, question: &Question, is_here: bool) -> bool {
+    async fn answer(&self, request: &AuthRequest, is_local: bool) -> bool {
         // Only the agent may use MediaMTX's API and metrics, even if the authentication server would allow others.
-        if !matches!(question.action.as_str(), "publish" | "read" | "playback") {
-            return self.is_member(question);
+        if !matches!(request.action.as_str(), "publish" | "read" | "playback") {
+            return self.is_member(request);
         }
-        let allows = self.is_member(question)
-            || self.is_user(question, is_here).await
-            || self.has_token(question).await
-            || self.is_known_elsewhere(question).await;
+        let allows = self.is_member(request)
+            || self.is_user(request, is_local).await
+            || self.has_token(request).await
+            || self.ask_auth_server(request).await;
         let count = if allows { &self.counts.allowed } else { &self.counts.refused };
         count.fetch_add(1, Ordering::Relaxed);
-        if !is_here {
-            let Question { ip: address, action, path: stream, user, .. } = question;
+        if !is_local {
+            let AuthRequest { ip: address, action, path: stream, user, .. } = request;
             let wrong =
-                (!allows).then(|| if self.has_user(question) { "with a wrong password" } else { "without permission" });
+                (!allows).then(|| if self.has_user(request) { "with a wrong password" } else { "without permission" });
             let attempt = Attempt { address, publishes: action == "publish", stream, user };
-            self.refusals().note(Mono(self.began.elapsed()), attempt, wrong);
+            self.refusals().record(Mono(self.began.elapsed()), attempt, wrong);
         }
         allows
     }
@@ -223,61 +224,63 @@ impl Doorman {
 
     /// Checks the fleet's internal credentials. Any node may read streams, but only the local agent may use the API,
     /// metrics and playback.
-    fn is_member(&self, question: &Question) -> bool {
-        let is_here = || question.address().is_some_and(|address| address.to_canonical().is_loopback());
-        let may = match question.action.as_str() {
+    fn is_member(&self, request: &AuthRequest) -> bool {
+        let is_local = || request.address().is_some_and(|address| address.to_canonical().is_loopback());
+        let may = match request.action.as_str() {
             "read" => true,
-            "api" | "metrics" | "playback" => is_here(),
+            "api" | "metrics" | "playback" => is_local(),
             _ => false,
         };
         let is = |member: &Credentials| {
-            member.user == question.user && password::same(member.password.as_bytes(), question.password.as_bytes())
+            member.user == request.user
+                && password::constant_time_eq(member.password.as_bytes(), request.password.as_bytes())
         };
         may && self.rules().fleet.iter().any(is)
     }
 
-    async fn is_user(&self, question: &Question, is_here: bool) -> bool {
+    async fn is_user(&self, request: &AuthRequest, is_local: bool) -> bool {
         let Rules { users, .. } = &*self.rules();
-        let verifier = if is_here { &self.recordings_verifier } else { &self.verifier };
-        let permitted = users.iter().filter(|user| user.may(question));
-// An entry without a password admits the client immediately.
+        let verifier = if is_local { &self.recordings_verifier } else { &self.verifier };
+        let permitted = users.iter().filter(|user| user.may(request));
+        // An entry without a password admits the client immediately.
 
-            let Some(hashes) = permitted.map(|user|user.password.clone()).collect::<Option<Vec<_>>>() else { return true };
-        if hashes.is_empty() && is_here && !question.password.is_empty() {
-// Hash anyway, so that the response time does not reveal which user names exist.
+        let Some(hashes) = permitted.map(|user| user.password.clone()).collect::<Option<Vec<_>>>() else { return true };
+        if hashes.is_empty() && is_local && !request.password.is_empty() {
+            // Hash anyway, so that the response time does not reveal which user names exist.
             let any = users.iter().find_map(|user| user.password.clone());
-            verifier.matching(Vec::from_iter(any), &question.password).await;
+            verifier.matching(Vec::from_iter(any), &request.password).await;
         }
-        !verifier.matching(hashes, &question.password).await.is_empty()
+        !verifier.matching(hashes, &request.password).await.is_empty()
     }
-/// Exchanges a password for a [`ticket`]. A wrong password gets a ticket that MediaMTX refuses. Returns `None` if only the
+    /// Exchanges a password for a [`ticket`]. A wrong password gets a ticket that MediaMTX refuses. Returns `None` if only the
     /// client's own credentials give the correct result at MediaMTX.
     pub async fn ticket(
         &self,
         key: &ClusterKey,
         BasicCredentials { user, password }: &BasicCredentials,
-    ) -> Option<BasicCredentials> {        let rules = self.rules();
-        let entries = rules. users.iter().filter(|entry| entry.name == *user);
+    ) -> Option<BasicCredentials> {
+        let rules = self.rules();
+        let entries = rules.users.iter().filter(|entry| entry.name == *user);
         let hashes: Vec<String> = entries.filter_map(|entry| entry.password.clone()).collect();
         let refused = ticket::for_wrong_password(user, hashes.first()?);
         match &self.verifier.matching(hashes, password).await[..] {
             [] => Some(refused),
             [hash] => Some(ticket::issue(key, user, hash)),
-// The same password is stored with several salts, and no single ticket has the permissions of all those entries.
+            // The same password is stored with several salts, and no single ticket has the permissions of all those entries.
             _ => None,
         }
     }
 
-    async fn has_token(&self, question: &Question) -> bool {
+    async fn has_token(&self, request: &AuthRequest) -> bool {
         match &self.rules().tokens {
-            Some((_, tokens)) if !question.token.is_empty() => tokens.allow(question).await,
+            Some((_, tokens)) if !request.token.is_empty() => tokens.allow(request).await,
             _ => false,
         }
     }
 
-    async fn is_known_elsewhere(&self, question: &Question) -> bool {
+    async fn ask_auth_server(&self, request: &AuthRequest) -> bool {
         let Some((http, last_error)) = self.rules().http.clone() else { return false };
-        let Ok(body) = serde_json::to_vec(question) else { return false };
+        let Ok(body) = serde_json::to_vec(request) else { return false };
         let answer = self.client.post(http).header(CONTENT_TYPE, "application/json").body(body).send().await;
         let answer = answer.and_then(|answer| match answer.status() {
             // These statuses come from a proxy that cannot reach the authentication server.
@@ -295,7 +298,10 @@ impl Doorman {
                 self.counts.unanswered.fetch_add(1, Ordering::Relaxed);
                 // Omit the URL from the error, because it may contain a secret.
                 let error = mtxfleet_wire::with_causes(&error.without_url());
-                tracing::warn!(error, "the authentication server (access.http) is not responding, so its users are rejected");
+                tracing::warn!(
+                    error,
+                    "the authentication server (access.http) is not responding, so its users are rejected"
+                );
                 last_error.note(Some(error));
                 false
             }
@@ -305,16 +311,17 @@ impl Doorman {
     /// Returns a finder that reports an unreachable authentication or key server, and clients that are rejected
     /// repeatedly.
     pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
-        let doorman = Arc::clone(self);
+        let authenticator = Arc::clone(self);
         Box::new(move || {
-            let Rules { http, tokens, .. } = &*doorman.rules();
-            let of_http = http.as_ref().and_then(|(_, last_error)| last_error.lately(AWAY_FOR));
-            let of_tokens = tokens.as_ref().and_then(|(_, tokens)| tokens.last_error.lately(AWAY_FOR));
-            let away = [("http", of_http), ("jwks", of_tokens)];
-            let whys = away.into_iter().filter_map(|(key, why)| Some(format!("access.{key}: {}", why?)));
-            let away = kinds::LOGIN_SERVER_AWAY.found_for(&node, whys);
-            let refused = doorman.refusals().often(Mono(doorman.began.elapsed())).into_iter();
-            away.into_iter()
+            let Rules { http, tokens, .. } = &*authenticator.rules();
+            let of_http = http.as_ref().and_then(|(_, last_error)| last_error.recent(FAILURE_REPORT_DURATION));
+            let of_tokens = tokens.as_ref().and_then(|(_, tokens)| tokens.last_error.recent(FAILURE_REPORT_DURATION));
+            let failures = [("http", of_http), ("jwks", of_tokens)];
+            let reasons = failures.into_iter().filter_map(|(key, why)| Some(format!("access.{key}: {}", why?)));
+            let failures = kinds::LOGIN_SERVER_AWAY.found_for(&node, reasons);
+            let refused = authenticator.refusals().repeated(Mono(authenticator.began.elapsed())).into_iter();
+            failures
+                .into_iter()
                 .chain(refused.map(|refusal| kinds::LOGIN_REFUSED.found(refusal.stream, refusal.why)))
                 .collect()
         })
@@ -322,21 +329,21 @@ impl Doorman {
 
     /// Returns a collector for the counts of allowed and rejected requests.
     pub fn collector(self: &Arc<Self>) -> Collector {
-        let doorman = Arc::clone(self);
+        let authenticator = Arc::clone(self);
         Box::new(move || {
-            let Counts { allowed, refused, unanswered } = &doorman.counts;
-            let figure = |count: &AtomicU64| count.load(Ordering::Relaxed) as f64;
+            let Counts { allowed, refused, unanswered } = &authenticator.counts;
+            let value = |count: &AtomicU64| count.load(Ordering::Relaxed) as f64;
             vec![
-                ANSWERS.labelled(&[("answer", "allowed")], figure(allowed)),
-                ANSWERS.labelled(&[("answer", "refused")], figure(refused)),
-                UNANSWERED.sample(figure(unanswered)),
+                ANSWERS.labelled(&[("answer", "allowed")], value(allowed)),
+                ANSWERS.labelled(&[("answer", "refused")], value(refused)),
+                UNANSWERED.sample(value(unanswered)),
             ]
         })
     }
 }
 
-figures! {
-    FIGURES;
+metrics! {
+    METRICS;
     counter ANSWERS = "mtxfleet_access_answers_total",
         "Authentication requests that this agent decided. Some rejections are normal: RTSP clients first \
          try without credentials, and so does a balancer that opens streams for HLS viewers every 30 s \

@@ -24,23 +24,29 @@ pub fn check(text: &str) -> Result<String, String> {
         Some(("sha256", hash)) => STANDARD.decode(hash).is_ok_and(|bytes| bytes.len() == 32),
         _ => false,
     };
-    if fits { Ok(text.to_owned()) } else { Err("must be a password hash; generate one with mtxfleet hash-password".to_owned()) }
+    if fits {
+        Ok(text.to_owned())
+    } else {
+        Err("must be a password hash; generate one with mtxfleet hash-password".to_owned())
+    }
 }
 
 /// Returns true if `password` matches the hash. This takes a few milliseconds, so do not call it on an async runtime
 /// thread.
-pub fn is(hashed: &str, password: &str) -> bool {
+pub fn verify(hashed: &str, password: &str) -> bool {
     match hashed.split_once(':') {
         Some(("argon2", hash)) => {
-            PasswordHash::new(hash).ok().and_then(|hash| is_argon2(&hash, password)) == Some(true)
+            PasswordHash::new(hash).ok().and_then(|hash| verify_argon2(&hash, password)) == Some(true)
         }
-        Some(("sha256", hash)) => STANDARD.decode(hash).is_ok_and(|hash| same(&hash, &Sha256::digest(password))),
+        Some(("sha256", hash)) => {
+            STANDARD.decode(hash).is_ok_and(|hash| constant_time_eq(&hash, &Sha256::digest(password)))
+        }
         _ => false,
     }
 }
 
 /// Returns `None` if the hash has invalid parameters.
-fn is_argon2(hash: &PasswordHash, password: &str) -> Option<bool> {
+fn verify_argon2(hash: &PasswordHash, password: &str) -> Option<bool> {
     /// A pool with one buffer per concurrent check. Allocating blocks of this size and alignment for each check
     /// fragments the heap.
     static MEMORY: Mutex<Vec<Vec<Block>>> = Mutex::new(Vec::new());
@@ -52,9 +58,9 @@ fn is_argon2(hash: &PasswordHash, password: &str) -> Option<bool> {
     let mut given = vec![0; right.as_bytes().len()];
     let mut memory = free().pop().unwrap_or_default();
     memory.resize(argon2.params().block_count(), Block::default());
-    let reckoned = argon2.hash_password_into_with_memory(password.as_bytes(), salt, &mut given, memory.as_mut_slice());
+    let result = argon2.hash_password_into_with_memory(password.as_bytes(), salt, &mut given, memory.as_mut_slice());
     free().push(memory);
-    reckoned.ok().map(|()| same(&given, right.as_bytes()))
+    result.ok().map(|()| constant_time_eq(&given, right.as_bytes()))
 }
 
 /// Hashes a password with Argon2id and a random salt.
@@ -68,7 +74,7 @@ pub fn hash(password: &str) -> Result<String, argon2::password_hash::Error> {
 }
 
 /// Compares two byte strings in constant time.
-pub fn same(a: &[u8], b: &[u8]) -> bool {
+pub fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |differing, (a, b)| differing | (a ^ b)) == 0
 }
 
@@ -77,24 +83,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_known_by_each_hash_that_mediamtx_reads() {
+    fn both_hash_formats_verify() {
         // printf mypass | openssl dgst -binary -sha256 | openssl base64.
         let sha256 = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
         let made = hash("mypass").unwrap();
         for hashed in [sha256, &made] {
             assert_eq!(check(hashed).as_deref(), Ok(hashed));
-            assert!(is(hashed, "mypass") && !is(hashed, "mypas") && !is(hashed, ""), "{hashed}");
+            assert!(verify(hashed, "mypass") && !verify(hashed, "mypas") && !verify(hashed, ""), "{hashed}");
         }
         assert_ne!(hash("mypass").unwrap(), made, "salted");
     }
 
     #[test]
-    fn what_is_no_hash_is_refused_and_not_repeated() {
+    fn invalid_hash_is_rejected_without_echoing_it() {
         for wrong in
             ["", "secret", "sha256:secret", "argon2:secret", "argon2:$argon2id$v=19$m=4096,t=3,p=1$MTIzNDU2Nzg"]
         {
             let problem = check(wrong).unwrap_err();
-            assert!(!problem.contains("secret") && !is(wrong, "secret"), "{problem}");
+            assert!(!problem.contains("secret") && !verify(wrong, "secret"), "{problem}");
         }
     }
 }

@@ -116,7 +116,7 @@ impl Ledger {
         if access.is_some_and(|access| access.is_provisional) {
             return;
         }
-        let granted: BTreeSet<Grant> = Grant::all_in(access.unwrap_or(&Access::of_everybody())).collect();
+        let granted: BTreeSet<Grant> = Grant::all_in(access.unwrap_or(&Access::allow_all())).collect();
         self.withdrawn.retain(|old| !granted.contains(&old.grant) && now.since(old.noticed) < RETENTION);
         let withdrawn = self.granted.difference(&granted).filter(|grant| !grant.is_open_access());
         self.withdrawn.extend(withdrawn.map(|grant| Withdrawal { grant: grant.clone(), noticed: now, applied: None }));

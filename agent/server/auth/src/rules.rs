@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use mediamtx_config::Network;
 use serde::Deserialize;
 
-use super::Question;
+use super::AuthRequest;
 
 /// Permission to perform one action on some paths.
 #[derive(Debug, Clone, Deserialize)]
@@ -17,13 +17,12 @@ pub(super) struct Permission {
 }
 
 impl Permission {
-    pub(super) fn allows(&self, question: &Question) -> bool {
-        let has_path = matches!(question.action.as_str(), "publish" | "read" | "playback");
-        self.action == question.action
-            && (!has_path || path_matches(self.path.as_deref().unwrap_or_default(), &question.path))
+    pub(super) fn allows(&self, request: &AuthRequest) -> bool {
+        let has_path = matches!(request.action.as_str(), "publish" | "read" | "playback");
+        self.action == request.action
+            && (!has_path || path_matches(self.path.as_deref().unwrap_or_default(), &request.path))
     }
 }
-
 /// Whether the path of a permission covers a stream. An empty path covers all streams, and `~` starts a regular expression.
 pub(super) fn path_matches(path: &str, stream: &str) -> bool {
     match path.strip_prefix('~') {
@@ -35,8 +34,8 @@ pub(super) fn path_matches(path: &str, stream: &str) -> bool {
 /// One `[[access.user]]` entry.
 #[derive(Debug)]
 pub(super) struct User {
-    pub(super)    name: String,
-/// The password hash. `None` matches any client from `networks`.
+    pub(super) name: String,
+    /// The password hash. `None` matches any client from `networks`.
     pub(super) password: Option<String>,
     networks: Vec<Network>,
     permissions: Vec<Permission>,
@@ -51,7 +50,11 @@ impl From<&mediamtx_config::User> for User {
         Self {
             name: user.user.clone(),
             password: Some(user.password.clone()).filter(|password| !password.is_empty()),
-            networks: user.ips.iter().map(|network| network.parse().expect("the configuration validated this network")).collect(),
+            networks: user
+                .ips
+                .iter()
+                .map(|network| network.parse().expect("the configuration validated this network"))
+                .collect(),
             permissions: user.permissions.iter().map(permission).collect(),
         }
     }
@@ -59,15 +62,15 @@ impl From<&mediamtx_config::User> for User {
 
 impl User {
     /// Returns true if this entry requires neither a password nor a source network.
-    pub(super) const fn is_anybody(&self) -> bool {
+    pub(super) const fn is_anonymous(&self) -> bool {
         self.password.is_none() && self.networks.is_empty()
     }
 
     /// Returns true if the request's user name, address and action match. The password is not checked.
-    pub(super) fn may(&self, question: &Question) -> bool {
-        let is_near = |address: IpAddr| self.networks.iter().any(|network| network.contains(address));
-        (self.password.is_none() || self.name == question.user)
-            && (self.networks.is_empty() || question.address().is_some_and(is_near))
-            && self.permissions.iter().any(|permission| permission.allows(question))
+    pub(super) fn may(&self, request: &AuthRequest) -> bool {
+        let is_in_network = |address: IpAddr| self.networks.iter().any(|network| network.contains(address));
+        (self.password.is_none() || self.name == request.user)
+            && (self.networks.is_empty() || request.address().is_some_and(is_in_network))
+            && self.permissions.iter().any(|permission| permission.allows(request))
     }
 }

@@ -11,38 +11,38 @@ use axum::{Json, Router};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
-use super::{ANSWER_WITHIN, Doorman, Question};
+use super::{AUTH_TIMEOUT, AuthRequest, Authenticator};
 
 /// The listen backlog.
-const WAITING: u32 = 1024;
+const BACKLOG: u32 = 1024;
 
 /// Serves authentication requests until it is dropped or shut down.
 #[derive(Debug)]
-pub struct DoormanServer {
+pub struct AuthListener {
     address: SocketAddr,
     /// True if another process was already listening on the address.
-    pub has_company: bool,
+    pub is_shared: bool,
     /// Dropping this sender starts a graceful shutdown.
-    leave: oneshot::Sender<()>,
+    shutdown: oneshot::Sender<()>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl DoormanServer {
+impl AuthListener {
     /// Starts listening. Several processes of the same user can share the address, and each connection goes to one of
     /// them.
     ///
     /// # Errors
     /// Fails if the address cannot be bound, for example because another user's process has it.
-    pub async fn start(listen: SocketAddr, doorman: Arc<Doorman>) -> io::Result<Self> {
-        let has_company = listen.port() != 0 && TcpStream::connect(listen).await.is_ok();
+    pub async fn start(listen: SocketAddr, authenticator: Arc<Authenticator>) -> io::Result<Self> {
+        let is_shared = listen.port() != 0 && TcpStream::connect(listen).await.is_ok();
         let socket = if listen.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         socket.set_reuseaddr(true)?;
         socket.set_reuseport(true)?;
         socket.bind(listen)?;
-        let listener = socket.listen(WAITING)?;
+        let listener = socket.listen(BACKLOG)?;
         let address = listener.local_addr()?;
-        let router = Router::new().fallback(post(answer)).with_state(doorman);
-        let (leave, left) = oneshot::channel::<()>();
+        let router = Router::new().fallback(post(answer)).with_state(authenticator);
+        let (shutdown, left) = oneshot::channel::<()>();
         let left = async {
             // An error means that the sender was dropped, which also signals shutdown.
             let _ = left.await;
@@ -51,14 +51,14 @@ impl DoormanServer {
         let task = tokio::spawn(async {
             let _never_fails = serving.await;
         });
-        Ok(Self { address, has_company, leave, task })
+        Ok(Self { address, is_shared, shutdown, task })
     }
 
     /// Stops accepting requests and finishes those in progress.
-    pub async fn leave(self) {
-        let Self { leave, mut task, .. } = self;
-        drop(leave);
-        if tokio::time::timeout(ANSWER_WITHIN, &mut task).await.is_err() {
+    pub async fn shutdown(self) {
+        let Self { shutdown, mut task, .. } = self;
+        drop(shutdown);
+        if tokio::time::timeout(AUTH_TIMEOUT, &mut task).await.is_err() {
             task.abort();
         }
     }
@@ -69,6 +69,6 @@ impl DoormanServer {
 }
 
 /// Returns only a status. MediaMTX challenges a client that sent no credentials regardless of the response body.
-async fn answer(State(doorman): State<Arc<Doorman>>, Json(question): Json<Question>) -> StatusCode {
-    if doorman.allows(&question).await { StatusCode::OK } else { StatusCode::UNAUTHORIZED }
+async fn answer(State(authenticator): State<Arc<Authenticator>>, Json(request): Json<AuthRequest>) -> StatusCode {
+    if authenticator.allows(&request).await { StatusCode::OK } else { StatusCode::UNAUTHORIZED }
 }

@@ -11,7 +11,7 @@ use mediamtx_config::{Action, Auth, Network, Permission, User};
 use mtxfleet_config_reader::FLEET_USER;
 use mtxfleet_config_reader::addresses::{http_url, socket};
 use mtxfleet_config_reader::section::Section;
-use mtxfleet_node::server::sample::Open;
+use mtxfleet_node::server::sample::AnonymousAccess;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_sys::rfc3339;
 use mtxfleet_wire::{Role, UnixMillis};
@@ -25,21 +25,21 @@ pub struct Access {
     /// The `[[access.user]]` entries, in MediaMTX's format.
     pub users: Vec<User>,
     pub http: Option<Url>,
-    pub tokens: Option<Tokens>,
-    pub doorman: SocketAddr,
+    pub tokens: Option<JwtSettings>,
+    pub auth_listen: SocketAddr,
     pub balancers: Vec<Network>,
     /// Additional web origins whose pages may play streams. If unset, a strict fleet allows none and any other fleet
     /// allows all.
     pub origins: Option<Vec<String>>,
     /// The time at which the next password expires.
-    pub next_end: Option<UnixMillis>,
+    pub next_expiry: Option<UnixMillis>,
     /// The node has not received the fleet settings yet, and admits no client until it has.
     pub is_provisional: bool,
 }
 
 /// The settings for verifying JSON Web Tokens that carry MediaMTX's permissions claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tokens {
+pub struct JwtSettings {
     pub jwks: Url,
     pub issuer: Option<String>,
     pub audience: Option<String>,
@@ -48,26 +48,35 @@ pub struct Tokens {
 
 impl Access {
     /// Returns the rules that apply without an `[access]` section: anyone may publish and watch.
-    pub fn of_everybody() -> Self {
+    pub fn allow_all() -> Self {
         let users = vec![User::anyone([Action::Publish, Action::Read])];
         // This address is unused, because MediaMTX applies these rules itself.
-        let doorman = ([127, 0, 0, 1], 0).into();
+        let auth_listen = ([127, 0, 0, 1], 0).into();
         let (balancers, is_provisional) = (Vec::new(), false);
-        Self { users, http: None, tokens: None, doorman, balancers, origins: None, next_end: None, is_provisional }
+        Self {
+            users,
+            http: None,
+            tokens: None,
+            auth_listen,
+            balancers,
+            origins: None,
+            next_expiry: None,
+            is_provisional,
+        }
     }
 
     /// Returns rules that reject every client.
-    pub fn of_nobody() -> Self {
-        Self { users: Vec::new(), is_provisional: true, ..Self::of_everybody() }
+    pub fn deny_all() -> Self {
+        Self { users: Vec::new(), is_provisional: true, ..Self::allow_all() }
     }
 
     /// Returns true if an authentication server or tokens are configured, so that MediaMTX must ask the agent.
-    pub const fn needs_doorman(&self) -> bool {
+    pub const fn needs_http_auth(&self) -> bool {
         self.http.is_some() || self.tokens.is_some()
     }
 
     /// Returns true if a user without a name and without networks may perform the action.
-    pub fn lets_anybody(&self, action: Action) -> bool {
+    pub fn allows_anonymous(&self, action: Action) -> bool {
         let may = |user: &User| user.permissions.iter().any(|permission| permission.action == action);
         self.users.iter().any(|user| user.user == "any" && user.ips.is_empty() && may(user))
     }
@@ -79,8 +88,8 @@ impl Access {
 
     /// Returns MediaMTX's authentication settings for a node of this role. Distribution nodes allow no publishing.
     pub fn auth(&self, role: Role) -> Auth {
-        if self.needs_doorman() {
-            return Auth::Agent { address: self.doorman };
+        if self.needs_http_auth() {
+            return Auth::Agent { address: self.auth_listen };
         }
         let mut users = self.users.clone();
         for user in &mut users {
@@ -91,9 +100,9 @@ impl Access {
     }
 
     /// Returns what unauthenticated clients may do on a node of this role.
-    pub fn open(&self, role: Role) -> Open {
-        let publish = role == Role::Ingestion && self.lets_anybody(Action::Publish);
-        Open { publish, watch: self.lets_anybody(Action::Read) }
+    pub fn open(&self, role: Role) -> AnonymousAccess {
+        let publish = role == Role::Ingestion && self.allows_anonymous(Action::Publish);
+        AnonymousAccess { publish, watch: self.allows_anonymous(Action::Read) }
     }
 }
 
@@ -105,7 +114,7 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
          settings or in a node's own file.",
     );
     let http_url = |text: &str| match http_url(text)? {
-        url if is_strict && url.scheme() == "http" && !is_here(&url) => {
+        url if is_strict && url.scheme() == "http" && !is_loopback(&url) => {
             Err("must use https:// for another machine, because an attacker on the network could read \
              credentials or forge the response"
                 .to_owned())
@@ -146,14 +155,16 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     let claim = section
         .key("jwt_claim", "Name of the claim that lists a token's permissions, in MediaMTX's format.")
         .text("mediamtx_permissions", text);
-    let doorman = section.key("doorman", "Loopback address on which the agent receives MediaMTX's authentication requests. Used only with `http` \
-     or `jwks`.").text(
-        "127.0.0.1:8710",
-        |text| match socket(text)? {
+    let auth_listen = section
+        .key(
+            "doorman",
+            "Loopback address on which the agent receives MediaMTX's authentication requests. Used only with `http` \
+     or `jwks`.",
+        )
+        .text("127.0.0.1:8710", |text| match socket(text)? {
             address if address.ip().is_loopback() => Ok(address),
             _ => Err(format!("{text:?} is not on loopback, but passwords are sent to it; use 127.0.0.1 or [::1]")),
-        },
-    );
+        });
     let open = section
         .key(
             "open",
@@ -162,21 +173,24 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         )
         .optional_flag();
     let tables = section.tables("user");
-    let is_told = section.has("balancers");
-    let users: Vec<_> = tables.iter().filter_map(|table| user(table, &balancers, is_told)).collect();
-    if !section.is_there() {
+    let has_balancers_key = section.has("balancers");
+    let users: Vec<_> = tables.iter().filter_map(|table| user(table, &balancers, has_balancers_key)).collect();
+    if !section.is_present() {
         return None;
     }
     if tables.is_empty() && !["http", "jwks", "open"].iter().any(|key| section.has(key)) {
-        section.refuse("user", "no client could publish or watch; add [[access.user]] tables, http or jwks, or set open = false if \
-         this is intended");
+        section.refuse(
+            "user",
+            "no client could publish or watch; add [[access.user]] tables, http or jwks, or set open = false if \
+         this is intended",
+        );
     }
     let now = Clock::wall();
-    let next_end = users.iter().filter_map(|(_, until)| *until).filter(|until| *until > now).min();
+    let next_expiry = users.iter().filter_map(|(_, until)| *until).filter(|until| *until > now).min();
     let good = users.into_iter().filter(|(_, until)| until.is_none_or(|until| until > now));
     let mut users: Vec<User> = good.map(|(user, _)| user).collect();
     if open == Some(true) {
-        users.extend(Access::of_everybody().users);
+        users.extend(Access::allow_all().users);
     }
     for key in ["jwt_issuer", "jwt_audience", "jwt_claim"] {
         if !section.has("jwks") && section.has(key) {
@@ -184,11 +198,11 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         }
     }
     let origins = section.has("origins").then_some(origins);
-    let tokens = jwks.map(|jwks| Tokens { jwks, issuer, audience, claim });
-    Some(Access { users, http, tokens, doorman, balancers, origins, next_end, is_provisional: false })
+    let tokens = jwks.map(|jwks| JwtSettings { jwks, issuer, audience, claim });
+    Some(Access { users, http, tokens, auth_listen, balancers, origins, next_expiry, is_provisional: false })
 }
 
-fn is_here(url: &Url) -> bool {
+fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
@@ -205,9 +219,11 @@ fn origin(text: &str) -> Result<String, String> {
     Err(format!("{text:?} is not an origin; use a form such as https://app.example without a path, or * for all"))
 }
 
-fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(User, Option<UnixMillis>)> {
-    section.about("A user and its permissions. A client gets the permissions of every matching entry. In stream names, \
-     `*` matches any characters, including slashes.");
+fn user(section: &Section<'_>, balancers: &[Network], has_balancers_key: bool) -> Option<(User, Option<UnixMillis>)> {
+    section.about(
+        "A user and its permissions. A client gets the permissions of every matching entry. In stream names, \
+     `*` matches any characters, including slashes.",
+    );
     let name = section
         .key("name", "User name. Requires `password`. An entry without both matches any client from `networks`.")
         .optional("gate-camera", name);
@@ -217,9 +233,13 @@ fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(
             "Password hash from `mtxfleet hash-password`, or a `sha256:` or `argon2:` hash in MediaMTX's format.",
         )
         .optional("argon2:$argon2id$...", password::check);
-    let until = section.key("until", "Expiry time. After it, this entry no longer allows new connections.").optional("2027-01-31T12:00:00Z", |text| {
-        rfc3339::parse(text).ok_or_else(|| format!("{text:?} is not an RFC 3339 time; use for example \"2027-01-31T12:00:00Z\""))
-    });
+    let until = section.key("until", "Expiry time. After it, this entry no longer allows new connections.").optional(
+        "2027-01-31T12:00:00Z",
+        |text| {
+            rfc3339::parse(text)
+                .ok_or_else(|| format!("{text:?} is not an RFC 3339 time; use for example \"2027-01-31T12:00:00Z\""))
+        },
+    );
     if until.is_some_and(|until| until <= Clock::wall()) {
         // Record the expiry, so that a reload detects a change although the text is the same.
         section.note("until", "over");
@@ -232,20 +252,22 @@ fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(
         )
         .list(&["10.1.0.0/16"], |text| text.parse::<Network>());
     let publish = section.key("publish", "Streams that this user may publish.").list(&["gate/*"], streams);
-    let watch =
-        section.key("watch", "Streams that this user may read. Workers and relays need this permission too.").list(&["*"], streams);
+    let watch = section
+        .key("watch", "Streams that this user may read. Workers and relays need this permission too.")
+        .list(&["*"], streams);
     let recordings = section
         .key("recordings", "Streams whose recordings this user may play from `/v1/playback` on any agent.")
         .list(&["*"], streams);
-    if !section.are_good(&["name", "password", "networks"]) {
+    if !section.are_valid(&["name", "password", "networks"]) {
         return None;
     }
     let (here, other) = if name.is_some() { ("name", "password") } else { ("password", "name") };
     if name.is_some() != password.is_some() {
-        section.refuse(here, format!("is set without {other}; set both, or neither to allow any client from `networks`"));
+        section
+            .refuse(here, format!("is set without {other}; set both, or neither to allow any client from `networks`"));
         return None;
     }
-    if !networks.is_empty() && !is_told {
+    if !networks.is_empty() && !has_balancers_key {
         // Clients behind a balancer appear to come from its address, whatever their real network is.
         section.refuse(
             "networks",
@@ -264,8 +286,9 @@ fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(
         .into_iter()
         .flat_map(|(action, paths)| paths.into_iter().map(move |path| Permission { action, path }))
         .collect();
-    if permissions.is_empty() && section.are_good(&["publish", "watch", "recordings"]) {
-        section.refuse("watch", "this user has no permissions; set watch, publish or recordings, for example to [\"*\"]");
+    if permissions.is_empty() && section.are_valid(&["publish", "watch", "recordings"]) {
+        section
+            .refuse("watch", "this user has no permissions; set watch, publish or recordings, for example to [\"*\"]");
         return None;
     }
     let user = User {
@@ -289,7 +312,9 @@ fn without(networks: &[Network], balancers: &[Network]) -> Vec<Network> {
 fn streams(pattern: &str) -> Result<String, String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "_-./*".contains(c);
     if pattern.is_empty() || !pattern.chars().all(fits) {
-        return Err(format!("{pattern:?} is not a stream pattern; use for example \"site/cam1\", \"site/*\", or \"*\" for all"));
+        return Err(format!(
+            "{pattern:?} is not a stream pattern; use for example \"site/cam1\", \"site/*\", or \"*\" for all"
+        ));
     }
     Ok(match pattern {
         "*" => String::new(),

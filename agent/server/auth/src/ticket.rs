@@ -58,7 +58,7 @@ mod tests {
         let Auth::Internal { users } = add_entries(Auth::Internal { users }, [&key].into_iter()) else { panic!() };
         let [_, _, entry] = &users[..] else { panic!("only anna gets a ticket") };
         assert!(entry.ips == anna.ips && entry.permissions == anna.permissions);
-        let opens = |ticket: BasicCredentials| password::is(&entry.password, &ticket.password);
+        let opens = |ticket: BasicCredentials| password::verify(&entry.password, &ticket.password);
         assert_eq!(issue(&key, "anna", "argon2:a").user, entry.user);
         assert!(opens(issue(&key, "anna", "argon2:a")));
         assert!(!opens(issue(&key, "anna", "argon2:b")) && !opens(issue(&key, "bob", "argon2:a")));

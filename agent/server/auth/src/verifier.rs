@@ -54,7 +54,7 @@ impl Verifier {
         }
         let password = password.to_owned();
         let hashing = tokio::task::spawn_blocking(move || {
-            hashes.retain(|hash| password::is(hash, &password));
+            hashes.retain(|hash| password::verify(hash, &password));
             // The permit stays taken until the hashing ends, even if the request is cancelled.
             (hashes, permit)
         });

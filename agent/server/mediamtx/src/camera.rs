@@ -15,35 +15,35 @@ use mtxfleet_wire::CameraFault;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-pub(crate) use self::conversation::described;
+pub(crate) use self::conversation::track_of_response;
 use self::conversation::{Conversation, Transport};
 
 /// The same as MediaMTX's default `readTimeout` (v1.20.1).
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Probes the camera.
 ///
 /// # Errors
 /// Returns the reason why MediaMTX would receive no data from the camera.
-pub async fn ask(camera: &Camera) -> Result<(), CameraFault> {
+pub async fn probe(camera: &Camera) -> Result<(), CameraFault> {
     let url = camera.url();
     let host = url.host_str().unwrap_or_default();
     let is_tls = url.scheme() == "rtsps";
     let port = url.port().unwrap_or(if is_tls { 322 } else { 554 });
     let stream = connect(host.trim_matches(['[', ']']), port).await?;
-    let transport = if camera.takes_udp() { Transport::Udp } else { Transport::Tcp };
+    let transport = if camera.uses_udp() { Transport::Udp } else { Transport::Tcp };
     let talk = async {
         if is_tls {
             let trust = camera.fingerprint().map_or(Trust::Machine, |print| Trust::Certificate(print.to_owned()));
             let tls = Tls::new(&trust, host).map_err(|_| CameraFault::Certificate)?;
-            let stream = tls.wrap(stream).await.map_err(|error| of_handshake(&error))?;
+            let stream = tls.wrap(stream).await.map_err(|error| handshake_fault(&error))?;
             Conversation::new(stream, url, camera.credentials()).try_stream(transport).await
         } else {
             Conversation::new(stream, url, camera.credentials()).try_stream(transport).await
         }
     };
-    timeout(ANSWER_WITHIN, talk).await.unwrap_or(Err(CameraFault::NoAnswer))
+    timeout(RESPONSE_TIMEOUT, talk).await.unwrap_or(Err(CameraFault::NoAnswer))
 }
 
 async fn connect(host: &str, port: u16) -> Result<TcpStream, CameraFault> {
@@ -55,10 +55,10 @@ async fn connect(host: &str, port: u16) -> Result<TcpStream, CameraFault> {
             _ => CameraFault::Unreachable,
         })
     };
-    timeout(CONNECT_WITHIN, connected).await.unwrap_or(Err(CameraFault::Unreachable))
+    timeout(CONNECT_TIMEOUT, connected).await.unwrap_or(Err(CameraFault::Unreachable))
 }
 
-fn of_handshake(error: &io::Error) -> CameraFault {
+fn handshake_fault(error: &io::Error) -> CameraFault {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     match cause {
         Some(rustls::Error::InvalidCertificate(_) | rustls::Error::General(_)) => CameraFault::Certificate,

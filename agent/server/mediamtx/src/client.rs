@@ -33,7 +33,7 @@ pub enum SettingsError {
 }
 
 /// The body of a 200 response, or `None` for a 404, which means that the session or list does not exist.
-type Answer<'a> = Result<Option<&'a [u8]>, ServerProblem>;
+type ApiResult<'a> = Result<Option<&'a [u8]>, ServerProblem>;
 
 #[derive(Debug)]
 pub(super) struct Client {
@@ -74,7 +74,7 @@ impl Client {
             return Err(SettingsError::CredentialsInUrl);
         }
         let no_host = || SettingsError::Host(api.clone());
-        let shown = api.host_str().ok_or_else(no_host)?;
+        let url_host = api.host_str().ok_or_else(no_host)?;
         let port = api.port_or_known_default().ok_or_else(no_host)?;
         let authorization = credentials.map(|credentials| {
             let mut value = HeaderValue::try_from(credentials.basic()).expect("base64 is a valid header value");
@@ -82,9 +82,9 @@ impl Client {
             value
         });
         Ok(Self {
-            host: shown.trim_start_matches('[').trim_end_matches(']').to_owned(),
+            host: url_host.trim_start_matches('[').trim_end_matches(']').to_owned(),
             port,
-            authority: HeaderValue::try_from(format!("{shown}:{port}")).map_err(|_| no_host())?,
+            authority: HeaderValue::try_from(format!("{url_host}:{port}")).map_err(|_| no_host())?,
             prefix: api.path().trim_end_matches('/').to_owned(),
             authorization,
             connection: None,
@@ -101,14 +101,13 @@ impl Client {
     pub(super) fn host(&self) -> &str {
         &self.host
     }
-
-    pub(super) async fn get(&mut self, path_and_query: &str) -> Answer<'_> {
+    pub(super) async fn get(&mut self, path_and_query: &str) -> ApiResult<'_> {
         self.exchange(Method::GET, path_and_query, Bytes::new()).await
     }
 
     /// Sends a request and reads the response. The connection is reused only after the whole body has been read, so a
     /// failed or cancelled request cannot leave stale data for the next one.
-    pub(super) async fn exchange(&mut self, method: Method, path_and_query: &str, body: Bytes) -> Answer<'_> {
+    pub(super) async fn exchange(&mut self, method: Method, path_and_query: &str, body: Bytes) -> ApiResult<'_> {
         let kept = self.connection.take().filter(|connection| connection.sender.is_ready());
         let was_kept = kept.is_some();
         let mut connection = match kept {
@@ -121,24 +120,27 @@ impl Client {
             connection = self.connect().await?;
             sent = connection.sender.send_request(self.request(&method, path_and_query, body.clone())?).await;
         }
-        let response = sent.map_err(|e| self.away(&e))?;
+        let response = sent.map_err(|e| self.unreachable_error(&e))?;
         let status = response.status();
         let html = is_html(&response);
         self.read_body(response).await?;
         self.connection = Some(connection);
         match status {
-            StatusCode::OK if html => Err(ServerProblem::Odd(format!(
+            StatusCode::OK if html => Err(ServerProblem::UnexpectedResponse(format!(
                 "received a web page instead of JSON: does mediamtx.api ({}) point at MediaMTX's API?",
-                self.shown()
+                self.display_address()
             ))),
             StatusCode::OK => Ok(Some(&self.body)),
             StatusCode::NOT_FOUND => Ok(None),
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(ServerProblem::Odd(format!(
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(ServerProblem::UnexpectedResponse(format!(
                 "{}: render mediamtx.yml again. If you maintain that file yourself, set mediamtx.user and \
                  mediamtx.password to a user that has the permission `action: api`",
                 status.as_u16()
             ))),
-            _ => Err(ServerProblem::Odd(format!("{status} for {path_and_query}: {}", excerpt(&self.body)))),
+            _ => Err(ServerProblem::UnexpectedResponse(format!(
+                "{status} for {path_and_query}: {}",
+                excerpt(&self.body)
+            ))),
         }
     }
 
@@ -159,20 +161,25 @@ impl Client {
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, "application/json");
         }
-        request.body(Full::new(body)).map_err(|e| ServerProblem::Odd(format!("cannot build the request for {path_and_query}: {e}")))
+        request.body(Full::new(body)).map_err(|e| {
+            ServerProblem::UnexpectedResponse(format!("cannot build the request for {path_and_query}: {e}"))
+        })
     }
 
     async fn connect(&mut self) -> Result<Connection, ServerProblem> {
         let stream = TcpStream::connect((self.host.as_str(), self.port)).await.map_err(|e| {
-            ServerProblem::Away(format!("{}: {e}; is MediaMTX running, with `api: yes` and this `apiAddress`?", self.shown()))
+            ServerProblem::Unreachable(format!(
+                "{}: {e}; is MediaMTX running, with `api: yes` and this `apiAddress`?",
+                self.display_address()
+            ))
         })?;
         // Each request is one small write, so Nagle's algorithm would only add delay.
-        stream.set_nodelay(true).map_err(|e| self.away(&e))?;
+        stream.set_nodelay(true).map_err(|e| self.unreachable_error(&e))?;
         let (sender, driver) = http1::Builder::new()
             .max_buf_size(READ_BUFFER)
             .handshake(TokioIo::new(stream))
             .await
-            .map_err(|e| self.away(&e))?;
+            .map_err(|e| self.unreachable_error(&e))?;
         // The driver's result can be ignored, because errors also surface in the affected request.
         let driver = tokio::spawn(driver);
         self.connections += 1;
@@ -183,21 +190,21 @@ impl Client {
         self.body.clear();
         let mut incoming = response.into_body();
         while let Some(frame) = incoming.frame().await {
-            let frame = frame.map_err(|e| self.away(&e))?;
+            let frame = frame.map_err(|e| self.unreachable_error(&e))?;
             let Some(data) = frame.data_ref() else { continue };
             if self.body.len() + data.len() > MAX_BODY {
-                return Err(ServerProblem::Odd(format!("the response exceeds {} MiB", MAX_BODY >> 20)));
+                return Err(ServerProblem::UnexpectedResponse(format!("the response exceeds {} MiB", MAX_BODY >> 20)));
             }
             self.body.extend_from_slice(data);
         }
         Ok(())
     }
 
-    fn away(&self, error: &dyn std::error::Error) -> ServerProblem {
-        ServerProblem::Away(format!("{}: {}", self.shown(), with_causes(error)))
+    fn unreachable_error(&self, error: &dyn std::error::Error) -> ServerProblem {
+        ServerProblem::Unreachable(format!("{}: {}", self.display_address(), with_causes(error)))
     }
 
-    fn shown(&self) -> &str {
+    fn display_address(&self) -> &str {
         self.authority.to_str().unwrap_or("MediaMTX")
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::client::Client;
 use super::listing::{self, PROTOCOLS};
-use super::{MediaMtx, openness};
+use super::{MediaMtx, security};
 
 /// When many clients connect together, they share one reading of MediaMTX's configuration.
 const USERS_TTL: Duration = Duration::from_secs(1);
@@ -66,15 +66,15 @@ impl MediaMtx {
             all.retain(|session: &ClientSession| !session.stream.is_empty());
             Ok(all)
         };
-        self.act(list).await
+        self.with_command_client(list).await
     }
 
     /// Whether the running MediaMTX authenticates clients itself and has a user with this name.
     pub async fn has_user(&self, name: &str) -> bool {
         let mut known = self.known_users.lock().await;
         if known.read.is_none_or(|read| read.elapsed() >= USERS_TTL) {
-            let config = self.ask(Method::GET, "/v3/config/global/get".to_owned(), "").await.ok().flatten();
-            let names = config.as_deref().and_then(openness::internal_users).unwrap_or_default();
+            let config = self.request(Method::GET, "/v3/config/global/get".to_owned(), "").await.ok().flatten();
+            let names = config.as_deref().and_then(security::internal_users).unwrap_or_default();
             *known = KnownUsers { read: Some(Instant::now()), names };
         }
         known.names.contains(name)

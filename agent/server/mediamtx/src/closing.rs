@@ -22,23 +22,23 @@ const ADDED: &str = "mtxfleet-closes-this-path";
 const CHANGED: &str = "mtxfleet-closes-this-path,which-had:";
 
 /// The number of retries for restoring a path.
-const TRY_AGAIN: u32 = 5;
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const MAX_RETRIES: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How to undo the change that closed a path.
 #[derive(Debug)]
-enum Then {
-    Deleted,
+enum Cleanup {
+    Delete,
     /// Sets [`SETTING`] back to this value.
-    AsBefore(String),
+    Restore(String),
 }
 
-impl Then {
+impl Cleanup {
     /// Returns `None` if the path is not being closed.
     fn of(setting: &str) -> Option<Self> {
         match setting.strip_prefix(CHANGED) {
-            Some(before) => Some(Self::AsBefore(before.to_owned())),
-            None => is_added(setting).then_some(Self::Deleted),
+            Some(before) => Some(Self::Restore(before.to_owned())),
+            None => is_added(setting).then_some(Self::Delete),
         }
     }
 }
@@ -66,41 +66,41 @@ impl MediaMtx {
     ) -> Result<(), ServerProblem> {
         // Check whether the path exists first. If an `add` timed out, it would be unclear whether the path is ours or
         // the operator's.
-        let (changed, then) = match self.setting_of(stream).await? {
-            None => (self.put_path("add", stream, &settings(ADDED)).await.map(|_| true), Then::Deleted),
-            Some(left) if is_added(&left) => (Ok(true), Then::Deleted),
-            Some(before) => (self.change(stream, &format!("{CHANGED}{before}")).await, Then::AsBefore(before)),
+        let (changed, cleanup) = match self.setting_of(stream).await? {
+            None => (self.put_path("add", stream, &settings(ADDED)).await.map(|_| true), Cleanup::Delete),
+            Some(left) if is_added(&left) => (Ok(true), Cleanup::Delete),
+            Some(before) => (self.change(stream, &format!("{CHANGED}{before}")).await, Cleanup::Restore(before)),
         };
-        if matches!(changed, Ok(false) | Err(ServerProblem::Odd(_))) {
+        if matches!(changed, Ok(false) | Err(ServerProblem::UnexpectedResponse(_))) {
             return self.disconnect(protocol, session).await;
         }
         // Clean up even after a timeout, because a leftover path would block later uses of its name.
-        let done = self.put_right(stream, &then).await;
+        let done = self.restore_path(stream, &cleanup).await;
         changed.and(done)
     }
 
     /// Cleans up paths left behind by an agent that stopped while disconnecting a publisher.
-    pub(super) async fn put_paths_right(&self) -> Result<(), ServerProblem> {
+    pub(super) async fn restore_paths(&self) -> Result<(), ServerProblem> {
         for path in self.configured().await? {
-            if let (Ok(stream), Some(then)) = (StreamName::new(path.name), Then::of(&path.range_start)) {
-                self.put_right(&stream, &then).await?;
+            if let (Ok(stream), Some(cleanup)) = (StreamName::new(path.name), Cleanup::of(&path.range_start)) {
+                self.restore_path(&stream, &cleanup).await?;
             }
         }
         Ok(())
     }
 
-    async fn put_right(&self, stream: &StreamName, then: &Then) -> Result<(), ServerProblem> {
+    async fn restore_path(&self, stream: &StreamName, cleanup: &Cleanup) -> Result<(), ServerProblem> {
         let mut tries = 0;
         loop {
-            let done = match then {
-                Then::Deleted => self.delete_path(stream).await,
-                Then::AsBefore(before) => self.change(stream, before).await.map(|_there_or_gone| ()),
+            let done = match cleanup {
+                Cleanup::Delete => self.delete_path(stream).await,
+                Cleanup::Restore(before) => self.change(stream, before).await.map(|_there_or_gone| ()),
             };
             match done {
-                Err(_) if tries < TRY_AGAIN => tries += 1,
+                Err(_) if tries < MAX_RETRIES => tries += 1,
                 done => return done,
             }
-            tokio::time::sleep(TRY_AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -114,7 +114,7 @@ impl MediaMtx {
 
     /// Changes [`SETTING`] in a path. Returns false if the path does not exist.
     async fn change(&self, stream: &StreamName, setting: &str) -> Result<bool, ServerProblem> {
-        Ok(self.ask(Method::PATCH, format!("/v3/config/paths/patch/{stream}"), &settings(setting)).await?.is_some())
+        Ok(self.request(Method::PATCH, format!("/v3/config/paths/patch/{stream}"), &settings(setting)).await?.is_some())
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_path_of_the_operators_is_as_before_also_where_an_agent_ended_that_closed_it() {
+    async fn operators_path_is_restored_even_after_an_interrupted_close() {
         let what = "disconnecting the publisher of a path by name on the real MediaMTX";
         let paths = "paths:\n  cam1:\n    rtspRangeStart: now\n  all_others:\n";
         let (Some(server), Some(_)) = (RealServer::start(what, paths).await, find("ffmpeg", what)) else { return };
@@ -157,7 +157,7 @@ mod tests {
         assert!(mediamtx.change(&cam1, &format!("{CHANGED}now")).await.expect("a response"));
         mediamtx.put_path("add", &cam2, &super::settings(ADDED)).await.expect("a response");
         wait_for("both to be listed", async || configuration(&cam2).await.is_some()).await;
-        mediamtx.put_paths_right().await.expect("a response");
+        mediamtx.restore_paths().await.expect("a response");
         wait_for("both paths to be restored", async || {
             configuration(&cam1).await == before && configuration(&cam2).await.is_none()
         })

@@ -2,13 +2,13 @@
 //! installed atomically.
 
 mod replace;
-mod trial;
+mod validate;
 
 use std::time::Duration;
 
-pub use replace::{SECRET, keep_beside, replace, replace_anew};
-pub use trial::{Refusal, accepts, finds_all, without_addresses};
+pub use replace::{SECRET_MODE, back_up, replace, replace_and_reload};
+pub use validate::{Refusal, accepts, check_resources, redact_urls};
 
 /// How long to wait after changing the file. MediaMTX starts reading 10 ms after a change and ignores further changes
 /// for one second (`internal/confwatcher`, v1.20.1). A path added through the API before the reload would be lost.
-pub const HEARS_AGAIN: Duration = Duration::from_millis(1200);
+pub const RELOAD_COOLDOWN: Duration = Duration::from_millis(1200);

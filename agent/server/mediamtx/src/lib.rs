@@ -8,24 +8,24 @@
 //! The API is documented at <https://mediamtx.org/docs/references/control-api>. Example responses from v1.20.1 are in
 //! `tests/`.
 
-mod acting;
 pub mod camera;
 mod certificate;
 pub mod checks;
 mod client;
 mod clients;
 mod closing;
+mod commands;
 pub mod file;
 #[doc(hidden)]
 pub mod fuzzing;
 mod listing;
-mod looking;
-mod openness;
 mod paths_by_file;
+mod poller;
 mod pulls;
 pub mod recorded;
 mod removed_paths;
 pub mod rtsp;
+mod security;
 pub mod settings;
 mod warm_reader;
 mod warmer;
@@ -38,19 +38,19 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use hyper::Method;
-use mtxfleet_node::server::sample::{FileWord, OwnFile, PathSample, Protocol, ServerProblem, ServerSample};
+use mtxfleet_node::server::sample::{FileStatus, OwnFile, PathSample, Protocol, ServerProblem, ServerSample};
 use mtxfleet_sys::clock::Clock;
 use tokio::sync::{Mutex, watch};
 use url::Url;
 
 pub use client::SettingsError;
 pub use clients::ClientSession;
-pub use looking::look_at_server;
 pub use mtxfleet_config_reader::Credentials;
 pub use mtxfleet_sys::rfc3339;
 pub use paths_by_file::PathsByFile;
+pub use poller::poll_server;
 pub use pulls::{MARK, MARK_KEY, Pulls, camera_path};
-pub use recorded::{Deletable, KEPT_AT_MOST};
+pub use recorded::{Deletable, MAX_RETENTION};
 pub use removed_paths::{Configurations, RemovedPaths};
 pub use warmer::{Warmer, WarmerSettings};
 
@@ -61,16 +61,16 @@ use mtxfleet_wire::Mono;
 
 /// How long to wait before requesting the session list of a disabled protocol (404) again. A new API connection, as
 /// after a restart of MediaMTX, resets this wait.
-const ASK_AGAIN: Duration = Duration::from_secs(60);
+const DISABLED_PROTOCOL_RETRY: Duration = Duration::from_secs(60);
 
 /// How often MediaMTX's configuration is read. Polling is necessary because MediaMTX reloads a changed file without
 /// closing API connections. The interval grows with the number of paths, because each adds 2 KiB to the response.
-const READ_EVERY: Duration = Duration::from_secs(5);
-const FOR_EACH_PATH: Duration = Duration::from_millis(50);
+const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const CONFIG_POLL_DELAY_PER_PATH: Duration = Duration::from_millis(50);
 
 /// For this long after an unexpected response, a timeout is reported as that same problem. After that, the server
 /// counts as unreachable.
-const ODD_FOR: Duration = Duration::from_secs(30);
+const BAD_RESPONSE_MEMORY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
 pub struct MediaMtxSettings {
@@ -88,13 +88,13 @@ pub struct MediaMtxSettings {
 pub struct MediaMtx {
     timeout: Duration,
     has_credentials: bool,
-    looking: Mutex<Looking>,
-    acting: Mutex<Client>,
+    poller: Mutex<Poller>,
+    commands: Mutex<Client>,
     /// Held while camera paths or the configuration file are being changed.
     pub configuring: Mutex<()>,
     /// Held after a change to the configuration file, for as long as MediaMTX would ignore another change.
-    pub deaf: Arc<Mutex<()>>,
-    pub file_word: watch::Sender<FileWord>,
+    pub reload_cooldown: Arc<Mutex<()>>,
+    pub file_status: watch::Sender<FileStatus>,
     /// Changes whenever the server responds on a new connection, which means that it may have restarted.
     starts: watch::Sender<u64>,
     /// The marks on MediaMTX's paths at the last comparison. Updated when a poll finds different ones.
@@ -105,7 +105,7 @@ pub struct MediaMtx {
 }
 
 #[derive(Debug)]
-struct Looking {
+struct Poller {
     client: Client,
     /// The sequence number of the connection that the last poll used.
     connection: u64,
@@ -119,7 +119,7 @@ struct Looking {
     certificate: certificate::CertificateProbe,
     marks: watch::Sender<Marks>,
     /// The time and description of the last response, if it was unexpected.
-    odd: Option<(Mono, String)>,
+    bad_response: Option<(Mono, String)>,
 }
 
 impl MediaMtx {
@@ -133,7 +133,7 @@ impl MediaMtx {
         Ok(Self {
             timeout: settings.timeout,
             has_credentials: settings.credentials.is_some(),
-            looking: Mutex::new(Looking {
+            poller: Mutex::new(Poller {
                 client: client()?,
                 connection: 0,
                 off_until: Default::default(),
@@ -142,12 +142,12 @@ impl MediaMtx {
                 own_file: Arc::default(),
                 certificate: certificate::CertificateProbe::default(),
                 marks: marks.clone(),
-                odd: None,
+                bad_response: None,
             }),
-            acting: Mutex::new(client()?),
+            commands: Mutex::new(client()?),
             configuring: Mutex::default(),
-            deaf: Arc::default(),
-            file_word: watch::Sender::default(),
+            reload_cooldown: Arc::default(),
+            file_status: watch::Sender::default(),
             starts: watch::Sender::default(),
             marks,
             tls_only_at: Arc::default(),
@@ -156,8 +156,8 @@ impl MediaMtx {
     }
 
     /// Makes the next sample read the configuration again. Call this after the configuration file has changed.
-    pub async fn read_again(&self) {
-        self.looking.lock().await.configured_until = None;
+    pub async fn invalidate_configuration(&self) {
+        self.poller.lock().await.configured_until = None;
     }
 
     /// Lists all paths, and all sessions of the enabled protocols.
@@ -167,40 +167,43 @@ impl MediaMtx {
     /// for an unexpected response, or for a timeout shortly after one. The next call starts from scratch.
     pub async fn sample(&self, clock: &Clock) -> Result<ServerSample, ServerProblem> {
         let at = clock.mono();
-        let look = async {
-            let mut looking = self.looking.lock().await;
-            let seen = looking.look(at).await;
-            looking.odd = if let Err(ServerProblem::Odd(why)) = &seen { Some((at, why.clone())) } else { None };
+        let poll = async {
+            let mut poller = self.poller.lock().await;
+            let seen = poller.poll(at).await;
+            poller.bad_response =
+                if let Err(ServerProblem::UnexpectedResponse(why)) = &seen { Some((at, why.clone())) } else { None };
             if seen.is_ok() {
-                let connection = looking.connection;
+                let connection = poller.connection;
                 self.starts.send_if_modified(|known| std::mem::replace(known, connection) != connection);
             }
             seen
         };
-        match tokio::time::timeout(self.timeout, look).await {
+        match tokio::time::timeout(self.timeout, poll).await {
             Ok(sample) => sample.map(|mut sample| {
                 self.tls_only_at.store(sample.own_file.tls_only_at.unwrap_or_default(), Ordering::Relaxed);
-                let word = self.file_word.borrow();
-                if *word != FileWord::default() {
-                    Arc::make_mut(&mut sample.own_file).word.clone_from(&word);
+                let status = self.file_status.borrow();
+                if *status != FileStatus::default() {
+                    Arc::make_mut(&mut sample.own_file).status.clone_from(&status);
                 }
                 sample
             }),
             // MediaMTX delays its response to wrong credentials by up to 4 s, which must not count as being
             // unreachable.
-            Err(_) => Err(match &self.looking.lock().await.odd {
-                Some((answered, why)) if at.since(*answered) < ODD_FOR => ServerProblem::Odd(why.clone()),
-                _ => self.too_late(),
+            Err(_) => Err(match &self.poller.lock().await.bad_response {
+                Some((answered, why)) if at.since(*answered) < BAD_RESPONSE_MEMORY => {
+                    ServerProblem::UnexpectedResponse(why.clone())
+                }
+                _ => self.timeout_error(),
             }),
         }
     }
 
     /// Returns whether any session count has changed since the last poll. This is much cheaper than a full sample.
     /// Errors are ignored, because the next sample reports them.
-    pub async fn glance(&self, clock: &Clock) -> bool {
+    pub async fn session_count_changed(&self, clock: &Clock) -> bool {
         let at = clock.mono();
-        let glance = async { self.looking.lock().await.glance(at).await };
-        tokio::time::timeout(self.timeout, glance).await.is_ok_and(|seen| seen.unwrap_or(false))
+        let session_count_changed = async { self.poller.lock().await.session_count_changed(at).await };
+        tokio::time::timeout(self.timeout, session_count_changed).await.is_ok_and(|seen| seen.unwrap_or(false))
     }
 
     /// Disconnects one session. It is not an error if the session no longer exists.
@@ -209,15 +212,15 @@ impl MediaMtx {
     /// The same as for [`Self::sample`]. The session may have been disconnected despite an error.
     pub async fn disconnect(&self, protocol: Protocol, session: &str) -> Result<(), ServerProblem> {
         if session.is_empty() || !session.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
-            return Err(ServerProblem::Odd(format!("{session:?} is not a valid session ID")));
+            return Err(ServerProblem::UnexpectedResponse(format!("{session:?} is not a valid session ID")));
         }
         let path = format!("/v3/{}/kick/{session}", listing::list(protocol));
-        self.ask(Method::POST, path, "").await.map(drop)
+        self.request(Method::POST, path, "").await.map(drop)
     }
 
     /// Builds the error for a timeout. The timed-out request has been dropped together with its connection.
-    fn too_late(&self) -> ServerProblem {
-        ServerProblem::Away(format!(
+    fn timeout_error(&self) -> ServerProblem {
+        ServerProblem::Unreachable(format!(
             "no complete response within {:?}{}",
             self.timeout,
             // MediaMTX's `internal/auth` pauses for up to 4 s after wrong credentials.
@@ -230,10 +233,12 @@ impl MediaMtx {
     }
 }
 
-impl Looking {
-    async fn look(&mut self, at: Mono) -> Result<ServerSample, ServerProblem> {
+impl Poller {
+    async fn poll(&mut self, at: Mono) -> Result<ServerSample, ServerProblem> {
         let paths = listing::paths(&mut self.client).await?.ok_or_else(|| {
-            ServerProblem::Odd("404 for /v3/paths/list: does mediamtx.api point at MediaMTX's control API?".to_owned())
+            ServerProblem::UnexpectedResponse(
+                "404 for /v3/paths/list: does mediamtx.api point at MediaMTX's control API?".to_owned(),
+            )
         })?;
         // A session count check may have opened a new connection too.
         let connection = self.client.connections();
@@ -252,7 +257,7 @@ impl Looking {
                     self.counts[protocol as usize] = of_kind.len();
                     sessions.append(&mut of_kind);
                 }
-                None => *off_until = Some(at + ASK_AGAIN),
+                None => *off_until = Some(at + DISABLED_PROTOCOL_RETRY),
             }
         }
         if self.configured_until.is_none_or(|until| at >= until) {
@@ -262,10 +267,10 @@ impl Looking {
     }
 
     async fn read_configuration(&mut self, at: Mono, paths: &[PathSample]) -> Result<(), ServerProblem> {
-// A failure to read the global settings does not make the server unhealthy.
-        let mut file = openness::read(&mut self.client, &mut self.certificate).await.unwrap_or_default();
+        // A failure to read the global settings does not make the server unhealthy.
+        let mut file = security::read(&mut self.client, &mut self.certificate).await.unwrap_or_default();
         let marks = match listing::own_file(&mut self.client, &mut file).await {
-            Err(ServerProblem::Odd(_)) => Marks::new(),
+            Err(ServerProblem::UnexpectedResponse(_)) => Marks::new(),
             read => read?,
         };
         // Once local time has been detected, remember it. In a zone such as London, winter timestamps look like UTC, so
@@ -275,12 +280,14 @@ impl Looking {
         if *self.own_file != file {
             self.own_file = Arc::new(file);
         }
-        self.configured_until = Some(at + (READ_EVERY + FOR_EACH_PATH * marks.len() as u32).min(ASK_AGAIN));
+        self.configured_until = Some(
+            at + (CONFIG_POLL_INTERVAL + CONFIG_POLL_DELAY_PER_PATH * marks.len() as u32).min(DISABLED_PROTOCOL_RETRY),
+        );
         self.marks.send_if_modified(|known| std::mem::replace(known, marks) != *known);
         Ok(())
     }
 
-    async fn glance(&mut self, at: Mono) -> Result<bool, ServerProblem> {
+    async fn session_count_changed(&mut self, at: Mono) -> Result<bool, ServerProblem> {
         let mut changed = false;
         for protocol in PROTOCOLS {
             if self.off_until[protocol as usize].is_some_and(|until| at < until) {

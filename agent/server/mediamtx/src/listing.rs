@@ -4,7 +4,9 @@
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashSet};
 
-use mtxfleet_node::server::sample::{OwnFile, PathSample, Protocol, ServerProblem, SessionSample, SessionState, Takes};
+use mtxfleet_node::server::sample::{
+    AcceptedSources, OwnFile, PathSample, Protocol, ServerProblem, SessionSample, SessionState,
+};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::error::Category;
@@ -23,7 +25,7 @@ const ITEMS_PER_PAGE: usize = 10_000;
 const MAX_PAGES: usize = 10;
 
 /// How many times a list is read if it keeps changing between pages.
-const TRIES: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// All protocols over which MediaMTX 1.20.1 accepts incoming publishers and readers.
 pub(super) const PROTOCOLS: [Protocol; 8] = [
@@ -53,7 +55,7 @@ pub(super) const fn list(protocol: Protocol) -> &'static str {
 
 /// Lists the active paths. Returns `None` if the endpoint does not exist.
 pub(super) async fn paths(client: &mut Client) -> Result<Option<Vec<PathSample>>, ServerProblem> {
-    read_whole(client, "paths", parse_paths, |path| &path.name).await
+    read_all_pages(client, "paths", parse_paths, |path| &path.name).await
 }
 
 /// Lists the sessions of one protocol. Returns `None` if the protocol is disabled.
@@ -61,7 +63,7 @@ pub(super) async fn sessions(
     client: &mut Client,
     protocol: Protocol,
 ) -> Result<Option<Vec<SessionSample>>, ServerProblem> {
-    read_whole(client, list(protocol), |body| parse_sessions(protocol, body), |session| &session.id).await
+    read_all_pages(client, list(protocol), |body| parse_sessions(protocol, body), |session| &session.id).await
 }
 
 /// With the login that each has shown. `None`: this protocol is off.
@@ -78,7 +80,7 @@ pub(super) async fn clients(
         let created = rfc3339::parse(&created).unwrap_or_default();
         Ok(ClientSession { protocol, id, created, state, stream: path, query, user, address: remote_addr })
     };
-    read_whole(client, list(protocol), |body| parse(body, session), |session| &session.id).await
+    read_all_pages(client, list(protocol), |body| parse(body, session), |session| &session.id).await
 }
 
 /// Returns the number of sessions by requesting a page with a single item. Returns `None` if the protocol is disabled.
@@ -86,7 +88,12 @@ pub(super) async fn count(client: &mut Client, protocol: Protocol) -> Result<Opt
     let list = list(protocol);
     let Some(body) = client.get(&format!("/v3/{list}/list?itemsPerPage=1&page=0")).await? else { return Ok(None) };
     let page = serde_json::from_slice::<Page<Option<IgnoredAny>>>(body);
-    Ok(Some(page.map_err(|error| ServerProblem::Odd(format!("cannot parse the item count of {list}: {error}")))?.item_count))
+    Ok(Some(
+        page.map_err(|error| {
+            ServerProblem::UnexpectedResponse(format!("cannot parse the item count of {list}: {error}"))
+        })?
+        .item_count,
+    ))
 }
 
 /// The settings of one path, as returned by the API.
@@ -96,17 +103,17 @@ pub(super) type PathSettings = serde_json::Map<String, serde_json::Value>;
 pub(super) async fn settings(client: &mut Client) -> Result<Vec<(String, PathSettings)>, ServerProblem> {
     let named =
         |path: PathSettings| Ok((path.get("name").and_then(|name| name.as_str()).unwrap_or_default().to_owned(), path));
-    Ok(read_whole(client, "config/paths", |body| parse(body, named), |(name, _)| name).await?.unwrap_or_default())
+    Ok(read_all_pages(client, "config/paths", |body| parse(body, named), |(name, _)| name).await?.unwrap_or_default())
 }
 
 /// Maps each path to its value of [`super::MARK_KEY`]. Temporary paths that were added to close a stream are excluded.
-pub(super) fn marks(paths: Vec<Configured>) -> Marks {
+pub(super) fn marks(paths: Vec<ConfiguredPath>) -> Marks {
     paths.into_iter().filter(|path| !is_added(&path.range_start)).map(|path| (path.name, path.mark)).collect()
 }
 
 /// Lists every configured path. Returns `None` if the endpoint does not exist.
-pub(super) async fn configured(client: &mut Client) -> Result<Option<Vec<Configured>>, ServerProblem> {
-    read_whole(client, "config/paths", parse_configured, |path| &path.name).await
+pub(super) async fn configured(client: &mut Client) -> Result<Option<Vec<ConfiguredPath>>, ServerProblem> {
+    read_all_pages(client, "config/paths", parse_configured, |path| &path.name).await
 }
 
 /// Fills `file` with the facts about MediaMTX's configuration that the fleet needs, and returns the configured paths.
@@ -120,17 +127,17 @@ pub(super) async fn own_file(client: &mut Client, file: &mut OwnFile) -> Result<
     (file.version, file.has_local_time) = (version, is_local(&started));
     // These are the operator's own paths, because inventory cameras are never pulled on demand.
     file.on_demand = paths.iter().filter(|path| path.is_on_demand()).map(|path| path.name.clone()).collect();
-    file.has_passwords_in_paths = paths.iter().any(Configured::has_passwords);
-    (file.takes, file.recorded) = (takes(&paths), recorded(&paths));
-    let asks = paths.iter().find(|path| is_of_any_name(&path.name) && !path.source_fingerprint.is_empty());
+    file.has_passwords_in_paths = paths.iter().any(ConfiguredPath::has_passwords);
+    (file.accepts, file.recorded) = (takes(&paths), recorded(&paths));
+    let asks = paths.iter().find(|path| is_wildcard(&path.name) && !path.source_fingerprint.is_empty());
     file.trusts = asks.map(|path| path.source_fingerprint.clone()).unwrap_or_default();
     Ok(marks(paths))
 }
 
-fn recorded(paths: &[Configured]) -> Option<BTreeSet<String>> {
-    let is_said = paths.iter().any(|path| path.record.is_some());
+fn recorded(paths: &[ConfiguredPath]) -> Option<BTreeSet<String>> {
+    let is_reported = paths.iter().any(|path| path.record.is_some());
     let read = paths.iter().filter(|path| path.record == Some(true) && path.record_format != "mpegts");
-    is_said.then(|| read.map(|path| path.record_path.clone()).collect())
+    is_reported.then(|| read.map(|path| path.record_path.clone()).collect())
 }
 
 /// Whether an RFC 3339 timestamp has a zone offset other than `Z` (UTC).
@@ -139,12 +146,12 @@ fn is_local(time: &str) -> bool {
 }
 
 /// Determines which kinds of stream the configuration accepts. A configuration without paths accepts none.
-fn takes(paths: &[Configured]) -> Option<Takes> {
-    let sources: Vec<(&Configured, &str)> =
+fn takes(paths: &[ConfiguredPath]) -> Option<AcceptedSources> {
+    let sources: Vec<(&ConfiguredPath, &str)> =
         paths.iter().map(|path| Some((path, path.source.as_deref()?))).collect::<Option<_>>()?;
-    let asks = sources.iter().filter(|(path, _)| is_of_any_name(&path.name)).filter_map(|(_, source)| port(source));
+    let asks = sources.iter().filter(|(path, _)| is_wildcard(&path.name)).filter_map(|(_, source)| port(source));
     let asks: BTreeSet<u16> = asks.collect();
-    Some(Takes { publishers: sources.iter().any(|(_, source)| *source == "publisher"), asks })
+    Some(AcceptedSources { publishers: sources.iter().any(|(_, source)| *source == "publisher"), resolver_ports: asks })
 }
 
 /// Extracts the port from a source such as `rtsp://user:password@127.0.0.1:8700/$G1`. The source is a template, so it
@@ -165,16 +172,19 @@ struct Page<Items> {
 
 type Parsed<T> = serde_json::Result<Page<Vec<T>>>;
 
-async fn read_whole<T>(
+async fn read_all_pages<T>(
     client: &mut Client,
     list: &str,
     parse: impl Fn(&[u8]) -> Parsed<T>,
     id: impl Fn(&T) -> &String,
 ) -> Result<Option<Vec<T>>, ServerProblem> {
-    'again: for _ in 0..TRIES {
+    'again: for _ in 0..MAX_ATTEMPTS {
         let Some(first) = read_page(client, list, 0, &parse).await? else { return Ok(None) };
         if first.page_count > MAX_PAGES {
-            return Err(ServerProblem::Odd(format!("MediaMTX has {} {list}, which is more than this agent supports", first.item_count)));
+            return Err(ServerProblem::UnexpectedResponse(format!(
+                "MediaMTX has {} {list}, which is more than this agent supports",
+                first.item_count
+            )));
         }
         let mut items = first.items;
         for number in 1..first.page_count {
@@ -189,7 +199,9 @@ async fn read_whole<T>(
         }
         return Ok(Some(items));
     }
-    Err(ServerProblem::Odd(format!("the list of {list} was inconsistent in each of {TRIES} attempts")))
+    Err(ServerProblem::UnexpectedResponse(format!(
+        "the list of {list} was inconsistent in each of {MAX_ATTEMPTS} attempts"
+    )))
 }
 
 async fn read_page<T>(
@@ -201,9 +213,11 @@ async fn read_page<T>(
     let path = format!("/v3/{list}/list?itemsPerPage={ITEMS_PER_PAGE}&page={number}");
     let Some(body) = client.get(&path).await? else { return Ok(None) };
     parse(body).map(Some).map_err(|e| {
-        ServerProblem::Odd(match e.classify() {
+        ServerProblem::UnexpectedResponse(match e.classify() {
             Category::Eof => format!("truncated JSON in the list of {list} ({} bytes)", body.len()),
-            Category::Data => format!("unexpected format in the list of {list} ({e}); this agent was tested with MediaMTX 1.20"),
+            Category::Data => {
+                format!("unexpected format in the list of {list} ({e}); this agent was tested with MediaMTX 1.20")
+            }
             Category::Syntax | Category::Io => format!("invalid JSON in the list of {list} ({e}): {}", excerpt(body)),
         })
     })
@@ -249,7 +263,7 @@ struct RawClient {
     created: String,
     #[serde(default)]
     query: String,
-/// Absent for HLS sessions, which can only read.
+    /// Absent for HLS sessions, which can only read.
     state: Option<String>,
     #[serde(default)]
     path: String,
@@ -294,7 +308,7 @@ struct RawInfo {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Configured {
+pub(super) struct ConfiguredPath {
     pub(super) name: String,
     /// The agent uses this setting to mark its paths, and `range_start` to close paths.
     #[serde(rename = "rpiCameraTextOverlay", default)]
@@ -325,7 +339,7 @@ pub(super) struct Configured {
     read_ips: Option<IgnoredAny>,
 }
 
-impl Configured {
+impl ConfiguredPath {
     const fn is_on_demand(&self) -> bool {
         self.source_on_demand || !self.run_on_demand.is_empty()
     }
@@ -338,7 +352,7 @@ impl Configured {
 }
 
 /// Whether a configured path is a regular expression or a catch-all.
-pub(super) fn is_of_any_name(path: &str) -> bool {
+pub(super) fn is_wildcard(path: &str) -> bool {
     path.starts_with('~') || matches!(path, "all" | "all_others")
 }
 
@@ -352,7 +366,7 @@ fn parse<'a, R: Deserialize<'a>, T>(body: &'a [u8], item: impl FnMut(R) -> serde
     Ok(Page { item_count, page_count, items })
 }
 
-fn parse_configured(body: &[u8]) -> Parsed<Configured> {
+fn parse_configured(body: &[u8]) -> Parsed<ConfiguredPath> {
     parse(body, Ok)
 }
 
@@ -362,12 +376,12 @@ fn parse_paths(body: &[u8]) -> Parsed<PathSample> {
         let since = rfc3339::parse(&time);
         let online_since = path.online_time.and_then(|time| rfc3339::parse(&time));
         Ok(PathSample {
-            available: said(path.available.or(path.ready), "available", "ready")? && path.online != Some(false),
+            available: required(path.available.or(path.ready), "available", "ready")? && path.online != Some(false),
             available_since: since.max(online_since),
             has_local_time: is_local(&time),
             source: path.source.map(|source| source.kind).unwrap_or_default(),
-            inbound_bytes: said(path.inbound_bytes.or(path.bytes_received), "inboundBytes", "bytesReceived")?,
-            outbound_bytes: said(path.outbound_bytes.or(path.bytes_sent), "outboundBytes", "bytesSent")?,
+            inbound_bytes: required(path.inbound_bytes.or(path.bytes_received), "inboundBytes", "bytesReceived")?,
+            outbound_bytes: required(path.outbound_bytes.or(path.bytes_sent), "outboundBytes", "bytesSent")?,
             readers: path.readers.map_or(0, |readers| readers.len() as u32),
             name: path.name,
         })
@@ -390,15 +404,15 @@ fn parse_sessions(protocol: Protocol, body: &[u8]) -> Parsed<SessionSample> {
             query: session.query,
             remote: session.remote_addr,
             inbound_bytes: session.inbound_bytes.or(session.bytes_received).unwrap_or_default(),
-            outbound_bytes: said(session.outbound_bytes.or(session.bytes_sent), "outboundBytes", "bytesSent")?,
+            outbound_bytes: required(session.outbound_bytes.or(session.bytes_sent), "outboundBytes", "bytesSent")?,
             discarded_packets: session.packets_discarded.or(session.frames_discarded).unwrap_or_default(),
         })
     })
 }
 
 /// Returns the value of a required field that has a current and a deprecated name.
-fn said<T>(figure: Option<T>, name: &str, name_before: &str) -> serde_json::Result<T> {
-    figure.ok_or_else(|| serde::de::Error::custom(format!("missing field `{name}` (formerly `{name_before}`)")))
+fn required<T>(value: Option<T>, name: &str, old_name: &str) -> serde_json::Result<T> {
+    value.ok_or_else(|| serde::de::Error::custom(format!("missing field `{name}` (formerly `{old_name}`)")))
 }
 
 #[cfg(test)]

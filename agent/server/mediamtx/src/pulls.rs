@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use mtxfleet_node::effect::PullOrders;
+use mtxfleet_node::effect::DesiredPulls;
 use mtxfleet_node::event::{Event, PullsReport};
 use mtxfleet_node::inventory::Camera;
 use mtxfleet_wire::StreamName;
@@ -24,29 +24,29 @@ use tokio::sync::{mpsc, watch};
 use super::paths_by_file::{Marks, PathsByFile};
 use super::{MediaMtx, ServerProblem, listing, paths_by_file};
 use crate::camera;
-use crate::file::without_addresses;
+use crate::file::redact_urls;
 pub use mtxfleet_node::inventory::MARK_KEY;
 
 /// The prefix of the mark on every camera path.
 pub const MARK: &str = "mtxfleet camera ";
 
 /// The delay before retrying after a failure.
-const TRY_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often to check whether an operator's path still has a camera's name. Such a conflict lasts until one of them is
 /// renamed.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const CONFLICT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long to wait for an acknowledged change to appear in MediaMTX's lists.
-const LISTED_WITHIN: Duration = Duration::from_secs(2);
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// When an unexpected camera path is found, the node has this long to decide to keep it while its readers move.
-const DECIDED_WITHIN: Duration = Duration::from_secs(3);
+const UNEXPECTED_PATH_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// A handle to the task that reconciles camera paths. Dropping it stops the task and leaves the paths unchanged.
 #[derive(Debug)]
 pub struct Pulls {
-    orders: watch::Sender<Option<PullOrders>>,
+    desired: watch::Sender<Option<DesiredPulls>>,
     events: mpsc::Sender<Event>,
 }
 
@@ -56,49 +56,52 @@ impl Pulls {
     pub fn start(mediamtx: Arc<MediaMtx>, by_file: Option<PathsByFile>) -> (Self, mpsc::Receiver<Event>) {
         let (orders, wanted) = watch::channel(None);
         let (events, seen) = mpsc::channel(4);
-        tokio::spawn(carry_out(mediamtx, by_file, wanted, events.clone()));
-        (Self { orders, events }, seen)
+        tokio::spawn(reconcile_forever(mediamtx, by_file, wanted, events.clone()));
+        (Self { desired: orders, events }, seen)
     }
 
     /// Replaces the desired set of cameras.
-    pub fn order(&self, orders: PullOrders) {
-        self.orders.send_replace(Some(orders));
+    pub fn set_desired(&self, orders: DesiredPulls) {
+        self.desired.send_replace(Some(orders));
     }
 
     /// Subscribes to changes of the desired state.
-    pub fn orders(&self) -> watch::Receiver<Option<PullOrders>> {
-        self.orders.subscribe()
+    pub fn subscribe(&self) -> watch::Receiver<Option<DesiredPulls>> {
+        self.desired.subscribe()
     }
 
     /// Triggers another reconciliation. Call this when an expected path is missing from MediaMTX.
     pub fn check(&self) {
-        self.orders.send_modify(|_| {});
+        self.desired.send_modify(|_| {});
     }
 
     /// Probes a camera after the given delay, to find out why it sends no data.
-    pub fn ask(&self, camera: Arc<Camera>, after: Duration) {
+    pub fn probe(&self, camera: Arc<Camera>, after: Duration) {
         let events = self.events.clone();
         tokio::spawn(async move {
             tokio::time::sleep(after).await;
-            let answer = camera::ask(&camera).await;
-            let said = answer.map_or_else(|fault| fault.to_string(), |()| "the camera responds normally".to_owned());
+            let answer = camera::probe(&camera).await;
+            let result = answer.map_or_else(|fault| fault.to_string(), |()| "the camera responds normally".to_owned());
             // Log at debug level, because this repeats while the camera is down and the node reports the reason itself.
-            tracing::debug!(stream = %camera.name, said, "probed camera");
+            tracing::debug!(stream = %camera.name, result, "probed camera");
             let (stream, hash) = (camera.name.clone(), camera.hash.clone());
-            let _ = events.send(Event::CameraAsked { stream, hash, answer }).await;
+            let _ = events.send(Event::CameraProbed { stream, hash, answer }).await;
         });
     }
 }
 
 /// Returns the name of a pulled camera's path, and its settings as a JSON object.
 pub fn camera_path(camera: &Camera) -> (String, String) {
-    (camera.name.to_string(), camera.path_settings(&format!("{MARK}{} {}", camera.hash, camera.rest)).to_string())
+    (
+        camera.name.to_string(),
+        camera.path_settings(&format!("{MARK}{} {}", camera.hash, camera.settings_hash)).to_string(),
+    )
 }
 
-async fn carry_out(
+async fn reconcile_forever(
     mediamtx: Arc<MediaMtx>,
     mut by_file: Option<PathsByFile>,
-    mut wanted: watch::Receiver<Option<PullOrders>>,
+    mut wanted: watch::Receiver<Option<DesiredPulls>>,
     events: mpsc::Sender<Event>,
 ) {
     let mut complained = false;
@@ -116,8 +119,8 @@ async fn carry_out(
             let _no_other_change = mediamtx.configuring.lock().await;
             // Changing hundreds of paths can take many seconds, so stop early if the desired state changes, as in a
             // drain.
-            let is_old = || wanted.has_changed().unwrap_or(false) && *wanted.borrow() != orders;
-            mediamtx.reconcile(orders.as_ref(), by_file.as_mut(), &known, is_old).await
+            let is_outdated = || wanted.has_changed().unwrap_or(false) && *wanted.borrow() != orders;
+            mediamtx.reconcile(orders.as_ref(), by_file.as_mut(), &known, is_outdated).await
         };
         let pause = match done {
             Ok(None) => continue,
@@ -128,8 +131,8 @@ async fn carry_out(
                     tracing::warn!(%stream, why, "MediaMTX rejected a camera's path, will retry");
                 }
                 refused.clone_from(&report.refused);
-                let has_news = orders.is_some() && !report.unordered.is_empty();
-                let pause = if has_news { Some(DECIDED_WITHIN) } else { compare_again(&report) };
+                let has_unexpected = orders.is_some() && !report.unordered.is_empty();
+                let pause = if has_unexpected { Some(UNEXPECTED_PATH_GRACE_PERIOD) } else { retry_delay(&report) };
                 known.clone_from(&report.ours);
                 if events.send(Event::PathsCompared(report)).await.is_err() {
                     return;
@@ -140,7 +143,7 @@ async fn carry_out(
                 if !std::mem::replace(&mut complained, true) {
                     tracing::warn!(%error, "cannot reconcile the paths of pulled cameras, will retry");
                 }
-                Some(TRY_AGAIN)
+                Some(RETRY_INTERVAL)
             }
         };
         tokio::select! {
@@ -154,10 +157,10 @@ async fn carry_out(
 
 /// Returns the delay before the next reconciliation if nothing changes, or `None` to wait until MediaMTX's paths
 /// change.
-fn compare_again(report: &PullsReport) -> Option<Duration> {
-    match (report.refused.is_empty(), report.in_the_way.is_empty()) {
-        (false, _) => Some(TRY_AGAIN),
-        (true, false) => Some(LOOK_AGAIN),
+fn retry_delay(report: &PullsReport) -> Option<Duration> {
+    match (report.refused.is_empty(), report.conflicting.is_empty()) {
+        (false, _) => Some(RETRY_INTERVAL),
+        (true, false) => Some(CONFLICT_CHECK_INTERVAL),
         (true, true) => None,
     }
 }
@@ -178,19 +181,19 @@ impl MediaMtx {
     /// done. There is no overall timeout, because hundreds of paths take seconds.
     async fn reconcile(
         &self,
-        orders: Option<&PullOrders>,
+        orders: Option<&DesiredPulls>,
         by_file: Option<&mut PathsByFile>,
         known: &BTreeSet<StreamName>,
-        is_old: impl Fn() -> bool,
+        is_outdated: impl Fn() -> bool,
     ) -> Result<Option<PullsReport>, ServerProblem> {
         let mut present = self.marks().await?;
         match (orders, by_file) {
-            (Some(orders), Some(by_file)) if !has_unordered(&present, orders, known) => {
-                present = by_file.bring_about(self, orders, &present).await.unwrap_or(present);
+            (Some(orders), Some(by_file)) if !has_unexpected_paths(&present, orders, known) => {
+                present = by_file.apply(self, orders, &present).await.unwrap_or(present);
             }
             (Some(orders), None) if paths_by_file::takes_long(orders, &present) => {
-                static SAID: Once = Once::new();
-                SAID.call_once(|| {
+                static WARNED: Once = Once::new();
+                WARNED.call_once(|| {
                     tracing::warn!(
                         cameras = orders.pull.len(),
                         "adding this many cameras one at a time is slow, set mediamtx.file so that MediaMTX \
@@ -203,10 +206,10 @@ impl MediaMtx {
         let mut report = PullsReport::default();
         let ours = hashes(&present);
         report.ours = ours.keys().cloned().collect();
-        let said = ours
+        let marked = ours
             .iter()
             .filter_map(|(name, (hash, rest))| Some((name.clone(), ((*hash).to_owned(), (*rest)?.to_owned()))));
-        report.hashes = said.collect();
+        report.hashes = marked.collect();
         let Some(orders) = orders else { return Ok(Some(report)) };
 
         let wanted: BTreeSet<&StreamName> = orders.pull.iter().map(|camera| &camera.name).collect();
@@ -215,7 +218,7 @@ impl MediaMtx {
                 report.unordered.insert(name.clone());
                 continue;
             }
-            if is_old() {
+            if is_outdated() {
                 return Ok(None);
             }
             self.delete_path(name).await?;
@@ -227,22 +230,24 @@ impl MediaMtx {
                 (Some((hash, _)), _) if **hash == *camera.hash => continue,
                 (Some(_), _) => "replace",
                 (None, true) => {
-                    report.in_the_way.insert(camera.name.clone());
+                    report.conflicting.insert(camera.name.clone());
                     continue;
                 }
                 (None, false) => "add",
             };
-            if is_old() {
+            if is_outdated() {
                 return Ok(None);
             }
             match self.put_path(verb, &camera.name, &camera_path(camera).1).await.map_err(without_urls) {
                 Ok(true) => {
                     tracing::info!(stream = %camera.name, "started pulling camera");
                     report.ours.insert(camera.name.clone());
-                    report.hashes.insert(camera.name.clone(), (camera.hash.clone(), camera.rest.clone()));
+                    report.hashes.insert(camera.name.clone(), (camera.hash.clone(), camera.settings_hash.clone()));
                 }
-                Ok(false) => _ = report.refused.insert(camera.name.clone(), "404: the path was deleted concurrently".to_owned()),
-                Err(ServerProblem::Odd(why)) => _ = report.refused.insert(camera.name.clone(), why),
+                Ok(false) => {
+                    _ = report.refused.insert(camera.name.clone(), "404: the path was deleted concurrently".to_owned())
+                }
+                Err(ServerProblem::UnexpectedResponse(why)) => _ = report.refused.insert(camera.name.clone(), why),
                 Err(away) => return Err(away),
             }
         }
@@ -262,34 +267,35 @@ impl MediaMtx {
             Ok(())
         };
         // A timeout is not an error, because MediaMTX may have restarted with different paths.
-        tokio::time::timeout(LISTED_WITHIN, listed).await.unwrap_or(Ok(()))
+        tokio::time::timeout(LISTING_TIMEOUT, listed).await.unwrap_or(Ok(()))
     }
 }
 
 /// Extracts the two hashes from a mark. Older agents wrote only the first.
-pub(super) fn said_of(mark: &str) -> Option<(&str, Option<&str>)> {
-    let said = mark.strip_prefix(MARK)?;
-    Some(said.split_once(' ').map_or((said, None), |(hash, rest)| (hash, Some(rest))))
+pub(super) fn parse_mark(mark: &str) -> Option<(&str, Option<&str>)> {
+    let hashes = mark.strip_prefix(MARK)?;
+    Some(hashes.split_once(' ').map_or((hashes, None), |(hash, rest)| (hash, Some(rest))))
 }
 
 /// Returns the marked paths with their hashes.
 fn hashes(present: &Marks) -> BTreeMap<StreamName, (&str, Option<&str>)> {
-    let ours = present.iter().filter_map(|(name, mark)| Some((StreamName::new(name.as_str()).ok()?, said_of(mark)?)));
+    let ours =
+        present.iter().filter_map(|(name, mark)| Some((StreamName::new(name.as_str()).ok()?, parse_mark(mark)?)));
     ours.collect()
 }
 
 /// Whether MediaMTX has camera paths that are not desired and have not been reported to the node yet.
-fn has_unordered(present: &Marks, orders: &PullOrders, known: &BTreeSet<StreamName>) -> bool {
+fn has_unexpected_paths(present: &Marks, orders: &DesiredPulls, known: &BTreeSet<StreamName>) -> bool {
     let ordered = |name: &str| orders.pull.iter().any(|camera| camera.name.as_str() == name);
-    let is_told =
+    let is_known =
         |name: &str| StreamName::new(name).is_ok_and(|name| known.contains(&name) || orders.keep.contains(&name));
-    present.iter().any(|(name, mark)| mark.starts_with(MARK) && !is_told(name) && !ordered(name))
+    present.iter().any(|(name, mark)| mark.starts_with(MARK) && !is_known(name) && !ordered(name))
 }
 
 fn without_urls(error: ServerProblem) -> ServerProblem {
     match error {
-        ServerProblem::Away(text) => ServerProblem::Away(without_addresses(&text)),
-        ServerProblem::Odd(text) => ServerProblem::Odd(without_addresses(&text)),
+        ServerProblem::Unreachable(text) => ServerProblem::Unreachable(redact_urls(&text)),
+        ServerProblem::UnexpectedResponse(text) => ServerProblem::UnexpectedResponse(redact_urls(&text)),
     }
 }
 
@@ -299,7 +305,7 @@ mod tests {
     use mtxfleet_sys::clock::Clock;
     use mtxfleet_test_support::real_server::{RealServer, wait_for};
 
-    use super::super::{MediaMtxSettings, look_at_server};
+    use super::super::{MediaMtxSettings, poll_server};
     use super::*;
 
     fn mediamtx(server: &RealServer) -> MediaMtx {
@@ -312,18 +318,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cameras_that_another_node_has_go_soon_when_a_start_brings_them_back_or_anything_else() {
+    async fn unwanted_camera_path_is_removed_whenever_it_reappears() {
         let Some(mut server) = RealServer::start("a restart of MediaMTX", "paths:\n  own:\n").await else {
             return;
         };
         let (agents, other) = (Arc::new(mediamtx(&server)), mediamtx(&server));
-        let (_pace, paces) = watch::channel(Pace::Calm);
-        let (looks, mut seen) = mpsc::channel(1);
+        let (_pace, paces) = watch::channel(Pace::Normal);
+        let (samples, mut seen) = mpsc::channel(1);
         let every = Duration::from_secs(1);
-        tokio::spawn(look_at_server(Arc::clone(&agents), Clock::start(), every, || true, paces, looks));
+        tokio::spawn(poll_server(Arc::clone(&agents), Clock::start(), every, || true, paces, samples));
         tokio::spawn(async move { while seen.recv().await.is_some() {} });
         let (pulls, mut events) = Pulls::start(Arc::clone(&agents), None);
-        pulls.order(PullOrders::default());
+        pulls.set_desired(DesiredPulls::default());
         tokio::spawn(async move { while events.recv().await.is_some() {} });
         wait_for("the first poll", async || *agents.starts.borrow() > 0).await;
         let comes_and_goes = async || {
@@ -344,10 +350,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_camera_of_an_old_file_is_told_of_first_and_goes_when_nobody_wants_it_here() {
+    async fn stale_camera_path_is_reported_before_it_is_deleted() {
         let Some(server) = RealServer::start("a MediaMTX with an old file", &old_file()).await else { return };
         let mediamtx = mediamtx(&server);
-        let orders = PullOrders::default();
+        let orders = DesiredPulls::default();
         let mut known = BTreeSet::new();
         for (ours, unordered) in [(1, 1), (0, 0), (0, 0)] {
             let report =
@@ -358,20 +364,20 @@ mod tests {
     }
 
     #[test]
-    fn no_address_is_repeated_from_an_error() {
-        let said = |text: &str| without_urls(ServerProblem::Odd(text.to_owned())).to_string();
+    fn urls_are_redacted_from_errors() {
+        let redacted = |text: &str| without_urls(ServerProblem::UnexpectedResponse(text.to_owned())).to_string();
         let error = r#"400: {"error":"invalid source: 'rtsp://10.1.1.2/user=a\u0026password=b' is not valid"}"#;
-        assert_eq!(said(error), said(r#"400: {"error":"invalid source: ... is not valid"}"#));
+        assert_eq!(redacted(error), redacted(r#"400: {"error":"invalid source: ... is not valid"}"#));
     }
 
     #[test]
-    fn a_camera_that_could_not_be_added_is_tried_again_whatever_kept_it() {
+    fn conflicting_and_rejected_paths_are_retried() {
         let cam1 = StreamName::new("cam1").expect("valid");
         let mut report = PullsReport::default();
-        assert_eq!(compare_again(&report), None);
-        report.in_the_way.insert(cam1.clone());
-        assert_eq!(compare_again(&report), Some(LOOK_AGAIN), "the operator may rename that path");
+        assert_eq!(retry_delay(&report), None);
+        report.conflicting.insert(cam1.clone());
+        assert_eq!(retry_delay(&report), Some(CONFLICT_CHECK_INTERVAL), "the operator may rename that path");
         report.refused.insert(cam1, "404".to_owned());
-        assert_eq!(compare_again(&report), Some(TRY_AGAIN));
+        assert_eq!(retry_delay(&report), Some(RETRY_INTERVAL));
     }
 }

@@ -8,19 +8,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use hyper::Method;
-use mtxfleet_ai_client::segment::{Head, LONGEST_HEAD};
+use mtxfleet_ai_client::segment::{Head, MAX_HEAD_BYTES};
 use mtxfleet_wire::StreamName;
 
 use super::client::Client;
-use super::listing::{self, is_of_any_name};
+use super::listing::{self, is_wildcard};
 use super::{MediaMtx, ServerProblem};
 
 /// The value of `recordDeleteAfter` when an archive is configured, which is also the longest storage outage that loses
 /// nothing. It is deliberately not a round number, so that the agent can distinguish it from an operator's value. The
 /// agent deletes nothing from paths with any other value.
-pub const KEPT_AT_MOST: Duration = Duration::from_secs(24 * 3_600 + 300);
+pub const MAX_RETENTION: Duration = Duration::from_secs(24 * 3_600 + 300);
 /// `MAX_RETENTION` as MediaMTX 1.20.1 formats it.
-const SAID: &str = "1d5m0s";
+const MAX_RETENTION_TEXT: &str = "1d5m0s";
 
 /// The size of the first read. Most segment headers fit into it.
 const SHORT_HEAD: u64 = 4 << 10;
@@ -33,8 +33,7 @@ impl Deletable {
     /// Whether the agent may delete this stream's recordings. As in MediaMTX, a path with the exact name takes
     /// precedence. Regular expressions are not evaluated, so all of them must allow deletion.
     pub fn has(&self, stream: &StreamName) -> bool {
-        let mut general =
-            self.0.iter().filter(|(name, _)| is_of_any_name(name)).map(|(_, is_ours)| *is_ours).peekable();
+        let mut general = self.0.iter().filter(|(name, _)| is_wildcard(name)).map(|(_, is_ours)| *is_ours).peekable();
         let by_general = || general.peek().is_some() && general.all(|is_ours| is_ours);
         self.0.get(stream.as_str()).copied().unwrap_or_else(by_general)
     }
@@ -43,8 +42,8 @@ impl Deletable {
 /// Reads a segment file's header, and returns it with the bytes before the first fragment.
 pub fn head(path: &Path) -> io::Result<Option<(Head, Vec<u8>)>> {
     let (mut file, mut bytes) = (File::open(path)?, Vec::new());
-    for most in [SHORT_HEAD, LONGEST_HEAD as u64 - SHORT_HEAD] {
-        (&mut file).take(most).read_to_end(&mut bytes)?;
+    for limit in [SHORT_HEAD, MAX_HEAD_BYTES as u64 - SHORT_HEAD] {
+        (&mut file).take(limit).read_to_end(&mut bytes)?;
         if let Some(head) = Head::parse(&bytes) {
             bytes.truncate(head.length as usize);
             return Ok(Some((head, bytes)));
@@ -59,8 +58,13 @@ impl MediaMtx {
     /// # Errors
     /// The same as for [`MediaMtx::sample`].
     pub async fn deletable(&self) -> Result<Deletable, ServerProblem> {
-        let paths = self.act(async |client: &mut Client| listing::configured(client).await).await?.unwrap_or_default();
-        Ok(Deletable(paths.into_iter().map(|path| (path.name, path.record_delete_after == SAID)).collect()))
+        let paths = self
+            .with_command_client(async |client: &mut Client| listing::configured(client).await)
+            .await?
+            .unwrap_or_default();
+        Ok(Deletable(
+            paths.into_iter().map(|path| (path.name, path.record_delete_after == MAX_RETENTION_TEXT)).collect(),
+        ))
     }
 
     /// Deletes a segment. `file` is its file name, in the format that rendered configurations use.
@@ -68,9 +72,10 @@ impl MediaMtx {
     /// # Errors
     /// The same as for [`MediaMtx::sample`]. Also fails if the segment no longer exists.
     pub async fn delete_recorded(&self, stream: &StreamName, file: &str) -> Result<(), ServerProblem> {
-        let start = start_of(file).ok_or_else(|| ServerProblem::Odd(format!("{file} is not the name of a recording")))?;
+        let start = start_of(file)
+            .ok_or_else(|| ServerProblem::UnexpectedResponse(format!("{file} is not the name of a recording")))?;
         let path = format!("/v3/recordings/deletesegment?path={stream}&start={start}");
-        self.ask(Method::DELETE, path, "").await.map(drop)
+        self.request(Method::DELETE, path, "").await.map(drop)
     }
 }
 
@@ -87,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recordings_that_an_operator_keeps_for_another_time_are_left_alone() {
+    fn recordings_with_a_custom_retention_are_not_deletable() {
         let deletable = |paths: &[(&str, bool)]| {
             Deletable(paths.iter().map(|(name, is_ours)| ((*name).to_owned(), *is_ours)).collect())
         };

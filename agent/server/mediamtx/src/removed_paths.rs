@@ -15,7 +15,7 @@ use mtxfleet_wire::StreamName;
 use super::{MediaMtx, ServerProblem, listing};
 
 /// The delay before retrying after a failure.
-const TRY_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The JSON configuration of each removed path, as returned by MediaMTX.
 pub type Configurations = BTreeMap<StreamName, String>;
@@ -35,10 +35,10 @@ struct Wanted {
 
 impl RemovedPaths {
     /// Starts the task. `removed` is the content of `file`. Nothing is changed until the first call to `set`.
-    pub fn start(mediamtx: Arc<MediaMtx>, file: StateFile<Configurations>, gone: Configurations) -> Self {
+    pub fn start(mediamtx: Arc<MediaMtx>, file: StateFile<Configurations>, removed: Configurations) -> Self {
         let (wanted, list) = watch::channel(None);
-        let paths = Paths { mediamtx, file, gone, done: BTreeSet::new(), checked: 0 };
-        tokio::spawn(paths.carry_out(list));
+        let paths = Paths { mediamtx, file, removed, done: BTreeSet::new(), checked: 0 };
+        tokio::spawn(paths.run(list));
         Self { wanted }
     }
 
@@ -60,7 +60,7 @@ impl RemovedPaths {
 struct Paths {
     mediamtx: Arc<MediaMtx>,
     file: StateFile<Configurations>,
-    gone: Configurations,
+    removed: Configurations,
     /// Paths that have been deleted or did not exist.
     done: BTreeSet<StreamName>,
     /// The value of `Wanted::checks` at the last recheck.
@@ -68,12 +68,12 @@ struct Paths {
 }
 
 impl Paths {
-    async fn carry_out(mut self, mut list: watch::Receiver<Option<Wanted>>) {
+    async fn run(mut self, mut list: watch::Receiver<Option<Wanted>>) {
         let mut complained = false;
         loop {
             let wanted = list.borrow_and_update().clone();
             let failed = match &wanted {
-                Some(wanted) => self.bring_about(wanted).await.err(),
+                Some(wanted) => self.reconcile(wanted).await.err(),
                 None => None,
             };
             if let (Some(error), false) = (&failed, complained) {
@@ -81,7 +81,7 @@ impl Paths {
             }
             complained = failed.is_some();
             let changed = match failed {
-                Some(_) => tokio::time::timeout(TRY_AGAIN, list.changed()).await.unwrap_or(Ok(())),
+                Some(_) => tokio::time::timeout(RETRY_INTERVAL, list.changed()).await.unwrap_or(Ok(())),
                 None => list.changed().await,
             };
             if changed.is_err() {
@@ -91,7 +91,7 @@ impl Paths {
     }
 
     /// Removes and restores paths as needed. A failure on one path does not stop the others.
-    async fn bring_about(&mut self, wanted: &Wanted) -> Result<(), ServerProblem> {
+    async fn reconcile(&mut self, wanted: &Wanted) -> Result<(), ServerProblem> {
         if self.checked != wanted.checks {
             let present = listing::marks(self.mediamtx.configured().await?);
             self.done.retain(|stream| !present.contains_key(stream.as_str()));
@@ -99,9 +99,9 @@ impl Paths {
         }
         let mut problem = Ok(());
         let back: Vec<StreamName> =
-            self.gone.keys().filter(|stream| !wanted.streams.contains(*stream)).cloned().collect();
+            self.removed.keys().filter(|stream| !wanted.streams.contains(*stream)).cloned().collect();
         for stream in back {
-            problem = self.put_back(&stream).await.and(problem);
+            problem = self.restore(&stream).await.and(problem);
         }
         self.done.retain(|stream| wanted.streams.contains(stream));
         for stream in &wanted.streams {
@@ -115,7 +115,7 @@ impl Paths {
     /// Removes a path from MediaMTX's configuration, which closes it.
     async fn remove(&mut self, stream: &StreamName) -> Result<(), ServerProblem> {
         if let Some(configuration) = self.mediamtx.configuration(stream).await? {
-            self.gone.insert(stream.clone(), configuration);
+            self.removed.insert(stream.clone(), configuration);
             self.save(stream).await;
         }
         self.mediamtx.delete_path(stream).await?;
@@ -123,23 +123,23 @@ impl Paths {
         Ok(())
     }
 
-    async fn put_back(&mut self, stream: &StreamName) -> Result<(), ServerProblem> {
+    async fn restore(&mut self, stream: &StreamName) -> Result<(), ServerProblem> {
         // Do not check for the path first, because MediaMTX may still list a path that was just deleted.
-        match self.mediamtx.put_path("add", stream, &self.gone[stream]).await {
+        match self.mediamtx.put_path("add", stream, &self.removed[stream]).await {
             Ok(_) => {}
             // The path may have been added by something else in the meantime.
-            Err(ServerProblem::Odd(_)) if self.mediamtx.configuration(stream).await?.is_some() => {}
+            Err(ServerProblem::UnexpectedResponse(_)) if self.mediamtx.configuration(stream).await?.is_some() => {}
             Err(problem) => return Err(problem),
         }
-        self.gone.remove(stream);
+        self.removed.remove(stream);
         self.save(stream).await;
         tracing::info!(%stream, "resumed pulling camera");
         Ok(())
     }
 
     async fn save(&self, stream: &StreamName) {
-        let gone = Some(self.gone.clone()).filter(|gone| !gone.is_empty());
-        if let Err(error) = self.file.save(gone).await {
+        let removed = Some(self.removed.clone()).filter(|removed| !removed.is_empty());
+        if let Err(error) = self.file.save(removed).await {
             tracing::error!(
                 %stream, %error,
                 "cannot save the path's configuration. Free up space in node.state_dir, or restart MediaMTX \

@@ -6,7 +6,7 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// The size limit for one response, including its SDP.
-const LONGEST: usize = 64 * 1024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// The `a=control` value that refers to the whole stream (RFC 2326, appendix C.1.1).
 pub(crate) const WHOLE_STREAM: &str = "*";
@@ -15,19 +15,19 @@ pub(crate) const WHOLE_STREAM: &str = "*";
 pub struct Connection<S> {
     pub stream: S,
     /// The `CSeq` of the last request.
-    number: u32,
+    cseq: u32,
     buffer: Vec<u8>,
 }
 
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     headers: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Unanswered {
+pub enum RequestError {
     #[error("the connection broke")]
     Broken(#[from] io::Error),
     #[error("the response is not RTSP")]
@@ -36,14 +36,14 @@ pub enum Unanswered {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub const fn new(stream: S) -> Self {
-        Self { stream, number: 0, buffer: Vec::new() }
+        Self { stream, cseq: 0, buffer: Vec::new() }
     }
 
     /// Sends a request. Every line in `headers` must end with CRLF.
     pub(crate) async fn send(&mut self, method: &str, url: &str, headers: &str) -> io::Result<()> {
-        self.number = self.number.wrapping_add(1);
+        self.cseq = self.cseq.wrapping_add(1);
         let request =
-            format!("{method} {url} RTSP/1.0\r\nCSeq: {}\r\nUser-Agent: mtxfleet\r\n{headers}\r\n", self.number);
+            format!("{method} {url} RTSP/1.0\r\nCSeq: {}\r\nUser-Agent: mtxfleet\r\n{headers}\r\n", self.cseq);
         self.stream.write_all(request.as_bytes()).await
     }
 
@@ -51,39 +51,39 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     ///
     /// # Errors
     /// Returns [`RequestError`], after which the connection must not be used again.
-    pub async fn ask(&mut self, method: &str, url: &str, headers: &str) -> Result<Answer, Unanswered> {
+    pub async fn request(&mut self, method: &str, url: &str, headers: &str) -> Result<Response, RequestError> {
         self.send(method, url, headers).await?;
         loop {
-            if let Some((answer, length)) = Answer::parse(&self.buffer)? {
+            if let Some((response, length)) = Response::parse(&self.buffer)? {
                 self.buffer.drain(..length);
-                return Ok(answer);
+                return Ok(response);
             }
-            if self.stream.read_buf(&mut self.buffer).await? == 0 || self.buffer.len() > LONGEST {
-                let closed = Unanswered::Broken(io::ErrorKind::UnexpectedEof.into());
-                return Err(if self.buffer.is_empty() { closed } else { Unanswered::NotRtsp });
+            if self.stream.read_buf(&mut self.buffer).await? == 0 || self.buffer.len() > MAX_RESPONSE_BYTES {
+                let closed = RequestError::Broken(io::ErrorKind::UnexpectedEof.into());
+                return Err(if self.buffer.is_empty() { closed } else { RequestError::NotRtsp });
             }
         }
     }
 }
 
-impl Answer {
+impl Response {
     /// Parses the first response in the buffer and returns it with its length, or `None` if it is incomplete.
-    pub(crate) fn parse(buffer: &[u8]) -> Result<Option<(Self, usize)>, Unanswered> {
+    pub(crate) fn parse(buffer: &[u8]) -> Result<Option<(Self, usize)>, RequestError> {
         if buffer.iter().zip(b"RTSP/").any(|(came, expected)| came != expected) {
-            return Err(Unanswered::NotRtsp);
+            return Err(RequestError::NotRtsp);
         }
         let Some(end) = buffer.windows(4).position(|four| four == b"\r\n\r\n") else { return Ok(None) };
         let head = String::from_utf8_lossy(&buffer[..end]);
         let mut lines = head.split("\r\n");
-        let status = lines.next().and_then(|line| line.split(' ').nth(1)?.parse().ok()).ok_or(Unanswered::NotRtsp)?;
+        let status = lines.next().and_then(|line| line.split(' ').nth(1)?.parse().ok()).ok_or(RequestError::NotRtsp)?;
         let pair =
             |line: &str| line.split_once(':').map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()));
-        let mut answer = Self { status, headers: lines.filter_map(pair).collect(), body: Vec::new() };
-        let length = answer.header("Content-Length").and_then(|length| length.parse().ok()).unwrap_or(0_usize);
+        let mut response = Self { status, headers: lines.filter_map(pair).collect(), body: Vec::new() };
+        let length = response.header("Content-Length").and_then(|length| length.parse().ok()).unwrap_or(0_usize);
         let begin = end + 4;
         let Some(body) = buffer.get(begin..begin.saturating_add(length)) else { return Ok(None) };
-        answer.body = body.to_vec();
-        Ok(Some((answer, begin + length)))
+        response.body = body.to_vec();
+        Ok(Some((response, begin + length)))
     }
 
     pub(crate) fn headers(&self, name: &'static str) -> impl Iterator<Item = &str> {

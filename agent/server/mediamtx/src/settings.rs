@@ -9,7 +9,7 @@ use std::time::Duration;
 use mtxfleet_config_reader::addresses::{host_port, http_url, is_host_port, path};
 use mtxfleet_config_reader::section::Section;
 use mtxfleet_config_reader::{Credentials, units};
-use mtxfleet_node::health::ills::HealthSettings;
+use mtxfleet_node::health::faults::HealthSettings;
 use mtxfleet_node::server::readers::AnonymousRtsp;
 use mtxfleet_wire::{Bitrate, NodeId};
 use url::Url;
@@ -19,7 +19,7 @@ pub use self::file::{FLEET_PEM, ServerFile};
 use super::{MediaMtx, MediaMtxSettings, SettingsError, Warmer, WarmerSettings};
 
 /// The maximum number of streams that this node opens in advance for draining nodes.
-const WARM_AT_MOST: usize = 200;
+const MAX_WARM_STREAMS: usize = 200;
 
 /// The parsed `[mediamtx]` section.
 #[derive(Debug, Clone)]
@@ -56,7 +56,7 @@ impl MediaMtxSection {
             tls_only_at: Arc::clone(&mediamtx.tls_only_at),
             credentials: Some(fleet.clone()),
             node: node.clone(),
-            max: WARM_AT_MOST,
+            max: MAX_WARM_STREAMS,
         });
         Ok((mediamtx, warmer))
     }
@@ -75,21 +75,30 @@ impl MediaMtxSection {
 pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
     section.about("The MediaMTX server on this node.");
     let api =
-        section.key("api", "The URL of MediaMTX's control API.").text("http://127.0.0.1:9997", |text| match http_url(text)? {
+        section.key("api", "The URL of MediaMTX's control API.").text("http://127.0.0.1:9997", |text| match http_url(
+            text,
+        )? {
             url if url.scheme() == "http" && url.username().is_empty() && url.password().is_none() => Ok(url),
             _ => Err("must be a plain http URL without credentials: put those in mediamtx.user and mediamtx.password"
                 .to_owned()),
         });
-    let metrics = section.key("metrics", "The URL of MediaMTX's metrics endpoint.").text("http://127.0.0.1:9998", http_url);
-    let playback =
-        section.key("playback", "The URL of MediaMTX's playback server, on ingestion nodes.").text("http://127.0.0.1:9996", http_url);
-    let rtsp = section.key("rtsp", "The address at which the agent reaches MediaMTX's RTSP server.").text("127.0.0.1:8554", is_host_port);
+    let metrics =
+        section.key("metrics", "The URL of MediaMTX's metrics endpoint.").text("http://127.0.0.1:9998", http_url);
+    let playback = section
+        .key("playback", "The URL of MediaMTX's playback server, on ingestion nodes.")
+        .text("http://127.0.0.1:9996", http_url);
+    let rtsp = section
+        .key("rtsp", "The address at which the agent reaches MediaMTX's RTSP server.")
+        .text("127.0.0.1:8554", is_host_port);
     let advertise_rtsp_port = section
         .key("advertise_rtsp_port", "The RTSP port that other nodes and workers use at `node.advertise`.")
         .otherwise("port of `rtsp`")
         .integer(port_of(&rtsp).into(), 1..=65_535) as u16;
     let user = section
-        .key("user", "The user for MediaMTX's API. Set this only if your own `mediamtx.yml` does not accept the fleet's user.")
+        .key(
+            "user",
+            "The user for MediaMTX's API. Set this only if your own `mediamtx.yml` does not accept the fleet's user.",
+        )
         .optional("fleet", not_empty);
     let password = section.key("password", "The password for `user`.").optional("...", not_empty);
     if section.has("user") != section.has("password") {
@@ -103,7 +112,9 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
              nodes discard metrics after 10 s.",
         )
         .duration("1s", "100ms"..="1m");
-    let timeout = section.key("timeout", "The timeout for one poll of MediaMTX, or for disconnecting one session.").duration("2s", "100ms"..="1m");
+    let timeout = section
+        .key("timeout", "The timeout for one poll of MediaMTX, or for disconnecting one session.")
+        .duration("2s", "100ms"..="1m");
     let capacity =
         section.key("capacity", "The maximum outbound bit rate that this node should carry.").bitrate("1Gbit/s");
     let readers = [("worker", AnonymousRtsp::Worker), ("viewer", AnonymousRtsp::Viewer)];
@@ -123,8 +134,11 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
         )
         .optional("/var/lib/mtxfleet/recordings", path);
     let min_disk_free = section
-        .key("min_disk_free", "If the recordings disk has less free space than this, the node accepts no new connections. \
-         Existing ones continue.")
+        .key(
+            "min_disk_free",
+            "If the recordings disk has less free space than this, the node accepts no new connections. \
+         Existing ones continue.",
+        )
         .text("1GiB", units::size);
     let restart_command = section
         .key(
@@ -158,7 +172,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
         rendered,
         recording_dir,
         min_disk_free,
-        health: HealthSettings { can_restart: !restart_command.is_empty(), back_off, disk_patience },
+        health: HealthSettings { can_restart: !restart_command.is_empty(), back_off, disk_full_timeout: disk_patience },
         restart_command,
     }
 }

@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-mod against_the_real_one;
+mod real_mediamtx;
 mod warming;
 
 fn settings(api: SocketAddr) -> MediaMtxSettings {
@@ -51,7 +51,7 @@ const EMPTY: &str = r#"{"itemCount":0,"pageCount":0,"items":[]}"#;
 
 /// A mock API server that records requests and plays back queued reactions. Once the queue is empty, all lists are
 /// empty and only RTSP is enabled.
-struct FakeServer {
+struct MockServer {
     address: SocketAddr,
     connections: Arc<AtomicUsize>,
     requests: Arc<StdMutex<Vec<String>>>,
@@ -59,13 +59,13 @@ struct FakeServer {
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Drop for FakeServer {
+impl Drop for MockServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl FakeServer {
+impl MockServer {
     async fn start(reactions: impl IntoIterator<Item = Reaction>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -78,7 +78,7 @@ impl FakeServer {
                 let mut open = tokio::task::JoinSet::new();
                 while let Ok((stream, _)) = listener.accept().await {
                     connections.fetch_add(1, Ordering::Relaxed);
-                    open.spawn(fake_connection(stream, requests.clone(), reactions.clone()));
+                    open.spawn(mock_connection(stream, requests.clone(), reactions.clone()));
                 }
             }
         });
@@ -99,7 +99,7 @@ impl FakeServer {
     }
 }
 
-async fn fake_connection(
+async fn mock_connection(
     stream: tokio::net::TcpStream,
     requests: Arc<StdMutex<Vec<String>>>,
     reactions: Arc<StdMutex<VecDeque<Reaction>>>,
@@ -142,7 +142,7 @@ async fn fake_connection(
 }
 
 async fn problem_of(reaction: Reaction) -> ServerProblem {
-    let server = FakeServer::start([reaction]).await;
+    let server = MockServer::start([reaction]).await;
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
     let problem = mediamtx.sample(&Clock::start()).await.expect_err("the sample should fail");
     // The problem clears once the server responds normally again.
@@ -155,58 +155,61 @@ fn text(problem: ServerProblem) -> String {
 }
 
 #[tokio::test]
-async fn a_server_that_is_not_there_is_away() {
+async fn refused_connection_is_reported_as_unreachable() {
     let mediamtx = MediaMtx::new(settings(free_address())).unwrap();
     let problem = mediamtx.sample(&Clock::start()).await.unwrap_err();
     assert!(
-        matches!(&problem, ServerProblem::Away(why) if why.contains("refused") && why.contains("api: yes")),
+        matches!(&problem, ServerProblem::Unreachable(why) if why.contains("refused") && why.contains("api: yes")),
         "{problem}"
     );
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_is_away_in_time_and_its_late_answer_is_never_read() {
-    let server = FakeServer::start([Reaction::Hang]).await;
+async fn hung_request_times_out_and_its_connection_is_not_reused() {
+    let server = MockServer::start([Reaction::Hang]).await;
     let mut settings = settings(server.address);
     settings.timeout = Duration::from_secs(3);
     settings.credentials = Some(credentials());
     let mediamtx = MediaMtx::new(settings).unwrap();
     let problem = mediamtx.sample(&Clock::start()).await.unwrap_err();
-    assert!(matches!(&problem, ServerProblem::Away(why) if why.contains("mediamtx.password")), "{problem}");
+    assert!(matches!(&problem, ServerProblem::Unreachable(why) if why.contains("mediamtx.password")), "{problem}");
     mediamtx.sample(&Clock::start()).await.unwrap();
     assert_eq!(server.connections.load(Ordering::Relaxed), 2);
 }
 
 #[tokio::test]
-async fn an_answer_cut_short_is_away() {
-    assert!(matches!(problem_of(Reaction::Cut).await, ServerProblem::Away(_)));
+async fn truncated_response_is_reported_as_unreachable() {
+    assert!(matches!(problem_of(Reaction::Cut).await, ServerProblem::Unreachable(_)));
 }
 
 #[tokio::test]
-async fn a_server_that_refuses_is_odd_and_the_text_names_the_keys_to_set() {
+async fn unauthorized_error_names_the_keys_to_set() {
     let unauthorized = Reaction::Answer("401 Unauthorized", "application/json", r#"{"status":"error"}"#.to_owned());
     let why = text(problem_of(unauthorized).await);
     assert!(why.contains("401") && why.contains("mediamtx.user") && why.contains("action: api"), "{why}");
 }
 
 #[tokio::test]
-async fn a_server_that_refuses_and_takes_its_time_is_not_away() {
+async fn timeout_after_unauthorized_is_still_reported_as_unauthorized() {
     let refusal = || Reaction::Answer("401 Unauthorized", "application/json", r#"{"status":"error"}"#.to_owned());
-    let server = FakeServer::start([refusal(), Reaction::Hang, refusal(), Reaction::Hang]).await;
+    let server = MockServer::start([refusal(), Reaction::Hang, refusal(), Reaction::Hang]).await;
     let settings = MediaMtxSettings { timeout: Duration::from_secs(3), ..settings(server.address) };
     let (mediamtx, clock) = (MediaMtx::new(settings).unwrap(), Clock::start());
     for _ in 0..4 {
         let problem = mediamtx.sample(&clock).await.unwrap_err();
-        assert!(matches!(&problem, ServerProblem::Odd(why) if why.contains("401")), "{problem}");
+        assert!(matches!(&problem, ServerProblem::UnexpectedResponse(why) if why.contains("401")), "{problem}");
     }
     mediamtx.sample(&clock).await.unwrap();
     server.next(Reaction::Hang);
     let problem = mediamtx.sample(&clock).await.unwrap_err();
-    assert!(matches!(&problem, ServerProblem::Away(_)), "a timeout after a good response means unreachable: {problem}");
+    assert!(
+        matches!(&problem, ServerProblem::Unreachable(_)),
+        "a timeout after a good response means unreachable: {problem}"
+    );
 }
 
 #[tokio::test]
-async fn a_publisher_is_disconnected_by_closing_its_path_also_where_that_is_the_operators() {
+async fn publisher_is_disconnected_by_closing_its_path() {
     let ok = || json(r#"{"status":"ok"}"#);
     let failed = |body: &str| Reaction::Answer("400 Bad Request", "application/json", body.to_owned());
     let configured = || json(r#"{"name":"cam1","rtspRangeStart":"now"}"#);
@@ -217,7 +220,7 @@ async fn a_publisher_is_disconnected_by_closing_its_path_also_where_that_is_the_
         // If the path cannot be changed, the session is kicked.
         (vec![configured(), not_found(), ok()], "get patch kick"),
     ] {
-        let server = FakeServer::start(reactions).await;
+        let server = MockServer::start(reactions).await;
         let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
         mediamtx.disconnect_publisher(&cam1, Protocol::Rtsp, "s1").await.unwrap();
         let verbs = server.paths_asked().into_iter().map(|path| path.rsplit('/').nth(1).unwrap().to_owned());
@@ -226,7 +229,7 @@ async fn a_publisher_is_disconnected_by_closing_its_path_also_where_that_is_the_
 }
 
 #[tokio::test]
-async fn a_server_that_is_not_mediamtx_is_odd() {
+async fn unexpected_responses_are_described() {
     let html = Reaction::Answer("200 OK", "text/html; charset=utf-8", "<html>hello</html>".to_owned());
     for (reaction, expected) in [
         (not_found(), "404 for /v3/paths/list"),
@@ -239,12 +242,12 @@ async fn a_server_that_is_not_mediamtx_is_odd() {
         (json(r#"{"itemCount":9999999,"pageCount":1000,"items":[]}"#), "9999999 paths"),
     ] {
         let problem = problem_of(reaction).await;
-        assert!(matches!(&problem, ServerProblem::Odd(why) if why.contains(expected)), "{problem}");
+        assert!(matches!(&problem, ServerProblem::UnexpectedResponse(why) if why.contains(expected)), "{problem}");
     }
 }
 
 #[tokio::test]
-async fn an_answer_without_end_is_refused_at_its_bound() {
+async fn endless_response_is_rejected_at_the_size_limit() {
     let why = text(problem_of(Reaction::Endless).await);
     assert!(why.contains("exceeds 16 MiB"), "{why}");
 }
@@ -256,8 +259,8 @@ fn page(items: std::ops::Range<usize>, item_count: usize) -> Reaction {
 }
 
 #[tokio::test]
-async fn a_list_of_several_pages_is_whole() {
-    let server = FakeServer::start([page(0..3, 5), page(3..5, 5)]).await;
+async fn all_pages_of_a_list_are_read() {
+    let server = MockServer::start([page(0..3, 5), page(3..5, 5)]).await;
     let sample = MediaMtx::new(settings(server.address)).unwrap().sample(&Clock::start()).await.unwrap();
     assert_eq!(
         sample.paths.iter().map(|p| p.name.as_str()).collect::<Vec<_>>(),
@@ -266,34 +269,34 @@ async fn a_list_of_several_pages_is_whole() {
 }
 
 #[tokio::test]
-async fn a_list_that_changes_between_its_pages_is_read_again() {
+async fn list_that_changes_between_pages_is_reread() {
     // An item is removed between pages, so the next item would be skipped.
-    let server = FakeServer::start([page(0..3, 5), page(4..5, 4), page(0..2, 4), page(2..4, 4)]).await;
+    let server = MockServer::start([page(0..3, 5), page(4..5, 4), page(0..2, 4), page(2..4, 4)]).await;
     let sample = MediaMtx::new(settings(server.address)).unwrap().sample(&Clock::start()).await.unwrap();
     assert_eq!(sample.paths.len(), 4);
     // An item is inserted between pages, so one item would appear twice.
-    let server = FakeServer::start([page(0..3, 5), page(2..4, 5), page(0..3, 5), page(3..5, 5)]).await;
+    let server = MockServer::start([page(0..3, 5), page(2..4, 5), page(0..3, 5), page(3..5, 5)]).await;
     let sample = MediaMtx::new(settings(server.address)).unwrap().sample(&Clock::start()).await.unwrap();
     assert_eq!(sample.paths.len(), 5);
 }
 
 #[tokio::test]
-async fn a_list_of_which_a_page_fails_is_no_list() {
+async fn failed_page_fails_the_whole_list() {
     let server =
-        FakeServer::start([page(0..3, 5), Reaction::Answer("500 Internal Server Error", "", String::new())]).await;
+        MockServer::start([page(0..3, 5), Reaction::Answer("500 Internal Server Error", "", String::new())]).await;
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
-    assert!(matches!(mediamtx.sample(&Clock::start()).await, Err(ServerProblem::Odd(_))));
+    assert!(matches!(mediamtx.sample(&Clock::start()).await, Err(ServerProblem::UnexpectedResponse(_))));
 
     let never_whole = [page(0..3, 5), page(3..4, 5)].into_iter().cycle().take(6);
-    let server = FakeServer::start(never_whole).await;
+    let server = MockServer::start(never_whole).await;
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
     let why = text(mediamtx.sample(&Clock::start()).await.unwrap_err());
     assert!(why.contains("inconsistent"), "{why}");
 }
 
 #[tokio::test]
-async fn one_connection_serves_all_samples_and_lists_that_are_off_are_not_asked_again() {
-    let server = FakeServer::start([]).await;
+async fn samples_reuse_one_connection_and_skip_disabled_protocols() {
+    let server = MockServer::start([]).await;
     let (mediamtx, clock) = (MediaMtx::new(settings(server.address)).unwrap(), Clock::start());
     mediamtx.sample(&clock).await.unwrap();
     let lists = std::iter::once("paths").chain(PROTOCOLS.map(listing::list)).map(|list| format!("/v3/{list}/list"));
@@ -307,25 +310,25 @@ async fn one_connection_serves_all_samples_and_lists_that_are_off_are_not_asked_
 }
 
 #[tokio::test]
-async fn a_mediamtx_that_does_not_know_its_version_is_known_to_be_old() {
-    let server = FakeServer::start([]).await;
+async fn missing_info_endpoint_means_an_old_version() {
+    let server = MockServer::start([]).await;
     let sample = MediaMtx::new(settings(server.address)).unwrap().sample(&Clock::start()).await.unwrap();
     assert_eq!(sample.own_file.version, "v1.15.1 or older");
 }
 
 #[tokio::test]
-async fn a_zone_that_has_utc_in_winter_is_known_by_a_camera_that_came_in_summer() {
+async fn local_time_is_detected_from_a_path_and_remembered() {
     let came = |time: &str| {
         let path =
             format!(r#"{{"name":"a","available":true,"availableTime":"{time}","inboundBytes":1,"outboundBytes":1}}"#);
         json(&format!(r#"{{"itemCount":1,"pageCount":1,"items":[{path}]}}"#))
     };
     for (time, is_local) in [("2026-07-01T12:00:00+01:00", true), ("2026-01-31T12:00:00Z", false)] {
-        let server = FakeServer::start([came(time)]).await;
+        let server = MockServer::start([came(time)]).await;
         let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
-        let mut looking = mediamtx.looking.lock().await;
+        let mut poller = mediamtx.poller.lock().await;
         for second in [0, 10] {
-            let seen = looking.look(Mono(Duration::from_secs(second))).await.unwrap();
+            let seen = poller.poll(Mono(Duration::from_secs(second))).await.unwrap();
             assert_eq!(seen.own_file.has_local_time, is_local, "{time}, {} path(s)", seen.paths.len());
         }
     }
@@ -333,18 +336,18 @@ async fn a_zone_that_has_utc_in_winter_is_known_by_a_camera_that_came_in_summer(
 
 /// MediaMTX reloads a changed file without restarting, so the agent must poll for configuration changes.
 #[tokio::test]
-async fn another_configuration_is_seen_within_seconds_and_later_where_it_has_many_paths() {
+async fn configuration_is_polled_less_often_with_many_paths() {
     let configured = |names: std::ops::Range<usize>| {
         let path = |n| format!(r#"{{"name":"cam{n}","source":"publisher"}}"#);
         let (count, items) = (names.len(), names.map(path).collect::<Vec<_>>().join(","));
         json(&format!(r#"{{"itemCount":{count},"pageCount":1,"items":[{items}]}}"#))
     };
-    let server = FakeServer::start([]).await;
+    let server = MockServer::start([]).await;
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
-    let mut looking = mediamtx.looking.lock().await;
+    let mut poller = mediamtx.poller.lock().await;
     let mut takes_publishers = async |second: u64| {
-        let seen = looking.look(Mono(Duration::from_secs(second))).await.unwrap();
-        seen.own_file.takes.as_ref().is_some_and(|takes| takes.publishers)
+        let seen = poller.poll(Mono(Duration::from_secs(second))).await.unwrap();
+        seen.own_file.accepts.as_ref().is_some_and(|takes| takes.publishers)
     };
     assert!(!takes_publishers(0).await);
     let [paths, sessions] = [(); 2].map(|()| json(EMPTY));
@@ -357,8 +360,8 @@ async fn another_configuration_is_seen_within_seconds_and_later_where_it_has_man
 }
 
 #[tokio::test]
-async fn a_restarted_server_is_asked_for_every_list_again() {
-    let server = FakeServer::start([]).await;
+async fn all_lists_are_requested_again_after_a_restart() {
+    let server = MockServer::start([]).await;
     let (mediamtx, clock) = (MediaMtx::new(settings(server.address)).unwrap(), Clock::start());
     mediamtx.sample(&clock).await.unwrap();
     server.next(json(EMPTY));
@@ -373,23 +376,26 @@ async fn a_restarted_server_is_asked_for_every_list_again() {
 }
 
 #[tokio::test]
-async fn a_glance_that_finds_the_server_restarted_hides_that_from_no_look() {
-    let server = FakeServer::start([]).await;
+async fn count_check_does_not_hide_a_restart_from_the_next_sample() {
+    let server = MockServer::start([]).await;
     let (mediamtx, clock) = (MediaMtx::new(settings(server.address)).unwrap(), Clock::start());
     mediamtx.sample(&clock).await.unwrap();
     server.next(json(EMPTY));
     server.next(Reaction::AnswerAndClose(EMPTY));
     mediamtx.sample(&clock).await.unwrap();
-    mediamtx.glance(&clock).await;
+    mediamtx.session_count_changed(&clock).await;
     assert_eq!(server.connections.load(Ordering::Relaxed), 2);
     server.requests();
     mediamtx.sample(&clock).await.unwrap();
-    assert!(server.paths_asked().contains(&"/v3/webrtcsessions/list".to_owned()), "WebRTC may be enabled after the restart");
+    assert!(
+        server.paths_asked().contains(&"/v3/webrtcsessions/list".to_owned()),
+        "WebRTC may be enabled after the restart"
+    );
 }
 
 #[tokio::test]
-async fn credentials_go_with_every_request_and_never_into_a_log() {
-    let server = FakeServer::start([]).await;
+async fn credentials_are_sent_with_every_request_and_never_logged() {
+    let server = MockServer::start([]).await;
     let settings = MediaMtxSettings { credentials: Some(credentials()), ..settings(server.address) };
     assert!(!format!("{settings:?}").contains("secret"));
     let mediamtx = MediaMtx::new(settings).unwrap();
@@ -402,8 +408,8 @@ async fn credentials_go_with_every_request_and_never_into_a_log() {
 }
 
 #[tokio::test]
-async fn a_session_is_disconnected_through_its_own_protocols_list() {
-    let server = FakeServer::start([json(r#"{"status":"ok"}"#), not_found()]).await;
+async fn session_is_kicked_through_its_protocols_endpoint() {
+    let server = MockServer::start([json(r#"{"status":"ok"}"#), not_found()]).await;
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
     mediamtx.disconnect(Protocol::Rtsp, "99a5feed-e9db").await.unwrap();
     mediamtx.disconnect(Protocol::WebRtc, "gone").await.expect("a missing session is not an error");
@@ -421,7 +427,7 @@ async fn a_session_is_disconnected_through_its_own_protocols_list() {
 }
 
 #[test]
-fn settings_that_cannot_work_are_refused_with_what_to_do() {
+fn invalid_api_url_is_rejected_with_a_hint() {
     let refused = |url: &str| {
         MediaMtx::new(MediaMtxSettings { api: Url::parse(url).unwrap(), credentials: None, timeout: Duration::ZERO })
             .expect_err(url)

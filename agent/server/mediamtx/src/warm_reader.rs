@@ -17,26 +17,26 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use super::WarmerSettings;
-use super::rtsp::{Answer, Connection, WHOLE_STREAM, track_url};
+use super::rtsp::{Connection, Response, WHOLE_STREAM, track_url};
 
 /// MediaMTX may hold a reader of an on-demand path for 10 s (`sourceOnDemandStartTimeout`). This adds a margin for the
 /// handshake.
-const OPENING: Duration = Duration::from_secs(12);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// MediaMTX closes an idle connection after 60 s, which also ends its TCP session.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(20);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The stream is reopened if no data arrives for this long.
-const SILENCE: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Received data is discarded at this interval. Reading every packet would wake the agent hundreds of times per second
 /// per stream. The kernel buffers at least 128 KiB, which is enough for 20 Mbit/s.
-const PACE: Duration = Duration::from_millis(50);
+const DISCARD_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Streams with more tracks than this are not opened.
 const MAX_TRACKS: usize = 16;
 
-const SCRAP: usize = 64 * 1024;
+const DISCARD_BUFFER_BYTES: usize = 64 * 1024;
 
 thread_local! {
     /// The buffer for discarded data, shared by all streams on this thread.
@@ -55,11 +55,11 @@ pub(super) struct WarmReader {
 
 impl WarmReader {
     pub(super) async fn open(settings: &WarmerSettings, stream: &StreamName) -> anyhow::Result<Self> {
-        let opened = timeout(OPENING, Self::open_in_any_time(settings, stream)).await;
-        opened.map_err(|_| anyhow!("the stream did not open within {OPENING:?}"))?
+        let opened = timeout(OPEN_TIMEOUT, Self::open_without_timeout(settings, stream)).await;
+        opened.map_err(|_| anyhow!("the stream did not open within {OPEN_TIMEOUT:?}"))?
     }
 
-    async fn open_in_any_time(settings: &WarmerSettings, stream: &StreamName) -> anyhow::Result<Self> {
+    async fn open_without_timeout(settings: &WarmerSettings, stream: &StreamName) -> anyhow::Result<Self> {
         let WarmerSettings { rtsp, node, credentials, .. } = settings;
         let connection = connect(settings).await.with_context(|| format!("cannot connect to {rtsp}"))?;
         connection.set_nodelay(true)?;
@@ -70,18 +70,18 @@ impl WarmReader {
             session: String::new(),
             authorization: login.unwrap_or_default(),
         };
-        let description = reader.ask("DESCRIBE", WHOLE_STREAM, "Accept: application/sdp\r\n").await?;
+        let description = reader.request("DESCRIBE", WHOLE_STREAM, "Accept: application/sdp\r\n").await?;
         if let Some(base) = description.header("Content-Base") {
             reader.aggregate = sendable(base)?.to_owned();
         }
         for (track, control) in track_controls(&description.body)?.iter().enumerate() {
             let transport = format!("Transport: RTP/AVP/TCP;unicast;interleaved={}-{}\r\n", 2 * track, 2 * track + 1);
-            if let Some(session) = reader.ask("SETUP", control, &transport).await?.session() {
+            if let Some(session) = reader.request("SETUP", control, &transport).await?.session() {
                 reader.session = format!("Session: {}\r\n", sendable(session)?);
             }
         }
         ensure!(!reader.session.is_empty(), "the SETUP response has no session");
-        reader.ask("PLAY", WHOLE_STREAM, "Range: npt=0-\r\n").await?;
+        reader.request("PLAY", WHOLE_STREAM, "Range: npt=0-\r\n").await?;
         Ok(reader)
     }
 
@@ -90,28 +90,28 @@ impl WarmReader {
         tokio::select! {
             biased;
             _ = stop => {}
-            broke = self.throw_away_for_ever() => return broke,
+            broke = self.discard_forever() => return broke,
         }
         // TEARDOWN is optional, because closing the connection also ends the session.
         let _ = timeout(Duration::from_secs(1), self.send("TEARDOWN")).await;
         Ok(())
     }
 
-    async fn throw_away_for_ever(&mut self) -> anyhow::Result<()> {
-        let mut sign_of_life = tokio::time::interval_at(Instant::now() + SIGN_OF_LIFE, SIGN_OF_LIFE);
-        sign_of_life.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn discard_forever(&mut self) -> anyhow::Result<()> {
+        let mut keep_alive = tokio::time::interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
+        keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_byte = Instant::now();
         loop {
             tokio::select! {
                 readable = self.rtsp.stream.readable() => {
                     readable?;
-                    if throw_away(&self.rtsp.stream)? > 0 {
+                    if discard(&self.rtsp.stream)? > 0 {
                         last_byte = Instant::now();
-                        tokio::time::sleep(PACE).await;
+                        tokio::time::sleep(DISCARD_INTERVAL).await;
                     }
                 }
-                () = tokio::time::sleep_until(last_byte + SILENCE) => bail!("no media for {SILENCE:?}"),
-                _ = sign_of_life.tick() => self.send("GET_PARAMETER").await?,
+                () = tokio::time::sleep_until(last_byte + IDLE_TIMEOUT) => bail!("no media for {IDLE_TIMEOUT:?}"),
+                _ = keep_alive.tick() => self.send("GET_PARAMETER").await?,
             }
         }
     }
@@ -122,11 +122,11 @@ impl WarmReader {
     }
 
     /// Sends a request for the track with this `control`, or for the [`WHOLE_STREAM`], and checks the response status.
-    async fn ask(&mut self, method: &str, control: &str, more: &str) -> anyhow::Result<Answer> {
+    async fn request(&mut self, method: &str, control: &str, more: &str) -> anyhow::Result<Response> {
         let (url, headers) =
             (track_url(&self.aggregate, control), format!("{}{}{more}", self.session, self.authorization));
         let answer =
-            self.rtsp.ask(method, &url, &headers).await.with_context(|| format!("no response to {method}"))?;
+            self.rtsp.request(method, &url, &headers).await.with_context(|| format!("no response to {method}"))?;
         let hint = match answer.status {
             200 => return Ok(answer),
             401 => {
@@ -178,9 +178,9 @@ fn track_controls(sdp: &[u8]) -> anyhow::Result<Vec<String>> {
 }
 
 /// Empties the socket's receive buffer. The number of reads is limited, so that one fast stream cannot stall the agent.
-fn throw_away(stream: &TcpStream) -> anyhow::Result<usize> {
+fn discard(stream: &TcpStream) -> anyhow::Result<usize> {
     SCRAP_BUFFER.with_borrow_mut(|scrap| {
-        scrap.resize(SCRAP, 0);
+        scrap.resize(DISCARD_BUFFER_BYTES, 0);
         let mut bytes = 0;
         for _ in 0..64 {
             match stream.try_read(scrap) {
@@ -205,14 +205,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_track_is_set_up_by_its_own_control() {
+    fn each_track_has_its_own_control() {
         let sdp = b"v=0\r\ns=Hof T\xfcr\r\na=control:*\r\nm=video 0 RTP/AVP 96\r\na=control:trackID=0\r\n\
             m=audio 0 RTP/AVP 97\r\na=rtpmap:97 opus/48000/2\r\na=control:trackID=1\r\n";
         assert_eq!(track_controls(sdp).unwrap(), ["trackID=0", "trackID=1"]);
     }
 
     #[test]
-    fn a_control_that_would_smuggle_a_request_is_refused() {
+    fn unsafe_or_missing_controls_are_rejected() {
         for sdp in [
             &b"m=video 0 RTP/AVP 96\r\na=control:x RTSP/1.0\r\n"[..],
             b"m=video 0 RTP/AVP 96\r\n",
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn the_query_stays_in_front_of_the_track() {
+    fn track_is_appended_after_the_query() {
         // MediaMTX treats everything before `/trackID=` as the path and query.
         assert_eq!(track_url("rtsp://h:1/cam1?warm=n1/", "trackID=0"), "rtsp://h:1/cam1?warm=n1/trackID=0");
         assert_eq!(track_url("rtsp://h:1/cam1", "rtsp://h:1/cam1/a"), "rtsp://h:1/cam1/a");

@@ -14,11 +14,11 @@ use super::Credentials;
 use super::warm_reader::WarmReader;
 
 /// Limits how many streams are being opened at once, because all of them reopen after MediaMTX restarts.
-const OPENING_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_OPENS: usize = 16;
 
 /// The delay after a failure. It doubles with each failure, up to [`MAX_BACKOFF`].
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
 pub struct WarmerSettings {
@@ -45,7 +45,7 @@ pub struct Warmer {
 
 impl Warmer {
     pub fn new(settings: WarmerSettings) -> Self {
-        Self { settings, kept: HashMap::new(), opening: Arc::new(Semaphore::new(OPENING_AT_ONCE)) }
+        Self { settings, kept: HashMap::new(), opening: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)) }
     }
 
     /// Replaces the set of streams to keep open. Streams that are already open stay connected. Must be called within a
@@ -54,7 +54,11 @@ impl Warmer {
         wanted.sort_unstable();
         wanted.dedup();
         if wanted.len() > self.settings.max {
-            tracing::warn!(wanted = wanted.len(), max = self.settings.max, "too many streams to keep warm, ignoring the excess");
+            tracing::warn!(
+                wanted = wanted.len(),
+                max = self.settings.max,
+                "too many streams to keep warm, ignoring the excess"
+            );
             wanted.truncate(self.settings.max);
         }
         self.kept.retain(|stream, _| wanted.binary_search(stream).is_ok());
@@ -75,10 +79,10 @@ async fn keep_warm(
     mut stop: oneshot::Receiver<()>,
     opening: Arc<Semaphore>,
 ) {
-    let mut pause = FIRST_PAUSE;
+    let mut pause = INITIAL_BACKOFF;
     loop {
         let open = async {
-            let _place = opening.acquire().await;
+            let _permit = opening.acquire().await;
             WarmReader::open(&settings, &stream).await
         };
         let opened = tokio::select! {
@@ -88,14 +92,14 @@ async fn keep_warm(
         };
         let broke = match opened {
             Ok(reader) => {
-                pause = FIRST_PAUSE;
+                pause = INITIAL_BACKOFF;
                 let Err(broke) = reader.keep_open(&mut stop).await else { return };
                 broke
             }
             Err(refused) => refused,
         };
         let error = format!("{broke:#}");
-        if pause == FIRST_PAUSE {
+        if pause == INITIAL_BACKOFF {
             tracing::warn!(%stream, %error, "cannot keep stream warm, will retry");
         } else {
             tracing::debug!(%stream, %error, again_in = ?pause, "still cannot keep stream warm");
@@ -104,6 +108,6 @@ async fn keep_warm(
             _ = &mut stop => return,
             () = tokio::time::sleep(pause) => {}
         }
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        pause = (pause * 2).min(MAX_BACKOFF);
     }
 }

@@ -19,17 +19,17 @@ use mtxfleet_wire::StreamName;
 
 use super::Shared;
 use super::owners::{Found, Owners};
+use super::pinned::PinnedServer;
 use super::presence::{self, Presence};
 use super::relaying::can_be_relayed;
-use super::vouched::Vouched;
 
 /// The timeout for writing a response, which is only a few hundred bytes.
-const ANSWER: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The initial delay between probes of an owner that has lost the stream. It is short because a restarting camera
 /// returns quickly.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 pub(super) struct Connection {
     stream: TcpStream,
@@ -83,14 +83,14 @@ impl Connection {
                 Err(_) if self.buffer.is_empty() => break End::Closed,
                 Err(_) => break End::Slow,
             };
-            if let Err(end) = self.answer(&request).await {
+            if let Err(end) = self.respond(&request).await {
                 break end;
             }
             self.buffer.drain(..request.length);
         };
         match end {
             End::Closed => return,
-            End::Relayed(source, place) => return source.adopt(place, self.stream, &self.buffer),
+            End::Relayed(source, permit) => return source.adopt(permit, self.stream, &self.buffer),
             End::Slow => {
                 self.shared.counters().refused_slow += 1;
                 return;
@@ -123,7 +123,7 @@ impl Connection {
         }
     }
 
-    async fn answer(&mut self, request: &Request) -> Result<(), End> {
+    async fn respond(&mut self, request: &Request) -> Result<(), End> {
         match request.method {
             Method::Options => self.write(request.cseq, "200 OK", "Public: OPTIONS, DESCRIBE\r\n").await,
             Method::Describe => self.describe(request).await,
@@ -140,7 +140,7 @@ impl Connection {
         let mut found = self.owners.borrow_and_update().find(&stream, &shared.own);
         let mut presence = shared.presence(&found, &stream).await;
         if presence == Presence::Lacks {
-            let Some(_place) = shared.held.enter(&stream) else {
+            let Some(_permit) = shared.held.enter(&stream) else {
                 shared.counters().refused_held += 1;
                 return self.write(request.cseq, "503 Service Unavailable", "Retry-After: 5\r\n").await;
             };
@@ -168,22 +168,22 @@ impl Connection {
     ) -> Result<(), End> {
         let shared = Arc::clone(&self.shared);
         shared.sent.store(true, Ordering::Relaxed);
-        let (vouched, is_tls) = (Vouched::of(owner), owner.tls || presence == Presence::HasThroughTls);
-        if let Some(source) = shared.source().filter(|_| vouched.is_some() || !is_tls) {
-            if let Some(place) = source.place() {
+        let (pinned, is_tls) = (PinnedServer::of(owner), owner.tls || presence == Presence::HasThroughTls);
+        if let Some(source) = shared.source().filter(|_| pinned.is_some() || !is_tls) {
+            if let Some(permit) = source.place() {
                 shared.counters().relayed += 1;
-                return Err(End::Relayed(source, place));
+                return Err(End::Relayed(source, permit));
             }
             shared.counters().relay_full += 1;
         }
-        let server = match vouched {
-            Some(vouched) if owner.is_trusted => format!("rtsps://{}", vouched.address),
+        let server = match pinned {
+            Some(pinned) if owner.is_trusted => format!("rtsps://{}", pinned.address),
             // MediaMTX trusts only one certificate, and changing it closes its streams. During a key rotation or a
             // rolling switch to TLS, the agent therefore makes the TLS connection for it.
-            Some(vouched) => match vouched.tunnel(shared.tunnels.token()).await {
+            Some(pinned) => match pinned.tunnel(shared.tunnels.token()).await {
                 Ok(tunnel) => format!("rtsp://{tunnel}"),
                 Err(error) => {
-                    tracing::warn!(owner = %owner.node, %error, "cannot connect to the owner over TLS at {}", vouched.address);
+                    tracing::warn!(owner = %owner.node, %error, "cannot connect to the owner over TLS at {}", pinned.address);
                     return self.write(cseq, "502 Bad Gateway", "").await;
                 }
             },
@@ -197,7 +197,7 @@ impl Connection {
     /// Waits until another node owns and has the stream, the hold times out, or the client disconnects.
     async fn hold(&mut self, stream: &StreamName) -> Result<(Found, Presence), End> {
         let deadline = Instant::now() + self.shared.settings.limits.hold;
-        let (mut owners, mut pause) = (self.owners.clone(), ASK_AGAIN);
+        let (mut owners, mut pause) = (self.owners.clone(), INITIAL_BACKOFF);
         loop {
             let found = owners.borrow_and_update().find(stream, &self.shared.own);
             let presence = self.shared.presence(&found, stream).await;
@@ -205,7 +205,7 @@ impl Connection {
                 return Ok((found, presence));
             }
             let again = if matches!(found, Found::At(_)) { deadline.min(Instant::now() + pause) } else { deadline };
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = (pause * 2).min(MAX_BACKOFF);
             let is_over = tokio::select! {
                 changed = owners.changed() => changed.is_err(),
                 () = tokio::time::sleep_until(again) => Instant::now() >= deadline,
@@ -220,7 +220,7 @@ impl Connection {
     async fn write(&mut self, cseq: Option<u32>, status: &str, headers: &str) -> Result<(), End> {
         let cseq = cseq.map(|cseq| format!("CSeq: {cseq}\r\n")).unwrap_or_default();
         let answer = format!("RTSP/1.0 {status}\r\n{cseq}Server: mtxfleet\r\n{headers}\r\n");
-        timeout(ANSWER, self.stream.write_all(answer.as_bytes())).await.map_err(|_| End::Slow)??;
+        timeout(WRITE_TIMEOUT, self.stream.write_all(answer.as_bytes())).await.map_err(|_| End::Slow)??;
         Ok(())
     }
 }
@@ -230,14 +230,14 @@ impl Shared {
     async fn presence(&self, found: &Found, stream: &StreamName) -> Presence {
         match found {
             Found::At(owner) if self.source().is_some() && can_be_relayed(owner) && !owner.dead => Presence::Has,
-            Found::At(owner) => presence::ask(owner, stream, &self.settings.node, &self.settings.login).await,
+            Found::At(owner) => presence::probe(owner, stream, &self.settings.node, &self.settings.credentials).await,
             Found::Own | Found::Nowhere => Presence::Lacks,
         }
     }
 }
 
 /// Whether `bytes` starts with a complete request.
-pub(crate) fn is_question(bytes: &[u8]) -> bool {
+pub(crate) fn is_complete_request(bytes: &[u8]) -> bool {
     matches!(parse(bytes), Ok(Some(_)))
 }
 

@@ -1,8 +1,8 @@
 //! Entry points for the fuzz targets in `fuzz/`.
 
-use crate::connection::is_question;
+use crate::connection::is_complete_request;
 
 /// Parses arbitrary bytes as a request. Any local user can connect to the resolver.
 pub fn resolver(bytes: &[u8]) {
-    is_question(bytes);
+    is_complete_request(bytes);
 }

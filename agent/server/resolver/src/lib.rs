@@ -17,10 +17,10 @@ mod counters;
 #[doc(hidden)]
 pub mod fuzzing;
 mod owners;
+mod pinned;
 mod presence;
 mod relaying;
 pub mod settings;
-mod vouched;
 
 use std::io;
 use std::net::SocketAddr;
@@ -41,10 +41,10 @@ use mtxfleet_wire::{NodeId, StreamName};
 pub use counters::ResolverCounters;
 
 use self::connection::Connection;
-use self::owners::{HeldQuestions, Own, Owners};
+use self::owners::{HeldRequests, Own, Owners};
 
 /// The delay after a failed `accept`, which usually means that the process has run out of file descriptors.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone)]
 pub struct ResolverSettings {
@@ -55,7 +55,7 @@ pub struct ResolverSettings {
     /// The `host:port` of this node's RTSP server, which is never a redirect target.
     pub own_rtsp: String,
     /// The credentials for reading from owners.
-    pub login: Credentials,
+    pub credentials: Credentials,
     pub limits: ResolverLimits,
 }
 
@@ -110,7 +110,7 @@ pub struct Resolver {
 struct Shared {
     settings: ResolverSettings,
     own: Own,
-    held: HeldQuestions,
+    held: HeldRequests,
     /// All counters except `holding`, which comes from `held`.
     counters: Mutex<ResolverCounters>,
     /// Whether a request has been redirected or relayed since the last call to `has_sent`.
@@ -158,7 +158,7 @@ impl Resolver {
         let own = Own { node: settings.node.clone(), rtsp: settings.own_rtsp.clone(), resolver };
         let (owners, known) = watch::channel(Owners::default());
         let connections = settings.limits.connections;
-        let held = HeldQuestions::new(settings.limits.held_per_stream, connections - connections / 4);
+        let held = HeldRequests::new(settings.limits.held_per_stream, connections - connections / 4);
         let (counters, sent, relays, tunnels) = Default::default();
         let shared = Arc::new(Shared { settings, own, held, counters, sent, relays, tunnels });
         let task = tokio::spawn(serve(listener, known, Arc::clone(&shared))).abort_handle();
@@ -169,11 +169,11 @@ impl Resolver {
     /// continue.
     pub fn relay(&self, max_streams: Option<usize>) {
         let Relays { now, earlier } = &mut *self.shared.relays();
-        if now.as_ref().map(|(most, _)| *most) != max_streams {
+        if now.as_ref().map(|(limit, _)| *limit) != max_streams {
             earlier.retain(|source| source.is_in_use());
             earlier.extend(now.take().map(|(_, source)| source));
-            let source = |most| relaying::source(most, &self.shared, self.owners.subscribe());
-            *now = max_streams.map(|most| (most, Arc::new(source(most))));
+            let source = |limit| relaying::source(limit, &self.shared, self.owners.subscribe());
+            *now = max_streams.map(|limit| (limit, Arc::new(source(limit))));
         }
     }
 
@@ -230,7 +230,7 @@ async fn serve(listener: TcpListener, owners: watch::Receiver<Owners>, shared: A
                 }
                 Err(error) => {
                     tracing::warn!(%error, "resolver: cannot accept a connection (if file descriptors ran out, raise LimitNOFILE)");
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
             Some(_) = connections.join_next() => while connections.try_join_next().is_some() {},

@@ -68,38 +68,38 @@ impl Own {
 
 /// Limits the number of held requests, per stream and in total.
 #[derive(Debug)]
-pub(super) struct HeldQuestions {
+pub(super) struct HeldRequests {
     per_stream: usize,
-    in_all: usize,
+    total: usize,
     waiting: Mutex<Waiting>,
 }
 
 #[derive(Debug, Default)]
 struct Waiting {
-    in_all: usize,
+    total: usize,
     per_stream: HashMap<StreamName, usize>,
 }
 
-impl HeldQuestions {
-    pub(super) fn new(per_stream: usize, in_all: usize) -> Self {
-        Self { per_stream, in_all, waiting: Mutex::default() }
+impl HeldRequests {
+    pub(super) fn new(per_stream: usize, total: usize) -> Self {
+        Self { per_stream, total, waiting: Mutex::default() }
     }
 
     /// Reserves a slot for a held request, or returns `None` if a limit has been reached.
     pub(super) fn enter<'a>(&'a self, stream: &'a StreamName) -> Option<HoldPermit<'a>> {
         let mut waiting = self.lock();
         let of_stream = waiting.per_stream.get(stream).copied().unwrap_or_default();
-        if waiting.in_all >= self.in_all || of_stream >= self.per_stream {
+        if waiting.total >= self.total || of_stream >= self.per_stream {
             return None;
         }
-        waiting.in_all += 1;
+        waiting.total += 1;
         waiting.per_stream.insert(stream.clone(), of_stream + 1);
         Some(HoldPermit { held: self, stream })
     }
 
     /// Returns the number of requests currently held.
     pub(super) fn count(&self) -> usize {
-        self.lock().in_all
+        self.lock().total
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
@@ -110,14 +110,14 @@ impl HeldQuestions {
 /// The slot of one held request, which is released on drop.
 #[derive(Debug)]
 pub(super) struct HoldPermit<'a> {
-    held: &'a HeldQuestions,
+    held: &'a HeldRequests,
     stream: &'a StreamName,
 }
 
 impl Drop for HoldPermit<'_> {
     fn drop(&mut self) {
         let mut waiting = self.held.lock();
-        waiting.in_all -= 1;
+        waiting.total -= 1;
         if let Some(count) = waiting.per_stream.get_mut(self.stream) {
             *count -= 1;
             if *count == 0 {
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn this_node_is_never_found_whatever_it_is_called() {
+    fn own_node_is_recognized_by_id_or_address() {
         let at = |rtsp: &str| Found::At(owner(rtsp, "i1"));
         assert_eq!(find("10.0.0.1:8554", "i1"), at("10.0.0.1:8554"));
         assert_eq!(find("10.0.0.1:8554", "d1"), Found::Own);
@@ -167,15 +167,15 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_would_forge_a_header_is_no_owner() {
+    fn unsafe_owner_address_is_ignored() {
         for forged in ["", "a\r\nX: y", "h:1/other", "user@h:1", "h:1?x", "h :1"] {
             assert_eq!(find(forged, "i1"), Found::Nowhere, "{forged:?}");
         }
     }
 
     #[test]
-    fn places_are_bounded_and_come_back() {
-        let held = HeldQuestions::new(2, 3);
+    fn slots_are_limited_and_released() {
+        let held = HeldRequests::new(2, 3);
         let (a, b) = (stream("a"), stream("b"));
         let first = held.enter(&a).unwrap();
         let _second = held.enter(&a).unwrap();
@@ -184,6 +184,6 @@ mod tests {
         assert!(held.enter(&b).is_none());
         drop(first);
         assert!(held.enter(&b).is_some());
-        assert_eq!(held.lock().in_all, 2);
+        assert_eq!(held.lock().total, 2);
     }
 }

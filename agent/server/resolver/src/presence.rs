@@ -8,20 +8,20 @@ use std::time::Duration;
 use mtxfleet_ai_client::{Tls, Trust};
 use mtxfleet_config_reader::Credentials;
 use mtxfleet_mediamtx::checks::speaks_tls;
-use mtxfleet_mediamtx::rtsp::{Connection, Unanswered};
+use mtxfleet_mediamtx::rtsp::{Connection, RequestError};
 use mtxfleet_node::effect::StreamOwner;
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::vouched::Vouched;
+use super::pinned::PinnedServer;
 
 /// A server that lacks the stream responds immediately, so a short timeout is enough.
-const ANSWER: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The errors that a client sees when the server dies. An untrusted certificate causes a different error.
-const HUNG_UP: [io::ErrorKind; 3] =
+const DISCONNECT_ERRORS: [io::ErrorKind; 3] =
     [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset, io::ErrorKind::BrokenPipe];
 
 /// Verifies certificates against the system's authorities, as MediaMTX does, so that credentials go only to servers
@@ -44,22 +44,27 @@ struct Describe {
     headers: String,
 }
 
-pub(super) async fn ask(owner: &StreamOwner, stream: &StreamName, node: &NodeId, login: &Credentials) -> Presence {
+pub(super) async fn probe(
+    owner: &StreamOwner,
+    stream: &StreamName,
+    node: &NodeId,
+    credentials: &Credentials,
+) -> Presence {
     let describe = Describe {
         url: format!("rtsp://{}/{stream}?pull={node}", owner.rtsp),
-        headers: format!("Accept: application/sdp\r\nAuthorization: {}\r\n", login.basic()),
+        headers: format!("Accept: application/sdp\r\nAuthorization: {}\r\n", credentials.basic()),
     };
-    let vouched = Vouched::of(owner);
-    let rtsp = vouched.as_ref().map_or(&owner.rtsp, |vouched| &vouched.address);
+    let pinned = PinnedServer::of(owner);
+    let rtsp = pinned.as_ref().map_or(&owner.rtsp, |pinned| &pinned.address);
     // MediaMTX could not connect either, so treat an unreachable owner as lacking the stream.
-    let Ok(Ok(server)) = timeout(ANSWER, TcpStream::connect(rtsp)).await else { return Presence::Lacks };
-    if let Some(vouched) = &vouched {
-        return ask_through_tls(server, rtsp, &describe, vouched.tls().ok().as_ref()).await;
+    let Ok(Ok(server)) = timeout(PROBE_TIMEOUT, TcpStream::connect(rtsp)).await else { return Presence::Lacks };
+    if let Some(pinned) = &pinned {
+        return probe_over_tls(server, rtsp, &describe, pinned.tls().ok().as_ref()).await;
     }
     if owner.tls {
-        return ask_through_tls(server, rtsp, &describe, TRUSTED.as_ref()).await;
+        return probe_over_tls(server, rtsp, &describe, TRUSTED.as_ref()).await;
     }
-    match timeout(ANSWER, says_not_found(server, rtsp, &describe)).await {
+    match timeout(PROBE_TIMEOUT, responds_not_found(server, rtsp, &describe)).await {
         Ok(Ok(true)) => Presence::Lacks,
         // Agents of older releases do not report that their server requires TLS.
         Ok(Err(_)) if speaks_tls(rtsp).await => Presence::HasThroughTls,
@@ -69,26 +74,26 @@ pub(super) async fn ask(owner: &StreamOwner, stream: &StreamName, node: &NodeId,
     }
 }
 
-async fn ask_through_tls(server: TcpStream, rtsp: &str, describe: &Describe, trusted: Option<&Tls>) -> Presence {
+async fn probe_over_tls(server: TcpStream, rtsp: &str, describe: &Describe, trusted: Option<&Tls>) -> Presence {
     let host = rtsp.rsplit_once(':').map_or(rtsp, |(host, _)| host);
     let Some(tls) = trusted.and_then(|tls| tls.for_host(host).ok()) else { return Presence::HasThroughTls };
-    let asked = async { says_not_found(tls.wrap(server).await?, rtsp, describe).await };
-    match timeout(ANSWER, asked).await {
+    let asked = async { responds_not_found(tls.wrap(server).await?, rtsp, describe).await };
+    match timeout(PROBE_TIMEOUT, asked).await {
         Ok(Ok(true)) => Presence::Lacks,
-        Ok(Err(Unanswered::Broken(error))) if HUNG_UP.contains(&error.kind()) => Presence::Lacks,
+        Ok(Err(RequestError::Broken(error))) if DISCONNECT_ERRORS.contains(&error.kind()) => Presence::Lacks,
         _ => Presence::HasThroughTls,
     }
 }
 
-async fn says_not_found(
+async fn responds_not_found(
     server: impl AsyncRead + AsyncWrite + Unpin,
     rtsp: &str,
     describe: &Describe,
-) -> Result<bool, Unanswered> {
+) -> Result<bool, RequestError> {
     let mut server = Connection::new(server);
     // Send OPTIONS first, so that a TLS-only server disconnects before the password is sent in plain text.
-    server.ask("OPTIONS", &format!("rtsp://{rtsp}/"), "").await?;
-    let answer = server.ask("DESCRIBE", &describe.url, &describe.headers).await?;
+    server.request("OPTIONS", &format!("rtsp://{rtsp}/"), "").await?;
+    let answer = server.request("DESCRIBE", &describe.url, &describe.headers).await?;
     // MediaMTX returns 400 if no configured path matches. That happens with a hand-written file without `all_others`,
     // while a camera's path is removed for a probe.
     Ok(matches!(answer.status, 404 | 400))
@@ -101,27 +106,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_owner_lacks_a_camera_also_where_its_file_has_no_path_for_it() {
+    async fn owner_without_a_matching_path_lacks_the_stream() {
         let what = "an owner with a file that names its paths";
         let Some(server) = RealServer::start(what, "paths:\n  own:\n").await else { return };
         let rtsp = server.rtsp.to_string();
         let describe = Describe { url: format!("rtsp://{rtsp}/cam1"), headers: String::new() };
         let lacks = async || match TcpStream::connect(&rtsp).await {
-            Ok(server) => says_not_found(server, &rtsp, &describe).await.is_ok_and(|lacks| lacks),
+            Ok(server) => responds_not_found(server, &rtsp, &describe).await.is_ok_and(|lacks| lacks),
             Err(_) => false,
         };
         wait_for("an answer", lacks).await;
     }
 
     #[tokio::test]
-    async fn an_owner_that_speaks_tls_only_says_that_it_lacks_a_stream_to_who_trusts_it() {
+    async fn tls_only_owner_is_probed_only_if_its_certificate_is_trusted() {
         let Some((_server, at)) = RealServer::with_tls("probing an owner over TLS").await else { return };
         let rtsp = at.to_string();
         let describe = Describe { url: format!("rtsp://{rtsp}/cam1"), headers: String::new() };
         let trusting = Tls::of_this_machine().expect("create a TLS client");
         let ask = async |trust: &Tls| {
             let server = TcpStream::connect(&rtsp).await.expect("connect to the server");
-            ask_through_tls(server, &rtsp, &describe, Some(trust)).await
+            probe_over_tls(server, &rtsp, &describe, Some(trust)).await
         };
         let lacks = async || ask(&trusting).await == Presence::Lacks;
         // Retry, because a response may miss the timeout on a busy machine.

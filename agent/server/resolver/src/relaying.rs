@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use mtxfleet_ai_client::{Credentials, Entrance, Owner, Pass};
+use mtxfleet_ai_client::{Connector, Credentials, Owner, Route};
 use mtxfleet_fanout::{Source, SourceConfig};
 use mtxfleet_node::effect::StreamOwner;
 use mtxfleet_wire::StreamName;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::Shared;
 use super::owners::{Found, Own, Owners};
-use super::vouched::Vouched;
+use super::pinned::PinnedServer;
 
 /// Creates the relay. `known` is the resolver's table of owners. The relay never reads from this node.
 pub(super) fn source(
@@ -22,16 +22,17 @@ pub(super) fn source(
     known: watch::Receiver<Owners>,
 ) -> Source {
     let (node, own) = (own.node.clone(), own.clone());
-    let login = Credentials { user: settings.login.user.clone(), password: settings.login.password.clone() };
-    let entrance = Arc::new(ToOwners { known: known.clone(), login: login.clone() });
+    let credentials =
+        Credentials { user: settings.credentials.user.clone(), password: settings.credentials.password.clone() };
+    let connector = Arc::new(OwnerConnector { known: known.clone(), credentials: credentials.clone() });
     let find = move |stream: &StreamName| {
         let mut known = known.clone();
         let first = owner_of(stream, &mut known, &own)?;
-        let (tell, owner) = watch::channel(Some(first));
-        tokio::spawn(follow(tell, known, own.clone(), stream.clone()));
+        let (sender, owner) = watch::channel(Some(first));
+        tokio::spawn(follow(sender, known, own.clone(), stream.clone()));
         Some(owner)
     };
-    let config = SourceConfig { node, credentials: Some(login), entrance: Some(entrance), max_streams };
+    let config = SourceConfig { node, credentials: Some(credentials), entrance: Some(connector), max_streams };
     Source::new(config, Box::new(find))
 }
 
@@ -42,21 +43,26 @@ pub(super) const fn can_be_relayed(owner: &StreamOwner) -> bool {
 
 /// Connects each leg to its owner, over TLS if the owner offers it.
 #[derive(Debug)]
-struct ToOwners {
+struct OwnerConnector {
     known: watch::Receiver<Owners>,
-    login: Credentials,
+    credentials: Credentials,
 }
 
-impl Entrance for ToOwners {
-    fn pass<'a>(&'a self, node: Option<&'a str>, _apart: bool) -> BoxFuture<'a, io::Result<Pass>> {
+impl Connector for OwnerConnector {
+    fn route<'a>(&'a self, node: Option<&'a str>, _apart: bool) -> BoxFuture<'a, io::Result<Route>> {
         Box::pin(async move {
             let owner = node.and_then(|rtsp| self.known.borrow().at(rtsp));
             let owner = owner.ok_or_else(|| io::Error::other("the node no longer owns any stream"))?;
-            let rtsp = match Vouched::of(&owner) {
-                Some(vouched) => vouched.tunnel(()).await?.to_string(),
+            let rtsp = match PinnedServer::of(&owner) {
+                Some(pinned) => pinned.tunnel(()).await?.to_string(),
                 None => owner.rtsp,
             };
-            Ok(Pass { rtsp, is_tunnel: owner.rtsps.is_some(), login: Some(self.login.clone()), query: String::new() })
+            Ok(Route {
+                rtsp,
+                is_tunnel: owner.rtsps.is_some(),
+                login: Some(self.credentials.clone()),
+                query: String::new(),
+            })
         })
     }
 }
@@ -69,15 +75,20 @@ fn owner_of(stream: &StreamName, known: &mut watch::Receiver<Owners>, own: &Own)
 }
 
 /// Publishes changes of the stream's owner until the stream or the resolver is closed.
-async fn follow(tell: watch::Sender<Option<Owner>>, mut known: watch::Receiver<Owners>, own: Own, stream: StreamName) {
+async fn follow(
+    sender: watch::Sender<Option<Owner>>,
+    mut known: watch::Receiver<Owners>,
+    own: Own,
+    stream: StreamName,
+) {
     loop {
         tokio::select! {
             changed = known.changed() => if changed.is_err() {
                 return;
             },
-            () = tell.closed() => return,
+            () = sender.closed() => return,
         }
         let now = owner_of(&stream, &mut known, &own);
-        tell.send_if_modified(|owner| std::mem::replace(owner, now) != *owner);
+        sender.send_if_modified(|owner| std::mem::replace(owner, now) != *owner);
     }
 }

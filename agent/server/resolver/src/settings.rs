@@ -38,8 +38,14 @@ impl ResolverSection {
     /// # Errors
     /// The same as for [`Resolver::start`].
     pub async fn start(&self, node: NodeId, own_rtsp: String, fleet: Credentials) -> Result<Resolver, ResolverError> {
-        Resolver::start(ResolverSettings { listen: self.listen, node, own_rtsp, login: fleet, limits: self.limits })
-            .await
+        Resolver::start(ResolverSettings {
+            listen: self.listen,
+            node,
+            own_rtsp,
+            credentials: fleet,
+            limits: self.limits,
+        })
+        .await
     }
 }
 
@@ -69,8 +75,11 @@ pub fn resolver(section: &Section<'_>) -> ResolverSection {
         )
         .duration("8s", "0s"..="9500ms");
     let connections = section
-        .key("max_connections", "The maximum number of connections. Further ones are closed immediately. Up to three quarters may \
-         be waiting for an owner.")
+        .key(
+            "max_connections",
+            "The maximum number of connections. Further ones are closed immediately. Up to three quarters may \
+         be waiting for an owner.",
+        )
         .integer(1024, 1..=65_536) as usize;
     ResolverSection { listen, limits: ResolverLimits { hold, connections, ..ResolverLimits::default() } }
 }

@@ -33,7 +33,7 @@ fn settings() -> ResolverSettings {
         listen: "127.0.0.1:0".parse().unwrap(),
         node: node("d1"),
         own_rtsp: "127.10.0.9:8554".to_owned(),
-        login: mtxfleet_config_reader::Credentials { user: "fleet".to_owned(), password: "secret".to_owned() },
+        credentials: mtxfleet_config_reader::Credentials { user: "fleet".to_owned(), password: "secret".to_owned() },
         limits: ResolverLimits { hold: Duration::from_millis(100), ..ResolverLimits::default() },
     }
 }
@@ -74,9 +74,9 @@ async fn is_closed(stream: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn a_question_about_a_known_stream_is_answered_with_its_owner() {
+async fn known_stream_is_redirected_to_its_owner() {
     let resolver = start(|_| {}).await;
-    let (first, second) = (having_all().await, having_all().await);
+    let (first, second) = (owner_with_all_streams().await, owner_with_all_streams().await);
     resolver.set_owners(vec![owner("site/cam1", "i1", &first), owner("cam2", "i2", &second)]);
     let mut client = connect(&resolver).await;
     let options = ask(&mut client, "OPTIONS rtsp://127.0.0.1:8700/site/cam1 RTSP/1.0\r\nCSeq: 1\r\n\r\n").await;
@@ -94,9 +94,9 @@ async fn a_question_about_a_known_stream_is_answered_with_its_owner() {
 }
 
 #[tokio::test]
-async fn a_request_in_pieces_is_answered_once() {
+async fn fragmented_request_is_answered_once() {
     let resolver = start(|_| {}).await;
-    resolver.set_owners(vec![owner("cam1", "i1", &having_all().await)]);
+    resolver.set_owners(vec![owner("cam1", "i1", &owner_with_all_streams().await)]);
     let mut client = connect(&resolver).await;
     client.set_nodelay(true).unwrap();
     for piece in describe("cam1").as_bytes().chunks(7) {
@@ -108,13 +108,13 @@ async fn a_request_in_pieces_is_answered_once() {
 }
 
 #[tokio::test]
-async fn a_held_question_is_answered_as_soon_as_the_owner_is_known() {
+async fn held_request_is_answered_when_the_owner_becomes_known() {
     let resolver = start(|limits| limits.hold = Duration::from_secs(60)).await;
     let (mut first, mut other) = (connect(&resolver).await, connect(&resolver).await);
     first.write_all(describe("cam1").as_bytes()).await.unwrap();
     other.write_all(describe("cam2").as_bytes()).await.unwrap();
     wait_for("two held requests", async || resolver.counters().holding == 2).await;
-    let at = having_all().await;
+    let at = owner_with_all_streams().await;
     resolver.set_owners(vec![owner("cam1", "i1", &at)]);
     assert!(answer(&mut first).await.contains(&format!("rtsp://{at}/cam1")));
     wait_for("one held request", async || resolver.counters().holding == 1).await;
@@ -129,18 +129,18 @@ async fn a_held_question_is_answered_as_soon_as_the_owner_is_known() {
 }
 
 /// Starts a mock owner that has every stream, and returns its address.
-async fn having_all() -> String {
-    owning(watch::channel(true).1).await.to_string()
+async fn owner_with_all_streams() -> String {
+    mock_owner(watch::channel(true).1).await.to_string()
 }
 
 /// Starts a mock owner that has every stream while `has_streams` is true, and none otherwise.
-async fn owning(there: watch::Receiver<bool>) -> SocketAddr {
+async fn mock_owner(has_streams: watch::Receiver<bool>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             while !answer(&mut client).await.is_empty() {
-                let status = if *there.borrow() { "200 OK" } else { "404 Not Found" };
+                let status = if *has_streams.borrow() { "200 OK" } else { "404 Not Found" };
                 let _ = client.write_all(format!("RTSP/1.0 {status}\r\nCSeq: 1\r\n\r\n").as_bytes()).await;
             }
         }
@@ -149,22 +149,22 @@ async fn owning(there: watch::Receiver<bool>) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_question_waits_for_an_owner_that_has_just_lost_the_stream() {
+async fn request_waits_for_an_owner_that_briefly_lost_the_stream() {
     let resolver = start(|limits| limits.hold = Duration::from_secs(60)).await;
-    let (there, is_there) = watch::channel(false);
-    let at = owning(is_there).await.to_string();
+    let (has_streams, is_there) = watch::channel(false);
+    let at = mock_owner(is_there).await.to_string();
     resolver.set_owners(vec![owner("cam1", "i1", &at)]);
     let mut client = connect(&resolver).await;
     client.write_all(describe("cam1").as_bytes()).await.unwrap();
     wait_for("a held request", async || resolver.counters().holding == 1).await;
     assert!(!resolver.has_sent());
-    there.send_replace(true);
+    has_streams.send_replace(true);
     assert!(answer(&mut client).await.contains(&format!("rtsp://{at}/cam1")));
     assert_eq!(resolver.counters(), ResolverCounters { redirects: 1, held: 1, ..Default::default() });
 }
 
 #[tokio::test]
-async fn a_question_waits_for_the_next_owner_where_the_last_one_dies_while_it_is_asked() {
+async fn request_waits_for_the_next_owner_if_the_probed_one_dies() {
     let resolver = start(|limits| limits.hold = Duration::from_secs(60)).await;
     for tls in [false, true] {
         let dying = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -178,17 +178,17 @@ async fn a_question_waits_for_the_next_owner_where_the_last_one_dies_while_it_is
         drop(asked);
         let early = tokio::time::timeout(Duration::from_millis(200), answer(&mut client)).await;
         assert!(early.is_err(), "tls: {tls}, {early:?}");
-        let next = having_all().await;
+        let next = owner_with_all_streams().await;
         resolver.set_owners(vec![owner("cam1", "i2", &next)]);
         assert!(answer(&mut client).await.contains(&format!("rtsp://{next}/cam1")));
     }
 }
 
 #[tokio::test]
-async fn an_owner_that_speaks_tls_only_is_pointed_at_so() {
+async fn tls_only_owner_gets_an_rtsps_redirect() {
     let Some((server, tls)) = RealServer::with_tls("an owner that speaks TLS only").await else { return };
     let resolver = start(|_| {}).await;
-    let at = having_all().await;
+    let at = owner_with_all_streams().await;
     resolver.set_owners(vec![owner("cam1", "i1", &tls.to_string()), owner("cam2", "i1", &at)]);
     let mut client = connect(&resolver).await;
     let found = ask(&mut client, &describe("cam1")).await;
@@ -198,13 +198,13 @@ async fn an_owner_that_speaks_tls_only_is_pointed_at_so() {
 }
 
 #[tokio::test]
-async fn a_stream_that_goes_through_the_agents_tls_is_carried_until_it_ends() {
+async fn tunnelled_stream_counts_as_carried_until_it_ends() {
     mtxfleet_sys::tls::install_crypto();
     let identity = mtxfleet_tls::Identity::of(&[7; 32]);
     let (listener, tls) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), identity.server());
     let rtsps =
         mtxfleet_wire::Rtsps { port: listener.local_addr().unwrap().port(), fingerprint: identity.fingerprint() };
-    let behind = having_all().await;
+    let behind = owner_with_all_streams().await;
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             let mut client = tokio_rustls::TlsAcceptor::from(Arc::clone(&tls)).accept(client).await.unwrap();
@@ -225,17 +225,17 @@ async fn a_stream_that_goes_through_the_agents_tls_is_carried_until_it_ends() {
 
 /// Covers both an owner whose agent reports that it requires TLS and one from an older release that does not.
 #[tokio::test]
-async fn no_password_is_sent_in_clear_to_an_owner_that_speaks_tls_only() {
+async fn password_is_never_sent_in_plain_text_to_a_tls_only_owner() {
     let resolver = start(|limits| limits.hold = Duration::from_millis(100)).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap().to_string();
     // Disconnect every client, as a TLS server does when the first bytes are not a handshake.
-    let (hears, mut heard) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let mut begins = vec![0; 4096];
             let length = client.read(&mut begins).await.unwrap_or_default();
-            let _ = hears.send(String::from_utf8_lossy(&begins[..length]).into_owned());
+            let _ = sender.send(String::from_utf8_lossy(&begins[..length]).into_owned());
         }
     });
     resolver.set_owners(vec![through_tls("told", "i1", &at), owner("untold", "i1", &at)]);
@@ -244,18 +244,18 @@ async fn no_password_is_sent_in_clear_to_an_owner_that_speaks_tls_only() {
     assert!(found.contains(&format!("\r\nLocation: rtsps://{at}/told?pull=d1\r\n")), "{found}");
     ask(&mut client, &describe("untold")).await;
 
-    let all = std::iter::from_fn(|| heard.try_recv().ok());
+    let all = std::iter::from_fn(|| received.try_recv().ok());
     let (handshakes, in_clear): (Vec<_>, Vec<_>) = all.partition(|begins| begins.starts_with('\u{16}'));
     // An owner that disconnects is then probed for TLS.
     assert!(!handshakes.is_empty(), "{in_clear:?}");
-    let says_nothing = |begins: &String| begins.starts_with("OPTIONS ") && !begins.contains("Authorization");
-    assert!(!in_clear.is_empty() && in_clear.iter().all(says_nothing), "{in_clear:?}");
+    let has_no_credentials = |begins: &String| begins.starts_with("OPTIONS ") && !begins.contains("Authorization");
+    assert!(!in_clear.is_empty() && in_clear.iter().all(has_no_credentials), "{in_clear:?}");
 }
 
 #[tokio::test]
-async fn the_server_of_a_dead_node_is_pointed_at_only_while_it_has_the_stream() {
+async fn dead_node_is_a_target_only_while_its_server_has_the_stream() {
     let resolver = start(|limits| limits.hold = Duration::from_millis(100)).await;
-    let alive = having_all().await;
+    let alive = owner_with_all_streams().await;
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
     let of_dead = |stream: &str, at: &str| {
         let (stream, owner) = owner(stream, "i1", at);
@@ -271,7 +271,7 @@ async fn the_server_of_a_dead_node_is_pointed_at_only_while_it_has_the_stream() 
 }
 
 #[tokio::test]
-async fn a_question_held_too_long_is_answered_not_found() {
+async fn held_request_times_out_with_404() {
     let resolver = start(|_| {}).await;
     let asked = Instant::now();
     let mut client = connect(&resolver).await;
@@ -282,7 +282,7 @@ async fn a_question_held_too_long_is_answered_not_found() {
 }
 
 #[tokio::test]
-async fn this_node_is_never_pointed_at() {
+async fn own_node_is_never_a_redirect_target() {
     let resolver = start(|_| {}).await;
     let itself = resolver.local_addr().to_string();
     resolver.set_owners(vec![
@@ -298,7 +298,7 @@ async fn this_node_is_never_pointed_at() {
 }
 
 #[tokio::test]
-async fn a_name_that_no_stream_can_have_is_not_found_at_once() {
+async fn invalid_stream_name_is_rejected_without_being_held() {
     let resolver = start(|limits| limits.hold = Duration::from_secs(60)).await;
     for path in ["", "cam%0d%0aX:y", "a b", "%ff", "%zz", "%4", &"x".repeat(300)] {
         let found = ask(&mut connect(&resolver).await, &describe(&path.replace(' ', "%20"))).await;
@@ -308,7 +308,7 @@ async fn a_name_that_no_stream_can_have_is_not_found_at_once() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_frees_its_place() {
+async fn disconnecting_client_frees_its_hold_slot() {
     let resolver = start(|limits| (limits.hold, limits.held_per_stream) = (Duration::from_secs(60), 1)).await;
     let mut first = connect(&resolver).await;
     first.write_all(describe("cam1").as_bytes()).await.unwrap();
@@ -323,7 +323,7 @@ async fn a_client_that_leaves_frees_its_place() {
 }
 
 #[tokio::test]
-async fn held_questions_are_bounded_per_stream_and_in_all() {
+async fn held_requests_are_limited_per_stream_and_in_total() {
     let limits = |limits: &mut ResolverLimits| {
         (limits.hold, limits.held_per_stream, limits.connections) = (Duration::from_secs(60), 3, 8);
     };
@@ -356,18 +356,22 @@ async fn garbage_is_refused_and_counted() {
     for bytes in garbage {
         let mut client = connect(&resolver).await;
         client.write_all(bytes).await.unwrap();
-        let said = answer(&mut client).await;
-        assert!(said.starts_with("RTSP/1.0 400 Bad Request\r\n"), "{:?}: {said}", String::from_utf8_lossy(bytes));
+        let response = answer(&mut client).await;
+        assert!(
+            response.starts_with("RTSP/1.0 400 Bad Request\r\n"),
+            "{:?}: {response}",
+            String::from_utf8_lossy(bytes)
+        );
         assert!(is_closed(&mut client).await);
     }
     assert_eq!(resolver.counters(), ResolverCounters { refused_garbage: 7, ..Default::default() });
     // An unsupported method is still valid RTSP.
-    let said = ask(&mut connect(&resolver).await, "PLAY rtsp://h/cam1 RTSP/1.0\r\nCSeq: 9\r\n\r\n").await;
-    assert!(said.starts_with("RTSP/1.0 405 Method Not Allowed\r\nCSeq: 9\r\n"), "{said}");
+    let response = ask(&mut connect(&resolver).await, "PLAY rtsp://h/cam1 RTSP/1.0\r\nCSeq: 9\r\n\r\n").await;
+    assert!(response.starts_with("RTSP/1.0 405 Method Not Allowed\r\nCSeq: 9\r\n"), "{response}");
 }
 
 #[tokio::test]
-async fn an_oversize_request_is_refused_at_its_bound() {
+async fn oversize_request_is_rejected_at_the_limit() {
     let resolver = start(|_| {}).await;
     let requests = [
         format!("DESCRIBE rtsp://h/cam1 RTSP/1.0\r\nX-Long: {}", "x".repeat(100_000)),
@@ -393,7 +397,7 @@ async fn an_oversize_request_is_refused_at_its_bound() {
 }
 
 #[tokio::test]
-async fn a_slow_client_is_closed_however_often_it_sends_a_byte() {
+async fn trickling_client_is_disconnected() {
     let resolver = start(|limits| limits.request_time = Duration::from_millis(300)).await;
     let mut client = connect(&resolver).await;
     let started = Instant::now();
@@ -412,11 +416,11 @@ async fn a_slow_client_is_closed_however_often_it_sends_a_byte() {
 }
 
 #[tokio::test]
-async fn a_thousand_connections_leave_room_for_no_more_than_the_limit_and_harm_nothing() {
+async fn connection_limit_holds_under_a_thousand_clients() {
     // Use long timeouts, so that no early connection expires while a busy machine opens the rest.
     let (hold, request_time, connections) = (Duration::from_secs(60), Duration::from_secs(60), 200);
     let resolver = start(|limits| *limits = ResolverLimits { hold, request_time, connections, ..*limits }).await;
-    let at = having_all().await;
+    let at = owner_with_all_streams().await;
     resolver.set_owners(vec![owner("cam1", "i1", &at)]);
     let mut clients = Vec::new();
     for number in 0..1000 {
@@ -443,7 +447,7 @@ async fn a_thousand_connections_leave_room_for_no_more_than_the_limit_and_harm_n
 }
 
 #[tokio::test]
-async fn an_address_that_cannot_be_bound_is_named() {
+async fn bind_error_names_the_address() {
     let resolver = start(|_| {}).await;
     let taken = ResolverSettings { listen: resolver.local_addr(), ..settings() };
     let error = Resolver::start(taken).await.unwrap_err().to_string();
@@ -453,7 +457,7 @@ async fn an_address_that_cannot_be_bound_is_named() {
 }
 
 #[tokio::test]
-async fn dropping_it_closes_every_connection() {
+async fn dropping_the_resolver_closes_every_connection() {
     let resolver = start(|limits| limits.hold = Duration::from_secs(60)).await;
     let mut client = connect(&resolver).await;
     client.write_all(describe("cam1").as_bytes()).await.unwrap();

@@ -10,17 +10,17 @@ use tokio::sync::{mpsc, watch};
 
 use super::settings::node_settings;
 use super::wiring::Wiring;
-use crate::command::logins::Logins;
-use crate::command::reloading::{Reloading, machine_of, told};
+use crate::adapter::access::Authenticator;
+use crate::adapter::http::ReloadRequest;
+use crate::adapter::http::fleet_settings::{SettingsHandle, SettingsRequest};
+use crate::adapter::mediamtx::MediaMtx;
+use crate::adapter::settings::disk::{self, Saved};
+use crate::adapter::settings::{self, Check, SettingsReplicator};
+use crate::adapter::state_file::StateFile;
+use crate::command::auth::AuthService;
+use crate::command::reloader::{Reloader, config_problems, machine_of};
 use crate::config::{Cluster, Config, ConfigErrors, Inventory};
-use crate::edge::access::Doorman;
-use crate::edge::http::ReloadOrder;
-use crate::edge::http::fleet_settings::{SettingsHandle, SettingsRequest};
-use crate::edge::mediamtx::MediaMtx;
-use crate::edge::settings::disk::{self, Saved};
-use crate::edge::settings::{self, Check, SettingsKeeper};
-use crate::edge::state_file::StateFile;
-use crate::event_loop::edges::{Api, Fleet};
+use crate::event_loop::adapters::{Api, Fleet};
 use crate::node::sizing::controls::SavedControls;
 
 pub(super) struct Configuration {
@@ -31,8 +31,8 @@ pub(super) struct Configuration {
     own: watch::Sender<Vec<String>>,
     change: mpsc::Sender<SettingsRequest>,
     changes: mpsc::Receiver<SettingsRequest>,
-    pub reload: mpsc::Sender<ReloadOrder>,
-    reloads: mpsc::Receiver<ReloadOrder>,
+    pub reload: mpsc::Sender<ReloadRequest>,
+    reloads: mpsc::Receiver<ReloadRequest>,
 }
 
 impl Configuration {
@@ -40,8 +40,8 @@ impl Configuration {
     pub(super) fn open(wiring: &Wiring) -> anyhow::Result<Self> {
         let cluster = wiring.config.cluster.clone();
         let (file, saved) = wiring.file::<Saved>(disk::FILE)?;
-        let saved = saved.and_then(|saved| saved.if_of(&cluster)).unwrap_or_default();
-        wiring.fleets.send_replace(saved.text().map(Arc::from));
+        let saved = saved.and_then(|saved| saved.for_cluster(&cluster)).unwrap_or_default();
+        wiring.fleet_settings.send_replace(saved.text().map(Arc::from));
         let (history, own) = (watch::Sender::default(), watch::Sender::new(wiring.config.own.keys.clone()));
         let ((change, changes), (reload, reloads)) = (mpsc::channel(8), mpsc::channel(4));
         Ok(Self { cluster, file, saved, history, own, change, changes, reload, reloads })
@@ -54,7 +54,7 @@ impl Configuration {
     pub(super) fn settings_handle(
         &self,
         mediamtx: &Arc<MediaMtx>,
-        doorman: &Arc<Doorman>,
+        authenticator: &Arc<Authenticator>,
         revocations: Arc<Revocations>,
     ) -> SettingsHandle {
         SettingsHandle {
@@ -63,49 +63,49 @@ impl Configuration {
             own: self.own.subscribe(),
             key: self.cluster.key,
             mediamtx: Arc::clone(mediamtx),
-            doorman: Arc::clone(doorman),
+            authenticator: Arc::clone(authenticator),
             revocations,
         }
     }
 
-    /// Starts settings replication and returns the arguments for [`Reloading::run`]. Call this after every component
+    /// Starts settings replication and returns the arguments for [`Reloader::run`]. Call this after every component
     /// has registered its reload callbacks.
     pub(super) fn start(
         self,
         wiring: &mut Wiring,
         fleet: &Fleet,
         api: &Api,
-        logins: Logins,
-    ) -> (Reloading, mpsc::Receiver<ReloadOrder>) {
-        let (config, facts, node) = (Arc::clone(&wiring.config), fleet.facts.clone(), wiring.tell(1, identity));
-        let refused = watch::Sender::new(told(&config.node.id, &config.own.differing, &[]));
-        wiring.find_in(refused.subscribe());
+        auth: AuthService,
+    ) -> (Reloader, mpsc::Receiver<ReloadRequest>) {
+        let (config, facts, node) = (Arc::clone(&wiring.config), fleet.facts.clone(), wiring.event_sender(1, identity));
+        let refused = watch::Sender::new(config_problems(&config.node.id, &config.own.differing, &[]));
+        wiring.add_problem_source(refused.subscribe());
         wiring.finders.push(settings::finder(self.history.subscribe()));
-        let keeper = SettingsKeeper {
+        let keeper = SettingsReplicator {
             waits: self.report().waits,
             unwritten: wiring.unwritten.subscribe(),
             cluster: self.cluster,
             file: self.file,
             saved: self.saved,
-            first: wiring.path.with_file_name(disk::FIRST),
+            initial_file: wiring.path.with_file_name(disk::INITIAL_FILE),
             check: check(wiring),
-            text: wiring.fleets.clone(),
+            text: wiring.fleet_settings.clone(),
             history: self.history,
             reloads: self.reload,
             node: node.clone(),
             snapshots: wiring.snapshot.subscribe(),
             client: api.forwarder.client.clone(),
-            agent_login: api.forwarder.agent_login.clone(),
+            agent_credentials: api.forwarder.agent_credentials.clone(),
             refused: None,
         };
         tokio::spawn(keeper.run(self.changes));
-        let reloading = Reloading {
+        let reloading = Reloader {
             path: wiring.path.clone(),
             running: Config::clone(&config),
-            followers: std::mem::take(&mut wiring.followers),
-            logins,
+            reload_hooks: std::mem::take(&mut wiring.reload_hooks),
+            auth,
             resolver: fleet.resolver.clone(),
-            fleets: wiring.fleets.subscribe(),
+            fleet_settings: wiring.fleet_settings.subscribe(),
             own: self.own,
             refused,
             settings: Box::new(move |config| {
@@ -120,9 +120,9 @@ impl Configuration {
 fn check(wiring: &Wiring) -> Check {
     let (path, machine, key) = (wiring.path.clone(), machine_of(&wiring.config), wiring.config.cluster.key);
     Arc::new(move |text| {
-        let read = Config::load_over(&path, machine.clone(), Some(text));
+        let read = Config::load_with_settings(&path, machine.clone(), Some(text));
         let mut errors: Vec<String> = read.err().iter().flat_map(ConfigErrors::lines).collect();
-        match Inventory::of_settings(text, &key) {
+        match Inventory::from_settings(text, &key) {
             Ok(inventory) => errors.extend(inventory.problems.lines()),
             Err(wrong) => errors.extend(wrong.lines()),
         }

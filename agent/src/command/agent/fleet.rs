@@ -10,13 +10,13 @@ use tokio::sync::mpsc;
 
 use super::settings::facts;
 use super::wiring::Wiring;
+use crate::adapter::cloud::CloudHandle;
+use crate::adapter::diagnostics::{self, Diagnostics};
+use crate::adapter::load_balancer::{AgentCheck, AgentCheckSettings};
+use crate::adapter::stable_names::{self, NameMonitor};
+use crate::adapter::{collectors, state_file};
 use crate::config::InventorySource;
-use crate::edge::cloud::CloudHandle;
-use crate::edge::diagnostics::{self, Diagnostics};
-use crate::edge::load_balancer::{AgentCheck, AgentCheckSettings};
-use crate::edge::names::{self, Names};
-use crate::edge::{collectors, state_file};
-use crate::event_loop::edges::Fleet;
+use crate::event_loop::adapters::Fleet;
 
 impl Fleet {
     pub(super) async fn start(wiring: &mut Wiring, settings: SettingsReport) -> anyhow::Result<Self> {
@@ -41,7 +41,7 @@ impl Fleet {
         if let Some(settings) = &config.cloud {
             let (started, answers) = CloudHandle::new(&settings.driver, &cluster.name, node.role, wiring.clock)?;
             wiring.metrics.register_collector(started.stats().collector());
-            wiring.hear(answers, identity);
+            wiring.add_event_source(answers, identity);
             balancers.extend(started.load_balancer());
             cloud = Some(started);
         }
@@ -53,16 +53,18 @@ impl Fleet {
             wiring.apply(move |config| started.relay(config.distribution.relayed()));
         }
 
-        let ((file, ready_heard), (polls_in, polls)) = (wiring.file("balancers.json")?, mpsc::channel(64));
-        let check =
-            AgentCheckSettings { listen: config.balancer.agent_check, ready_heard: ready_heard.unwrap_or_default() };
+        let ((file, ready_reported), (polls_in, polls)) = (wiring.file("balancers.json")?, mpsc::channel(64));
+        let check = AgentCheckSettings {
+            listen: config.balancer.agent_check,
+            ready_reported: ready_reported.unwrap_or_default(),
+        };
         let agent_check = Arc::new(AgentCheck::start(check, polls_in).await?);
-        agent_check.keep_in(file);
+        agent_check.persist_to(file);
         collectors::register(&wiring.metrics, &gossip, resolver.as_ref(), &agent_check);
 
         let wanted = wiring.watch(|config| (config.balancer.names.clone(), config.balancer.addresses.clone()));
-        let names =
-            Names::follow(wanted, gossip.advertised().ip(), names::system_resolver).with_pages(agent_check.shown());
+        let names = NameMonitor::follow(wanted, gossip.advertised().ip(), stable_names::system_resolver)
+            .with_pages(agent_check.player_page());
         wiring.metrics.register_collector(names.collector());
         balancers.push(agent_check);
         Ok(Self { facts, gossip, peers, registry, registry_events, cloud, resolver, balancers, polls, names })
@@ -70,9 +72,10 @@ impl Fleet {
 
     /// Starts diagnostics. Call this last, because it takes the problem finders that all other components registered.
     pub(super) fn diagnostics(&self, wiring: &mut Wiring) -> Diagnostics {
-        let (config, told, finders) = (&wiring.config, self.gossip.advertised(), std::mem::take(&mut wiring.finders));
+        let (config, advertised, finders) =
+            (&wiring.config, self.gossip.advertised(), std::mem::take(&mut wiring.finders));
         let (node, advertise) = (config.node.id.clone(), config.gossip.advertise.clone());
-        let mixed = config.mixed_families(Some(told.ip())).into_iter();
-        Diagnostics::watch(node, self.gossip.counters(), advertise, told, mixed, finders, diagnostics::look_up)
+        let mixed = config.mixed_families(Some(advertised.ip())).into_iter();
+        Diagnostics::watch(node, self.gossip.counters(), advertise, advertised, mixed, finders, diagnostics::lookup)
     }
 }

@@ -8,14 +8,14 @@ use mtxfleet_wire::Role;
 
 use super::settings::certificate_files;
 use super::wiring::Wiring;
+use crate::adapter::mediamtx::{PathsByFile, Pulls, RemovedPaths, poll_server};
+use crate::adapter::server_file::ServerFileWriter;
+use crate::adapter::system::MachineSampler;
+use crate::adapter::{certificates, inventory};
 use crate::command::tokens;
 use crate::config::InventorySource;
-use crate::edge::mediamtx::{PathsByFile, Pulls, RemovedPaths, look_at_server};
-use crate::edge::server_file::ServerFileWriter;
-use crate::edge::system::MachineSampler;
-use crate::edge::{certificates, inventory};
-use crate::event_loop::edges::Server;
-use crate::node::effect::PullOrders;
+use crate::event_loop::adapters::Server;
+use crate::node::effect::DesiredPulls;
 use crate::node::event::Event;
 
 impl Server {
@@ -30,43 +30,46 @@ impl Server {
         let pulls_here = config.node.role == Role::Ingestion;
         let by_file = rendered.file.clone().map(|file| PathsByFile::new(file, rendered.program.clone()));
         let (pulls, pull_events) = pulls_here.then(|| Pulls::start(Arc::clone(&mediamtx), by_file)).unzip();
-        pull_events.into_iter().for_each(|events| wiring.hear(events, identity));
+        pull_events.into_iter().for_each(|events| wiring.add_event_source(events, identity));
         if config.cameras.is_none() {
-            pulls.iter().for_each(|pulls| pulls.order(PullOrders::default()));
+            pulls.iter().for_each(|pulls| pulls.set_desired(DesiredPulls::default()));
         }
         let inventory = match config.cameras.as_ref().map(|cameras| &cameras.inventory) {
             Some(InventorySource::File(file)) => Some(inventory::watch_file(file.clone(), key)),
             Some(InventorySource::Redis) => None,
             Some(InventorySource::Fleet) | None => {
-                pulls_here.then(|| inventory::of_settings(wiring.fleets.subscribe(), key))
+                pulls_here.then(|| inventory::watch_settings(wiring.fleet_settings.subscribe(), key))
             }
         };
-        inventory.into_iter().for_each(|news| wiring.hear(news, Event::Inventory));
+        inventory.into_iter().for_each(|updates| wiring.add_event_source(updates, Event::Inventory));
         let passwords = config.cameras.as_ref().map(|cameras| cameras.password_dir.clone());
-        let inventory = inventory::Reading::of_registry(passwords.unwrap_or_default(), key);
+        let inventory = inventory::InventoryReader::for_registry(passwords.unwrap_or_default(), key);
 
         // Write the certificate before the MediaMTX configuration that refers to it.
         let path = wiring.path.clone();
-        wiring.apply(move |config| tokens::write_down(&path, config));
+        wiring.apply(move |config| tokens::write_secret_files(&path, config));
         if let Some(file) = rendered.file.clone() {
             let unwritten = wiring.unwritten.clone();
             wiring.apply(move |_| _ = unwritten.send_replace(true));
             let (configs, orders) =
-                (wiring.watch(|config| Arc::new(config.clone())), pulls.as_ref().map(Pulls::orders));
+                (wiring.watch(|config| Arc::new(config.clone())), pulls.as_ref().map(Pulls::subscribe));
             tokio::spawn(
                 ServerFileWriter::new(file, configs, Arc::clone(&mediamtx), orders, wiring.clock)
                     .run(wiring.unwritten.clone()),
             );
         }
-        wiring.find_in(certificates::watch(config.node.id.clone(), certificate_files(&config)));
+        wiring.add_problem_source(certificates::watch(config.node.id.clone(), certificate_files(&config)));
 
-        let (sizes, looks) = (wiring.watch(|config| config.orchestrator.enabled), wiring.tell(1, Event::Server));
-        let (every, glances) = (config.mediamtx.sample_every, move || pulls_here || *sizes.borrow());
+        let (is_orchestrator, samples) =
+            (wiring.watch(|config| config.orchestrator.enabled), wiring.event_sender(1, Event::Server));
+        let (interval, needs_quick_polls) =
+            (config.mediamtx.sample_every, move || pulls_here || *is_orchestrator.borrow());
         let pace = wiring.pace.subscribe();
-        tokio::spawn(look_at_server(Arc::clone(&mediamtx), wiring.clock, every, glances, pace, looks));
+        tokio::spawn(poll_server(Arc::clone(&mediamtx), wiring.clock, interval, needs_quick_polls, pace, samples));
 
         let machine = MachineSampler::new(config.mediamtx.recording_dir.clone());
-        let (restart_command, checked) = (config.mediamtx.restart_command.clone(), wiring.tell(8, Event::Checked));
+        let (restart_command, checked) =
+            (config.mediamtx.restart_command.clone(), wiring.event_sender(8, Event::Checked));
         Ok(Self { mediamtx, warmer, removed_paths, pulls, inventory, machine, restart_command, checked })
     }
 }

@@ -8,12 +8,12 @@ use mediamtx_config::Need;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::{NodeFacts, NodeTls, Role, RunId, SCHEMA, Terms, UnixMillis};
 
+use crate::adapter::server_file::compose;
 use crate::config::{Access, ClusterTls, Config};
-use crate::edge::server_file::compose;
 use crate::node::NodeSettings;
+use crate::node::problems::own::{Expected, host};
 use crate::node::sizing::controls::SavedControls;
 use crate::node::sizing::leadership::LeadershipSettings;
-use crate::node::verdict::own::{Expected, host};
 
 pub(super) fn facts(config: &Config, path: &Path, gossip: SocketAddr, started: UnixMillis) -> NodeFacts {
     NodeFacts {
@@ -48,9 +48,9 @@ fn tls(config: &Config) -> NodeTls {
 
 /// Returns the absolute path of the configuration file, or an empty string if it is the systemd unit's default path.
 fn config_file(path: &Path) -> String {
-    let is_usual = path == Path::new("/etc/mtxfleet").join(unit(path)).join("agent.toml");
-    let whole = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    if is_usual { String::new() } else { whole.display().to_string() }
+    let is_default = path == Path::new("/etc/mtxfleet").join(unit(path)).join("agent.toml");
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    if is_default { String::new() } else { absolute.display().to_string() }
 }
 
 /// Returns the systemd instance name, or an empty string for the default unit. `mtxfleet init --beside` puts a
@@ -65,7 +65,7 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
         id: config.node.id.clone(),
         facts: NodeFacts { tls: tls(config), ..facts },
         capacity: config.mediamtx.capacity,
-        full_at: mtxfleet_leader::full_at(config.node.role, &config.policies.of(config.node.role).metrics),
+        full_at: mtxfleet_leader::node_capacity(config.node.role, &config.policies.of(config.node.role).metrics),
         minimum: config.cluster.minimum(config.node.role),
         anonymous_rtsp: config.mediamtx.rtsp_readers,
         min_disk_free: config.mediamtx.min_disk_free,
@@ -129,20 +129,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_full_by_its_policy_also_without_orchestrators() {
-        let least = include_str!("../../../../docs/ref/agent.toml");
+    fn policy_sets_node_capacity_without_orchestrators() {
+        let minimal = include_str!("../../../../docs/ref/agent.toml");
         let policies = "[distribution]\nreaders_per_node = 7\n";
-        let config = Config::parse(&format!("{least}{policies}"), "agent.toml").expect("valid");
+        let config = Config::parse(&format!("{minimal}{policies}"), "agent.toml").expect("valid");
         let settings =
             node_settings(&config, NodeFacts::of(config.node.role), Terms::default(), SavedControls::default());
         assert_eq!((settings.orchestrator.is_some(), settings.full_at.1), (false, 7.0));
     }
 
     #[test]
-    fn certificates_of_the_agent_and_of_its_mediamtx_are_looked_at() {
+    fn agent_and_mediamtx_certificates_are_monitored() {
         let tls = "certificate = \"tls.crt\"\ncertificate_key = \"tls.key\"\n";
-        let least = include_str!("../../../../docs/ref/agent.toml");
-        let example = &format!("{least}[http]\ntls_listen = \"[::]:1\"\n{tls}[mediamtx]\nrtsps = \"[::]:2\"\n{tls}");
+        let minimal = include_str!("../../../../docs/ref/agent.toml");
+        let example = &format!("{minimal}[http]\ntls_listen = \"[::]:1\"\n{tls}[mediamtx]\nrtsps = \"[::]:2\"\n{tls}");
         let files = |text: &str| {
             let config = Config::parse(text, "/etc/mtxfleet/agent.toml").expect("valid");
             certificate_files(&config).iter().map(|file| file.display().to_string()).collect::<Vec<_>>()

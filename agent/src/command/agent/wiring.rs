@@ -5,19 +5,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::{StreamExt as _, stream};
-use mtxfleet_wire::{Finding, UnixMillis, with_causes};
+use mtxfleet_wire::{ProblemReport, UnixMillis, with_causes};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 
-use crate::command::reloading::Follower;
+use crate::adapter::clock::Clock;
+use crate::adapter::http::{Metrics, Snapshot};
+use crate::adapter::last_error::Finder;
+use crate::adapter::state_dir::{StateDir, Writer};
+use crate::adapter::state_file::StateFile;
+use crate::command::reloader::ReloadHook;
 use crate::config::Config;
-use crate::edge::clock::Clock;
-use crate::edge::http::{Metrics, Snapshot};
-use crate::edge::last_error::Finder;
-use crate::edge::state_dir::{StateDir, Writer};
-use crate::edge::state_file::StateFile;
-use crate::event_loop::edges::Events;
+use crate::event_loop::adapters::Events;
 use crate::node::effect::Pace;
 use crate::node::event::Event;
 
@@ -32,14 +32,14 @@ pub(super) struct Wiring {
     pub snapshot: watch::Sender<Arc<Snapshot>>,
     pub pace: watch::Sender<Pace>,
     /// The text of the fleet settings, or `None` if this node has not received them yet.
-    pub fleets: watch::Sender<Option<Arc<str>>>,
+    pub fleet_settings: watch::Sender<Option<Arc<str>>>,
     /// True while the agent has yet to write the configured users to the MediaMTX configuration file that it manages.
     pub unwritten: watch::Sender<bool>,
     pub events: Events,
     /// Sources of the problems that appear in the health summary.
     pub finders: Vec<Finder>,
     /// Callbacks that receive each reloaded configuration, in this order.
-    pub followers: Vec<Follower>,
+    pub reload_hooks: Vec<ReloadHook>,
 }
 
 impl Wiring {
@@ -55,12 +55,12 @@ impl Wiring {
             started,
             metrics: Arc::default(),
             snapshot: watch::Sender::new(Arc::new(starting)),
-            pace: watch::Sender::new(Pace::Calm),
-            fleets: watch::Sender::new(None),
+            pace: watch::Sender::new(Pace::Normal),
+            fleet_settings: watch::Sender::new(None),
             unwritten: watch::Sender::new(false),
             events: Events::new(),
             finders: Vec::new(),
-            followers: Vec::new(),
+            reload_hooks: Vec::new(),
         })
     }
 
@@ -71,44 +71,52 @@ impl Wiring {
         T: Serialize + DeserializeOwned + Send + 'static,
     {
         let file = StateFile::open(&self.state, name)?;
-        let held = file.load().unwrap_or_else(|error| {
+        let contents = file.load().unwrap_or_else(|error| {
             tracing::error!(error = %with_causes(&error), "cannot load saved state; repair or remove the file");
             None
         });
-        Ok((file, held))
+        Ok((file, contents))
     }
 
     /// Forwards each message from the receiver to the node as an event.
-    pub(super) fn hear<T: Send + 'static>(&mut self, mut news: mpsc::Receiver<T>, event: fn(T) -> Event) {
-        self.events.push(stream::poll_fn(move |context| news.poll_recv(context)).map(event).boxed());
+    pub(super) fn add_event_source<T: Send + 'static>(
+        &mut self,
+        mut receiver: mpsc::Receiver<T>,
+        event: fn(T) -> Event,
+    ) {
+        self.events.push(stream::poll_fn(move |context| receiver.poll_recv(context)).map(event).boxed());
     }
 
     /// Creates a channel with the given capacity whose messages reach the node as events.
-    pub(super) fn tell<T: Send + 'static>(&mut self, waiting: usize, event: fn(T) -> Event) -> mpsc::Sender<T> {
-        let (tell, news) = mpsc::channel(waiting);
-        self.hear(news, event);
-        tell
+    pub(super) fn event_sender<T: Send + 'static>(
+        &mut self,
+        capacity: usize,
+        event: fn(T) -> Event,
+    ) -> mpsc::Sender<T> {
+        let (sender, receiver) = mpsc::channel(capacity);
+        self.add_event_source(receiver, event);
+        sender
     }
 
     /// Calls `hook` after each reload.
-    pub(super) fn follow(&mut self, follower: impl Fn(&Config) + Send + Sync + 'static) {
-        self.followers.push(Box::new(follower));
+    pub(super) fn on_reload(&mut self, hook: impl Fn(&Config) + Send + Sync + 'static) {
+        self.reload_hooks.push(Box::new(hook));
     }
 
     /// Calls `hook` now and after each reload.
-    pub(super) fn apply(&mut self, follower: impl Fn(&Config) + Send + Sync + 'static) {
-        follower(&self.config);
-        self.follow(follower);
+    pub(super) fn apply(&mut self, hook: impl Fn(&Config) + Send + Sync + 'static) {
+        hook(&self.config);
+        self.on_reload(hook);
     }
 
     /// Returns a watch channel that tracks one part of the configuration across reloads.
     pub(super) fn watch<T: Send + Sync + 'static>(&mut self, part: fn(&Config) -> T) -> watch::Receiver<T> {
-        let (tell, told) = watch::channel(part(&self.config));
-        self.follow(move |config| _ = tell.send_replace(part(config)));
-        told
+        let (sender, receiver) = watch::channel(part(&self.config));
+        self.on_reload(move |config| _ = sender.send_replace(part(config)));
+        receiver
     }
 
-    pub(super) fn find_in(&mut self, findings: watch::Receiver<Vec<Finding>>) {
-        self.finders.push(Box::new(move || findings.borrow().clone()));
+    pub(super) fn add_problem_source(&mut self, problems: watch::Receiver<Vec<ProblemReport>>) {
+        self.finders.push(Box::new(move || problems.borrow().clone()));
     }
 }

@@ -11,13 +11,13 @@ use mtxfleet_wire::{DrainId, DrainView, FleetView, Liveness, NodeFacts, Role, SC
 use serde_json::Value;
 
 use super::*;
-use crate::command::exit::{Ended, Exit};
+use crate::command::exit::{Exit, ExitError};
 
 /// The mock fleet: its nodes and the requests that they received.
 #[derive(Default)]
 struct Fleet {
     nodes: Vec<Node>,
-    orders: Vec<String>,
+    requests: Vec<String>,
     /// If true, drain requests are refused.
     refuses: bool,
     /// If true, the agents run an older release that neither accepts nor reports `ordered_by`.
@@ -28,7 +28,7 @@ struct Fleet {
 }
 
 /// The reason and requester of a drain, as the agent reports them.
-type Drained<T> = (T, Option<OrderedBy>);
+type Drained<T> = (T, Option<RequestedBy>);
 
 struct Node {
     id: NodeId,
@@ -82,7 +82,7 @@ impl Node {
             cameras: Vec::new(),
             out_of_balancer_seconds: None,
         };
-        Some(DrainView { record: Some(record), ..DrainView::in_no_phase(id, self.id.clone(), UnixMillis(1)) })
+        Some(DrainView { record: Some(record), ..DrainView::inactive(id, self.id.clone(), UnixMillis(1)) })
     }
 }
 
@@ -107,22 +107,22 @@ async fn serve(fleet: Shared, number: usize) -> String {
         if fleet.is_old && order.get("ordered_by").is_some() {
             return StatusCode::BAD_REQUEST.into_response();
         }
-        let order: DrainOrder = serde_json::from_value(order).expect("a valid request");
+        let order: DrainCommand = serde_json::from_value(order).expect("a valid request");
         assert!(order.keep, "the drain must keep the machine");
         let ordered_by = (!fleet.is_old).then_some(order.ordered_by);
         let node = &mut fleet.nodes[number];
         (node.load.state, node.load.waiting_settings) = (NodeState::Offline, 0);
         node.drained = Some((order.reason, ordered_by));
-        let (said, view) = (format!("drain {}", node.id), node.drain());
-        fleet.orders.push(said);
+        let (message, view) = (format!("drain {}", node.id), node.drain());
+        fleet.requests.push(message);
         (StatusCode::ACCEPTED, Json(view)).into_response()
     });
     let drain = drain.delete(move |State(fleet): State<Shared>| async move {
         let mut fleet = fleet.lock().expect("not poisoned");
         let node = &mut fleet.nodes[number];
         node.load.state = NodeState::Active;
-        let (said, view) = (format!("undrain {}", node.id), node.drain());
-        fleet.orders.push(said);
+        let (message, view) = (format!("undrain {}", node.id), node.drain());
+        fleet.requests.push(message);
         Json(view).into_response()
     });
     let all = async |State(fleet): State<Shared>| -> Response {
@@ -174,89 +174,89 @@ async fn run(fleet: &Shared, nodes: &[&str]) -> (anyhow::Result<()>, Vec<String>
     let nodes = nodes.iter().map(|node| NodeId::new(*node).expect("valid")).collect();
     let access = AgentAccess { agent: Some(agent), token_file: None };
     let done = Apply { nodes, force: false, json: true, looks: 2, access }.run().await;
-    (done, std::mem::take(&mut fleet.lock().expect("not poisoned").orders))
+    (done, std::mem::take(&mut fleet.lock().expect("not poisoned").requests))
 }
 
 #[tokio::test]
-async fn nodes_whose_settings_wait_are_drained_and_brought_back_one_after_the_other() {
+async fn nodes_with_pending_settings_are_drained_one_at_a_time() {
     let fleet = fleet(&[(2, None), (0, None), (1, None)]).await;
-    let (done, orders) = run(&fleet, &[]).await;
+    let (done, requests) = run(&fleet, &[]).await;
     done.expect("applied");
-    assert_eq!(orders, ["drain d0", "undrain d0", "drain d2", "undrain d2"]);
-    let (done, orders) = run(&fleet, &[]).await;
+    assert_eq!(requests, ["drain d0", "undrain d0", "drain d2", "undrain d2"]);
+    let (done, requests) = run(&fleet, &[]).await;
     done.expect("nothing is left");
-    assert!(orders.is_empty(), "{orders:?}");
+    assert!(requests.is_empty(), "{requests:?}");
 }
 
 #[tokio::test]
-async fn a_drain_that_it_began_and_that_is_not_over_yet_is_waited_for() {
-    let fleet = fleet(&[(0, Some((REASON, Some(OrderedBy::Apply))))]).await;
+async fn own_drain_in_progress_is_awaited() {
+    let fleet = fleet(&[(0, Some((REASON, Some(RequestedBy::Apply))))]).await;
     {
         let node = &mut fleet.lock().expect("not poisoned").nodes[0];
         (node.load.state, node.drains_for) = (NodeState::Draining, 2);
     }
-    let (done, orders) = run(&fleet, &[]).await;
+    let (done, requests) = run(&fleet, &[]).await;
     done.expect("applied");
-    assert_eq!(orders, ["undrain d0"]);
+    assert_eq!(requests, ["undrain d0"]);
 }
 
 #[tokio::test]
-async fn what_was_stopped_goes_on_where_it_was_and_an_operators_drain_stays() {
+async fn interrupted_run_resumes_and_leaves_operator_drains_alone() {
     let by = |by| Some((REASON, by));
     // An operator's drain may have the same reason text as this command's.
-    let drained = [by(Some(OrderedBy::Operator)), by(Some(OrderedBy::Apply)), Some(("new kernel", None)), by(None)];
+    let drained = [by(Some(RequestedBy::Operator)), by(Some(RequestedBy::Apply)), Some(("new kernel", None)), by(None)];
     let fleet = fleet(&drained.map(|drained| (0, drained))).await;
-    let (done, orders) = run(&fleet, &[]).await;
+    let (done, requests) = run(&fleet, &[]).await;
     done.expect("applied");
-    assert_eq!(orders, ["undrain d1", "undrain d3"]);
+    assert_eq!(requests, ["undrain d1", "undrain d3"]);
 }
 
 #[tokio::test]
-async fn a_node_that_serves_again_is_not_said_to_stay_drained() {
+async fn active_node_is_not_reported_as_drained() {
     let fleet = fleet(&[(0, None), (0, Some(("new kernel", None)))]).await;
     let http = |number: usize| fleet.lock().expect("not poisoned").nodes[number].http.clone();
-    for (agent, said) in [(http(0), "d is back in service"), (http(1), "d remains drained")] {
+    for (agent, message) in [(http(0), "d is back in service"), (http(1), "d remains drained")] {
         let agent = Api::new(&AgentAccess { agent: Some(agent), token_file: None }).expect("made");
-        let words = left_alone(&agent, &NodeId::new("d").expect("valid")).await;
-        assert!(words.starts_with(said), "{words}");
+        let reason_text = skip_reason(&agent, &NodeId::new("d").expect("valid")).await;
+        assert!(reason_text.starts_with(message), "{reason_text}");
     }
 }
 
 #[tokio::test]
-async fn agents_of_the_release_before_are_drained_and_brought_back_too() {
+async fn older_agents_are_supported() {
     let fleet = fleet(&[(1, None)]).await;
     fleet.lock().expect("not poisoned").is_old = true;
-    let (done, orders) = run(&fleet, &[]).await;
+    let (done, requests) = run(&fleet, &[]).await;
     done.expect("applied");
-    assert_eq!(orders, ["drain d0", "undrain d0"]);
+    assert_eq!(requests, ["drain d0", "undrain d0"]);
 }
 
 #[tokio::test]
-async fn only_nodes_that_are_named_are_touched_and_a_refusal_ends_it() {
+async fn only_named_nodes_are_drained_and_a_refusal_stops_the_run() {
     let fleet = fleet(&[(1, None), (1, None), (1, None)]).await;
-    let (done, orders) = run(&fleet, &["d1"]).await;
+    let (done, requests) = run(&fleet, &["d1"]).await;
     done.expect("applied");
-    assert_eq!(orders, ["drain d1", "undrain d1"]);
+    assert_eq!(requests, ["drain d1", "undrain d1"]);
     fleet.lock().expect("not poisoned").refuses = true;
-    let (done, orders) = run(&fleet, &[]).await;
-    let refusal = done.expect_err("refused").downcast::<Ended>().expect("the error has an exit code");
-    assert_eq!((refusal.exit, orders.len()), (Exit::Refused, 0), "{refusal}");
+    let (done, requests) = run(&fleet, &[]).await;
+    let refusal = done.expect_err("refused").downcast::<ExitError>().expect("the error has an exit code");
+    assert_eq!((refusal.exit, requests.len()), (Exit::Refused, 0), "{refusal}");
 }
 
 #[tokio::test]
-async fn an_agent_that_starts_anew_while_it_is_asked_for_the_fleet_is_waited_for_and_so_is_what_it_hears() {
+async fn waits_for_a_restarting_agent_to_rediscover_its_peers() {
     let fleet = fleet(&[(0, None), (1, None)]).await;
     fleet.lock().expect("not poisoned").restarts_after = Some(1);
-    let (done, orders) = run(&fleet, &[]).await;
+    let (done, requests) = run(&fleet, &[]).await;
     done.expect("applied");
-    assert_eq!(orders, ["drain d1", "undrain d1"]);
+    assert_eq!(requests, ["drain d1", "undrain d1"]);
 }
 
 #[tokio::test]
-async fn an_agent_that_has_only_started_when_its_turn_comes_is_waited_for() {
+async fn waits_for_an_agent_that_has_just_started() {
     let fleet = fleet(&[(0, None), (1, None)]).await;
     fleet.lock().expect("not poisoned").nodes[1].starts_for = 2;
-    let (done, orders) = run(&fleet, &[]).await;
+    let (done, requests) = run(&fleet, &[]).await;
     done.expect("applied");
-    assert_eq!(orders, ["drain d1", "undrain d1"]);
+    assert_eq!(requests, ["drain d1", "undrain d1"]);
 }

@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use mtxfleet_wire::{FleetView, Liveness, text_of};
+use mtxfleet_wire::{FleetView, Liveness, decode_text};
 
 use super::local;
 use super::settings::InitKeys;
 use crate::command::api::{AgentAccess, Api};
-use crate::command::output::say;
+use crate::command::output::print_text;
 use crate::config::{Config, Secret};
 
 /// Sections that are identical on every node. `cameras` applies only to ingestion nodes.
@@ -29,7 +29,7 @@ const SHARED: [&str; 11] = [
 
 /// How many other nodes an invitation lists as seeds, in addition to the inviting node. One reachable seed is enough to
 /// join.
-const OTHERS_TOLD: usize = 7;
+const MAX_EXTRA_SEEDS: usize = 7;
 
 /// Keys that are identical on every node, although the rest of their section is not.
 const SHARED_KEYS: [&str; 2] = ["balancer.names", "balancer.addresses"];
@@ -47,13 +47,13 @@ impl Invite {
     pub async fn run(self) -> anyhow::Result<()> {
         crate::command::account::become_owner_of(&self.config)?;
         let (mut invitation, config) = invitation(&self.config)?;
-        let agent = Some(format!("http://{}", local::near(config.http.listen)));
+        let agent = Some(format!("http://{}", local::local_address(config.http.listen)));
         let api = Api::new(&AgentAccess { agent, token_file: None })?;
         // Ignore errors, because the agent on the first machine may not be running yet.
         if let Ok(fleet) = api.fleet().await {
-            name_others(&mut invitation, &fleet)?;
+            add_seeds(&mut invitation, &fleet)?;
         }
-        say(format!(
+        print_text(format!(
             "# Pass this file to `mtxfleet init --from` to join the fleet. It contains the fleet's secrets.\n{}",
             invitation.write()?
         ))
@@ -61,12 +61,12 @@ impl Invite {
 }
 
 /// Adds other live nodes as seeds, so that the new node can still find the fleet after the inviting node is removed.
-pub(super) fn name_others(invitation: &mut InitKeys, fleet: &FleetView) -> anyhow::Result<()> {
+pub(super) fn add_seeds(invitation: &mut InitKeys, fleet: &FleetView) -> anyhow::Result<()> {
     let mut seeds: Vec<String> = invitation.seeds().into_iter().map(str::to_owned).collect();
     let living = fleet.members.iter().filter(|member| member.liveness == Liveness::Alive);
     let gossip = living.filter_map(|member| Some(&member.facts.as_ref()?.gossip));
     let others: Vec<String> =
-        gossip.filter(|gossip| !gossip.is_empty() && !seeds.contains(gossip)).take(OTHERS_TOLD).cloned().collect();
+        gossip.filter(|gossip| !gossip.is_empty() && !seeds.contains(gossip)).take(MAX_EXTRA_SEEDS).cloned().collect();
     seeds.extend(others);
     invitation.set("gossip.seeds", seeds)
 }
@@ -76,10 +76,14 @@ pub(super) fn name_others(invitation: &mut InitKeys, fleet: &FleetView) -> anyho
 pub(super) fn invitation(config_file: &Path) -> anyhow::Result<(InitKeys, Config)> {
     let mut config = Config::load(config_file)?;
     let shown = config_file.display().to_string();
-    let mut own = InitKeys::parse(&std::fs::read(config_file).and_then(text_of).with_context(|| shown.clone())?)?;
-    if super::asks_who_it_is(&own) {
-        let unknown = || format!("cannot determine this machine's address, which {shown} leaves to AWS metadata; set node.advertise \
-         in that file");
+    let mut own = InitKeys::parse(&std::fs::read(config_file).and_then(decode_text).with_context(|| shown.clone())?)?;
+    if super::uses_instance_metadata(&own) {
+        let unknown = || {
+            format!(
+                "cannot determine this machine's address, which {shown} leaves to AWS metadata; set node.advertise \
+         in that file"
+            )
+        };
         super::identify(&mut own).with_context(unknown)?;
         config = Config::parse(&own.write()?, &shown)?;
     }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use crate::command::account::as_owner_of;
-use crate::config::{Config, http_of};
+use crate::config::{Config, load_http_section};
 
 const CONFIG: &str = "/etc/mtxfleet/agent.toml";
 
@@ -18,9 +18,9 @@ pub fn access() -> anyhow::Result<(String, Option<String>)> {
 fn access_by(config: &Path) -> (String, Option<String>) {
     let (http, errors) = match Config::load(config) {
         Ok(config) => (Some(config.http), None),
-        Err(errors) => (http_of(config), Some(errors)),
+        Err(errors) => (load_http_section(config), Some(errors)),
     };
-    let listen = http.as_ref().map_or(([127, 0, 0, 1], 8780).into(), |http| near(http.listen));
+    let listen = http.as_ref().map_or(([127, 0, 0, 1], 8780).into(), |http| local_address(http.listen));
     let agent = format!("http://{listen}");
     // If the directory is not accessible, assume that the file exists.
     if let Some(errors) = errors.filter(|_| config.try_exists().unwrap_or(true)) {
@@ -30,7 +30,7 @@ fn access_by(config: &Path) -> (String, Option<String>) {
 }
 
 /// Returns the address at which this machine can reach a listener. A wildcard address becomes loopback.
-pub(super) fn near(listen: SocketAddr) -> SocketAddr {
+pub(super) fn local_address(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         ip if !ip.is_unspecified() => ip,
         ip if ip.is_ipv4() => std::net::Ipv4Addr::LOCALHOST.into(),
@@ -44,9 +44,9 @@ mod tests {
     use super::access_by;
 
     #[test]
-    fn commands_find_the_agent_beside_them_and_its_token() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let file = folder.path().join("agent.toml");
+    fn commands_find_the_local_agent_and_its_token() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("agent.toml");
         let with = |listen: &str, more: &str| {
             let text = format!(
                 "node.role = \"distribution\"\nnode.advertise = \"10.0.0.7\"\ncluster.name = \"a\"\ncluster.key = \"{}\"\n\
@@ -63,7 +63,7 @@ mod tests {
         for refused in ["[drain]\nnotice = \"7 parsecs\"\n", "node.zone = 7\n", "drain = \n"] {
             assert_eq!(with("10.0.0.7:8780", refused), ("http://10.0.0.7:8780".to_owned(), token.clone()), "{refused}");
         }
-        let none = access_by(&folder.path().join("absent.toml"));
+        let none = access_by(&dir.path().join("absent.toml"));
         assert_eq!(none, ("http://127.0.0.1:8780".to_owned(), None));
     }
 }

@@ -8,14 +8,14 @@ use anyhow::bail;
 use mtxfleet_wire::InstanceId;
 
 /// The unit from the Debian package that restarts MediaMTX at the agent's request.
-const RESTARTS: &str = "/usr/lib/systemd/system/mediamtx-restart.path";
+const RESTART_UNIT: &str = "/usr/lib/systemd/system/mediamtx-restart.path";
 
 /// The file in which cloud-init publishes instance data (see "Instance metadata" in its documentation).
 pub(super) const INSTANCE_DATA: &str = "/run/cloud-init/instance-data.json";
 
 /// Returns true if the systemd units of the Debian package are installed.
 pub(super) fn has_units() -> bool {
-    Path::new(RESTARTS).exists()
+    Path::new(RESTART_UNIT).exists()
 }
 
 /// Returns the host name, or a name derived from the address if the host name is unset or `localhost`.
@@ -25,7 +25,7 @@ pub(super) fn node_id(advertise: &str) -> String {
 }
 
 /// Returns the `node.instance` and `node.zone` keys that cloud-init has values for.
-pub(super) fn of_cloud(instance_data: &Path) -> Vec<(&'static str, String)> {
+pub(super) fn cloud_keys(instance_data: &Path) -> Vec<(&'static str, String)> {
     let text = std::fs::read(instance_data).unwrap_or_default();
     let known: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
     let value = |name: &str| known["v1"][name].as_str().map(str::to_owned);
@@ -54,8 +54,11 @@ pub(super) fn address(seeds: &[&str]) -> anyhow::Result<IpAddr> {
         [] => bail!("this machine has no address that other machines can reach; set one with --advertise"),
         ref several => {
             let several: Vec<String> = several.iter().map(ToString::to_string).collect();
-            bail!("this machine has several addresses; use --advertise to choose the one that other machines can \
-             reach: {}", several.join(" or "))
+            bail!(
+                "this machine has several addresses; use --advertise to choose the one that other machines can \
+             reach: {}",
+                several.join(" or ")
+            )
         }
     }
 }
@@ -89,7 +92,7 @@ pub(super) fn listen_at(advertise: &str) -> IpAddr {
 }
 
 /// Returns the wildcard address for this machine's address family.
-pub(super) fn everywhere() -> IpAddr {
+pub(super) fn wildcard_address() -> IpAddr {
     match address(&[]) {
         Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
         _ => Ipv4Addr::UNSPECIFIED.into(),
@@ -101,22 +104,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clouds_machine_knows_its_instance() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let file = folder.path().join("instance-data.json");
-        assert!(of_cloud(&file).is_empty(), "no cloud");
+    fn instance_and_zone_come_from_cloud_init() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("instance-data.json");
+        assert!(cloud_keys(&file).is_empty(), "no cloud");
         for (text, known) in [
             ("{\"v1\": {\"instance_id\": \"i-0abc\", \"availability_zone\": \"eu-1a\"}}", vec!["i-0abc", "eu-1a"]),
             ("{\"v1\": {\"instance_id\": \"no id\", \"availability_zone\": null}}", vec![]),
             ("{", vec![]),
         ] {
             std::fs::write(&file, text).expect("written");
-            assert_eq!(of_cloud(&file).into_iter().map(|(_, value)| value).collect::<Vec<_>>(), known, "{text}");
+            assert_eq!(cloud_keys(&file).into_iter().map(|(_, value)| value).collect::<Vec<_>>(), known, "{text}");
         }
     }
 
     #[test]
-    fn others_are_answered_at_the_address_that_they_know() {
+    fn listen_address_matches_the_advertised_address() {
         for (advertise, listen) in
             [("127.77.0.1", "127.77.0.1"), ("192.0.2.1", "0.0.0.0"), ("2001:db8::1", "::"), ("localhost", "0.0.0.0")]
         {

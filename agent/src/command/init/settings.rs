@@ -63,7 +63,7 @@ impl InitKeys {
     }
 
     /// Sets the key unless it already has a value.
-    pub(super) fn fill(&mut self, key: &str, value: impl Into<Value>) -> anyhow::Result<()> {
+    pub(super) fn set_default(&mut self, key: &str, value: impl Into<Value>) -> anyhow::Result<()> {
         if self.get(key).is_none() { self.set(key, value) } else { Ok(()) }
     }
 
@@ -92,7 +92,7 @@ impl InitKeys {
         self.0.get_mut(section)?.as_table_mut()?.remove(key)
     }
 
-    pub(super) fn take_away(&mut self, section: &str) {
+    pub(super) fn remove_section(&mut self, section: &str) {
         self.0.remove(section);
     }
 

@@ -14,11 +14,11 @@ struct Line {
     init: Init,
 }
 
-fn init(folder: &Path, flags: &str) -> anyhow::Result<Plan> {
-    let words = ["init", "--directory", folder.to_str().expect("text")].into_iter().chain(flags.split_whitespace());
-    let line = Line::try_parse_from(words).unwrap_or_else(|error| panic!("{error}"));
+fn init(dir: &Path, flags: &str) -> anyhow::Result<Plan> {
+    let args = ["init", "--directory", dir.to_str().expect("text")].into_iter().chain(flags.split_whitespace());
+    let line = Line::try_parse_from(args).unwrap_or_else(|error| panic!("{error}"));
     let plan = line.init.plan(true)?;
-    folder::write(&plan.folder, &plan.files)?;
+    config_dir::write(&plan.dir, &plan.files)?;
     Ok(plan)
 }
 
@@ -42,7 +42,7 @@ fn load(folder: &Path) -> Config {
 }
 
 #[test]
-fn an_empty_machine_is_a_node_that_passes_its_check_and_keeps_its_secrets() {
+fn init_writes_a_valid_node_with_private_secrets() {
     let all = tempfile::tempdir().expect("a directory");
     let folder = all.path().join("mtxfleet");
     let plan =
@@ -58,16 +58,22 @@ fn an_empty_machine_is_a_node_that_passes_its_check_and_keeps_its_secrets() {
         assert_eq!(found, mode, "{name}");
     }
     let server = std::fs::read_to_string(folder.join(MEDIAMTX_YML)).expect("written");
-    assert!(server.contains("/var/lib/mediamtx/recordings"), "MediaMTX records to the agent's recording directory:\n{server}");
-    assert_eq!(server, mediamtx_of(config).expect("rendered"), "the file matches the output of `mtxfleet render`");
+    assert!(
+        server.contains("/var/lib/mediamtx/recordings"),
+        "MediaMTX records to the agent's recording directory:\n{server}"
+    );
+    assert_eq!(server, render_mediamtx(config).expect("rendered"), "the file matches the output of `mtxfleet render`");
     let written = std::fs::read_to_string(folder.join(AGENT_TOML)).expect("written");
-    assert!(written.contains("/usr/share/doc/mtxfleet/config.md"), "the header links to the packaged reference:\n{written}");
-    let told = plan.told(&[], true);
-    assert!(told.contains("TZ=UTC mediamtx ") && told.contains("mtxfleet agent --config"), "{told}");
+    assert!(
+        written.contains("/usr/share/doc/mtxfleet/config.md"),
+        "the header links to the packaged reference:\n{written}"
+    );
+    let summary = plan.summary(&[], true);
+    assert!(summary.contains("TZ=UTC mediamtx ") && summary.contains("mtxfleet agent --config"), "{summary}");
 }
 
 #[test]
-fn what_is_there_is_said_and_never_written_to() {
+fn existing_files_are_reported_and_never_overwritten() {
     let folder = tempfile::tempdir().expect("a directory");
     init(folder.path(), "--role ingestion --advertise 127.77.0.1").expect("set up");
     let again = refused(folder.path(), "--role distribution --advertise 127.77.0.1");
@@ -82,7 +88,7 @@ fn what_is_there_is_said_and_never_written_to() {
 }
 
 #[test]
-fn a_second_machine_joins_by_the_invitation_of_the_first() {
+fn second_machine_joins_with_an_invitation() {
     let all = tempfile::tempdir().expect("a directory");
     let [first, second, third] = ["first", "second", "third"].map(|name| all.path().join(name));
     let secret = all.path().join("archive.secret");
@@ -115,22 +121,25 @@ fn a_second_machine_joins_by_the_invitation_of_the_first() {
     ];
     let (seen_by, at) = (members[0].node.clone(), mtxfleet_wire::UnixMillis(1));
     let fleet = FleetView { cluster: "berlin".to_owned(), seen_by, at, members };
-    invite::name_others(&mut invitation, &fleet).expect("named");
+    invite::add_seeds(&mut invitation, &fleet).expect("named");
     let file = all.path().join("invitation.toml");
     std::fs::write(&file, invitation.write().expect("TOML")).expect("written");
 
     init(&second, &format!("--from {} --role distribution", file.display())).expect("it joins");
     let (one, two) = (load(&first), load(&second));
     assert_eq!(two.cluster, one.cluster);
-    assert!(two.http.tokens.is_empty() && one.http.tokens.len() == 1, "the second node gets the token from the fleet settings");
+    assert!(
+        two.http.tokens.is_empty() && one.http.tokens.len() == 1,
+        "the second node gets the token from the fleet settings"
+    );
     assert_eq!(two.drain.viewer_window, std::time::Duration::from_secs(300));
     assert_eq!(two.gossip.seeds, ["127.77.0.1:7946", "127.77.0.9:7946"], "other live nodes are seeds too");
-    assert_eq!(
-        two.webhooks.len(),
-        1,
-        "webhooks are copied, because each agent sends only its own events"
+    assert_eq!(two.webhooks.len(), 1, "webhooks are copied, because each agent sends only its own events");
+    assert!(
+        two.node.advertise.starts_with("127."),
+        "the node advertises the address that routes to the first node: {}",
+        two.node.advertise
     );
-    assert!(two.node.advertise.starts_with("127."), "the node advertises the address that routes to the first node: {}", two.node.advertise);
     assert!(two.registry.url.is_some());
     assert_eq!((two.balancer.names, two.balancer.addresses), (one.balancer.names, one.balancer.addresses));
     std::fs::remove_file(secret).expect("there");
@@ -148,9 +157,9 @@ fn a_second_machine_joins_by_the_invitation_of_the_first() {
     // Give the directory another owner, as in the Debian package. Only root can do this.
     let is_root = chown(&third, Some(4242), Some(4243)).is_ok();
     init(&third, joins).expect("it joins");
-    let (copied, around) = (key.metadata().expect("there"), third.metadata().expect("there"));
+    let (copied, parent) = (key.metadata().expect("there"), third.metadata().expect("there"));
     assert_eq!(copied.mode() & 0o777, 0o600);
-    assert_eq!((copied.uid(), copied.gid()), (around.uid(), around.gid()), "root: {is_root}");
+    assert_eq!((copied.uid(), copied.gid()), (parent.uid(), parent.gid()), "root: {is_root}");
     assert_eq!(
         (load(&third).cluster.key, load(&third).gossip.seeds),
         (one.cluster.key, vec!["127.77.0.1:7946".to_owned()])
@@ -158,7 +167,7 @@ fn a_second_machine_joins_by_the_invitation_of_the_first() {
 }
 
 #[test]
-fn where_a_link_leads_nothing_is_given_away() {
+fn symlink_target_keeps_its_permissions() {
     let all = tempfile::tempdir().expect("a directory");
     let (folder, elsewhere) = (all.path().join("mtxfleet"), all.path().join("elsewhere"));
     std::fs::create_dir(&folder).expect("made");
@@ -171,7 +180,7 @@ fn where_a_link_leads_nothing_is_given_away() {
 }
 
 #[test]
-fn several_tokens_that_are_good_stay_so_also_when_a_set_up_is_done_again() {
+fn multiple_tokens_survive_a_repeated_init() {
     let all = tempfile::tempdir().expect("a directory");
     let (folder, file) = (all.path().join("mtxfleet"), all.path().join("init.toml"));
     std::fs::write(&file, "[http]\ntoken = [\"operator-operator\", \"operator-tomorrow\"]\n").expect("written");
@@ -208,13 +217,13 @@ fn both_roles_share_a_machine() {
             config.mediamtx.playback.to_string(),
         ]
     };
-    let (here, beside) = (listens(&one), listens(&two));
-    assert!(here.iter().all(|address| !beside.contains(address)), "{here:?} {beside:?}");
+    let (here, second_ports) = (listens(&one), listens(&two));
+    assert!(here.iter().all(|address| !second_ports.contains(address)), "{here:?} {second_ports:?}");
     assert_ne!(one.node.state_dir, two.node.state_dir);
     assert_eq!(two.mediamtx.restart_command, ["touch", "/run/mtxfleet/mediamtx@distribution.restart"]);
     assert_eq!(two.gossip.seeds, ["127.77.0.1:7946"]);
     assert_eq!(two.mediamtx.rendered.file, Some(folder.path().join("distribution/mediamtx.yml")));
-    assert!(plan.told(&[], true).contains("mtxfleet agent"));
+    assert!(plan.summary(&[], true).contains("mtxfleet agent"));
 
     // The second MediaMTX listens on the same IP address as the first.
     let other = tempfile::tempdir().expect("a directory");
@@ -227,16 +236,16 @@ fn both_roles_share_a_machine() {
 }
 
 #[test]
-fn the_next_command_is_good_on_another_machine_too() {
+fn printed_invite_command_uses_an_absolute_path() {
     let flags = "init --directory here --role ingestion --advertise 127.77.0.1";
     let line = Line::try_parse_from(flags.split(' ')).unwrap_or_else(|error| panic!("{error}"));
-    let told = line.init.plan(true).expect("it could be set up").told(&[], true);
+    let summary = line.init.plan(true).expect("it could be set up").summary(&[], true);
     let config = std::path::absolute("here/agent.toml").expect("a path");
-    assert!(told.contains(&format!("mtxfleet invite --config {}", config.display())), "{told}");
+    assert!(summary.contains(&format!("mtxfleet invite --config {}", config.display())), "{summary}");
 }
 
 #[test]
-fn a_file_as_a_cloud_passes_it_sets_a_machine_up_and_a_wrong_one_writes_nothing() {
+fn user_data_file_sets_up_a_node_and_an_invalid_one_writes_nothing() {
     let all = tempfile::tempdir().expect("a directory");
     let (folder, file) = (all.path().join("mtxfleet"), all.path().join("init.toml"));
     let from = format!("--from {}", file.display());
@@ -245,7 +254,7 @@ fn a_file_as_a_cloud_passes_it_sets_a_machine_up_and_a_wrong_one_writes_nothing(
          [registry]\nurl = \"redis://127.0.0.1:1\"\n",
         "0f".repeat(32)
     );
-    for (wrong, said) in [
+    for (wrong, expected) in [
         ("", "is empty"),
         ("role = ", "is not valid TOML"),
         ("#cloud-config\nrunmcd: []\n", "is not valid TOML"),
@@ -257,12 +266,12 @@ fn a_file_as_a_cloud_passes_it_sets_a_machine_up_and_a_wrong_one_writes_nothing(
     ] {
         std::fs::write(&file, wrong).expect("written");
         let error = refused(&folder, &from);
-        assert!(error.contains(said), "{said:?} is not in:\n{error}");
+        assert!(error.contains(expected), "{expected:?} is not in:\n{error}");
     }
     // This arrives instead of an invitation when SSH or sudo fails, or when a cloud image forbids root logins.
-    for (wrong, said) in [("", "is empty"), ("Please login as the user \"admin\".\n", "Please login")] {
-        let error = format!("{:#}", given(Path::new("-"), wrong).expect_err("the input is not an invitation"));
-        assert!(error.contains("standard input") && error.contains("SSH") && error.contains(said), "{error}");
+    for (wrong, expected) in [("", "is empty"), ("Please login as the user \"admin\".\n", "Please login")] {
+        let error = format!("{:#}", parse_input(Path::new("-"), wrong).expect_err("the input is not an invitation"));
+        assert!(error.contains("standard input") && error.contains("SSH") && error.contains(expected), "{error}");
     }
     std::fs::write(&file, &good).expect("written");
     init(&folder, &from).expect("set up");
@@ -273,7 +282,7 @@ fn a_file_as_a_cloud_passes_it_sets_a_machine_up_and_a_wrong_one_writes_nothing(
 }
 
 #[test]
-fn on_aws_nothing_is_written_that_is_true_for_one_machine_only() {
+fn aws_config_has_no_instance_specific_keys() {
     let folder = tempfile::tempdir().expect("a directory");
     let flags = "--role ingestion --set cloud.driver=aws --set registry.url=redis://127.0.0.1:1 --join 127.0.0.1";
     std::fs::write(folder.path().join("cluster.key"), "0f".repeat(32)).expect("written");
@@ -284,8 +293,8 @@ fn on_aws_nothing_is_written_that_is_true_for_one_machine_only() {
         assert_eq!(settings.get(key), None, "{text}");
     }
     assert_eq!(settings.text("http.listen"), Some("0.0.0.0:8780"), "{text}");
-    let told = plan.told(&[], true);
-    assert!(told.starts_with("ingestion node of fleet fleet is set up") && !told.contains("invite"), "{told}");
+    let summary = plan.summary(&[], true);
+    assert!(summary.starts_with("ingestion node of fleet fleet is set up") && !summary.contains("invite"), "{summary}");
 
     // An autoscaling group has one role, so a second node's orchestrator would scale the wrong group.
     let refusal = refused(folder.path(), "--role distribution --beside");
@@ -298,7 +307,7 @@ fn on_aws_nothing_is_written_that_is_true_for_one_machine_only() {
 }
 
 #[test]
-fn addresses_to_join_get_gossips_port_and_values_need_no_second_quotes() {
+fn seeds_get_the_default_port_and_set_values_need_no_quotes() {
     let mut settings = InitKeys::default();
     for (text, key, value) in [
         ("cluster.min_distribution=1", "cluster.min_distribution", Value::Integer(1)),
@@ -348,7 +357,7 @@ fn settings_of_template() -> String {
 }
 
 #[test]
-fn the_template_for_aws_makes_nodes_of_both_roles() {
+fn aws_template_sets_up_both_roles() {
     let settings = settings_of_template();
     assert!(!settings.contains('$') && !settings.contains("{{"), "{settings}");
     for role in ["ingestion", "distribution"] {

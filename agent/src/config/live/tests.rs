@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::config::{Own, Values};
+use crate::config::{LocalOverrides, Values};
 
 const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
@@ -11,22 +11,22 @@ const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1
 const HASH: &str = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
 
 fn config(lines: &str) -> Config {
-    let least = format!(
+    let minimal = format!(
         "[node]\nid = \"i1\"\nrole = \"ingestion\"\nadvertise = \"10.0.0.7\"\n[cluster]\nname = \"a\"\nkey = \"{KEY}\"\n"
     );
-    Config::parse(&(least + lines), "agent.toml").unwrap_or_else(|errors| panic!("{errors}"))
+    Config::parse(&(minimal + lines), "agent.toml").unwrap_or_else(|errors| panic!("{errors}"))
 }
 
 #[test]
-fn what_may_change_is_taken_and_the_rest_is_named() {
+fn live_keys_are_applied_and_others_are_listed() {
     let old = config("[log]\nlevel = \"info\"\n[http]\nlisten = \"127.0.0.1:1\"\n[drain]\nnotice = \"3s\"\n");
     let new = config(
         "min_ingestion = 3\n[http]\nlisten = \"127.0.0.1:2\"\ntoken = [\"0123456789abcdef\"]\n[drain]\nnotice = \"9s\"\n\
          on_complete = \"exit\"\n[distribution]\nsource = \"relay\"\nmax = 9\n",
     );
     let changes = old.change_to(&new);
-    assert!(!changes.can_start_anew(), "a new listen address might fail to bind");
-    let Changes { config, taken, at_a_start } = changes;
+    assert!(!changes.can_self_restart(), "a new listen address might fail to bind");
+    let Changes { config, applied: taken, pending_restart: at_a_start } = changes;
     let all = [
         "cluster.min_ingestion",
         "distribution.max",
@@ -43,95 +43,97 @@ fn what_may_change_is_taken_and_the_rest_is_named() {
     assert_eq!(config.distribution, new.distribution);
     // Keys that need a restart are reported on every reload until the restart happens.
     let again = config.change_to(&new);
-    assert_eq!((again.taken.len(), again.at_a_start), (0, at_a_start));
-    assert_eq!(config.change_to(&old).taken, all);
+    assert_eq!((again.applied.len(), again.pending_restart), (0, at_a_start));
+    assert_eq!(config.change_to(&old).applied, all);
 }
 
 #[test]
-fn a_trial_ends_without_a_restart() {
+fn dry_run_can_be_turned_off_without_a_restart() {
     let with = |dry_run: bool| {
         config(&format!("[registry]\nurl = \"redis://h:1\"\n[orchestrator]\nenabled = true\ndry_run = {dry_run}\n"))
     };
     let changes = with(true).change_to(&with(false));
-    assert_eq!(changes.taken, ["orchestrator.dry_run"]);
+    assert_eq!(changes.applied, ["orchestrator.dry_run"]);
     assert!(!changes.config.policies.ingestion.dry_run && !changes.config.policies.distribution.dry_run);
 }
 
 #[test]
-fn users_come_and_go_the_first_and_the_last_too_and_so_does_a_login_server() {
+fn users_and_authentication_server_change_without_a_restart() {
     let users = |names: &[&str]| -> String {
         let user =
             |name: &&str| format!("[[access.user]]\nname = \"{name}\"\npassword = \"{HASH}\"\nwatch = [\"*\"]\n");
         names.iter().map(user).collect()
     };
-    let (nobody, one, two) = (config(""), config(&users(&["a"])), config(&users(&["a", "b"])));
-    let pairs = [(&one, &two, Some(2)), (&two, &one, Some(1)), (&nobody, &one, Some(1)), (&one, &nobody, None)];
+    let (no_users, one, two) = (config(""), config(&users(&["a"])), config(&users(&["a", "b"])));
+    let pairs = [(&one, &two, Some(2)), (&two, &one, Some(1)), (&no_users, &one, Some(1)), (&one, &no_users, None)];
     for (from, to, count) in pairs {
         let changes = from.change_to(to);
-        assert!(changes.at_a_start.is_empty() && !changes.taken.is_empty(), "{changes:?}");
+        assert!(changes.pending_restart.is_empty() && !changes.applied.is_empty(), "{changes:?}");
         assert_eq!(changes.config.access.map(|access| access.users.len()), count);
     }
     let elsewhere = config("[access]\nhttp = \"https://login.example/\"\n");
     for (from, to) in [(&elsewhere, &one), (&one, &elsewhere)] {
         let changes = from.change_to(to);
-        assert!(changes.at_a_start.is_empty(), "{changes:?}");
+        assert!(changes.pending_restart.is_empty(), "{changes:?}");
         assert_eq!(changes.config.access.map(|access| access.http), to.access.clone().map(|access| access.http));
     }
 }
 
 #[test]
-fn another_secret_in_the_same_file_is_a_change_and_is_never_shown() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let file = folder.path().join("token");
+fn changed_secret_file_is_detected_and_never_logged() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("token");
     let with = |token: &str| {
         std::fs::write(&file, token).expect("written");
         config(&format!("[http]\ntoken_file = {file:?}\n"))
     };
     let (old, new) = (with("0123456789abcdef"), with("fedcba9876543210"));
     let changes = old.change_to(&new);
-    assert_eq!(changes.taken, ["http.token_file"]);
+    assert_eq!(changes.applied, ["http.token_file"]);
     assert_eq!(changes.config.http.tokens, new.http.tokens);
     assert!(!format!("{changes:?}").contains("fedcba"));
 }
 
 #[test]
-fn no_change_of_the_fleets_settings_has_an_agent_start_anew() {
-    for key in crate::config::FLEETS {
-        assert!(take(key).is_some(), "{key}");
+fn every_fleet_key_applies_without_a_restart() {
+    for key in crate::config::FLEET_KEYS {
+        assert!(apply_fn(key).is_some(), "{key}");
     }
 }
 
 #[test]
-fn every_name_in_the_tables_is_that_of_a_key() {
+fn key_tables_name_only_existing_keys() {
     let keys: Vec<String> = crate::config::reference().keys().chain(["camera".to_owned()]).collect();
-    let taken = TAKEN.iter().flat_map(|(names, _)| *names);
-    for name in taken.chain(&NEED_A_RESTART).chain(&crate::config::FLEETS) {
+    let taken = LIVE_KEYS.iter().flat_map(|(names, _)| *names);
+    for name in taken.chain(&MANUAL_RESTART_KEYS).chain(&crate::config::FLEET_KEYS) {
         assert!(keys.iter().any(|key| is_within(key, &[name])), "{name}");
     }
 }
 
 /// The settings replicator reads the first key only at startup, and the archive reads the second only at startup.
 #[test]
-fn the_agent_starts_anew_for_what_a_part_reads_only_once() {
+fn startup_only_keys_trigger_a_self_restart() {
     let changes = config("starts_closed = true\n").change_to(&config("[mediamtx]\nmin_disk_free = \"5GiB\"\n"));
-    assert_eq!(changes.at_a_start, ["cluster.starts_closed", "mediamtx.min_disk_free"]);
-    assert!(changes.can_start_anew());
+    assert_eq!(changes.pending_restart, ["cluster.starts_closed", "mediamtx.min_disk_free"]);
+    assert!(changes.can_self_restart());
 }
 
 #[test]
-fn a_key_that_is_taken_leaves_the_configuration_as_a_start_would_read_it() {
-    let least = format!(
+fn live_change_gives_the_same_configuration_as_a_restart() {
+    let minimal = format!(
         "node = {{ id = \"i1\", role = \"ingestion\", advertise = \"10.0.0.7\" }}\ncluster.name = \"a\"\ncluster.key = \"{KEY}\"\n\
          registry.url = \"redis://h:1\"\ncameras.redis = true\n"
     );
-    let beginnings = [least.clone(), least + "access.jwks = \"https://h/\"\n"];
-    let whole = |config: Config| format!("{:#?}", Config { own: Own::default(), values: Values::default(), ..config });
+    let beginnings = [minimal.clone(), minimal + "access.jwks = \"https://h/\"\n"];
+    let whole = |config: Config| {
+        format!("{:#?}", Config { own: LocalOverrides::default(), values: Values::default(), ..config })
+    };
     let mut untried = Vec::new();
     for section in crate::config::reference().0.iter().filter(|section| !section.is_repeated) {
         for entry in &section.keys {
             let key = format!("{}.{}", section.path, entry.name);
             // Secret files are covered by a separate test.
-            if take(&key).is_none() || key.ends_with("_file") {
+            if apply_fn(&key).is_none() || key.ends_with("_file") {
                 continue;
             }
             let named = entry.values.split('`').skip(1).step_by(2);
@@ -152,7 +154,7 @@ fn a_key_that_is_taken_leaves_the_configuration_as_a_start_would_read_it() {
                     let Ok(new) = Config::parse(&format!("{text}{key} = {value}\n"), "agent.toml") else { continue };
                     let old = Config::parse(text, "agent.toml").expect("valid");
                     for (from, to) in [(&old, &new), (&new, &old)] {
-                        let Changes { config, taken, at_a_start } = from.change_to(to);
+                        let Changes { config, applied: taken, pending_restart: at_a_start } = from.change_to(to);
                         if at_a_start.is_empty() {
                             is_tried |= taken.contains(&key);
                             assert!(whole(config) == whole(to.clone()), "{key} = {value}");

@@ -15,8 +15,8 @@ fn own(more: &str) -> String {
     )
 }
 
-fn over(more: &str, fleets: &str) -> Config {
-    Config::parse_over(&own(more), "agent.toml", fleets).unwrap_or_else(|errors| panic!("{errors}"))
+fn over(more: &str, fleet_settings: &str) -> Config {
+    Config::parse_with_settings(&own(more), "agent.toml", fleet_settings).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
 fn user(name: &str) -> String {
@@ -24,32 +24,32 @@ fn user(name: &str) -> String {
 }
 
 #[test]
-fn a_key_of_the_own_file_wins_and_is_told_where_the_fleet_has_it_otherwise() {
-    let fleets = "[cluster]\nmin_ingestion = 3\nmin_distribution = 4\n[drain]\nnotice = \"9s\"\nbatch = 0.3\n\
+fn local_key_wins_and_differences_are_reported() {
+    let fleet_settings = "[cluster]\nmin_ingestion = 3\nmin_distribution = 4\n[drain]\nnotice = \"9s\"\nbatch = 0.3\n\
                   [http]\ntoken = \"fleet-fleet-fleet\"\n";
-    let config = over("min_ingestion = 2\n[drain]\nnotice = \"9s\"\n", fleets);
+    let config = over("min_ingestion = 2\n[drain]\nnotice = \"9s\"\n", fleet_settings);
     assert_eq!((config.cluster.min_ingestion, config.cluster.min_distribution), (2, 4));
     assert_eq!((config.drain.notice, config.drain.batch), (Duration::from_secs(9), 0.3));
     assert_eq!(config.http.tokens[0].expose(), "fleet-fleet-fleet");
     assert_eq!(config.own.keys, ["cluster.min_ingestion", "drain.notice"]);
     assert_eq!(config.own.differing, ["cluster.min_ingestion"]);
 
-    let folder = tempfile::tempdir().expect("a directory");
-    let file = folder.path().join("token");
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("token");
     std::fs::write(&file, "own-own-own-own-own\n").expect("written");
-    let config = over(&format!("[http]\ntoken_file = {file:?}\n"), fleets);
+    let config = over(&format!("[http]\ntoken_file = {file:?}\n"), fleet_settings);
     assert_eq!(config.http.tokens.iter().map(|token| token.expose()).collect::<Vec<_>>(), ["own-own-own-own-own"]);
     assert_eq!(config.own.differing, ["http.token_file"]);
 }
 
 #[test]
-fn a_node_with_an_inventory_of_its_own_says_so() {
+fn local_inventory_counts_as_an_override() {
     let config = over("[cameras]\nfile = \"/srv/cameras.toml\"\n", "");
     assert_eq!(config.own.keys, ["cameras.file"]);
 }
 
 #[test]
-fn users_of_a_node_are_not_mixed_with_those_of_the_fleet() {
+fn local_users_are_not_merged_with_fleet_users() {
     let names = |config: &Config| -> Vec<String> {
         config.access.iter().flat_map(|access| &access.users).map(|user| user.user.clone()).collect()
     };
@@ -63,10 +63,12 @@ fn users_of_a_node_are_not_mixed_with_those_of_the_fleet() {
 }
 
 #[test]
-fn a_node_that_starts_closed_is_so_until_it_has_heard_something() {
+fn starts_closed_denies_access_until_settings_arrive() {
     let closed = own("starts_closed = true\n");
-    let access = |fleets: Option<&str>| match fleets {
-        Some(fleets) => Config::parse_over(&closed, "agent.toml", fleets).expect("valid").access,
+    let access = |fleet_settings: Option<&str>| match fleet_settings {
+        Some(fleet_settings) => {
+            Config::parse_with_settings(&closed, "agent.toml", fleet_settings).expect("valid").access
+        }
         None => Config::parse(&closed, "agent.toml").expect("valid").access,
     };
     assert!(access(None).is_some_and(|access| access.users.is_empty()));
@@ -75,21 +77,25 @@ fn a_node_that_starts_closed_is_so_until_it_has_heard_something() {
 }
 
 #[test]
-fn a_running_node_that_started_closed_opens_when_it_hears_that_the_fleet_has_no_access_section() {
+fn starts_closed_node_opens_if_the_fleet_has_no_access_section() {
     let own = own("starts_closed = true\n");
     let closed = Config::parse(&own, "agent.toml").expect("valid");
-    for fleets in ["", "[drain]\nnotice = \"9s\"\n"] {
-        let heard = Config::parse_over(&own, "agent.toml", fleets).expect("valid");
-        let changes = closed.change_to(&heard);
-        assert!(changes.config.access.is_none() && changes.at_a_start.is_empty(), "{fleets:?}: {:?}", changes.taken);
-        assert_eq!(changes.config.change_to(&heard).taken, [""; 0]);
+    for fleet_settings in ["", "[drain]\nnotice = \"9s\"\n"] {
+        let merged = Config::parse_with_settings(&own, "agent.toml", fleet_settings).expect("valid");
+        let changes = closed.change_to(&merged);
+        assert!(
+            changes.config.access.is_none() && changes.pending_restart.is_empty(),
+            "{fleet_settings:?}: {:?}",
+            changes.applied
+        );
+        assert_eq!(changes.config.change_to(&merged).applied, [""; 0]);
     }
 }
 
 #[test]
-fn errors_have_the_lines_of_the_text_that_they_are_in() {
-    let errors = |more: &str, fleets: &str| {
-        let errors = Config::parse_over(&own(more), "agent.toml", fleets).expect_err("it is wrong");
+fn errors_point_to_the_right_text_and_line() {
+    let errors = |more: &str, fleet_settings: &str| {
+        let errors = Config::parse_with_settings(&own(more), "agent.toml", fleet_settings).expect_err("it is wrong");
         errors.lines().collect::<Vec<_>>()
     };
     let both = errors("[drain]\nnotice = \"5\"\n", "# ours\n[drain]\nbatch = 2\n\n[log]\nlevel = \"loud\"\n");
@@ -105,7 +111,7 @@ fn errors_have_the_lines_of_the_text_that_they_are_in() {
 }
 
 #[test]
-fn no_key_of_the_fleet_names_a_program_or_a_file() {
+fn no_fleet_key_names_a_program_or_file() {
     for refused in [
         "[mediamtx]\nrestart_command = [\"true\"]\n",
         "[mediamtx]\nprogram = \"/bin/true\"\n",
@@ -118,14 +124,14 @@ fn no_key_of_the_fleet_names_a_program_or_a_file() {
         "[node]\nstate_dir = \"/tmp\"\n",
         "[archive]\nsecret_key_file = \"/etc/passwd\"\n",
     ] {
-        let errors = Config::parse_over(&own(""), "agent.toml", refused).expect_err(refused).to_string();
+        let errors = Config::parse_with_settings(&own(""), "agent.toml", refused).expect_err(refused).to_string();
         assert!(errors.contains("cannot be set in the fleet settings"), "{refused}: {errors}");
     }
     // Catch new keys in fleet-wide sections whose names suggest a file or program.
     let names = |key: &str| {
         ["file", "dir", "command", "program", "certificate", "key", "listen"].iter().any(|end| key.ends_with(end))
     };
-    for key in crate::config::reference().keys().filter(|key| is_fleets(key)) {
+    for key in crate::config::reference().keys().filter(|key| is_fleet_key(key)) {
         assert!(!names(&key), "{key}");
     }
 }

@@ -7,7 +7,7 @@ use crate::policy::keys::KEYS;
 use crate::terminal::table::Table;
 
 /// Aliases: role-independent names for keys that differ by role, and former names of keys.
-const SHORT: [(&str, &[&str]); 3] = [
+const ALIASES: [(&str, &[&str]); 3] = [
     ("per_node", &["cameras_per_node", "readers_per_node"]),
     ("bandwidth_per_node", &["inbound_per_node", "outbound_per_node"]),
     ("assumed_lag", &["lag"]),
@@ -21,7 +21,7 @@ pub(super) fn set(policy: &mut Policy, name: &str, text: &str) -> Result<(), Str
         return Ok(());
     }
     let itself = [name];
-    let names = SHORT.iter().find(|(short, _)| *short == name).map_or(&itself[..], |(_, names)| names);
+    let names = ALIASES.iter().find(|(short, _)| *short == name).map_or(&itself[..], |(_, names)| names);
     let known = KEYS.iter().find(|key| names.contains(&key.name) && (names.len() == 1 || key.show(policy).is_some()));
     match known {
         Some(key) => key.set(policy, text).map_err(|problem| format!("{name}: {problem}")),
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_keys_and_values_are_named() {
+    fn errors_name_the_invalid_key_or_value() {
         let mut changed = policy();
         assert!(
             set(&mut changed, "headrom", "1").is_err_and(|why| why.contains("headrom") && why.contains("headroom"))
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn the_names_and_values_that_went_before_go_on_working() {
+    fn aliases_and_legacy_values_are_accepted() {
         let (mut readers, mut cameras) = (policy(), ingestion_orchestrator::policy());
         for changed in [&mut readers, &mut cameras] {
             for (name, text) in [

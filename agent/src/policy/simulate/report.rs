@@ -10,7 +10,7 @@ use crate::terminal::table::Table;
 const LEVELS: [f64; 3] = [0.001, 0.0005, 0.0001];
 
 /// A cost difference below this fraction comes from the step size of the sweep, and is not significant.
-const EQUAL: f64 = 0.0015;
+const COST_TOLERANCE: f64 = 0.0015;
 
 #[derive(Debug)]
 pub(super) struct Report<'a> {
@@ -27,14 +27,17 @@ impl Report<'_> {
     pub(super) fn text(&self) -> String {
         let Comparison { what, unit, trace, world: World { per_node, lead, .. }, frontiers, .. } = self.of;
         let (peak, lead) = (trace.peak(), units::show_duration(*lead));
-        let mut text = format!("{what}, peak {peak:.0}; {per_node} {unit} per node, lead time {lead}\n\n{}", self.rules());
+        let mut text =
+            format!("{what}, peak {peak:.0}; {per_node} {unit} per node, lead time {lead}\n\n{}", self.rules());
         if let [own, .., _] = frontiers {
-            text += &format!("\nCost at equal service, as a multiple of the ideal (clairvoyant) node-hours:\n\n{}", self.levels());
+            text += &format!(
+                "\nCost at equal service, as a multiple of the ideal (clairvoyant) node-hours:\n\n{}",
+                self.levels()
+            );
             for peer in frontiers.iter().filter(|peer| peer.setting != own.setting) {
                 text += &format!("\n{}", against(own, peer));
             }
-            text +=
-                "\n\nAll simulated settings. A reserve below 0 also changes keys other than spare (see \
+            text += "\n\nAll simulated settings. A reserve below 0 also changes keys other than spare (see \
                  docs/ref/simulate.md):\n\n";
             text += &self.points().to_string();
         }
@@ -149,14 +152,14 @@ fn against(own: &Frontier, peer: &Frontier) -> String {
         return format!("There is no service level at which {} can be compared.", peer.name);
     };
     let cheaper = points.iter().filter(|point| point.cost < 1.0).count();
-    let dearer = points.iter().filter(|point| point.cost > 1.0 + EQUAL).count();
+    let costlier = points.iter().filter(|point| point.cost > 1.0 + COST_TOLERANCE).count();
     format!(
         "At {} service levels that can be compared with {}, {} is cheaper at {cheaper} and more than {:.2} \
-         % costlier at {dearer}. In the worst case it costs {:.3} times as much, at {:.5} % over capacity.",
+         % costlier at {costlier}. In the worst case it costs {:.3} times as much, at {:.5} % over capacity.",
         points.len(),
         peer.name,
         own.name,
-        EQUAL * 100.0,
+        COST_TOLERANCE * 100.0,
         worst.cost,
         worst.over * 100.0
     )

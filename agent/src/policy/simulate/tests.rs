@@ -10,8 +10,8 @@ struct Line {
     simulate: Simulate,
 }
 
-fn line(words: &[&str]) -> Simulate {
-    Line::try_parse_from(std::iter::once(&"simulate").chain(words)).expect("parsed").simulate
+fn line(args: &[&str]) -> Simulate {
+    Line::try_parse_from(std::iter::once(&"simulate").chain(args)).expect("parsed").simulate
 }
 
 fn quiet() -> Trace {
@@ -19,7 +19,7 @@ fn quiet() -> Trace {
 }
 
 #[test]
-fn a_policy_file_comes_before_the_flags_and_all_that_is_wrong_is_said_at_once() {
+fn flags_override_the_policy_file_and_all_errors_are_reported() {
     let file = tempfile::NamedTempFile::new().expect("made");
     std::fs::write(file.path(), "headroom = 0.5\ndown_window = \"5m\"\nspare = 2\n").expect("written");
     let name = file.path().to_str().expect("text");
@@ -29,15 +29,15 @@ fn a_policy_file_comes_before_the_flags_and_all_that_is_wrong_is_said_at_once() 
     let wrong =
         "headrom = 0.5\nmin = 9\nmax = 3\n[[schedules]]\nname = \"x\"\ncron = \"* *\"\nlasts = \"1h\"\nmin = 3\n";
     std::fs::write(file.path(), wrong).expect("written");
-    let words = ["--policy", name, "--set", "gain", "--target", "9", "--price=-1"];
-    let error = line(&words).policy(&quiet()).expect_err("wrong").to_string();
+    let args = ["--policy", name, "--set", "gain", "--target", "9", "--price=-1"];
+    let error = line(&args).policy(&quiet()).expect_err("wrong").to_string();
     for part in ["headrom", "--set gain", "9 is greater than max (3)", "--target 9", "--price -1", "2 fields"] {
         assert!(error.contains(part), "{part} in {error}");
     }
 }
 
 #[test]
-fn the_policy_of_an_agents_configuration_is_simulated_as_it_stands() {
+fn policy_is_read_from_an_agent_configuration() {
     let file = tempfile::NamedTempFile::new().expect("made");
     let name = file.path().to_str().expect("text").to_owned();
     let section = "[distribution]\nsource = \"relay\"\nmin = 3\nspare = 2\ngrow_step = 4\nreaders_per_node = 70\n\
@@ -50,14 +50,18 @@ fn the_policy_of_an_agents_configuration_is_simulated_as_it_stands() {
         assert_eq!((policy.schedules[0].min, policy.lead.assumed.as_secs()), (Some(4), 20));
     }
     std::fs::write(file.path(), "[distribution]\nassumed_lead = \"4m\"\n").expect("written");
-    for (words, seconds) in [(&[][..], 240), (&["--lead", "20s"][..], 20)] {
-        let simulate = line(&[&["--policy", &name][..], words].concat());
+    for (args, seconds) in [(&[][..], 240), (&["--lead", "20s"][..], 20)] {
+        let simulate = line(&[&["--policy", &name][..], args].concat());
         let policy = simulate.policy(&quiet()).expect("good");
         let leads = (policy.lead.assumed.as_secs(), simulate.world(&policy).lead.as_secs());
         assert_eq!(leads, (seconds, seconds), "the policy and the simulation use the same lead time");
     }
     let wrong = line(&["--lead", "20s", "--set", "assumed_lead=4m"]);
-    assert_eq!(wrong.world(&wrong.policy(&quiet()).expect("good")).lead.as_secs(), 20, "--lead sets the simulated lead time");
+    assert_eq!(
+        wrong.world(&wrong.policy(&quiet()).expect("good")).lead.as_secs(),
+        20,
+        "--lead sets the simulated lead time"
+    );
     std::fs::write(file.path(), &whole).expect("written");
     let ingestion = line(&["--policy", &name, "--role", "ingestion"]).policy(&quiet()).expect("good");
     assert_eq!((ingestion.min, ingestion.max), (1, 10), "the values come from the file");
@@ -72,12 +76,12 @@ fn the_policy_of_an_agents_configuration_is_simulated_as_it_stands() {
 }
 
 #[test]
-fn the_age_of_figures_that_a_policy_reckons_with_is_that_of_an_agent_unless_it_says_so() {
-    for (words, seconds) in [(&["--lag", "9s"][..], 2), (&["--set", "lag=4s"][..], 4)] {
-        let simulate = line(words);
+fn policy_lag_is_independent_of_the_simulated_lag() {
+    for (args, seconds) in [(&["--lag", "9s"][..], 2), (&["--set", "lag=4s"][..], 4)] {
+        let simulate = line(args);
         let policy = simulate.policy(&quiet()).expect("good");
-        assert_eq!(policy.lead.lag.as_secs(), seconds, "{words:?}");
-        assert_eq!(simulate.world(&policy).lag, simulate.lag, "{words:?}");
+        assert_eq!(policy.lead.lag.as_secs(), seconds, "{args:?}");
+        assert_eq!(simulate.world(&policy).lag, simulate.lag, "{args:?}");
     }
 }
 
@@ -109,7 +113,7 @@ fn schedules_of_a_policy_file_are_simulated() {
 }
 
 #[test]
-fn each_role_has_its_policy_and_only_what_the_trace_says_is_asked_for() {
+fn policy_uses_only_the_metrics_in_the_trace() {
     let ingestion = line(&["--role", "ingestion"]);
     let policy = ingestion.policy(&quiet()).expect("good");
     assert_eq!((policy.min, policy.metrics.len(), policy.metrics[0].metric), (1, 1, Metric::Cameras));
@@ -121,7 +125,7 @@ fn each_role_has_its_policy_and_only_what_the_trace_says_is_asked_for() {
 }
 
 #[test]
-fn weeks_seeds_and_csv_that_make_no_sense_are_refused() {
+fn invalid_weeks_seeds_and_csv_are_rejected() {
     for wrong in ["0-3", "4-3", "x", "1-60"] {
         assert!(line(&["--weeks", wrong]).trace(1).is_err(), "{wrong}");
     }
@@ -135,7 +139,7 @@ fn weeks_seeds_and_csv_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn json_has_what_the_tables_have() {
+fn json_matches_the_tables() {
     let simulate = line(&[]);
     let (trace, policy) = (quiet(), simulate.policy(&quiet()).expect("good"));
     let world = simulate.world(&policy);

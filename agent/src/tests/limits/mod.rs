@@ -1,6 +1,6 @@
 //! Checks that the limits in `docs/ref/limits.md` match the constants in the source code.
 
-pub(in crate::edge) mod memory;
+pub(in crate::adapter) mod memory;
 
 const PAGE: &str = include_str!("../../../../docs/ref/limits.md");
 
@@ -9,7 +9,10 @@ const PAGE: &str = include_str!("../../../../docs/ref/limits.md");
 const LIMITS: [(&str, &str, &[&str]); 27] = [
     (
         "connections to the HTTP API, at each of its addresses | 1,536, half of them from one address |",
-        concat!(include_str!("../../../server/api/src/serve.rs"), include_str!("../../../server/api/src/places.rs")),
+        concat!(
+            include_str!("../../../server/api/src/serve.rs"),
+            include_str!("../../../server/api/src/client_limit.rs")
+        ),
         &["connections: 1536,", "self.all.div_ceil(2)"],
     ),
     (
@@ -24,7 +27,7 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     ),
     (
         "body | 64 KiB; 256 KiB of",
-        include_str!("../../../server/api/src/orders.rs"),
+        include_str!("../../../server/api/src/commands.rs"),
         &["const MAX_BODY_BYTES: usize = 64 * 1024;", "4 * MAX_BODY_BYTES"],
     ),
     (
@@ -50,10 +53,14 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     ),
     (
         "one recording asked for | 3,600 s |",
-        include_str!("../../../server/api/src/recordings/asked.rs"),
+        include_str!("../../../server/api/src/recordings/query.rs"),
         &["const MAX_DURATION_SECONDS: f64 = 3600.0;"],
     ),
-    ("workers shown | 2,000,", include_str!("../../../server/api/src/workers.rs"), &["const MAX_RETURNED: usize = 2_000;"]),
+    (
+        "workers shown | 2,000,",
+        include_str!("../../../server/api/src/workers.rs"),
+        &["const MAX_RETURNED: usize = 2_000;"],
+    ),
     (
         "passwords tried at a time | 4, and 2 for recordings |",
         include_str!("../../../server/auth/src/lib.rs"),
@@ -106,7 +113,7 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     ),
     (
         "why they deliver nothing | 8 |",
-        include_str!("../../../core/node/src/cameras/asking.rs"),
+        include_str!("../../../core/node/src/cameras/probes.rs"),
         &["const MAX_CONCURRENT_REMOVALS: usize = 8;"],
     ),
     (
@@ -127,23 +134,27 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     (
         "wait for a recording | 4,096 frames; 4 MiB for each stream, and 64 MiB",
         concat!(include_str!("../../../ai-client/src/assembly.rs"), include_str!("../../../ai-client/src/budget.rs")),
-        &["const MAX_HELD_FRAMES: usize = 4096;", "const PER_STREAM_BYTES: usize = 4 << 20;", "const SHARED_BYTES: usize = 64 << 20;"],
+        &[
+            "const MAX_HELD_FRAMES: usize = 4096;",
+            "const PER_STREAM_BYTES: usize = 4 << 20;",
+            "const SHARED_BYTES: usize = 64 << 20;",
+        ],
     ),
     (
         "segments listed without a time | 2,880",
-        include_str!("../../../server/api/src/recordings/folders.rs"),
+        include_str!("../../../server/api/src/recordings/directories.rs"),
         &["const MAX_NEWEST_SEGMENTS: usize = 2_880;"],
     ),
 ];
 
 #[test]
-fn each_row_of_the_page_is_the_bound_that_the_code_has() {
+fn documented_limits_match_the_code() {
     let rows: Vec<&str> = PAGE.lines().filter(|line| line.starts_with("| ")).skip(1).collect();
     assert_eq!(rows.len(), LIMITS.len(), "the page and this test list different numbers of limits");
-    for (says, code, has) in LIMITS {
-        assert!(rows.iter().any(|row| row.contains(says)), "{says} is not on docs/ref/limits.md");
+    for (row_text, code, has) in LIMITS {
+        assert!(rows.iter().any(|row| row.contains(row_text)), "{row_text} is not on docs/ref/limits.md");
         for constant in has {
-            assert!(code.contains(constant), "{says} does not match the code, which has no {constant:?}");
+            assert!(code.contains(constant), "{row_text} does not match the code, which has no {constant:?}");
         }
     }
 }

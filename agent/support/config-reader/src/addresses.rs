@@ -53,9 +53,7 @@ pub fn listen_for(advertise: Option<&str>, port: u16) -> String {
 /// # Errors
 /// Fails on anything else, including a host name.
 pub fn socket(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| {
-        format!("{text:?} is not a listen address; use IP:PORT or [IPV6]:PORT, not a host name")
-    })
+    text.parse().map_err(|_| format!("{text:?} is not a listen address; use IP:PORT or [IPV6]:PORT, not a host name"))
 }
 
 pub fn http_url(text: &str) -> Result<Url, String> {

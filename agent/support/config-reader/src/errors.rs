@@ -11,17 +11,17 @@ pub struct ConfigError {
     /// True if the error is a missing required key.
     pub missing: bool,
     /// True if the error is in the fleet settings rather than in the file.
-    pub in_fleets: bool,
+    pub in_fleet_settings: bool,
 }
 
 /// The file name shown for errors in the fleet settings.
-pub const FLEETS_TEXT: &str = "settings";
+pub const FLEET_SETTINGS_LABEL: &str = "settings";
 
 impl ConfigError {
     /// Replaces the line number with `location`, for text that did not come from a file.
-    pub fn at_no_line(self, place: &str) -> Self {
+    pub fn with_location(self, location: &str) -> Self {
         let key = self.key.strip_prefix("camera.").unwrap_or(&self.key);
-        Self { line: None, key: format!("{place}: {key}"), ..self }
+        Self { line: None, key: format!("{location}: {key}"), ..self }
     }
 }
 
@@ -34,12 +34,15 @@ pub struct ConfigErrors {
 
 impl ConfigErrors {
     pub fn new(file: &str, mut errors: Vec<ConfigError>) -> Self {
-        errors.sort_by_key(|error| (error.in_fleets, error.line.unwrap_or(usize::MAX)));
+        errors.sort_by_key(|error| (error.in_fleet_settings, error.line.unwrap_or(usize::MAX)));
         Self { file: file.to_owned(), errors }
     }
 
     pub fn one(file: &str, problem: String) -> Self {
-        Self::new(file, vec![ConfigError { line: None, key: String::new(), problem, missing: false, in_fleets: false }])
+        Self::new(
+            file,
+            vec![ConfigError { line: None, key: String::new(), problem, missing: false, in_fleet_settings: false }],
+        )
     }
 
     pub fn into_errors(self) -> Vec<ConfigError> {
@@ -54,12 +57,12 @@ impl ConfigErrors {
         self.errors.is_empty()
     }
 
-    /// Formats each error as `FILE:LINE: KEY: PROBLEM`.
+    /// Formats each error as `FILE:GREETING_TIMEOUT: KEY: PROBLEM`.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         self.errors.iter().map(|error| {
             let line = error.line.map(|line| format!(":{line}")).unwrap_or_default();
             let key = if error.key.is_empty() { String::new() } else { format!("{}: ", error.key) };
-            let file = if error.in_fleets { FLEETS_TEXT } else { &self.file };
+            let file = if error.in_fleet_settings { FLEET_SETTINGS_LABEL } else { &self.file };
             format!("{file}{line}: {key}{}", error.problem)
         })
     }

@@ -23,8 +23,8 @@ use super::values::Values;
 pub struct Reader<'a> {
     text: &'a str,
     /// The fleet settings, padded by the agent's `config/overlay.rs` so that their offsets follow those of `text`.
-    fleets: &'a str,
-    folder: PathBuf,
+    fleet_settings: &'a str,
+    dir: PathBuf,
     /// If true, secret files must be inside `dir`.
     is_confined: bool,
     errors: RefCell<Vec<ConfigError>>,
@@ -34,8 +34,8 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(text: &'a str, folder: PathBuf) -> Self {
-        Self { text, folder, ..Self::default() }
+    pub fn new(text: &'a str, dir: PathBuf) -> Self {
+        Self { text, dir, ..Self::default() }
     }
 
     /// Restricts secret files to the reader's directory. Use this for text that does not come from this machine's
@@ -46,8 +46,8 @@ impl<'a> Reader<'a> {
 
     /// Adds the fleet settings text, so that errors in it get the right line numbers.
     #[must_use]
-    pub fn over(self, fleets: &'a str) -> Self {
-        Self { fleets, ..self }
+    pub fn with_fleet_settings(self, fleet_settings: &'a str) -> Self {
+        Self { fleet_settings, ..self }
     }
 
     pub fn root(&'a self, table: &'a DeTable<'a>) -> Section<'a> {
@@ -64,13 +64,13 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the number of errors recorded so far.
-    pub fn noted(&self) -> usize {
+    pub fn error_count(&self) -> usize {
         self.errors.borrow().len()
     }
 
     /// Removes and returns all errors after the first `count`.
-    pub fn take_after(&self, noted: usize) -> Vec<ConfigError> {
-        self.errors.borrow_mut().split_off(noted)
+    pub fn take_after(&self, count: usize) -> Vec<ConfigError> {
+        self.errors.borrow_mut().split_off(count)
     }
 
     /// Returns all recorded errors. Call this after every section has been dropped, because dropping reports unknown
@@ -90,12 +90,12 @@ impl<'a> Reader<'a> {
     }
 
     fn note(&self, at: Option<Range<usize>>, key: String, problem: String, missing: bool) {
-        let in_fleets = at.as_ref().is_some_and(|at| at.start > self.text.len());
+        let in_fleet_settings = at.as_ref().is_some_and(|at| at.start > self.text.len());
         // The padding before the fleet settings ends with a newline, which accounts for line 1.
-        let (text, first) = if in_fleets { (self.fleets, 0) } else { (self.text, 1) };
+        let (text, first) = if in_fleet_settings { (self.fleet_settings, 0) } else { (self.text, 1) };
         let line =
             at.map(|at| first + text.as_bytes()[..at.start.min(text.len())].iter().filter(|b| **b == b'\n').count());
-        self.errors.borrow_mut().push(ConfigError { line, key, problem, missing, in_fleets });
+        self.errors.borrow_mut().push(ConfigError { line, key, problem, missing, in_fleet_settings });
     }
 }
 
@@ -105,9 +105,9 @@ impl<'a> Reader<'a> {
 /// # Errors
 /// Fails with every error in the text.
 pub fn read<T>(text: &str, file_name: &str, read: impl FnOnce(Section<'_>) -> T) -> Result<T, ConfigErrors> {
-    let folder = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
+    let dir = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
     let (document, syntax) = DeTable::parse_recoverable(text);
-    let reader = Reader::new(text, folder);
+    let reader = Reader::new(text, dir);
     syntax.iter().for_each(|error| reader.syntax(error));
     let value = read(reader.root(document.get_ref()));
     let errors = reader.finish();
@@ -157,9 +157,9 @@ impl<'a> Section<'a> {
 
     pub fn table(&self, key: &'static str) -> Section<'a> {
         self.known.borrow_mut().push(key);
-        let Some(value) = self.written(key) else { return self.below(key, None) };
-        let section = self.below(key, Some(value));
-        if !section.is_there() {
+        let Some(value) = self.written(key) else { return self.subsection(key, None) };
+        let section = self.subsection(key, Some(value));
+        if !section.is_present() {
             self.refuse(key, format!("is {}; expected a table [{}]", kind(value.get_ref()), section.path));
         }
         section
@@ -169,7 +169,7 @@ impl<'a> Section<'a> {
     pub fn tables(&self, key: &'static str) -> Vec<Section<'a>> {
         self.known.borrow_mut().push(key);
         if self.reader.reference.is_some() {
-            let one = self.below(key, None);
+            let one = self.subsection(key, None);
             one.entry(|entry| entry.is_repeated = true);
             return vec![one];
         }
@@ -179,13 +179,17 @@ impl<'a> Section<'a> {
             return Vec::new();
         };
         for item in items.iter().filter(|item| !item.get_ref().is_table()) {
-            self.wrong(key, Some(item.span()), format!("contains {}; expected tables written as [[{key}]]", kind(item.get_ref())));
+            self.record_error(
+                key,
+                Some(item.span()),
+                format!("contains {}; expected tables written as [[{key}]]", kind(item.get_ref())),
+            );
         }
-        items.iter().map(|item| self.below(key, Some(item))).filter(Section::is_there).collect()
+        items.iter().map(|item| self.subsection(key, Some(item))).filter(Section::is_present).collect()
     }
 
     /// Wraps `value` as a subsection. The subsection is absent if the value is not a table.
-    fn below(&self, key: &str, value: Option<&'a Spanned<DeValue<'a>>>) -> Section<'a> {
+    fn subsection(&self, key: &str, value: Option<&'a Spanned<DeValue<'a>>>) -> Section<'a> {
         let (table, at) = (value.and_then(|value| value.get_ref().as_table()), value.map(Spanned::span));
         Section::new(self.reader, table, self.path_of(key), at)
     }
@@ -195,7 +199,7 @@ impl<'a> Section<'a> {
     }
 
     /// Returns true if the file contains this table.
-    pub const fn is_there(&self) -> bool {
+    pub const fn is_present(&self) -> bool {
         self.table.is_some()
     }
 
@@ -206,24 +210,24 @@ impl<'a> Section<'a> {
 
     /// Returns true if none of these keys has an error. Check this before validating keys against each other, so that a
     /// fallback value does not cause a second error.
-    pub fn are_good(&self, keys: &[&str]) -> bool {
+    pub fn are_valid(&self, keys: &[&str]) -> bool {
         !self.refused.borrow().iter().any(|key| keys.contains(&key.as_str()))
     }
 
     /// Returns true if no key that was read so far has an error.
-    pub fn is_good(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         self.refused.borrow().is_empty()
     }
 
     /// Records the effective value of a key, which a reload compares to detect changes.
-    pub fn note(&self, key: &str, means: &str) {
-        self.reader.values.borrow_mut().note(self.path_of(key), means);
+    pub fn note(&self, key: &str, effective: &str) {
+        self.reader.values.borrow_mut().note(self.path_of(key), effective);
     }
 
     /// Records an error for a key, typically a conflict with another key.
     pub fn refuse(&self, key: &str, problem: impl Into<String>) {
         let span = self.written(key).map(Spanned::span);
-        self.wrong(key, span.or_else(|| self.at.clone()), problem.into());
+        self.record_error(key, span.or_else(|| self.at.clone()), problem.into());
     }
 
     /// Records that a required key is missing.
@@ -232,7 +236,7 @@ impl<'a> Section<'a> {
         self.reader.note(self.at.clone(), self.path_of(key), problem.to_owned(), true);
     }
 
-    fn wrong(&self, key: &str, at: Option<Range<usize>>, problem: String) {
+    fn record_error(&self, key: &str, at: Option<Range<usize>>, problem: String) {
         self.refused.borrow_mut().push(key.to_owned());
         self.reader.note(at, self.path_of(key), problem, false);
     }
@@ -242,12 +246,12 @@ impl<'a> Section<'a> {
     }
 
     /// Returns the directory against which relative paths are resolved.
-    pub fn folder(&self) -> &std::path::Path {
-        &self.reader.folder
+    pub fn dir(&self) -> &std::path::Path {
+        &self.reader.dir
     }
 
     /// Marks keys as known although this caller does not read them.
-    pub fn leave(&self, keys: &[&'static str]) {
+    pub fn allow_keys(&self, keys: &[&'static str]) {
         self.known.borrow_mut().extend(keys);
     }
 
@@ -270,7 +274,7 @@ impl Drop for Section<'_> {
                     || "remove it, or see docs/ref/config.md for all keys".to_owned(),
                     |(_, known)| format!("did you mean {known:?}?"),
                 );
-                self.wrong(name, Some(key.span()), format!("unknown key; {hint}"));
+                self.record_error(name, Some(key.span()), format!("unknown key; {hint}"));
             }
         }
     }

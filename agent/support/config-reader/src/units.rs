@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantities_need_a_number_and_a_unit_that_fits() {
+    fn quantities_need_a_number_and_a_matching_unit() {
         assert_eq!(duration("200ms"), Ok(Duration::from_millis(200)));
         assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(duration(" 10 m"), Ok(Duration::from_secs(600)));
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duration_is_shown_as_it_is_written() {
+    fn durations_round_trip() {
         for text in ["200ms", "1500ms", "5s", "15m", "2h", "1d", "0ms"] {
             assert_eq!(show_duration(duration(text).unwrap()), text);
         }

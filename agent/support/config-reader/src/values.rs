@@ -17,7 +17,7 @@ impl Values {
     }
 
     /// Returns the keys that were added, removed or changed in `new`.
-    pub fn other_than<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = &'a str> {
+    pub fn changed_keys<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = &'a str> {
         let gone = self.0.keys().filter(move |key| !new.0.contains_key(*key));
         let other = new.0.iter().filter(move |(key, value)| self.0.get(*key) != Some(*value)).map(|(key, _)| key);
         gone.chain(other).map(String::as_str)

@@ -17,7 +17,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mtxfleet_wire::pem_of;
+use mtxfleet_wire::decode_pem;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, IntoConnectionInfo as _,
@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 
 /// The maximum number of `MOVED` redirects to follow. More than this means that the cluster disagrees about who owns
 /// the slot.
-const HOPS: usize = 4;
+const MAX_REDIRECTS: usize = 4;
 
 const SENTINEL_PORT: u16 = 26379;
 
@@ -78,7 +78,7 @@ pub enum ConnectError {
     #[error("cannot reach {address}, the Redis cluster node that has the fleet's keys: {why}")]
     Cluster { address: String, why: String },
     #[error("the Redis cluster keeps redirecting requests for the fleet's keys")]
-    Astray,
+    TooManyRedirects,
     #[error("cannot get the Redis primary from any Sentinel: {0}")]
     Sentinels(Box<Self>),
 }
@@ -95,7 +95,7 @@ impl Redis {
         let info = url.into_connection_info().map_err(OpenError::Url)?;
         if matches!(info.addr(), ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } if host.is_empty())
         {
-            return Err(OpenError::Url(wrong("the URL has no host")));
+            return Err(OpenError::Url(config_error("the URL has no host")));
         }
         let Some(file) = authority else {
             let client = Client::open(info).map_err(OpenError::Url)?;
@@ -105,23 +105,24 @@ impl Redis {
             return Err(OpenError::NoTls);
         }
         let shown = || file.display().to_string();
-        let pem = std::fs::read(file).map(pem_of).map_err(|source| OpenError::Authorities { file: shown(), source })?;
+        let pem =
+            std::fs::read(file).map(decode_pem).map_err(|source| OpenError::Authorities { file: shown(), source })?;
         let client = trusting(info, pem).map_err(|source| OpenError::NoAuthority { file: shown(), source })?;
         Ok(Self { client, sentinels, authority: Some(file.to_owned()) })
     }
 
     /// Returns a client for the server in the URL, or for the current primary if Sentinel is used.
-    async fn primary(&self, limit: Duration) -> Result<Client, ConnectError> {
-        let named = self.client(limit).await;
+    async fn primary(&self, timeout: Duration) -> Result<Client, ConnectError> {
+        let named = self.client(timeout).await;
         let Some(Sentinels { addresses, name }) = &self.sentinels else { return Ok(named) };
-        let mut asked = JoinSet::new();
+        let mut queries = JoinSet::new();
         for address in addresses {
-            asked.spawn(within(limit, primary_by(at(&named, address)?, name.clone())));
+            queries.spawn(within(timeout, query_primary(with_address(&named, address)?, name.clone())));
         }
-        let mut why = ConnectError::TimedOut(limit);
-        while let Some(answer) = asked.join_next().await {
+        let mut why = ConnectError::TimedOut(timeout);
+        while let Some(answer) = queries.join_next().await {
             match answer {
-                Ok(Ok(address)) => return at(&named, &address),
+                Ok(Ok(address)) => return with_address(&named, &address),
                 Ok(Err(error)) => why = error,
                 Err(_) => {}
             }
@@ -131,10 +132,10 @@ impl Redis {
 
     /// Returns a client that trusts the current contents of the authority file, or its initial contents if the file is
     /// unreadable.
-    async fn client(&self, limit: Duration) -> Client {
+    async fn client(&self, timeout: Duration) -> Client {
         let Some(file) = &self.authority else { return self.client.clone() };
-        let read = tokio::time::timeout(limit, tokio::fs::read(file)).await.ok().and_then(Result::ok);
-        let client = read.and_then(|pem| trusting(self.client.get_connection_info().clone(), pem_of(pem)).ok());
+        let read = tokio::time::timeout(timeout, tokio::fs::read(file)).await.ok().and_then(Result::ok);
+        let client = read.and_then(|pem| trusting(self.client.get_connection_info().clone(), decode_pem(pem)).ok());
         client.unwrap_or_else(|| self.client.clone())
     }
 
@@ -143,11 +144,11 @@ impl Redis {
     ///
     /// # Errors
     /// Returns a [`ConnectError`] if that server cannot be reached.
-    pub async fn connect(&self, key: &str, limit: Duration) -> Result<MultiplexedConnection, ConnectError> {
-        let named = self.primary(limit).await?;
-        let mut connection = within(limit, connect(&named)).await?;
-        for _ in 0..HOPS {
-            let found = within(limit, redis::cmd("EXISTS").arg(key).exec_async(&mut connection)).await;
+    pub async fn connect(&self, key: &str, timeout: Duration) -> Result<MultiplexedConnection, ConnectError> {
+        let named = self.primary(timeout).await?;
+        let mut connection = within(timeout, connect(&named)).await?;
+        for _ in 0..MAX_REDIRECTS {
+            let found = within(timeout, redis::cmd("EXISTS").arg(key).exec_async(&mut connection)).await;
             let address = match found {
                 Ok(()) => return Ok(connection),
                 Err(ConnectError::Redis(error)) => error.redirect_node().map(|(address, _)| address.to_owned()),
@@ -157,19 +158,19 @@ impl Redis {
             let Some(address) = address else { return Ok(connection) };
             let unreachable =
                 |error: ConnectError| ConnectError::Cluster { address: address.clone(), why: error.to_string() };
-            let client = at(&named, &address).map_err(unreachable)?;
-            connection = within(limit, connect(&client)).await.map_err(unreachable)?;
+            let client = with_address(&named, &address).map_err(unreachable)?;
+            connection = within(timeout, connect(&client)).await.map_err(unreachable)?;
         }
-        Err(ConnectError::Astray)
+        Err(ConnectError::TooManyRedirects)
     }
 
     /// Opens a pub/sub connection.
     ///
     /// # Errors
     /// Returns a [`ConnectError`] if Redis cannot be reached.
-    pub async fn listen(&self, limit: Duration) -> Result<PubSub, ConnectError> {
-        let client = self.primary(limit).await?;
-        within(limit, client.get_async_pubsub()).await
+    pub async fn listen(&self, timeout: Duration) -> Result<PubSub, ConnectError> {
+        let client = self.primary(timeout).await?;
+        within(timeout, client.get_async_pubsub()).await
     }
 }
 
@@ -177,18 +178,19 @@ impl Sentinels {
     /// Splits a Sentinel URL into a plain Redis URL and the list of Sentinels. Other URLs are returned unchanged.
     fn of(url: &str) -> RedisResult<(String, Option<Self>)> {
         let Some((scheme, rest)) = url.split_once("+sentinel://") else { return Ok((url.to_owned(), None)) };
-        let (login, rest) = rest.rsplit_once('@').map_or(("", rest), |(login, _)| rest.split_at(login.len() + 1));
+        let (credentials, rest) =
+            rest.rsplit_once('@').map_or(("", rest), |(credentials, _)| rest.split_at(credentials.len() + 1));
         let (hosts, path) = rest.split_once('/').unwrap_or((rest, ""));
         let (name, database) = path.split_once('/').unwrap_or((path, ""));
         if name.is_empty() {
-            return Err(wrong("the Sentinel URL has no service name"));
+            return Err(config_error("the Sentinel URL has no service name"));
         }
         let with_port = |host: &str| {
             let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
             if has_port { host.to_owned() } else { format!("{host}:{SENTINEL_PORT}") }
         };
         let addresses: Vec<String> = hosts.split(',').map(with_port).collect();
-        let named = |address: &String| format!("{scheme}://{login}{address}/{database}");
+        let named = |address: &String| format!("{scheme}://{credentials}{address}/{database}");
         for address in &addresses {
             named(address).into_connection_info()?;
         }
@@ -197,11 +199,11 @@ impl Sentinels {
 }
 
 /// Asks one Sentinel for the primary's `HOST:PORT`.
-async fn primary_by(sentinel: Client, name: String) -> RedisResult<String> {
+async fn query_primary(sentinel: Client, name: String) -> RedisResult<String> {
     let info = sentinel.get_connection_info();
     let servers = info.redis_settings();
-    let ask = async |login: RedisConnectionInfo| {
-        let mut connection = connect(&Client::open(info.clone().set_redis_settings(login))?).await?;
+    let ask = async |credentials: RedisConnectionInfo| {
+        let mut connection = connect(&Client::open(info.clone().set_redis_settings(credentials))?).await?;
         let mut command = redis::cmd("SENTINEL");
         command.arg("GET-MASTER-ADDR-BY-NAME").arg(&name);
         command.query_async::<Option<(String, u16)>>(&mut connection).await
@@ -209,16 +211,17 @@ async fn primary_by(sentinel: Client, name: String) -> RedisResult<String> {
     let found = match ask(RedisConnectionInfo::default()).await {
         // A Sentinel that requires authentication usually has the same credentials as its servers.
         Err(error) if error.code() == Some("NOAUTH") => {
-            let login = RedisConnectionInfo::default().set_password(servers.password().unwrap_or_default());
-            ask(servers.username().map_or(login.clone(), |user| login.set_username(user))).await?
+            let credentials = RedisConnectionInfo::default().set_password(servers.password().unwrap_or_default());
+            ask(servers.username().map_or(credentials.clone(), |user| credentials.set_username(user))).await?
         }
         answer => answer?,
     };
-    let none = || (ErrorKind::MasterNameNotFoundBySentinel, "the Sentinel does not monitor this service", name.clone()).into();
+    let none =
+        || (ErrorKind::MasterNameNotFoundBySentinel, "the Sentinel does not monitor this service", name.clone()).into();
     found.map(|(host, port)| format!("{host}:{port}")).ok_or_else(none)
 }
 
-fn wrong(why: &'static str) -> RedisError {
+fn config_error(why: &'static str) -> RedisError {
     (ErrorKind::InvalidClientConfig, why).into()
 }
 
@@ -227,7 +230,7 @@ fn trusting(info: ConnectionInfo, authorities: Vec<u8>) -> RedisResult<Client> {
 }
 
 /// Returns a client with the same settings for another `HOST:PORT`. An empty host keeps the host of the URL.
-fn at(client: &Client, address: &str) -> Result<Client, ConnectError> {
+fn with_address(client: &Client, address: &str) -> Result<Client, ConnectError> {
     let info = client.get_connection_info();
     let (named, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let at = |host: &String| if named.is_empty() { host.clone() } else { named.trim_matches(['[', ']']).to_owned() };
@@ -255,10 +258,10 @@ async fn connect(client: &Client) -> RedisResult<MultiplexedConnection> {
 ///
 /// # Errors
 /// Returns [`ConnectError::TimedOut`] or [`ConnectError::Redis`].
-pub async fn within<T>(limit: Duration, command: impl Future<Output = RedisResult<T>>) -> Result<T, ConnectError> {
-    match tokio::time::timeout(limit, command).await {
+pub async fn within<T>(timeout: Duration, command: impl Future<Output = RedisResult<T>>) -> Result<T, ConnectError> {
+    match tokio::time::timeout(timeout, command).await {
         Ok(result) => Ok(result?),
-        Err(_) => Err(ConnectError::TimedOut(limit)),
+        Err(_) => Err(ConnectError::TimedOut(timeout)),
     }
 }
 
@@ -271,19 +274,19 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_may_name_a_server_by_its_port_alone() {
+    fn redirect_may_omit_the_host() {
         let redis = Redis::open("rediss://fleet:secret@[::1]:6379/0", None).expect("valid");
-        for (said, expected) in
+        for (redirect, expected) in
             [(":6381", "::1:6381"), ("10.0.0.7:6380", "10.0.0.7:6380"), ("fe80::7:6380", "fe80::7:6380")]
         {
-            let client = at(&redis.client, said).expect("valid");
+            let client = with_address(&redis.client, redirect).expect("valid");
             assert_eq!(address(&client), expected);
             assert!(matches!(client.get_connection_info().addr(), ConnectionAddr::TcpTls { .. }), "TLS stays");
         }
     }
 
     #[test]
-    fn sentinels_stand_in_the_address_with_the_name_of_what_they_watch() {
+    fn sentinel_url_is_parsed() {
         let url = "rediss+sentinel://fleet:p%40ss@10.0.0.1:26380,sentinel-2,[::1]/yard/3";
         let Redis { client, sentinels, .. } = Redis::open(url, None).expect("valid");
         let Sentinels { addresses, name } = sentinels.expect("named");
@@ -301,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused_before_anything_is_contacted_and_no_password_is_shown() {
+    fn invalid_settings_fail_early_and_debug_hides_the_password() {
         assert!(matches!(Redis::open("http://h:1", None), Err(OpenError::Url(_))));
         assert!(matches!(Redis::open("redis://h:1", Some(Path::new("/ca.pem"))), Err(OpenError::NoTls)));
         assert!(matches!(Redis::open("rediss://h:1", Some(Path::new("/nowhere"))), Err(OpenError::Authorities { .. })));

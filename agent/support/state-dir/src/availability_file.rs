@@ -12,7 +12,7 @@ use super::state_dir::{self, StateDir};
 /// The API path from which other agents fetch this record.
 pub const ADDRESS: &str = "/v1/availability/record";
 
-const LEVEL: i32 = 1;
+const ZSTD_LEVEL: i32 = 1;
 
 #[derive(Debug)]
 pub struct AvailabilityFile {
@@ -59,7 +59,7 @@ impl AvailabilityFile {
     }
 
     /// Writes the record and waits until it is on disk or `timeout` elapses.
-    pub async fn flush(&mut self, record: Record, within: std::time::Duration) {
+    pub async fn flush(&mut self, record: Record, timeout: std::time::Duration) {
         let write = async {
             if let Some(writing) = self.writing.take() {
                 let _ = writing.await;
@@ -69,12 +69,12 @@ impl AvailabilityFile {
                 let _ = writing.await;
             }
         };
-        let _ = tokio::time::timeout(within, write).await;
+        let _ = tokio::time::timeout(timeout, write).await;
     }
 }
 
 fn write(path: &Path, record: &Record) -> io::Result<()> {
-    let bytes = zstd::bulk::compress(&serde_json::to_vec(record)?, LEVEL)?;
+    let bytes = zstd::bulk::compress(&serde_json::to_vec(record)?, ZSTD_LEVEL)?;
     super::state_file::write(path, &bytes)
 }
 
@@ -83,20 +83,20 @@ mod tests {
     use std::time::Duration;
 
     use mtxfleet_node::health::availability::Availabilities;
-    use mtxfleet_wire::{Mono, Subject, UnixMillis};
+    use mtxfleet_wire::{AvailabilitySubject, Mono, UnixMillis};
 
     use super::*;
 
     #[tokio::test]
-    async fn what_was_kept_is_there_after_a_restart_and_a_damaged_file_is_put_aside() {
+    async fn record_survives_a_restart_and_a_damaged_file_is_moved_aside() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let writer = state_dir::Writer { node: "n".parse().expect("valid"), instance: None };
         let mut file = AvailabilityFile::new(&StateDir::open(dir.path(), writer).expect("made"));
         assert_eq!(file.load(), None);
         let mut kept = Availabilities::new(None, UnixMillis(0));
         for second in 0..20 {
-            let seen = [(Subject::Node("a".into()), true)];
-            kept.look(Mono(Duration::from_secs(second)), UnixMillis(second * 1_000), seen);
+            let seen = [(AvailabilitySubject::Node("a".into()), true)];
+            kept.sample(Mono(Duration::from_secs(second)), UnixMillis(second * 1_000), seen);
         }
         file.flush(kept.record(), Duration::from_secs(10)).await;
         assert_eq!(file.load(), Some(kept.record()));

@@ -13,7 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mtxfleet_node::health::availability::{History, Record};
-use mtxfleet_wire::{InstanceId, NodeId, Subject};
+use mtxfleet_wire::{AvailabilitySubject, InstanceId, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ const FILES: [&str; 7] = [
 const OWNER: &str = "owner.json";
 
 /// The subdirectory that receives another node's files. They are kept in case the node was only misnamed temporarily.
-const ASIDE: &str = "of-another-node";
+const FOREIGN_STATE_DIR: &str = "of-another-node";
 
 /// The limit for a decompressed file. It is far more than an availability record with 4,000 entries needs.
 const MAX_BYTES: usize = 64 << 20;
@@ -89,15 +89,16 @@ impl StateDir {
         std::fs::create_dir_all(path).map_err(failed)?;
         let owner =
             std::fs::read(path.join(OWNER)).ok().and_then(|bytes| serde_json::from_slice::<Writer>(&bytes).ok());
-        let there = FILES.into_iter().filter(|name| path.join(name).exists());
-        let files: Vec<_> = there.map(|name| (name, written_by(&path.join(name)).or_else(|| owner.clone()))).collect();
-        let whose = match files.iter().filter_map(|(_, by)| by.as_ref()).find(|by| !by.is(&writer)) {
+        let existing = FILES.into_iter().filter(|name| path.join(name).exists());
+        let files: Vec<_> =
+            existing.map(|name| (name, written_by(&path.join(name)).or_else(|| owner.clone()))).collect();
+        let other_owner = match files.iter().filter_map(|(_, by)| by.as_ref()).find(|by| !by.is(&writer)) {
             Some(other) => Some(other.to_string()),
             None if files.iter().any(|(_, by)| by.is_some()) => None,
-            None => unsigned_is_of_another(path, &writer.node),
+            None => infer_other_owner(path, &writer.node),
         };
-        if let Some(other) = whose {
-            let aside = path.join(ASIDE);
+        if let Some(other) = other_owner {
+            let aside = path.join(FOREIGN_STATE_DIR);
             std::fs::create_dir_all(&aside).map_err(failed)?;
             for (name, _) in files.iter().filter(|(_, by)| by.as_ref().is_none_or(|by| !by.is(&writer))) {
                 std::fs::rename(path.join(name), aside.join(name)).map_err(failed)?;
@@ -144,7 +145,7 @@ fn written_by(path: &Path) -> Option<Writer> {
 }
 
 /// Infers the owner of a directory that records none. Returns `None` unless it appears to belong to another node.
-fn unsigned_is_of_another(path: &Path, node: &NodeId) -> Option<String> {
+fn infer_other_owner(path: &Path, node: &NodeId) -> Option<String> {
     let read = |name: &str| content(&path.join(name)).ok();
     let drain: Option<serde_json::Value> = read("drain.json").and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let drained =
@@ -153,8 +154,9 @@ fn unsigned_is_of_another(path: &Path, node: &NodeId) -> Option<String> {
         return (drained != node.as_str()).then(|| drained.to_owned());
     }
     let record: Record = serde_json::from_slice(&read("availability.json.zst")?).ok()?;
-    let name =
-        |(subject, _): &(Subject, History)| if let Subject::Node(name) = subject { Some(name.clone()) } else { None };
+    let name = |(subject, _): &(AvailabilitySubject, History)| {
+        if let AvailabilitySubject::Node(name) = subject { Some(name.clone()) } else { None }
+    };
     let nodes: Vec<String> = record.kept.iter().filter_map(name).collect();
     let knows_others_only = !nodes.is_empty() && nodes.iter().all(|name| name != node.as_str());
     knows_others_only.then(|| "another node".to_owned())

@@ -43,9 +43,9 @@ fn writer(node: &str, instance: Option<&str>) -> Writer {
     Writer { node: node.parse().unwrap(), instance: instance.map(|instance| instance.parse().unwrap()) }
 }
 
-fn image_of(folder: &Path) -> tempfile::TempDir {
+fn image_of(dir: &Path) -> tempfile::TempDir {
     let image = tempfile::tempdir().unwrap();
-    for file in std::fs::read_dir(folder).unwrap().flatten().filter(|file| file.path().is_file()) {
+    for file in std::fs::read_dir(dir).unwrap().flatten().filter(|file| file.path().is_file()) {
         std::fs::copy(file.path(), image.path().join(file.file_name())).unwrap();
     }
     image
@@ -53,7 +53,7 @@ fn image_of(folder: &Path) -> tempfile::TempDir {
 
 /// Everything that can be loaded from a state directory.
 #[derive(Debug, PartialEq)]
-struct Held {
+struct LoadedState {
     drain: Option<Saved>,
     terms: Option<Terms>,
     controls: Option<SavedControls>,
@@ -62,15 +62,21 @@ struct Held {
     generation: UnixMillis,
 }
 
-const NOTHING: Held =
-    Held { drain: None, terms: None, controls: None, paths: None, availability: None, generation: UnixMillis(1) };
+const NOTHING: LoadedState = LoadedState {
+    drain: None,
+    terms: None,
+    controls: None,
+    paths: None,
+    availability: None,
+    generation: UnixMillis(1),
+};
 
-fn held(path: &Path, writer: Writer) -> Held {
+fn load_state(path: &Path, writer: Writer) -> LoadedState {
     fn load<T: Serialize + DeserializeOwned + Send + 'static>(dir: &StateDir, name: &str) -> Option<T> {
         StateFile::open(dir, name).unwrap().load().unwrap()
     }
     let dir = StateDir::open(path, writer).unwrap();
-    Held {
+    LoadedState {
         drain: load(&dir, "drain.json"),
         terms: load(&dir, "terms.json"),
         controls: load(&dir, "controls.json"),
@@ -81,69 +87,73 @@ fn held(path: &Path, writer: Writer) -> Held {
 }
 
 #[tokio::test]
-async fn a_folder_whose_files_name_nobody_opens_whole_on_its_own_machine() {
+async fn state_without_an_owner_loads_on_its_own_node() {
     let drained = image_of(&released("dist-1"));
-    let of_drained = held(drained.path(), writer("dist-1", Some("i-1")));
+    let of_drained = load_state(drained.path(), writer("dist-1", Some("i-1")));
     assert!(matches!(&of_drained.drain, Some(Saved::Offline(record)) if record.node.as_str() == "dist-1"));
     assert!(of_drained.availability.is_some_and(|record| !record.kept.is_empty()));
     assert!(of_drained.generation > UnixMillis(1_700_000_000_000), "the clock is behind the last start");
 
     let serving = image_of(&released("dist-2"));
-    let of_serving = held(serving.path(), writer("dist-2", None));
+    let of_serving = load_state(serving.path(), writer("dist-2", None));
     let controls = of_serving.controls.expect("there");
     assert!(controls.protected && controls.controls.iter().any(|control| control.role == Role::Ingestion));
     assert_eq!(of_serving.drain, None);
 }
 
 #[tokio::test]
-async fn a_folder_whose_files_say_whose_they_are_opens_whole_there_and_nowhere_else() {
+async fn signed_files_load_only_on_their_own_node() {
     let drained = image_of(&signed());
-    let itself = held(drained.path(), writer("dist-1", None));
+    let itself = load_state(drained.path(), writer("dist-1", None));
     assert!(matches!(&itself.drain, Some(Saved::Offline(record)) if record.node.as_str() == "dist-1"));
     assert!(itself.availability.is_some_and(|record| !record.kept.is_empty()));
     assert!(itself.terms.is_some() && itself.generation > UnixMillis(1_700_000_000_000));
-    assert_eq!(held(image_of(&signed()).path(), writer("dist-2", None)), NOTHING);
+    assert_eq!(load_state(image_of(&signed()).path(), writer("dist-2", None)), NOTHING);
 }
 
 #[tokio::test]
-async fn a_folder_that_says_whose_it_is_opens_whole_there_and_nowhere_else() {
-    let itself = held(image_of(&owned()).path(), writer("i-1", Some("i-1")));
+async fn owned_directory_loads_only_on_its_own_node() {
+    let itself = load_state(image_of(&owned()).path(), writer("i-1", Some("i-1")));
     assert!(matches!(&itself.drain, Some(Saved::Offline(record)) if record.node.as_str() == "i-1"));
     assert!(itself.generation > UnixMillis(1_700_000_000_000));
-    assert_eq!(held(image_of(&owned()).path(), writer("i-2", None)), NOTHING);
+    assert_eq!(load_state(image_of(&owned()).path(), writer("i-2", None)), NOTHING);
 }
 
 #[tokio::test]
-async fn an_order_to_replace_all_machines_is_kept() {
-    let itself = held(image_of(&renewed()).path(), writer("dist-1", Some("i-1")));
+async fn renewal_request_is_loaded() {
+    let itself = load_state(image_of(&renewed()).path(), writer("dist-1", Some("i-1")));
     let controls = itself.controls.expect("there");
     assert!(controls.protected && controls.controls.iter().any(|control| control.renewal.is_some()));
     assert!(matches!(&itself.drain, Some(Saved::Offline(record)) if record.node.as_str() == "dist-1"));
 }
 
 #[tokio::test]
-async fn the_hours_of_a_camera_are_kept_and_written_again_as_they_were() {
+async fn camera_availability_round_trips() {
     let written = content(&missing().join("availability.json.zst")).unwrap();
     let written: serde_json::Value = serde_json::from_slice(&written).unwrap();
-    let record = held(image_of(&missing()).path(), writer("ingest-1", Some("i-7"))).availability.expect("there");
+    let record = load_state(image_of(&missing()).path(), writer("ingest-1", Some("i-7"))).availability.expect("there");
     assert_eq!(serde_json::to_value(&record).unwrap(), written["state"]);
     let mut kept = Availabilities::new(Some(record.clone()), record.at);
-    kept.look(Mono(Duration::from_secs(20)), UnixMillis(record.at.0 + 20_000), []);
-    assert_eq!(kept.missed().map(|camera| camera.to_string()).collect::<Vec<_>>(), ["gate"]);
+    kept.sample(Mono(Duration::from_secs(20)), UnixMillis(record.at.0 + 20_000), []);
+    assert_eq!(kept.missing_streams().map(|camera| camera.to_string()).collect::<Vec<_>>(), ["gate"]);
 }
 
 #[tokio::test]
-async fn nothing_is_taken_up_in_an_image_of_another_node() {
+async fn cloned_image_loads_no_state_from_another_node() {
     for node in ["dist-1", "dist-2"] {
         let image = image_of(&released(node));
-        assert_eq!(held(image.path(), writer("dist-9", None)), NOTHING, "state of {node} without a recorded owner");
-        assert!(image.path().join(ASIDE).join("availability.json.zst").exists(), "put aside");
-        assert_eq!(held(image.path(), writer("dist-9", None)).drain, None, "the next start loads nothing either");
+        assert_eq!(
+            load_state(image.path(), writer("dist-9", None)),
+            NOTHING,
+            "state of {node} without a recorded owner"
+        );
+        assert!(image.path().join(FOREIGN_STATE_DIR).join("availability.json.zst").exists(), "put aside");
+        assert_eq!(load_state(image.path(), writer("dist-9", None)).drain, None, "the next start loads nothing either");
     }
 }
 
 #[test]
-fn the_log_says_whose_state_is_not_taken_up() {
+fn log_names_the_owner_of_ignored_state() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
     // With only one dispatcher, tracing caches a call site's interest from the first thread that reaches it, and
@@ -156,34 +166,34 @@ fn the_log_says_whose_state_is_not_taken_up() {
 }
 
 #[tokio::test]
-async fn another_machine_of_that_name_takes_up_nothing_and_an_older_release_reads_each_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = StateDir::open(folder.path(), writer("dist-1", Some("i-1"))).unwrap();
+async fn other_instance_loads_nothing_and_files_stay_backward_compatible() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = StateDir::open(dir.path(), writer("dist-1", Some("i-1"))).unwrap();
     let controls = SavedControls { protected: true, ..SavedControls::default() };
     StateFile::open(&first, "controls.json").unwrap().save(Some(controls.clone())).await.unwrap();
     StateFile::open(&first, "terms.json").unwrap().save(Some(Terms::default())).await.unwrap();
     assert_eq!(next_generation(&first, UnixMillis(7)), UnixMillis(7));
     AvailabilityFile::new(&first).flush(Record::default(), Duration::from_secs(10)).await;
-    let read = |file: &str| content(&folder.path().join(file)).unwrap();
+    let read = |file: &str| content(&dir.path().join(file)).unwrap();
     assert_eq!(read("generation"), b"7");
     assert_eq!(serde_json::from_slice::<SavedControls>(&read("controls.json")).unwrap(), controls);
     assert_eq!(serde_json::from_slice::<Record>(&read("availability.json.zst")).unwrap(), Record::default());
     for same in [writer("dist-1", Some("i-1")), writer("dist-1", None)] {
-        let itself = image_of(folder.path());
-        assert_eq!(held(itself.path(), same).controls, Some(controls.clone()), "started again");
+        let itself = image_of(dir.path());
+        assert_eq!(load_state(itself.path(), same).controls, Some(controls.clone()), "started again");
     }
     for other in [writer("dist-1", Some("i-2")), writer("dist-2", Some("i-1"))] {
-        let image = image_of(folder.path());
-        assert_eq!(held(image.path(), other), NOTHING);
+        let image = image_of(dir.path());
+        assert_eq!(load_state(image.path(), other), NOTHING);
     }
 }
 
 #[tokio::test]
-async fn a_file_that_names_nobody_is_whose_the_others_are() {
-    let folder = image_of(&released("dist-2"));
-    held(folder.path(), writer("dist-2", None));
+async fn file_without_an_owner_belongs_to_the_directory_owner() {
+    let dir = image_of(&released("dist-2"));
+    load_state(dir.path(), writer("dist-2", None));
     // Of the state files, only the generation has been rewritten.
-    let image = image_of(folder.path());
-    assert_eq!(held(image.path(), writer("dist-9", None)), NOTHING);
-    assert!(held(folder.path(), writer("dist-2", None)).controls.is_some_and(|controls| controls.protected));
+    let image = image_of(dir.path());
+    assert_eq!(load_state(image.path(), writer("dist-9", None)), NOTHING);
+    assert!(load_state(dir.path(), writer("dist-2", None)).controls.is_some_and(|controls| controls.protected));
 }

@@ -29,10 +29,10 @@ use super::state_dir::{self, StateDir};
 
 /// The longest that the event loop waits for a write. Writing and syncing a few kilobytes takes milliseconds, and a
 /// slow disk must not make a drain miss its deadlines.
-pub const SAVED_WITHIN: Duration = Duration::from_secs(2);
+pub const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a failed write is retried.
-const TRY_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file that either contains a `T` or does not exist.
 #[derive(Debug)]
@@ -52,7 +52,9 @@ struct Job<T> {
 /// The reason why saved state cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    #[error("cannot use the state directory {dir}; create it and make it writable by the agent, or change node.state_dir")]
+    #[error(
+        "cannot use the state directory {dir}; create it and make it writable by the agent, or change node.state_dir"
+    )]
     Directory { dir: PathBuf, source: io::Error },
     #[error("cannot read {path}; the agent starts without this state")]
     Read { path: PathBuf, source: io::Error },
@@ -99,7 +101,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
         if self.behind.load(Ordering::Relaxed) {
             return Err(late());
         }
-        match tokio::time::timeout(SAVED_WITHIN, written).await {
+        match tokio::time::timeout(SAVE_TIMEOUT, written).await {
             Ok(result) => result.map_err(|_| ended())?,
             Err(_) => {
                 self.behind.store(true, Ordering::Relaxed);
@@ -114,7 +116,7 @@ const LAST_START: &str = "MTXFLEET_LAST_START";
 
 /// Re-executes this program in the current process. The new agent uses a generation greater than `last`. Returns only
 /// on failure.
-pub fn start_anew(last: u64) -> io::Error {
+pub fn restart_process(last: u64) -> io::Error {
     let mut arguments = std::env::args_os();
     let program = arguments.next().unwrap_or_else(|| "mtxfleet".into());
     std::process::Command::new(program).args(arguments).env(LAST_START, last.to_string()).exec()
@@ -141,7 +143,7 @@ fn write_all<T: Serialize>(path: &Path, jobs: &mpsc::Receiver<Job<T>>, behind: &
     let mut unwritten: Option<Option<T>> = None;
     loop {
         let job = match unwritten {
-            Some(_) => jobs.recv_timeout(TRY_AGAIN),
+            Some(_) => jobs.recv_timeout(RETRY_INTERVAL),
             None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         match job {
@@ -170,14 +172,14 @@ fn put<T: Serialize>(path: &Path, saved: Option<&T>) -> io::Result<()> {
 }
 
 pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let beside = path.with_extension("new");
+    let temporary = path.with_extension("new");
     let mut options = std::fs::OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&beside)?;
+    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    std::fs::rename(&beside, path)?;
+    std::fs::rename(&temporary, path)?;
     // Sync the directory, so that the rename is durable.
-    path.parent().map_or(Ok(()), |folder| std::fs::File::open(folder)?.sync_all())
+    path.parent().map_or(Ok(()), |dir| std::fs::File::open(dir)?.sync_all())
 }
 
 #[cfg(test)]
@@ -196,13 +198,13 @@ mod tests {
     }
 
     fn a_drain() -> Saved {
-        let order = mtxfleet_drain::Order {
+        let order = mtxfleet_drain::DrainSpec {
             drain: mtxfleet_wire::DrainId::new("d").expect("valid"),
             node: mtxfleet_wire::NodeId::new("n").expect("valid"),
             reason: String::new(),
             forced: false,
             keep: false,
-            by_hand: true,
+            manual: true,
             ordered_by: None,
             plan: None,
         };
@@ -216,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_that_hangs_is_waited_for_once_and_never_for_long() {
+    async fn hung_disk_blocks_only_the_first_save() {
         let dir = tempfile::tempdir().expect("temporary directory");
         // Opening a FIFO for writing blocks until it has a reader, which simulates a hung disk.
         let made = std::process::Command::new("mkfifo").arg(dir.path().join("drain.new")).status();
@@ -228,11 +230,11 @@ mod tests {
         for _ in 0..50 {
             assert!(file.save(Some(a_drain())).await.is_err());
         }
-        assert!(began.elapsed() < SAVED_WITHIN * 10, "waited {:?}", began.elapsed());
+        assert!(began.elapsed() < SAVE_TIMEOUT * 10, "waited {:?}", began.elapsed());
     }
 
     #[tokio::test]
-    async fn what_the_disk_did_not_take_is_there_once_it_does() {
+    async fn failed_write_is_retried() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let file = open(dir.path());
         let in_the_way = dir.path().join("drain.new");
@@ -244,11 +246,11 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(TRY_AGAIN * 10, written).await.expect("tried again");
+        tokio::time::timeout(RETRY_INTERVAL * 10, written).await.expect("tried again");
     }
 
     #[tokio::test]
-    async fn a_clock_that_was_set_back_makes_no_older_generation() {
+    async fn generation_increases_when_the_clock_is_set_back() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let start = |now| next_generation(&state_dir(dir.path()), UnixMillis(now)).0;
         assert_eq!(
@@ -258,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_saved_is_loaded_and_a_damaged_file_is_an_error_not_a_panic() {
+    async fn saved_state_loads_and_a_damaged_file_is_an_error() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let file = open(&dir.path().join("new"));
         assert!(file.load().expect("a missing file is not an error").is_none());

@@ -3,11 +3,11 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_wire::Finding;
+use mtxfleet_wire::ProblemReport;
 use tokio::time::Instant;
 
 /// Returns the problems that a component currently has. It must not block.
-pub type Finder = Box<dyn Fn() -> Vec<Finding> + Send + Sync>;
+pub type Finder = Box<dyn Fn() -> Vec<ProblemReport> + Send + Sync>;
 
 /// The error of the most recent call to an external service, if that call failed.
 #[derive(Debug, Default)]
@@ -21,8 +21,8 @@ impl LastError {
 
     /// Returns the error if it is newer than `max_age`. An older error is ignored, because without further calls it is
     /// unknown whether the service has recovered.
-    pub fn lately(&self, within: Duration) -> Option<String> {
+    pub fn recent(&self, max_age: Duration) -> Option<String> {
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        last.as_ref().filter(|(noted, _)| noted.elapsed() < within).map(|(_, why)| why.clone())
+        last.as_ref().filter(|(noted, _)| noted.elapsed() < max_age).map(|(_, why)| why.clone())
     }
 }

@@ -1,10 +1,10 @@
 //! Utilities that the agent's adapters share: the clock, disk space, TLS setup and HTTP clients for other agents. It
 //! also defines the types with which adapters report metrics and problems.
 
-pub mod agent_login;
+pub mod agent_credentials;
 pub mod clock;
 pub mod disk;
-pub mod figures;
 pub mod last_error;
+pub mod metrics;
 pub mod rfc3339;
 pub mod tls;

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_as_go_writes_them_are_read() {
+    fn go_timestamps_are_parsed() {
         for (text, expected) in [
             ("1970-01-01T00:00:00Z", 0),
             ("2026-11-23T15:22:33.817718012Z", 1_795_447_353_817),
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_time_is_none() {
+    fn invalid_timestamps_are_rejected() {
         for text in [
             "",
             "yesterday",

@@ -14,8 +14,8 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 
 // ASN.1 DER tags (X.690).
 const INTEGER: u8 = 0x02;
-const BITS: u8 = 0x03;
-const OCTETS: u8 = 0x04;
+const BIT_STRING: u8 = 0x03;
+const OCTET_STRING: u8 = 0x04;
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 
@@ -25,9 +25,10 @@ const COMMON_NAME: &[u8] = &[0x06, 3, 0x55, 0x04, 0x03];
 const VERSION_3: &[u8] = &[0xa0, 3, INTEGER, 1, 2];
 /// A validity period from 1970 with no expiry (RFC 5280, section 4.1.2.5). A wrong clock cannot invalidate the
 /// certificate, and rotating the cluster key replaces it.
-const ALWAYS: &[u8] = b"\x17\x0d700101000000Z\x18\x0f99991231235959Z";
+const UNLIMITED_VALIDITY: &[u8] = b"\x17\x0d700101000000Z\x18\x0f99991231235959Z";
 /// The only extension: basic constraints with `cA` false (RFC 5280, section 4.2.1.9).
-const NO_AUTHORITY: &[u8] = &[0xa3, 13, SEQUENCE, 11, SEQUENCE, 9, 0x06, 3, 0x55, 0x1d, 0x13, OCTETS, 2, SEQUENCE, 0];
+const BASIC_CONSTRAINTS_NOT_CA: &[u8] =
+    &[0xa3, 13, SEQUENCE, 11, SEQUENCE, 9, 0x06, 3, 0x55, 0x1d, 0x13, OCTET_STRING, 2, SEQUENCE, 0];
 
 /// A self-signed certificate and its private key. The `Debug` output omits the key.
 #[derive(Clone)]
@@ -45,12 +46,15 @@ impl Identity {
         // Give each certificate a distinct subject, because OpenSSL looks up trusted certificates by name.
         let name = der(0x0c, &[b"mtxfleet ", super::hex(&public[..8]).as_bytes()]);
         let name = der(SEQUENCE, &[&der(SET, &[&der(SEQUENCE, &[COMMON_NAME, &name])])]);
-        let (serial, validity) = ([INTEGER, 1, 1], der(SEQUENCE, &[ALWAYS]));
-        let of = der(SEQUENCE, &[ED25519, &der(BITS, &[&[0], public])]);
-        let signed = der(SEQUENCE, &[VERSION_3, &serial, ED25519, &name, &validity, &name, &of, NO_AUTHORITY]);
+        let (serial, validity) = ([INTEGER, 1, 1], der(SEQUENCE, &[UNLIMITED_VALIDITY]));
+        let public_key_info = der(SEQUENCE, &[ED25519, &der(BIT_STRING, &[&[0], public])]);
+        let signed = der(
+            SEQUENCE,
+            &[VERSION_3, &serial, ED25519, &name, &validity, &name, &public_key_info, BASIC_CONSTRAINTS_NOT_CA],
+        );
         Self {
-            certificate: der(SEQUENCE, &[&signed, ED25519, &der(BITS, &[&[0], pair.sign(&signed).as_ref()])]),
-            key: der(SEQUENCE, &[&[INTEGER, 1, 0], ED25519, &der(OCTETS, &[&der(OCTETS, &[seed])])]),
+            certificate: der(SEQUENCE, &[&signed, ED25519, &der(BIT_STRING, &[&[0], pair.sign(&signed).as_ref()])]),
+            key: der(SEQUENCE, &[&[INTEGER, 1, 0], ED25519, &der(OCTET_STRING, &[&der(OCTET_STRING, &[seed])])]),
         }
     }
 
@@ -71,10 +75,15 @@ impl Identity {
     /// Returns a TLS server configuration that presents this certificate.
     pub fn server(&self) -> Arc<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().expect("ring supports the default protocol versions").with_no_client_auth();
+        let builder = builder
+            .with_safe_default_protocol_versions()
+            .expect("ring supports the default protocol versions")
+            .with_no_client_auth();
         let key = PrivatePkcs8KeyDer::from(self.key.clone()).into();
         Arc::new(
-            builder.with_single_cert(vec![self.certificate.clone().into()], key).expect("the key matches the certificate"),
+            builder
+                .with_single_cert(vec![self.certificate.clone().into()], key)
+                .expect("the key matches the certificate"),
         )
     }
 }
@@ -106,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_certificate_that_it_gave_in_every_release() {
+    fn certificate_is_stable_across_releases() {
         let identity = Identity::of(&[7; 32]);
         assert_eq!(identity.fingerprint(), "36390ed116e0f99af57aee49e6d03c7a4adc463b69ae27ceb9db6d14a4662708");
         assert_eq!(crate::fingerprints(identity.secret_pem().as_bytes()).collect::<Vec<_>>(), [identity.fingerprint()]);

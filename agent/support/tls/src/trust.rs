@@ -16,7 +16,7 @@ static AUTHORITIES: LazyLock<Result<Verifier, Error>> = LazyLock::new(|| Verifie
 /// The server certificates that a client accepts. In every case the server must prove that it has the private key.
 #[derive(Debug, Clone)]
 pub enum Trusted {
-    Anybody,
+    Any,
     /// Only the certificate with this [`fingerprint`](crate::fingerprint), regardless of its host names.
     Only(String),
     /// The certificates with these fingerprints, and any that the system's certificate authorities have issued.
@@ -32,20 +32,21 @@ pub fn trusting(trusted: Trusted) -> ClientConfig {
 impl ServerCertVerifier for Trusted {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let fingerprint = crate::fingerprint(shown);
+        let fingerprint = crate::fingerprint(presented);
         match self {
             Self::Only(trusted) if *trusted != fingerprint => {
                 Err(Error::General("the server's certificate does not match the pinned fingerprint".to_owned()))
             }
-            Self::Also(trusted) if !trusted.contains(&fingerprint) => {
-                AUTHORITIES.as_ref().map_err(Clone::clone)?.verify_server_cert(shown, intermediates, name, ocsp, now)
-            }
+            Self::Also(trusted) if !trusted.contains(&fingerprint) => AUTHORITIES
+                .as_ref()
+                .map_err(Clone::clone)?
+                .verify_server_cert(presented, intermediates, name, ocsp, now),
             _ => Ok(ServerCertVerified::assertion()),
         }
     }
@@ -80,7 +81,7 @@ mod tests {
     use super::*;
     use crate::Identity;
 
-    fn greets(trusted: Trusted, server: &Identity) -> bool {
+    fn handshake_succeeds(trusted: Trusted, server: &Identity) -> bool {
         let client = ClientConnection::new(Arc::new(trusting(trusted)), "localhost".try_into().unwrap()).unwrap();
         let mut ends = [Connection::from(client), ServerConnection::new(server.server()).unwrap().into()];
         while ends.iter().any(|end| end.is_handshaking()) {
@@ -96,11 +97,14 @@ mod tests {
     }
 
     #[test]
-    fn a_server_of_another_fleet_is_not_taken_for_one_of_ours() {
+    fn certificate_of_another_fleet_is_rejected() {
         let (ours, other) = (Identity::of(&[1; 32]), Identity::of(&[2; 32]));
         for trusted in [Trusted::Only(ours.fingerprint()), Trusted::Also(vec![ours.fingerprint()])] {
-            assert!(greets(trusted.clone(), &ours) && !greets(trusted.clone(), &other), "{trusted:?}");
+            assert!(
+                handshake_succeeds(trusted.clone(), &ours) && !handshake_succeeds(trusted.clone(), &other),
+                "{trusted:?}"
+            );
         }
-        assert!(greets(Trusted::Anybody, &other));
+        assert!(handshake_succeeds(Trusted::Any, &other));
     }
 }

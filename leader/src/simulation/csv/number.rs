@@ -29,20 +29,20 @@ pub(super) fn is_blank(cell: &str) -> bool {
 }
 
 /// Whether a cell starts like a number.
-pub(super) fn begins(cell: &str) -> bool {
+pub(super) fn looks_numeric(cell: &str) -> bool {
     cell.trim_start_matches(['-', '+', '.', ',']).starts_with(|c: char| c.is_ascii_digit())
 }
 
 impl Numbers {
     /// Determines the number format from all value cells, each paired with its line number.
-    pub(super) fn of<'a>(figures: impl Iterator<Item = (usize, &'a str)>, separator: char) -> Result<Self, TraceError> {
+    pub(super) fn of<'a>(cells: impl Iterator<Item = (usize, &'a str)>, separator: char) -> Result<Self, TraceError> {
         let mut decimal = None;
         let mut unclear = None;
-        for (line, text) in figures {
+        for (line, text) in cells {
             match marks(text) {
                 Marks::None => {}
                 Marks::Decimal(mark) if decimal.is_some_and(|known| known != mark) => {
-                    return Err(two_figures(line, text));
+                    return Err(ambiguous_number(line, text));
                 }
                 Marks::Decimal(mark) => decimal = Some(mark),
                 Marks::Either(_) => _ = unclear.get_or_insert((line, text)),
@@ -53,7 +53,7 @@ impl Numbers {
             // Default to a point. Files that use decimal commas do not also use commas between cells.
             (None, None) => Ok(Self { decimal: '.' }),
             (None, Some(_)) if separator == ',' => Ok(Self { decimal: '.' }),
-            (None, Some((line, text))) => Err(two_figures(line, text)),
+            (None, Some((line, text))) => Err(ambiguous_number(line, text)),
         }
     }
 
@@ -96,13 +96,13 @@ fn marks(text: &str) -> Marks {
     if groups && after.bytes().all(|byte| byte.is_ascii_digit()) { Marks::Either(mark) } else { Marks::Decimal(mark) }
 }
 
-fn two_figures(line: usize, text: &str) -> TraceError {
+fn ambiguous_number(line: usize, text: &str) -> TraceError {
     let (whole, decimals) = text.split_once(['.', ',']).unwrap_or((text, ""));
     let fix = match decimals.len() {
         3 => format!("{whole}{decimals}, or {whole}.{decimals}0"),
         _ => format!("{whole}.{decimals}, as elsewhere in the file"),
     };
-    TraceError::TwoFigures { line, text: text.chars().take(40).collect(), fix: fix.chars().take(80).collect() }
+    TraceError::AmbiguousNumber { line, text: text.chars().take(40).collect(), fix: fix.chars().take(80).collect() }
 }
 
 #[cfg(test)]
@@ -110,10 +110,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_figure_shows_what_the_marks_of_all_mean() {
-        let read = |figures: &[&str], separator| {
-            let numbers = Numbers::of((1..).zip(figures.iter().copied()), separator)?;
-            Ok::<_, TraceError>(figures.iter().map(|text| numbers.read(text)).collect::<Vec<_>>())
+    fn one_unambiguous_number_determines_the_format() {
+        let read = |cells: &[&str], separator| {
+            let numbers = Numbers::of((1..).zip(cells.iter().copied()), separator)?;
+            Ok::<_, TraceError>(cells.iter().map(|text| numbers.read(text)).collect::<Vec<_>>())
         };
         let some = |values: &[f64]| Ok(values.iter().copied().map(Some).collect());
         assert_eq!(read(&["1,234.5", "1,000"], ';'), some(&[1234.5, 1000.0]));
@@ -123,7 +123,8 @@ mod tests {
         assert_eq!(read(&["12,34,567"], '\t'), some(&[1_234_567.0]));
         assert_eq!(read(&["1,000", "1.234"], ','), some(&[1000.0, 1.234]));
         assert_eq!(read(&["1'000.50", "5e6", "7."], ','), some(&[1000.5, 5e6, 7.0]));
-        let unclear = |text: &str, fix: &str| TraceError::TwoFigures { line: 2, text: text.into(), fix: fix.into() };
+        let unclear =
+            |text: &str, fix: &str| TraceError::AmbiguousNumber { line: 2, text: text.into(), fix: fix.into() };
         assert_eq!(read(&["12", "1.234"], ';'), Err(unclear("1.234", "1234, or 1.2340")));
         assert_eq!(read(&["1.5", "2,5"], ';'), Err(unclear("2,5", "2.5, as elsewhere in the file")));
         for wrong in ["12 34", "1 2", "-5", "5 %", "inf", "1,2345", "3 Mb/s", "１２"] {

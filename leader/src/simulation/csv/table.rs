@@ -26,10 +26,12 @@ impl Table {
     pub(super) fn read(text: &str) -> Self {
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
         // Excel can name the separator in a first line such as `sep=;`.
-        let told = text.lines().next().and_then(|line| line.trim_matches('"').strip_prefix("sep="));
-        let separator =
-            told.and_then(|told| told.chars().next()).filter(char::is_ascii).unwrap_or_else(|| separator(&text));
-        let rows = text.lines().enumerate().skip(usize::from(told.is_some()));
+        let declared = text.lines().next().and_then(|line| line.trim_matches('"').strip_prefix("sep="));
+        let separator = declared
+            .and_then(|declared| declared.chars().next())
+            .filter(char::is_ascii)
+            .unwrap_or_else(|| separator(&text));
+        let rows = text.lines().enumerate().skip(usize::from(declared.is_some()));
         let rows = rows.filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#')).map(|(at, line)| Row {
             line: at + 1,
             cells: cells(line, separator),
@@ -82,5 +84,5 @@ fn separator(text: &str) -> char {
 /// Decodes UTF-8 or UTF-16, and falls back to Latin-1. Other Western encodings have the same digits and separators as
 /// Latin-1.
 pub(super) fn decoded(bytes: &[u8]) -> String {
-    mtxfleet_wire::text_of(bytes.to_vec()).unwrap_or_else(|_| bytes.iter().map(|byte| char::from(*byte)).collect())
+    mtxfleet_wire::decode_text(bytes.to_vec()).unwrap_or_else(|_| bytes.iter().map(|byte| char::from(*byte)).collect())
 }

@@ -1,29 +1,29 @@
 use super::*;
 
-fn good(text: &str) -> Trace {
+fn parse(text: &str) -> Trace {
     Trace::from_csv(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
 #[test]
-fn a_csv_is_read_straight_between_its_lines() {
-    let trace = good("time,readers\n0,100\n# a comment\n10,200\n20,200\n");
+fn values_are_interpolated_between_lines() {
+    let trace = parse("time,readers\n0,100\n# a comment\n10,200\n20,200\n");
     assert_eq!(trace.readers.values, [100.0, 150.0, 200.0, 200.0, 200.0]);
     assert_eq!((trace.start, trace.bandwidth, trace.cpu), (MONDAY, None, None));
-    let unix = good("1767571200,1,5e6,0.5\n1767571210,2,5e6,0.7\n");
+    let unix = parse("1767571200,1,5e6,0.5\n1767571210,2,5e6,0.7\n");
     assert_eq!((unix.start, unix.readers.values.len()), (MONDAY, 3));
     assert_eq!(unix.bandwidth.expect("there").values, [5e6; 3]);
-    let ordered = good("t,cpu,cameras\n0,1,2\n5,1,3\n");
+    let ordered = parse("t,cpu,cameras\n0,1,2\n5,1,3\n");
     assert_eq!((ordered.readers.values, ordered.cpu.expect("there").values), (vec![2.0, 3.0], vec![1.0, 1.0]));
 }
 
 #[test]
-fn a_blank_is_unknown_until_the_next_line_and_the_world_goes_on() {
-    let trace = good("0,,1\n10,100,\n20,,1\n30,300,1\n40,,1\n");
+fn blank_value_is_unknown_until_the_next_line() {
+    let trace = parse("0,,1\n10,100,\n20,,1\n30,300,1\n40,,1\n");
     let readers = trace.readers;
     assert_eq!(readers.values, [100.0, 100.0, 100.0, 150.0, 200.0, 250.0, 300.0, 300.0, 300.0]);
     assert_eq!(readers.unknown, [0..2, 4..6, 8..9]);
     assert_eq!(trace.bandwidth.expect("there").unknown.first(), Some(&(2..4)));
-    assert_eq!(good("0,NaN\n5,1\n10,null\n").readers.unknown, [0..1, 2..3]);
+    assert_eq!(parse("0,NaN\n5,1\n10,null\n").readers.unknown, [0..1, 2..3]);
 }
 
 /// Ten minutes of load, with reader counts on both sides of the thousands separator.
@@ -38,10 +38,10 @@ fn lines(line: impl Fn(&str, u32, &str, &str) -> String) -> String {
 }
 
 #[test]
-fn the_same_load_is_the_same_trace_however_it_was_exported() {
+fn all_export_formats_give_the_same_trace() {
     let plain = lines(|time, readers, bandwidth, cpu| format!("{time},{readers},{bandwidth},{cpu}"));
     let heading = "time,viewers,outbound,cpu\n";
-    let expected = good(&(heading.to_owned() + &plain));
+    let expected = parse(&(heading.to_owned() + &plain));
     assert_eq!((expected.start, expected.readers.values.len()), (MONDAY, 121));
     assert_eq!(expected.readers.values[60], 1_250.0);
     let comma = |text: &str| text.replace('.', ",");
@@ -89,7 +89,7 @@ fn the_same_load_is_the_same_trace_however_it_was_exported() {
                     .collect::<String>(),
         ),
     ] {
-        assert_eq!(good(&text), expected, "{what}");
+        assert_eq!(parse(&text), expected, "{what}");
         let utf16 = |bytes: fn(u16) -> [u8; 2]| {
             [0xfeff]
                 .into_iter()
@@ -106,14 +106,14 @@ fn the_same_load_is_the_same_trace_however_it_was_exported() {
 }
 
 #[test]
-fn the_only_column_of_a_dashboard_is_the_load_whatever_its_name() {
+fn single_value_column_is_the_load_whatever_its_name() {
     let text = "\"Time\",\"sum(paths_readers)\"\n1767571200000,\"1,000\"\n1767571260000,\"1,100\"\n";
-    let trace = good(text);
+    let trace = parse(text);
     assert_eq!((trace.start, trace.readers.values.len(), trace.readers.values[12]), (MONDAY, 13, 1_100.0));
 }
 
 #[test]
-fn what_is_no_trace_is_refused_with_the_line() {
+fn invalid_csv_is_rejected_with_the_line() {
     let wrong = |text| Trace::from_csv(text).expect_err(text);
     let unreadable = |line, text: &str| TraceError::NotNumbers { line, text: text.into() };
     assert_eq!(wrong("0,1\nx,2"), unreadable(2, "x,2"));
@@ -136,11 +136,14 @@ fn what_is_no_trace_is_refused_with_the_line() {
 }
 
 #[test]
-fn what_can_be_read_in_two_ways_is_refused_with_what_to_write() {
+fn ambiguous_values_are_rejected_with_a_fix() {
     let wrong = |text| Trace::from_csv(text).expect_err(text).to_string();
-    let figure = wrong("time;readers\n0;1.200\n5;1.300\n");
-    assert!(figure.starts_with("line 2: ") && figure.ends_with("write 1200, or 1.2000"), "{figure}");
+    let number = wrong("time;readers\n0;1.200\n5;1.300\n");
+    assert!(number.starts_with("line 2: ") && number.ends_with("write 1200, or 1.2000"), "{number}");
     let day = wrong("time,readers\n01/02/2026 10:00,3\n01/02/2026 10:01,3\n");
     assert!(day.starts_with("line 2: the date \"01/02/2026 10:00\" is ambiguous; write the year first"), "{day}");
-    assert!(wrong("time,readers\n46027.4166,3\n46027.4583,3\n").contains("less than a second apart"), "spreadsheet day numbers");
+    assert!(
+        wrong("time,readers\n46027.4166,3\n46027.4583,3\n").contains("less than a second apart"),
+        "spreadsheet day numbers"
+    );
 }

@@ -27,7 +27,7 @@ fn receivers(groups: &TargetGroups, now: u64) -> Vec<&str> {
 }
 
 #[test]
-fn an_nlb_sends_newcomers_to_a_draining_target_for_two_minutes_more_and_an_alb_does_not() {
+fn only_an_nlb_routes_to_a_draining_target_for_two_minutes() {
     let (nlb, alb) = (draining(BalancerKind::Network), draining(BalancerKind::Application));
     assert_eq!(receivers(&nlb, 219), ["i-1", "i-2"]);
     assert_eq!(receivers(&nlb, 220), ["i-2"]);
@@ -48,7 +48,7 @@ fn an_nlb_sends_newcomers_to_a_draining_target_for_two_minutes_more_and_an_alb_d
 }
 
 #[test]
-fn connections_outlive_an_nlbs_delay_and_are_cut_when_the_target_fails_its_checks() {
+fn nlb_keeps_connections_after_the_delay_unless_the_target_is_unhealthy() {
     let mut nlb = draining(BalancerKind::Network);
     let group = nlb.0.get_mut("arn").expect("it exists");
     assert!(group.keeps_connections("i-1"));
@@ -66,7 +66,7 @@ fn connections_outlive_an_nlbs_delay_and_are_cut_when_the_target_fails_its_check
 }
 
 #[test]
-fn where_none_is_healthy_all_are_tried() {
+fn all_targets_are_used_when_none_is_healthy() {
     let mut nlb = draining(BalancerKind::Network);
     let group = nlb.0.get_mut("arn").expect("it exists");
     group.register("i-3", None, at(101));

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::groups::cloud;
-use crate::aws_cloud::metadata::{Question, Reply, TOKEN_HEADER, TTL_HEADER};
+use crate::aws_cloud::metadata::{MetadataRequest, Reply, TOKEN_HEADER, TTL_HEADER};
 use crate::aws_cloud::{Cloud, Group, MetadataFault};
 
 fn ask(cloud: &mut Cloud, method: &str, path: &str, header: Option<(&str, &str)>) -> Reply {
     let id = cloud.groups["g"].instances[0].id.clone();
     let headers: BTreeMap<String, String> =
         header.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
-    cloud.ask_metadata(&id, &Question { method, path, headers: &headers }).0
+    cloud.ask_metadata(&id, &MetadataRequest { method, path, headers: &headers }).0
 }
 
 fn token(cloud: &mut Cloud) -> String {
@@ -29,12 +29,12 @@ fn get(cloud: &mut Cloud, path: &str) -> Option<String> {
 
 fn running() -> Cloud {
     let mut cloud = cloud(Group { spot: true, ..Group::new("g", 1, 1, 1) });
-    cloud.pass(Duration::from_secs(60));
+    cloud.advance(Duration::from_secs(60));
     cloud
 }
 
 #[test]
-fn nothing_is_told_without_a_token_that_is_good_and_none_is_given_to_a_forwarder() {
+fn requires_a_valid_token_and_rejects_forwarded_requests() {
     let mut cloud = running();
     let id = "/latest/meta-data/instance-id";
     assert_eq!(ask(&mut cloud, "GET", id, None).status, 401);
@@ -43,15 +43,15 @@ fn nothing_is_told_without_a_token_that_is_good_and_none_is_given_to_a_forwarder
     }
     let token = token(&mut cloud);
     assert_eq!(ask(&mut cloud, "GET", id, Some((TOKEN_HEADER, &token))).status, 200);
-    cloud.pass(Duration::from_secs(60));
+    cloud.advance(Duration::from_secs(60));
     assert_eq!(ask(&mut cloud, "GET", id, Some((TOKEN_HEADER, &token))).status, 401);
     let headers = BTreeMap::from([(TTL_HEADER.into(), "60".into()), ("x-forwarded-for".into(), "10.0.0.1".into())]);
-    let forwarded = Question { method: "PUT", path: "/latest/api/token", headers: &headers };
+    let forwarded = MetadataRequest { method: "PUT", path: "/latest/api/token", headers: &headers };
     assert_eq!(cloud.ask_metadata("i-0", &forwarded).0.status, 403);
 }
 
 #[test]
-fn an_instance_learns_who_it_is_and_what_becomes_of_it() {
+fn serves_instance_identity_and_notices() {
     let mut cloud = running();
     let id = cloud.groups["g"].instances[0].id.clone();
     assert_eq!(get(&mut cloud, "instance-id").as_ref(), Some(&id));
@@ -71,19 +71,19 @@ fn an_instance_learns_who_it_is_and_what_becomes_of_it() {
 }
 
 #[test]
-fn credentials_are_renewed_before_they_end() {
+fn credentials_rotate_before_they_expire() {
     let mut cloud = running();
-    cloud.pace.credentials_last = Duration::from_secs(3600);
+    cloud.timings.credentials_lifetime = Duration::from_secs(3600);
     let path = "iam/security-credentials/fleet-node";
     let first = get(&mut cloud, path);
-    cloud.pass(Duration::from_secs(3000));
+    cloud.advance(Duration::from_secs(3000));
     assert_eq!(get(&mut cloud, path), first);
-    cloud.pass(Duration::from_secs(300));
+    cloud.advance(Duration::from_secs(300));
     assert_ne!(get(&mut cloud, path), first);
 }
 
 #[test]
-fn a_service_fails_as_it_is_told() {
+fn injected_faults_change_the_status_codes() {
     let mut cloud = running();
     let mut met = Vec::new();
     for fault in [MetadataFault::Off, MetadataFault::VersionOne, MetadataFault::Unauthorized] {

@@ -6,10 +6,10 @@ use std::time::Duration;
 use mtxfleet_leader::random::Random;
 use mtxfleet_wire::UnixMillis;
 
-use crate::aws_cloud::hooks::{Hook, Transition, Verdict};
+use crate::aws_cloud::hooks::{Hook, HookResult, Transition};
 use crate::aws_cloud::instance::{Machine, Stage};
 use crate::aws_cloud::targets::{BalancerKind, TargetGroup};
-use crate::aws_cloud::{Act, Cloud, Group, Unsettled};
+use crate::aws_cloud::{Cloud, Group, MachineAction, UndocumentedBehavior};
 
 const GROUP: &str = "g";
 const STEPS: usize = 150;
@@ -17,10 +17,10 @@ const STEPS: usize = 150;
 fn a_cloud(random: &mut Random) -> Cloud {
     let mut cloud = Cloud::new(random.next(), UnixMillis(0));
     let mut coin = || random.one_in(2);
-    cloud.unsettled = Unsettled {
-        second_end_decrements_again: coin(),
+    cloud.undocumented = UndocumentedBehavior {
+        repeated_terminate_decrements: coin(),
         zone_balance_respects_protection: coin(),
-        own_deregistration_shortens_the_end: coin(),
+        self_deregistration_shortens_termination: coin(),
         group_registers_again: coin(),
         forced_deletion_runs_hooks: coin(),
         abandoned_launches_run_termination_hooks: coin(),
@@ -30,7 +30,7 @@ fn a_cloud(random: &mut Random) -> Cloud {
         hooks: vec![Hook::new("launch", Transition::Launching), Hook::new("end", Transition::Terminating)],
         zones: ["a", "b"].map(str::to_owned).to_vec(),
         target_groups: vec![target_group],
-        protects_newcomers: coin(),
+        protects_new_instances: coin(),
         capacity_rebalance: coin(),
         retains: coin(),
         ..Group::new(GROUP, 1, 6, 3)
@@ -44,42 +44,42 @@ fn disturb(cloud: &mut Cloud, random: &mut Random) {
     let Some(id) = ids.get(random.below(ids.len().max(1) as u64) as usize) else { return };
     let (flag, number) = (random.one_in(2), random.below(8) as i64);
     match random.below(9) {
-        0 => _ = cloud.in_group(GROUP, |group, around| group.end(id, flag, around)),
-        1 => _ = cloud.in_group(GROUP, |group, around| group.set_desired(number, flag, around.now)),
+        0 => _ = cloud.in_group(GROUP, |group, context| group.terminate(id, flag, context)),
+        1 => _ = cloud.in_group(GROUP, |group, context| group.set_desired(number, flag, context.now)),
         2 => cloud.interrupt(id),
         3 => cloud.lose(id),
         4 => cloud.recommend_rebalance(id),
         5 => {
             let ids = std::slice::from_ref(id);
-            _ = cloud.in_group(GROUP, |group, around| group.set_aside(ids, Stage::EnteringStandby, flag, around));
+            _ = cloud.in_group(GROUP, |group, context| group.set_aside(ids, Stage::EnteringStandby, flag, context));
         }
-        _ => answer(cloud, id, if random.one_in(8) { Verdict::Abandon } else { Verdict::Continue }),
+        _ => answer(cloud, id, if random.one_in(8) { HookResult::Abandon } else { HookResult::Continue }),
     }
-    cloud.pass(Duration::from_secs(random.below(400)));
+    cloud.advance(Duration::from_secs(random.below(400)));
 }
 
-fn answer(cloud: &mut Cloud, id: &str, verdict: Verdict) {
+fn answer(cloud: &mut Cloud, id: &str, result: HookResult) {
     for hook in ["launch", "end"] {
-        _ = cloud.in_group(GROUP, |group, around| group.answer_hook(hook, Some(id), None, Some(verdict), around));
+        _ = cloud.in_group(GROUP, |group, context| group.answer_hook(hook, Some(id), None, Some(result), context));
     }
 }
 
 #[test]
-fn machines_start_before_they_stop_stop_once_and_in_the_end_there_are_as_many_as_desired() {
+fn machines_start_and_stop_once_and_converge_to_desired_capacity() {
     for seed in 0..200 {
         let mut random = Random::new(seed);
         let mut cloud = a_cloud(&mut random);
         let mut runs: BTreeMap<String, bool> = BTreeMap::new();
         let mut follow = |cloud: &mut Cloud| {
-            for act in cloud.take_acts() {
+            for act in cloud.take_actions() {
                 match act {
-                    Act::Start { instance, .. } => {
+                    MachineAction::Start { instance, .. } => {
                         assert_eq!(runs.insert(instance.clone(), true), None, "seed {seed}: {instance} started twice");
                     }
-                    Act::Stop { instance, .. } => {
+                    MachineAction::Stop { instance, .. } => {
                         assert_eq!(runs.insert(instance.clone(), false), Some(true), "seed {seed}: {instance} stopped");
                     }
-                    Act::Launched { .. } | Act::Pause { .. } => {}
+                    MachineAction::Launched { .. } | MachineAction::Pause { .. } => {}
                 }
             }
             let group = &cloud.groups[GROUP];
@@ -100,14 +100,14 @@ fn machines_start_before_they_stop_stop_once_and_in_the_end_there_are_as_many_as
         // Complete all hooks and let the group settle.
         for _ in 0..20 {
             for id in cloud.groups[GROUP].instances.iter().map(|it| it.id.clone()).collect::<Vec<_>>() {
-                answer(&mut cloud, &id, Verdict::Continue);
+                answer(&mut cloud, &id, HookResult::Continue);
             }
-            cloud.pass(Duration::from_secs(400));
+            cloud.advance(Duration::from_secs(400));
             follow(&mut cloud);
         }
         let group = &cloud.groups[GROUP];
         let serving = group.counted().filter(|instance| instance.stage == Stage::InService).count();
         assert!(serving >= group.desired as usize, "seed {seed}: {serving} of {}", group.desired);
-        assert!(serving == group.desired as usize || group.protects_newcomers, "seed {seed}: {serving}");
+        assert!(serving == group.desired as usize || group.protects_new_instances, "seed {seed}: {serving}");
     }
 }

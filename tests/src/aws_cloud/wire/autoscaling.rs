@@ -3,42 +3,42 @@
 use super::parameters::Parameters;
 use super::unknown_action;
 use super::xml::Xml;
-use crate::aws_cloud::cloud::{Around, Cloud};
+use crate::aws_cloud::cloud::{Cloud, GroupContext};
 use crate::aws_cloud::group::{Group, Process, no_managed_instance};
-use crate::aws_cloud::hooks::Verdict;
+use crate::aws_cloud::hooks::HookResult;
 use crate::aws_cloud::instance::{Instance, Stage};
-use crate::aws_cloud::refusal::{Refusal, refuse};
+use crate::aws_cloud::refusal::{AwsError, refuse};
 
 impl Cloud {
-    pub(super) fn auto_scaling(&mut self, action: &str, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
+    pub(super) fn auto_scaling(&mut self, action: &str, params: &Parameters, out: &mut Xml) -> Result<(), AwsError> {
         match action {
-            "DescribeAutoScalingGroups" => self.describe_groups(asked, out),
-            "DescribeAutoScalingInstances" => self.describe_instances(asked, out),
-            "DescribeLifecycleHooks" => self.describe_hooks(asked, out),
-            "DescribeScalingActivities" => self.describe_activities(asked, out),
+            "DescribeAutoScalingGroups" => self.describe_groups(params, out),
+            "DescribeAutoScalingInstances" => self.describe_instances(params, out),
+            "DescribeLifecycleHooks" => self.describe_hooks(params, out),
+            "DescribeScalingActivities" => self.describe_activities(params, out),
             "SetDesiredCapacity" => {
-                let desired = asked.number("DesiredCapacity")?;
-                let honor = asked.flag("HonorCooldown")?.unwrap_or(false);
-                asked.required("DesiredCapacity")?;
-                self.group(asked, |group, around| group.set_desired(desired.unwrap_or_default(), honor, around.now))
+                let desired = params.number("DesiredCapacity")?;
+                let honor = params.flag("HonorCooldown")?.unwrap_or(false);
+                params.required("DesiredCapacity")?;
+                self.group(params, |group, context| group.set_desired(desired.unwrap_or_default(), honor, context.now))
             }
-            "TerminateInstanceInAutoScalingGroup" => self.end_instance(asked, out),
+            "TerminateInstanceInAutoScalingGroup" => self.terminate_instance(params, out),
             "SetInstanceProtection" => {
                 let (ids, protected) =
-                    (asked.list_of("InstanceIds", 50)?, asked.required_flag("ProtectedFromScaleIn")?);
-                self.group(asked, |group, _| group.protect(&ids, protected))
+                    (params.list_of("InstanceIds", 50)?, params.required_flag("ProtectedFromScaleIn")?);
+                self.group(params, |group, _| group.protect(&ids, protected))
             }
             "SuspendProcesses" => {
-                let names = asked.list("ScalingProcesses");
+                let names = params.list("ScalingProcesses");
                 let suspended =
                     Process::ALL.into_iter().filter(|process| names.iter().any(|name| name == process.as_str()));
-                self.group(asked, |group, _| {
+                self.group(params, |group, _| {
                     group.suspended.extend(suspended);
                     Ok(())
                 })
             }
             "SetInstanceHealth" => {
-                let (id, health) = (asked.required("InstanceId")?.to_owned(), asked.required("HealthStatus")?);
+                let (id, health) = (params.required("InstanceId")?.to_owned(), params.required("HealthStatus")?);
                 if self.find(&id).is_none() {
                     return refuse(no_managed_instance(&id));
                 }
@@ -46,28 +46,28 @@ impl Cloud {
                 Ok(())
             }
             "CompleteLifecycleAction" => {
-                let given = asked.required("LifecycleActionResult")?;
-                let Some(verdict) = Verdict::parse(given) else {
+                let given = params.required("LifecycleActionResult")?;
+                let Some(result) = HookResult::parse(given) else {
                     return refuse(format!("Lifecycle action result must be CONTINUE or ABANDON, and is {given}."));
                 };
-                self.answer_hook(asked, Some(verdict))
+                self.answer_hook(params, Some(result))
             }
-            "RecordLifecycleActionHeartbeat" => self.answer_hook(asked, None),
-            "EnterStandby" => self.set_aside(asked, Stage::EnteringStandby),
-            "DetachInstances" => self.set_aside(asked, Stage::Detaching),
+            "RecordLifecycleActionHeartbeat" => self.answer_hook(params, None),
+            "EnterStandby" => self.set_aside(params, Stage::EnteringStandby),
+            "DetachInstances" => self.set_aside(params, Stage::Detaching),
             "ExitStandby" => {
-                let ids = asked.list_of("InstanceIds", 20)?;
-                self.group(asked, |group, around| group.exit_standby(&ids, around))
+                let ids = params.list_of("InstanceIds", 20)?;
+                self.group(params, |group, context| group.exit_standby(&ids, context))
             }
             "DeleteAutoScalingGroup" => {
-                let name = asked.required("AutoScalingGroupName")?.to_owned();
+                let name = params.required("AutoScalingGroupName")?.to_owned();
                 let has_instances = self.groups.get(&name).is_some_and(|group| !group.instances.is_empty());
-                if has_instances && asked.flag("ForceDelete")? != Some(true) {
+                if has_instances && params.flag("ForceDelete")? != Some(true) {
                     let message = "You cannot delete an AutoScalingGroup while there are instances or pending Spot instance \
                                    request(s) still in the group.";
-                    return Err(Refusal::new(400, "ResourceInUse", message));
+                    return Err(AwsError::new(400, "ResourceInUse", message));
                 }
-                self.group(asked, |_, _| Ok(()))?;
+                self.group(params, |_, _| Ok(()))?;
                 self.delete_by_force(&name);
                 Ok(())
             }
@@ -77,41 +77,41 @@ impl Cloud {
 
     fn group<T>(
         &mut self,
-        asked: &Parameters,
-        change: impl FnOnce(&mut Group, &mut Around<'_>) -> Result<T, Refusal>,
-    ) -> Result<T, Refusal> {
-        let name = asked.required("AutoScalingGroupName")?;
+        params: &Parameters,
+        change: impl FnOnce(&mut Group, &mut GroupContext<'_>) -> Result<T, AwsError>,
+    ) -> Result<T, AwsError> {
+        let name = params.required("AutoScalingGroupName")?;
         let found = self.in_group(name, change);
         found.unwrap_or_else(|| refuse(format!("AutoScalingGroup name not found - AutoScalingGroup {name} not found")))
     }
 
-    fn answer_hook(&mut self, asked: &Parameters, verdict: Option<Verdict>) -> Result<(), Refusal> {
-        let hook = asked.required("LifecycleHookName")?;
-        let (instance, token) = (asked.optional("InstanceId"), asked.optional("LifecycleActionToken"));
-        self.group(asked, |group, around| group.answer_hook(hook, instance, token, verdict, around))
+    fn answer_hook(&mut self, params: &Parameters, result: Option<HookResult>) -> Result<(), AwsError> {
+        let hook = params.required("LifecycleHookName")?;
+        let (instance, token) = (params.optional("InstanceId"), params.optional("LifecycleActionToken"));
+        self.group(params, |group, context| group.answer_hook(hook, instance, token, result, context))
     }
 
-    fn set_aside(&mut self, asked: &Parameters, to: Stage) -> Result<(), Refusal> {
-        let ids = asked.list_of("InstanceIds", 20)?;
-        let decrement = asked.required_flag("ShouldDecrementDesiredCapacity")?;
-        self.group(asked, |group, around| group.set_aside(&ids, to, decrement, around))
+    fn set_aside(&mut self, params: &Parameters, to: Stage) -> Result<(), AwsError> {
+        let ids = params.list_of("InstanceIds", 20)?;
+        let decrement = params.required_flag("ShouldDecrementDesiredCapacity")?;
+        self.group(params, |group, context| group.set_aside(&ids, to, decrement, context))
     }
 
-    fn end_instance(&mut self, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
-        let id = asked.required("InstanceId")?;
-        let decrement = asked.required_flag("ShouldDecrementDesiredCapacity")?;
+    fn terminate_instance(&mut self, params: &Parameters, out: &mut Xml) -> Result<(), AwsError> {
+        let id = params.required("InstanceId")?;
+        let decrement = params.required_flag("ShouldDecrementDesiredCapacity")?;
         let Some(name) = self.find(id).map(|(group, _)| group.name.clone()) else {
             return refuse(no_managed_instance(id));
         };
-        let ended = self.in_group(&name, |group, around| group.end(id, decrement, around));
+        let ended = self.in_group(&name, |group, context| group.terminate(id, decrement, context));
         let activity = ended.unwrap_or_else(|| refuse(no_managed_instance(id)))?;
         out.inside("Activity", |out| self.activity(&self.groups[&name], activity, out));
         Ok(())
     }
 
-    fn describe_groups(&self, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
-        let names = asked.list("AutoScalingGroupNames");
-        let filters = asked.structures("Filters", "Name");
+    fn describe_groups(&self, params: &Parameters, out: &mut Xml) -> Result<(), AwsError> {
+        let names = params.list("AutoScalingGroupNames");
+        let filters = params.structures("Filters", "Name");
         let passes = |group: &&Group| {
             let named = names.is_empty() || names.contains(&group.name);
             let fits = filters.iter().all(|filter| {
@@ -126,7 +126,7 @@ impl Cloud {
             named && fits
         };
         let groups: Vec<&Group> = self.listed().values().filter(passes).collect();
-        let (page, next) = asked.page(&groups, 50)?;
+        let (page, next) = params.page(&groups, 50)?;
         out.members("AutoScalingGroups", page, |out, group| self.describe_group(group, out)).maybe("NextToken", next);
         Ok(())
     }
@@ -159,16 +159,16 @@ impl Cloud {
                     .field("PropagateAtLaunch", true);
             })
             .texts("TerminationPolicies", ["Default"])
-            .field("NewInstancesProtectedFromScaleIn", group.protects_newcomers)
+            .field("NewInstancesProtectedFromScaleIn", group.protects_new_instances)
             .field("CapacityRebalance", group.capacity_rebalance);
     }
 
     /// Unlike `DescribeAutoScalingGroups`, this call includes warm pool instances.
-    fn describe_instances(&self, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
-        let ids = asked.list_of("InstanceIds", 50)?;
+    fn describe_instances(&self, params: &Parameters, out: &mut Xml) -> Result<(), AwsError> {
+        let ids = params.list_of("InstanceIds", 50)?;
         let all = self.listed().values().flat_map(|group| group.instances.iter().map(move |it| (group, it)));
         let found: Vec<(&Group, &Instance)> = all.filter(|(_, it)| ids.is_empty() || ids.contains(&it.id)).collect();
-        let (page, next) = asked.page(&found, 50)?;
+        let (page, next) = params.page(&found, 50)?;
         out.members("AutoScalingInstances", page, |out, (group, instance)| {
             out.field("AutoScalingGroupName", &group.name);
             // AWS reports health in uppercase here, but not in `DescribeAutoScalingGroups`.
@@ -178,9 +178,9 @@ impl Cloud {
         Ok(())
     }
 
-    fn describe_hooks(&mut self, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
-        let names = asked.list("LifecycleHookNames");
-        let (name, hooks) = self.group(asked, |group, _| Ok((group.name.clone(), group.hooks.clone())))?;
+    fn describe_hooks(&mut self, params: &Parameters, out: &mut Xml) -> Result<(), AwsError> {
+        let names = params.list("LifecycleHookNames");
+        let (name, hooks) = self.group(params, |group, _| Ok((group.name.clone(), group.hooks.clone())))?;
         let wanted = hooks.iter().filter(|hook| names.is_empty() || names.contains(&hook.name));
         out.members("LifecycleHooks", wanted, |out, hook| {
             out.field("LifecycleHookName", &hook.name)
@@ -194,12 +194,12 @@ impl Cloud {
     }
 
     /// Lists the newest activities first.
-    fn describe_activities(&self, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
-        let name = asked.optional("AutoScalingGroupName");
+    fn describe_activities(&self, params: &Parameters, out: &mut Xml) -> Result<(), AwsError> {
+        let name = params.optional("AutoScalingGroupName");
         let groups = self.groups.values().filter(|group| name.is_none_or(|name| name == group.name));
         let all = groups.flat_map(|group| (0..group.activities.len()).rev().map(move |number| (group, number)));
         let all: Vec<(&Group, usize)> = all.collect();
-        let (page, next) = asked.page(&all, 100)?;
+        let (page, next) = params.page(&all, 100)?;
         out.members("Activities", page, |out, (group, number)| self.activity(group, *number, out))
             .maybe("NextToken", next);
         Ok(())

@@ -4,41 +4,41 @@ use super::parameters::Parameters;
 use super::unknown_action;
 use super::xml::Xml;
 use crate::aws_cloud::cloud::Cloud;
-use crate::aws_cloud::refusal::Refusal;
+use crate::aws_cloud::refusal::AwsError;
 use crate::aws_cloud::targets::{BalancerKind, Target, TargetGroup};
 
 /// A target as given in a request: an instance ID, and a port unless it is the group's default.
 type Named = (String, Option<u16>);
 
 impl Cloud {
-    pub(super) fn balancing(&mut self, action: &str, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
+    pub(super) fn balancing(&mut self, action: &str, params: &Parameters, out: &mut Xml) -> Result<(), AwsError> {
         match action {
-            "DescribeTargetHealth" => self.target_health(asked, out),
+            "DescribeTargetHealth" => self.target_health(params, out),
             "RegisterTargets" => {
-                let targets = named(asked);
+                let targets = named(params);
                 for (id, _) in &targets {
                     if !self.runs(id) {
                         let message = format!(
                             "The following targets are not in a running state and cannot be registered: '{id}'"
                         );
-                        return Err(Refusal::new(400, "InvalidTarget", message));
+                        return Err(AwsError::new(400, "InvalidTarget", message));
                     }
                 }
                 let now = self.now();
-                let group = self.target_group(asked)?;
+                let group = self.target_group(params)?;
                 targets.iter().for_each(|(id, port)| group.register(id, *port, now));
                 Ok(())
             }
             "DeregisterTargets" => {
                 let now = self.now();
-                let group = self.target_group(asked)?;
+                let group = self.target_group(params)?;
                 // A missing port means the group's default port.
                 let own = group.port;
-                named(asked).iter().for_each(|(id, port)| group.deregister(id, Some(port.unwrap_or(own)), now));
+                named(params).iter().for_each(|(id, port)| group.deregister(id, Some(port.unwrap_or(own)), now));
                 Ok(())
             }
             "DescribeTargetGroups" => {
-                let (arns, names) = (asked.list("TargetGroupArns"), asked.list("Names"));
+                let (arns, names) = (params.list("TargetGroupArns"), params.list("Names"));
                 let all = self.targets.0.values();
                 let wanted = all.filter(|group| arns.is_empty() || arns.contains(&group.arn));
                 let wanted = wanted.filter(|group| names.is_empty() || names.contains(&group.name));
@@ -52,7 +52,7 @@ impl Cloud {
                 Ok(())
             }
             "DescribeTargetGroupAttributes" => {
-                let group = self.target_group(asked)?;
+                let group = self.target_group(params)?;
                 let mut attributes =
                     vec![("deregistration_delay.timeout_seconds", group.deregistration_delay.as_secs().to_string())];
                 if group.kind == BalancerKind::Network {
@@ -70,17 +70,17 @@ impl Cloud {
         }
     }
 
-    fn target_group(&mut self, asked: &Parameters) -> Result<&mut TargetGroup, Refusal> {
-        let arn = asked.required("TargetGroupArn")?;
-        let unknown = || Refusal::new(400, "TargetGroupNotFound", "One or more target groups not found");
+    fn target_group(&mut self, params: &Parameters) -> Result<&mut TargetGroup, AwsError> {
+        let arn = params.required("TargetGroupArn")?;
+        let unknown = || AwsError::new(400, "TargetGroupNotFound", "One or more target groups not found");
         self.targets.0.get_mut(arn).ok_or_else(unknown)
     }
 
     /// Reports the requested targets, even if they are not registered. If none are requested, reports all registered
     /// targets.
-    fn target_health(&mut self, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
-        let group = self.target_group(asked)?;
-        let wanted = match named(asked) {
+    fn target_health(&mut self, params: &Parameters, out: &mut Xml) -> Result<(), AwsError> {
+        let group = self.target_group(params)?;
+        let wanted = match named(params) {
             none if none.is_empty() => {
                 group.targets.iter().map(|target| (target.instance.clone(), Some(target.port))).collect()
             }
@@ -102,8 +102,8 @@ impl Cloud {
     }
 }
 
-fn named(asked: &Parameters) -> Vec<Named> {
-    let targets = asked.structures("Targets", "Id");
+fn named(params: &Parameters) -> Vec<Named> {
+    let targets = params.structures("Targets", "Id");
     let name = |target: &super::parameters::Structure<'_>| {
         Some((target.text("Id")?.to_owned(), target.text("Port").and_then(|port| port.parse().ok())))
     };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::aws_cloud::refusal::{Refusal, refuse};
+use crate::aws_cloud::refusal::{AwsError, refuse};
 
 #[derive(Debug)]
 pub(super) struct Parameters(BTreeMap<String, String>);
@@ -22,7 +22,7 @@ impl Parameters {
         self.0.get(name).map(String::as_str)
     }
 
-    pub(super) fn required(&self, name: &str) -> Result<&str, Refusal> {
+    pub(super) fn required(&self, name: &str) -> Result<&str, AwsError> {
         let Some(value) = self.optional(name).filter(|value| !value.is_empty()) else {
             let mut field = name.to_owned();
             field[..1].make_ascii_lowercase();
@@ -33,24 +33,26 @@ impl Parameters {
         Ok(value)
     }
 
-    pub(super) fn number(&self, name: &str) -> Result<Option<i64>, Refusal> {
+    pub(super) fn number(&self, name: &str) -> Result<Option<i64>, AwsError> {
         let Some(text) = self.optional(name) else { return Ok(None) };
         match text.parse() {
             Ok(number) => Ok(Some(number)),
-            Err(_) => Err(Refusal::new(400, "MalformedInput", format!("{name} must be a number, but is {text}"))),
+            Err(_) => Err(AwsError::new(400, "MalformedInput", format!("{name} must be a number, but is {text}"))),
         }
     }
 
-    pub(super) fn flag(&self, name: &str) -> Result<Option<bool>, Refusal> {
+    pub(super) fn flag(&self, name: &str) -> Result<Option<bool>, AwsError> {
         match self.optional(name) {
             None => Ok(None),
             Some("true") => Ok(Some(true)),
             Some("false") => Ok(Some(false)),
-            Some(other) => Err(Refusal::new(400, "MalformedInput", format!("{name} must be true or false, but is {other}"))),
+            Some(other) => {
+                Err(AwsError::new(400, "MalformedInput", format!("{name} must be true or false, but is {other}")))
+            }
         }
     }
 
-    pub(super) fn required_flag(&self, name: &str) -> Result<bool, Refusal> {
+    pub(super) fn required_flag(&self, name: &str) -> Result<bool, AwsError> {
         self.required(name)?;
         Ok(self.flag(name)? == Some(true))
     }
@@ -62,12 +64,12 @@ impl Parameters {
     }
 
     /// Like [`Self::list`], but rejects a list with more than `max` entries.
-    pub(super) fn list_of(&self, name: &str, most: usize) -> Result<Vec<String>, Refusal> {
+    pub(super) fn list_of(&self, name: &str, max: usize) -> Result<Vec<String>, AwsError> {
         let list = self.list(name);
-        if list.len() > most {
+        if list.len() > max {
             return refuse(format!(
                 "1 validation error detected: Value at '{name}' failed to satisfy constraint: Member must have length less \
-                 than or equal to {most}"
+                 than or equal to {max}"
             ));
         }
         Ok(list)
@@ -83,15 +85,15 @@ impl Parameters {
     }
 
     /// Returns the requested page of `all` and the token of the next page.
-    pub(super) fn page<'a, T>(&self, all: &'a [T], usual: usize) -> Result<(&'a [T], Option<String>), Refusal> {
-        let size = self.number("MaxRecords")?.unwrap_or(usual as i64);
+    pub(super) fn page<'a, T>(&self, all: &'a [T], default_size: usize) -> Result<(&'a [T], Option<String>), AwsError> {
+        let size = self.number("MaxRecords")?.unwrap_or(default_size as i64);
         if !(1..=100).contains(&size) {
             return refuse(format!("The number of records must be from 1 to 100, and is {size}."));
         }
         let from = match self.optional("NextToken").map(|token| token.strip_prefix("page-").map(str::parse::<usize>)) {
             None => 0,
             Some(Some(Ok(from))) if from <= all.len() => from,
-            Some(_) => return Err(Refusal::new(400, "InvalidNextToken", "The NextToken value is not valid.")),
+            Some(_) => return Err(AwsError::new(400, "InvalidNextToken", "The NextToken value is not valid.")),
         };
         let end = all.len().min(from + size as usize);
         Ok((&all[from..end], (end < all.len()).then(|| format!("page-{end}"))))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::ReadFailure;
 use crate::playback::piece::Cursor;
 use crate::resume::Entry;
-use crate::resume::alignment::Mark;
+use crate::resume::alignment::FrameSignature;
 
 /// A response with less video than this indicates that the recording is being read as it is written.
 const SHORT: Duration = Duration::from_secs(3);
@@ -14,7 +14,7 @@ const SHORT: Duration = Duration::from_secs(3);
 pub(super) struct Reading {
     pub cursor: Cursor,
     pub entry: Entry,
-    pub told: bool,
+    pub entry_reported: bool,
     /// The last frame read: its timestamp on the recording's timeline, and its capture time by the node's clock.
     pub last: Option<(i64, Duration)>,
     /// True if the recording has no more data or no agent can serve it.
@@ -33,11 +33,11 @@ pub(super) struct Reading {
 
 impl Reading {
     pub fn new(cursor: Cursor, entry: Entry, last: Option<(i64, Duration)>) -> Self {
-        let (told, has_ended, hangs, has_frames, got_to, short, broken) = Default::default();
-        Self { cursor, entry, told, last, has_ended, hangs, has_frames, got_to, short, broken }
+        let (entry_reported, has_ended, hangs, has_frames, got_to, short, broken) = Default::default();
+        Self { cursor, entry, entry_reported, last, has_ended, hangs, has_frames, got_to, short, broken }
     }
 
-    pub fn passed(&mut self, mark: Mark, wall: Duration) {
+    pub fn passed(&mut self, mark: FrameSignature, wall: Duration) {
         (self.has_frames, self.last) = (true, Some((mark.time, wall)));
     }
 
@@ -56,7 +56,7 @@ impl Reading {
     }
 
     /// Returns whether reading has caught up with the writer.
-    pub const fn is_level(&self) -> bool {
+    pub const fn is_caught_up(&self) -> bool {
         self.short >= 2
     }
 
@@ -65,7 +65,7 @@ impl Reading {
         self.cursor.agent = (self.cursor.agent + 1) % agents;
         self.hangs = failure == ReadFailure::Slow;
         self.broken += match failure {
-            ReadFailure::Busy | ReadFailure::Way | ReadFailure::Slow => 0,
+            ReadFailure::Busy | ReadFailure::Transport | ReadFailure::Slow => 0,
             ReadFailure::Recording => 1,
             ReadFailure::Gone => 2,
         };

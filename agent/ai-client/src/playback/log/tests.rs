@@ -8,12 +8,12 @@ use mtxfleet_wire::{NodeClock, RecordedSegment, RecordedSpan, StreamName, Unansw
 
 use super::*;
 use crate::frame::{Discontinuity, DiscontinuityKind};
-use crate::resume::camera::{ALL, Habits, PLAIN, RATE};
+use crate::resume::camera::{ALL, PLAIN, Quirks, RATE};
 use crate::resume::{Live, Out, Recorded, Splice};
 use recorder::{File, record};
 
 /// The interval between polls at the end of the recording.
-const ASK_AGAIN: Duration = Duration::from_millis(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(120);
 const STEP: Duration = Duration::from_millis(20);
 /// The replay is abandoned if the recording delivers nothing for this long.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(5);
@@ -21,20 +21,20 @@ const GIVEN_UP_AFTER: Duration = Duration::from_secs(5);
 const EPOCH: Duration = Duration::from_secs(1_000_000);
 
 struct World {
-    habits: Habits,
+    quirks: Quirks,
     /// For each node: its name, its clock offset in milliseconds, and its files.
     nodes: Vec<(&'static str, i64, Vec<File>)>,
     /// For each agent, the nodes that it can reach.
     agents: Vec<Vec<usize>>,
     /// False simulates older agents, which do not report node clocks.
-    tells_clocks: bool,
+    reports_clocks: bool,
     /// How long to wait for unresponsive nodes.
-    patience: Duration,
+    timeout: Duration,
     /// The frames missed in a second outage of all legs.
     again: std::ops::Range<usize>,
     /// The number of list requests per agent. `probes` and `reads` count the other requests over all agents.
     lists: Vec<usize>,
-    looks: usize,
+    probes: usize,
     reads: usize,
     /// The number of initial probes that fail. `busy` is the number that find the agent busy.
     fails: usize,
@@ -47,9 +47,9 @@ struct World {
 }
 
 /// The maximum numbers of list, probe and read requests allowed per crash.
-const MOST_LISTS: usize = 40;
-const MOST_LOOKS: usize = 40;
-const MOST_READS: usize = 400;
+const MAX_LISTS: usize = 40;
+const MAX_PROBE_REQUESTS: usize = 40;
+const MAX_READS: usize = 400;
 
 /// The output of a simulation. Each item is a frame number, or `None` for a gap.
 #[derive(Debug, Default)]
@@ -65,18 +65,18 @@ struct Got {
 }
 
 impl World {
-    fn new(habits: Habits, nodes: Vec<(&'static str, i64, Vec<File>)>, agents: Vec<Vec<usize>>) -> Self {
+    fn new(quirks: Quirks, nodes: Vec<(&'static str, i64, Vec<File>)>, agents: Vec<Vec<usize>>) -> Self {
         let lists = vec![0; agents.len()];
-        let patience = OVER_AFTER * 2;
+        let timeout = OVER_AFTER * 2;
         Self {
-            habits,
+            quirks,
             nodes,
             agents,
-            tells_clocks: true,
-            patience,
+            reports_clocks: true,
+            timeout,
             again: usize::MAX..usize::MAX,
             lists,
-            looks: 0,
+            probes: 0,
             reads: 0,
             fails: 0,
             busy: 0,
@@ -98,7 +98,7 @@ impl World {
                 unanswered.push(UnansweredNode { node, why: "it is dead".to_owned() });
                 continue;
             }
-            if self.tells_clocks {
+            if self.reports_clocks {
                 clocks.push(NodeClock { node: node.clone(), now: UnixMillis(self.wall(at, now).as_millis() as u64) });
             }
             let there = files.iter().filter(|file| file.frames.first().is_some_and(|first| first.at <= now));
@@ -122,47 +122,47 @@ impl World {
     }
 
     /// Serves the planner's requests until it rests.
-    fn read(&mut self, log: &mut Log, splice: &mut Splice<usize>, now: Duration) {
+    fn read(&mut self, log: &mut ReadPlanner, splice: &mut Splice<usize>, now: Duration) {
         loop {
             let ask = log.next(now);
-            self.looks += usize::from(matches!(ask, Ask::Look(..)));
-            self.reads += usize::from(matches!(ask, Ask::Read(..)));
+            self.probes += usize::from(matches!(ask, Request::Probe(..)));
+            self.reads += usize::from(matches!(ask, Request::Read(..)));
             match &ask {
-                Ask::Rest => return,
-                Ask::List(agent) => {
+                Request::Rest => return,
+                Request::List(agent) => {
                     self.lists[*agent] += 1;
                     log.listed(*agent, &self.view(*agent, now), EPOCH + now, EPOCH + now);
                 }
-                Ask::Look(..) if self.busy > 0 => {
+                Request::Probe(..) if self.busy > 0 => {
                     self.busy -= 1;
                     if log.failed(&ask, ReadFailure::Busy) {
                         return;
                     }
                 }
-                Ask::Look(..) if self.fails > 0 => {
+                Request::Probe(..) if self.fails > 0 => {
                     self.fails -= 1;
                     log.failed(&ask, ReadFailure::Recording);
                 }
-                Ask::Look(agent, piece) => match self.file(*agent, piece) {
+                Request::Probe(agent, piece) => match self.file(*agent, piece) {
                     Some((node, files, file)) => {
                         let there = files[file].frames.iter().filter(|written| written.at <= now);
                         let seen = there.map(|written| PieceFrame {
-                            mark: Mark { hash: written.shot.hash, time: written.ticks },
+                            mark: FrameSignature { hash: written.shot.hash, time: written.ticks },
                             keyframe: written.shot.keyframe,
                             wall: self.wall(node, written.wall),
                             at: written.part,
                         });
-                        log.looked(*agent, piece, &seen.collect::<Vec<_>>());
+                        log.on_index(*agent, piece, &seen.collect::<Vec<_>>());
                     }
                     None => _ = log.failed(&ask, ReadFailure::Recording),
                 },
-                Ask::Read(cursor, entry) => {
+                Request::Read(cursor, entry) => {
                     if let Some(entry) = entry {
                         splice.begin(*entry);
                     }
                     let is_busy = self.reads.is_multiple_of(self.busy_every);
                     if is_busy || self.reads.is_multiple_of(self.breaks_every) {
-                        log.failed(&ask, if is_busy { ReadFailure::Busy } else { ReadFailure::Way });
+                        log.failed(&ask, if is_busy { ReadFailure::Busy } else { ReadFailure::Transport });
                         continue;
                     }
                     match self.file(cursor.agent, &cursor.piece) {
@@ -172,16 +172,16 @@ impl World {
                     }
                 }
             }
-            let asked = (self.lists.iter().sum::<usize>(), self.looks, self.reads);
+            let asked = (self.lists.iter().sum::<usize>(), self.probes, self.reads);
             let breaks_off = self.breaks_every.min(self.busy_every) < usize::MAX;
             let crashes = 1 + usize::from(self.again.start < usize::MAX) + usize::from(breaks_off);
-            let most = [MOST_LISTS, MOST_LOOKS, MOST_READS].map(|most| crashes * most);
+            let most = [MAX_LISTS, MAX_PROBE_REQUESTS, MAX_READS].map(|most| crashes * most);
             let is_worth_it = asked.0 <= most[0] && asked.1 <= most[1] && asked.2 <= most[2];
             assert!(is_worth_it, "too many requests: {asked:?} (lists, probes, reads)");
         }
     }
 
-    fn follow(&self, log: &mut Log, splice: &mut Splice<usize>, mut cursor: Cursor, now: Duration) {
+    fn follow(&self, log: &mut ReadPlanner, splice: &mut Splice<usize>, mut cursor: Cursor, now: Duration) {
         let (node, files, file) = self.file(cursor.agent, &cursor.piece).expect("it was there");
         let rest = |file: &File, from: u64| {
             let frames = file.frames.iter().filter(move |written| written.at <= now && written.part >= from);
@@ -203,13 +203,13 @@ impl World {
             if lead {
                 cursor.lead -= 1;
             } else {
-                log.passed(Mark { hash: written.shot.hash, time: written.ticks }, wall);
+                log.passed(FrameSignature { hash: written.shot.hash, time: written.ticks }, wall);
             }
             splice.recorded(Recorded {
                 hash: written.shot.hash,
                 ticks: written.ticks,
                 decoded: written.decoded,
-                lasts: (RATE as f64 / self.habits.stamped) as i64,
+                lasts: (RATE as f64 / self.quirks.stamped) as i64,
                 keyframe: written.shot.keyframe,
                 lead,
                 wall,
@@ -223,7 +223,7 @@ impl World {
     /// Simulates a leg that delivers frames before `until` and again from `from` onwards. With `starts_again`, the
     /// worker restarts in between from a 16-frame checkpoint.
     fn run(&mut self, until: usize, from: usize, end: usize, starts_again: bool) -> Got {
-        (self.lists, self.looks, self.reads) = (vec![0; self.agents.len()], 0, 0);
+        (self.lists, self.probes, self.reads) = (vec![0; self.agents.len()], 0, 0);
         let (mut splice, mut got) = (Splice::new(0, RATE as u32), Got { live_from: from, ..Got::default() });
         let live = |shot: crate::resume::camera::Shot| Live {
             hash: shot.hash,
@@ -233,10 +233,10 @@ impl World {
             received: shot.sent,
             frame: shot.number,
         };
-        self.habits.shots(until - 100..until).into_iter().for_each(|shot| splice.live(live(shot)));
+        self.quirks.shots(until - 100..until).into_iter().for_each(|shot| splice.live(live(shot)));
         if starts_again {
-            let tail = self.habits.shots(until - 16..until);
-            let known = |shot: crate::resume::camera::Shot| HandedOver {
+            let tail = self.quirks.shots(until - 16..until);
+            let known = |shot: crate::resume::camera::Shot| DeliveredFrame {
                 hash: shot.hash,
                 time: shot.time,
                 wall: EPOCH + shot.sent,
@@ -247,22 +247,22 @@ impl World {
             while splice.poll().is_some() {}
             splice.lost_legs();
         }
-        let (mut log, mut waited) = (None::<Log>, Duration::ZERO);
-        let (mut next, mut told, mut until) = (from, starts_again, until);
-        let mut now = self.habits.shot(if starts_again { from } else { until }).sent;
-        let over = self.habits.shot(end).sent;
+        let (mut log, mut waited) = (None::<ReadPlanner>, Duration::ZERO);
+        let (mut next, mut gap_reported, mut until) = (from, starts_again, until);
+        let mut now = self.quirks.shot(if starts_again { from } else { until }).sent;
+        let over = self.quirks.shot(end).sent;
         let mut ask_at = now;
         while now < over {
-            while self.habits.shot(next).sent <= now {
+            while self.quirks.shot(next).sent <= now {
                 if next == self.again.start {
                     splice.lost_legs();
                     got.again = self.again.clone();
-                    (until, next, told) = (next, self.again.end, false);
+                    (until, next, gap_reported) = (next, self.again.end, false);
                     break;
                 }
-                let shot = self.habits.shot(next);
-                if !std::mem::replace(&mut told, true) && next > until {
-                    let after = Some(self.habits.shot(until - 1).time);
+                let shot = self.quirks.shot(next);
+                if !std::mem::replace(&mut gap_reported, true) && next > until {
+                    let after = Some(self.quirks.shot(until - 1).time);
                     let kind = DiscontinuityKind::Lost;
                     splice.gap(Discontinuity { track: 0, after, before: shot.time, lost_packets: Some(7), kind });
                 }
@@ -274,11 +274,11 @@ impl World {
                     && let Some(need) = splice.need()
                 {
                     let log = log.get_or_insert_with(|| {
-                        Log::new(self.agents.len(), RATE as u32, self.patience, need.clone(), now)
+                        ReadPlanner::new(self.agents.len(), RATE as u32, self.timeout, need.clone(), now)
                     });
                     log.needs(need, now);
                     self.read(log, &mut splice, now);
-                    ask_at = now + ASK_AGAIN;
+                    ask_at = now + POLL_INTERVAL;
                     if log.is_reading() {
                         got.caught_up.get_or_insert(now);
                     }
@@ -287,7 +287,7 @@ impl World {
                 log = None;
             }
             // Suspend the timeout while the camera is silent, because nothing is being recorded.
-            let silent = next > from && now.saturating_sub(self.habits.shot(next - 1).sent) >= OVER_AFTER;
+            let silent = next > from && now.saturating_sub(self.quirks.shot(next - 1).sent) >= OVER_AFTER;
             waited = match splice.held() {
                 0 => Duration::ZERO,
                 _ if silent => waited,
@@ -301,7 +301,7 @@ impl World {
                     Out::Gap(_) => got.items.push(None),
                     Out::Recorded { decode_only: true, .. } => {}
                     Out::Recorded { frame, known, .. } | Out::Live { frame, known } => {
-                        let shown = self.habits.shot(frame).time;
+                        let shown = self.quirks.shot(frame).time;
                         let off = (known.time - shown) % (1 << 32);
                         assert!(
                             starts_again || off.abs() <= RATE * if self.nodes.len() > 1 { 6 } else { 1 },
@@ -350,8 +350,8 @@ impl World {
         }
         let (caught_up, live) = (got.caught_up.expect("it was read"), got.live.expect("it comes back to live"));
         let back = got.live_from.max(got.again.end);
-        let level = caught_up.max(self.habits.shot(back).sent);
-        let bound = GIVEN_UP_AFTER + self.habits.burst;
+        let level = caught_up.max(self.quirks.shot(back).sent);
+        let bound = GIVEN_UP_AFTER + self.quirks.burst;
         assert!(live.saturating_sub(level) <= bound, "{what}: level {level:?}, live {live:?}");
     }
 }
@@ -362,13 +362,13 @@ const FRAMES: usize = 1_900;
 /// The number of random crashes of each kind.
 const SEEDS: u64 = 3;
 
-fn one_node(habits: Habits) -> World {
-    let files = record("i1", &habits, 0..FRAMES + 100, Duration::from_secs(30));
-    World::new(habits, vec![("i1", 0, files)], vec![vec![0]])
+fn one_node(quirks: Quirks) -> World {
+    let files = record("i1", &quirks, 0..FRAMES + 100, Duration::from_secs(30));
+    World::new(quirks, vec![("i1", 0, files)], vec![vec![0]])
 }
 
 #[test]
-fn a_recording_that_any_agent_reaches_is_found_and_read_on_where_the_camera_was_moved_to() {
+fn replay_follows_a_moved_camera_through_any_agent() {
     // Of three agents, one reaches the camera's first node and another reaches the second node, whose clock is ahead.
     for seed in 0..SEEDS {
         let mut random = Random::new(seed);
@@ -385,7 +385,7 @@ fn a_recording_that_any_agent_reaches_is_found_and_read_on_where_the_camera_was_
 }
 
 #[test]
-fn a_recording_that_began_after_the_first_list_is_looked_into_before_the_old_ones_that_are_left() {
+fn new_piece_is_probed_before_remaining_old_ones() {
     let (node, second) = (NodeId::new("ingest-1").expect("valid"), Duration::from_secs(1));
     let view = |segments: u64| {
         let start = |number: u64| UnixMillis((EPOCH.as_secs() - 600 + 30 * number) * 1_000);
@@ -394,19 +394,19 @@ fn a_recording_that_began_after_the_first_list_is_looked_into_before_the_old_one
         let (stream, segments) = (StreamName::new("cam1").expect("valid"), (0..segments).map(segment).collect());
         RecordingsView { stream, spans: Vec::new(), segments, clocks: Vec::new(), unanswered: Vec::new() }
     };
-    let tail = vec![HandedOver { hash: 1, time: 0, wall: EPOCH }];
+    let tail = vec![DeliveredFrame { hash: 1, time: 0, wall: EPOCH }];
     let need = Need { filling: 1, tail, repeating: Vec::new(), fresh_decoder: false, waits: true };
-    let (mut log, mut now) = (Log::new(1, RATE as u32, 2 * second, need, Duration::ZERO), Duration::ZERO);
+    let (mut log, mut now) = (ReadPlanner::new(1, RATE as u32, 2 * second, need, Duration::ZERO), Duration::ZERO);
     let mut looked = Vec::new();
     while looked.len() < 3 {
         match log.next(now) {
-            Ask::List(agent) => log.listed(agent, &view(if now < second { 20 } else { 21 }), EPOCH, EPOCH),
-            Ask::Look(agent, piece) => {
-                log.looked(agent, &piece, &[]);
+            Request::List(agent) => log.listed(agent, &view(if now < second { 20 } else { 21 }), EPOCH, EPOCH),
+            Request::Probe(agent, piece) => {
+                log.on_index(agent, &piece, &[]);
                 looked.extend(piece.segment.map(|(_, number)| number));
                 now += second;
             }
-            _ => now += ASK_AGAIN,
+            _ => now += POLL_INTERVAL,
         }
         assert!(now < 10 * second, "{looked:?}");
     }
@@ -414,7 +414,7 @@ fn a_recording_that_began_after_the_first_list_is_looked_into_before_the_old_one
 }
 
 #[test]
-fn a_piece_that_could_not_be_looked_into_is_tried_again_before_anything_behind_it_is_read() {
+fn failed_probe_is_retried_before_skipping_ahead() {
     for (fails, busy) in [(1, 0), (2, 0), (0, 1), (0, 10)] {
         for starts_again in [false, true] {
             let mut world = World { fails, busy, ..one_node(PLAIN) };
@@ -425,7 +425,7 @@ fn a_piece_that_could_not_be_looked_into_is_tried_again_before_anything_behind_i
 }
 
 #[test]
-fn a_second_loss_is_made_up_for_from_a_piece_that_has_ended_while_the_first_one_waited() {
+fn second_loss_is_filled_from_a_piece_that_ended_meanwhile() {
     // The first segment ends with frame 749.
     for again in [741..745, 741..900] {
         let mut world = World { fails: 10, again: again.clone(), ..one_node(PLAIN) };
@@ -435,7 +435,7 @@ fn a_second_loss_is_made_up_for_from_a_piece_that_has_ended_while_the_first_one_
 }
 
 #[test]
-fn an_answer_that_breaks_off_or_finds_no_room_skips_nothing_of_what_is_read() {
+fn interrupted_or_busy_read_skips_nothing() {
     // This camera's recording has a gap after each bad timestamp, which the planner could wrongly skip to.
     for (breaks_every, busy_every) in [(3, usize::MAX), (usize::MAX, 3), (5, 7)] {
         for agents in [1, 3] {
@@ -452,19 +452,19 @@ fn an_answer_that_breaks_off_or_finds_no_room_skips_nothing_of_what_is_read() {
 }
 
 #[test]
-fn a_clock_that_is_hours_off_costs_nothing() {
-    for (hours, tells_clocks) in [(-3, false), (3, false), (-3, true), (3, true)] {
+fn node_clock_hours_off_loses_nothing() {
+    for (hours, reports_clocks) in [(-3, false), (3, false), (-3, true), (3, true)] {
         for starts_again in [false, true] {
-            let mut world = World { tells_clocks, ..one_node(PLAIN) };
+            let mut world = World { reports_clocks, ..one_node(PLAIN) };
             world.nodes[0].1 = hours * 3_600_000;
             let got = world.run(700, 900, FRAMES, starts_again);
-            world.check(&got, 700, &format!("{hours} hours, reported: {tells_clocks}, starts again: {starts_again}"));
+            world.check(&got, 700, &format!("{hours} hours, reported: {reports_clocks}, starts again: {starts_again}"));
         }
     }
 }
 
 #[test]
-fn of_a_camera_that_moved_to_a_node_whose_clock_is_off_only_what_nobody_recorded_is_missing() {
+fn move_to_a_node_with_a_wrong_clock_loses_only_unrecorded_frames() {
     // The clock is off by seconds or hours, and the two recordings have no frames in common.
     for ahead in [2_000, 3 * 3_600_000, -3 * 3_600_000] {
         let (first, second) = (0..1_000, 1_030..FRAMES + 100);
@@ -480,20 +480,20 @@ fn of_a_camera_that_moved_to_a_node_whose_clock_is_off_only_what_nobody_recorded
 }
 
 #[test]
-fn an_old_recording_of_a_clip_that_is_played_again_and_again_is_not_taken_for_the_one_that_begins() {
-    let habits = Habits { loops: 1_000, ..PLAIN };
+fn old_recording_of_a_looping_clip_is_not_matched() {
+    let quirks = Quirks { loops: 1_000, ..PLAIN };
     let [old, mut new] =
-        [0..600, 1_475..FRAMES + 100].map(|frames| record("i1", &habits, frames, Duration::from_secs(30)));
+        [0..600, 1_475..FRAMES + 100].map(|frames| record("i1", &quirks, frames, Duration::from_secs(30)));
     // The camera's node dies, and a balancer publishes its buffered frames to the previous node.
-    let taken = habits.shot(1_560).sent;
+    let taken = quirks.shot(1_560).sent;
     new.iter_mut().flat_map(|file| &mut file.frames).for_each(|written| written.at = written.at.max(taken));
-    let mut world = World::new(habits, vec![("i1", 0, [old, new].concat())], vec![vec![0]]);
+    let mut world = World::new(quirks, vec![("i1", 0, [old, new].concat())], vec![vec![0]]);
     let got = world.run(1_500, 1_600, FRAMES, false);
     world.check(&got, 1_500, "a clip of 40 s");
 }
 
 #[test]
-fn a_node_that_freezes_while_its_recording_is_read_is_left_for_one_that_has_the_same_frames() {
+fn replay_switches_away_from_a_frozen_node() {
     let [first, second] = [("i1", 0..1_000), ("i2", 950..FRAMES + 100)]
         .map(|(node, frames)| record(node, &PLAIN, frames, Duration::from_secs(30)));
     let mut world = World::new(PLAIN, vec![("i1", 0, first), ("i2", 0, second)], vec![vec![0, 1]; 3]);
@@ -506,11 +506,11 @@ fn a_node_that_freezes_while_its_recording_is_read_is_left_for_one_that_has_the_
 }
 
 #[test]
-fn a_dead_node_whose_camera_was_at_another_one_at_once_is_not_waited_for() {
+fn dead_node_is_not_awaited_after_a_fast_failover() {
     let [first, second] = [("i1", 0..1_000), ("i2", 1_012..FRAMES + 100)]
         .map(|(node, frames)| (node, 0, record(node, &PLAIN, frames, Duration::from_secs(30))));
     let mut world = World::new(PLAIN, vec![first, second], vec![vec![1]; 3]);
-    world.patience = Duration::from_secs(60);
+    world.timeout = Duration::from_secs(60);
     let got = world.run(1_000, 1_030, FRAMES, false);
     world.check(&got, 1_000, "a dead node");
     let took = got.live.expect("it comes back to live") - PLAIN.shot(1_000).sent;
@@ -518,22 +518,22 @@ fn a_dead_node_whose_camera_was_at_another_one_at_once_is_not_waited_for() {
 }
 
 #[test]
-fn while_nothing_new_comes_the_agent_that_had_it_is_asked_now_and_then_and_the_others_ever_more_seldom() {
+fn idle_search_backs_off_for_other_agents() {
     let files = record("i1", &PLAIN, 0..400, Duration::from_secs(30));
     let mut world = World::new(PLAIN, vec![("i1", 0, files)], vec![vec![0]; 3]);
     let mut splice = Splice::new(0, RATE as u32);
-    splice.resume(PLAIN.shots(300..350).into_iter().map(|shot| HandedOver {
+    splice.resume(PLAIN.shots(300..350).into_iter().map(|shot| DeliveredFrame {
         hash: shot.hash,
         time: shot.time,
         wall: EPOCH + shot.sent,
     }));
     let mut now = PLAIN.shot(420).sent;
-    let mut log = Log::new(3, RATE as u32, OVER_AFTER * 2, splice.need().expect("it is wanted"), now);
+    let mut log = ReadPlanner::new(3, RATE as u32, OVER_AFTER * 2, splice.need().expect("it is wanted"), now);
     // Simulate ten seconds.
     for _ in 0..84 {
         log.needs(splice.need().expect("it is wanted"), now);
         world.read(&mut log, &mut splice, now);
-        now += ASK_AGAIN;
+        now += POLL_INTERVAL;
     }
     assert!(log.is_reading());
     let [had_it, others @ ..] = &world.lists[..] else { panic!("there are three") };
@@ -541,7 +541,7 @@ fn while_nothing_new_comes_the_agent_that_had_it_is_asked_now_and_then_and_the_o
 }
 
 #[test]
-fn of_an_empty_segment_and_a_cut_one_only_their_own_frames_are_missing() {
+fn damaged_segments_lose_only_their_own_frames() {
     for starts_again in [false, true] {
         let files = record("i1", &PLAIN, 0..FRAMES + 100, Duration::from_secs(5));
         let mut world = World::new(PLAIN, vec![("i1", 0, files)], vec![vec![0]]);
@@ -556,27 +556,27 @@ fn of_an_empty_segment_and_a_cut_one_only_their_own_frames_are_missing() {
 }
 
 #[test]
-fn a_run_that_ends_since_the_cameras_clock_is_off_costs_only_what_lies_between_it_and_the_next() {
-    let (name, habits) = ALL[2];
+fn run_ended_by_clock_drift_loses_only_the_gap_between_runs() {
+    let (name, quirks) = ALL[2];
     assert_eq!(name, "25 % fast");
     // The first run ends at frame 625, when its timestamps are 5 s ahead, and the next run begins 2 s later.
     for (until, from) in [(500, 660), (600, 640), (663, 848)] {
         for starts_again in [false, true] {
-            let got = one_node(habits).run(until, from, FRAMES, starts_again);
-            one_node(habits).check(&got, until, &format!("{until} to {from}, starts again: {starts_again}"));
+            let got = one_node(quirks).run(until, from, FRAMES, starts_again);
+            one_node(quirks).check(&got, until, &format!("{until} to {from}, starts again: {starts_again}"));
         }
     }
 }
 
 #[test]
-fn a_crash_of_the_leg_or_of_the_worker_costs_nothing_that_a_recording_has_whatever_the_camera_does() {
-    for (name, habits) in ALL {
+fn crash_loses_no_recorded_frame_for_any_camera() {
+    for (name, quirks) in ALL {
         for seed in 0..SEEDS {
             let mut random = Random::new(seed);
             let until = 300 + random.below(800) as usize;
             let from = until + random.below(400) as usize;
             for starts_again in [false, true] {
-                let mut world = one_node(habits);
+                let mut world = one_node(quirks);
                 let got = world.run(until, from, FRAMES, starts_again);
                 world.check(&got, until, &format!("{name}, seed {seed}, starts again: {starts_again}"));
             }
@@ -585,12 +585,12 @@ fn a_crash_of_the_leg_or_of_the_worker_costs_nothing_that_a_recording_has_whatev
 }
 
 #[test]
-fn what_came_live_between_two_losses_while_nothing_was_recorded_comes_before_what_was_recorded_later() {
+fn unrecorded_live_frames_between_losses_stay_in_order() {
     // None of these cameras is recorded from frame 664 to frame 696.
-    for (name, habits) in [ALL[1], ALL[2], ALL[4]] {
+    for (name, quirks) in [ALL[1], ALL[2], ALL[4]] {
         for starts_again in [false, true] {
             for again in [696..828, 672..680, 684..690] {
-                let mut world = World { again: again.clone(), ..one_node(habits) };
+                let mut world = World { again: again.clone(), ..one_node(quirks) };
                 let got = world.run(560, 664, FRAMES, starts_again);
                 world.check(&got, 560, &format!("{name}, {again:?}, starts again: {starts_again}"));
             }
@@ -603,14 +603,14 @@ fn what_came_live_between_two_losses_while_nothing_was_recorded_comes_before_wha
 type Move = (usize, usize, usize, usize, usize);
 
 fn after_a_move((camera, _, _, moved, lost): Move) -> (String, World) {
-    let (name, habits) = ALL[camera];
+    let (name, quirks) = ALL[camera];
     let [first, second] = [("i1", 0..moved), ("i2", moved + lost..FRAMES + 100)]
-        .map(|(node, frames)| (node, 0, record(node, &habits, frames, Duration::from_secs(30))));
-    (format!("{name}, moved with {moved}"), World::new(habits, vec![first, second], vec![vec![0, 1]]))
+        .map(|(node, frames)| (node, 0, record(node, &quirks, frames, Duration::from_secs(30))));
+    (format!("{name}, moved with {moved}"), World::new(quirks, vec![first, second], vec![vec![0, 1]]))
 }
 
 #[test]
-fn a_camera_that_moved_while_a_worker_was_away_costs_only_what_nobody_recorded_whatever_it_does() {
+fn camera_move_during_an_outage_loses_only_unrecorded_frames() {
     let moves: [Move; 9] = [
         (0, 700, 900, 790, 20),
         (1, 560, 840, 767, 31),
@@ -633,7 +633,7 @@ fn a_camera_that_moved_while_a_worker_was_away_costs_only_what_nobody_recorded_w
 }
 
 #[test]
-fn what_came_live_between_two_losses_is_handed_over_in_its_place_where_clocks_have_placed_the_recording() {
+fn live_frames_between_losses_stay_in_order_with_a_clock_placed_recording() {
     let moves: [(Move, _); 3] = [
         // Two live frames arrive between the outages, and the next node also records them.
         ((1, 573, 738, 607, 10), 741..770),

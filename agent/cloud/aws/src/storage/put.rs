@@ -15,14 +15,14 @@ use md5::{Digest as _, Md5};
 use reqwest::{Body, Method, RequestBuilder, Response, StatusCode};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 
-use super::{ErrorAnswer, Storage, StorageError, element};
+use super::{ErrorResponse, Storage, StorageError, element};
 
 /// The part size. A day of video at 50 Mbit/s needs about 8,000 parts.
 pub(super) const PART: u64 = 64 << 20;
 /// The timeout for one part, which allows for a link as slow as 1 Mbit/s.
-const PUT_WITHIN: Duration = Duration::from_secs(600);
+const PUT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of bytes read from disk at a time.
-const PIECE: u64 = 256 << 10;
+const CHUNK_SIZE: u64 = 256 << 10;
 
 /// The number of attempts per part if the store is briefly unreachable or overloaded.
 const TRIES: u32 = 5;
@@ -41,14 +41,14 @@ impl Storage {
         if length <= self.part {
             return self.send(&url, file, 0, length).await.map(|_| ());
         }
-        let text = self.ask(Method::POST, &format!("{url}?uploads="), String::new()).await?;
-        let upload = element(&text, "UploadId").ok_or_else(|| odd("without an UploadId"))?;
+        let text = self.send_text(Method::POST, &format!("{url}?uploads="), String::new()).await?;
+        let upload = element(&text, "UploadId").ok_or_else(|| unexpected_response("without an UploadId"))?;
         let whole =
             format!("{url}?uploadId={}", url::form_urlencoded::byte_serialize(upload.as_bytes()).collect::<String>());
         let done = self.send_parts(&whole, file, length).await;
         if done.is_err() {
             // Abort the upload, because stored parts are billed. If that fails, a bucket lifecycle rule removes them.
-            _ = self.call(ABORT, Method::DELETE, &whole, |request| request.timeout(PUT_WITHIN)).await;
+            _ = self.call(ABORT, Method::DELETE, &whole, |request| request.timeout(PUT_TIMEOUT)).await;
         }
         done
     }
@@ -60,56 +60,58 @@ impl Storage {
             let mut tries = 1;
             let answer = loop {
                 match self.send(&url, file, begin, size).await {
-                    Err(StorageError::Away(..)) if tries < TRIES => tries += 1,
-                    Err(StorageError::Refused(_, said)) if said.status.is_server_error() && tries < TRIES => tries += 1,
+                    Err(StorageError::Unreachable(..)) if tries < TRIES => tries += 1,
+                    Err(StorageError::Refused(_, response)) if response.status.is_server_error() && tries < TRIES => {
+                        tries += 1
+                    }
                     answer => break answer?,
                 }
                 tokio::time::sleep(PAUSE).await;
             };
             let tag = answer.headers().get("etag").and_then(|tag| tag.to_str().ok());
-            let tag = tag.ok_or_else(|| odd("without an ETag"))?.trim_matches('"').to_owned();
+            let tag = tag.ok_or_else(|| unexpected_response("without an ETag"))?.trim_matches('"').to_owned();
             parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>&quot;{tag}&quot;</ETag></Part>");
         }
         let parts = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
-        let text = self.ask(Method::POST, whole, parts).await?;
+        let text = self.send_text(Method::POST, whole, parts).await?;
         // S3 sends status 200 before it knows the result, so an error can appear in the body.
         let code = element(&text, "Code").filter(|_| text.contains("<Error>"));
-        code.map_or(Ok(()), |code| Err(odd(code)))
+        code.map_or(Ok(()), |code| Err(unexpected_response(code)))
     }
 
     /// Uploads one range of a file, with a checksum if the store requires one. Buckets with Object Lock reject uploads
     /// without a checksum.
     async fn send(&self, url: &str, file: &Path, begin: u64, length: u64) -> Result<Response, StorageError> {
-        let mut has_sum = self.wants_sums.load(Relaxed);
+        let mut has_sum = self.needs_checksums.load(Relaxed);
         loop {
             let sum = if has_sum { Some(sum(file, begin, length).await?) } else { None };
             let with = |request: RequestBuilder| {
                 let request = sum.iter().fold(request, |request, sum| request.header("content-md5", sum));
                 let body = Body::wrap_stream(pieces(file.to_owned(), begin, length));
-                request.header("content-length", length).timeout(PUT_WITHIN).body(body)
+                request.header("content-length", length).timeout(PUT_TIMEOUT).body(body)
             };
             match self.call(PUT, Method::PUT, url, with).await {
                 Err(StorageError::Refused(_, refusal)) if refusal.status == StatusCode::BAD_REQUEST && !has_sum => {
                     has_sum = true;
                 }
                 answer => {
-                    self.wants_sums.fetch_or(has_sum && answer.is_ok(), Relaxed);
+                    self.needs_checksums.fetch_or(has_sum && answer.is_ok(), Relaxed);
                     return answer;
                 }
             }
         }
     }
 
-    async fn ask(&self, method: Method, url: &str, body: String) -> Result<String, StorageError> {
+    async fn send_text(&self, method: Method, url: &str, body: String) -> Result<String, StorageError> {
         // reqwest omits a Content-Length of 0, but Google Cloud Storage requires it for POST.
         let with = |request: RequestBuilder| request.header("content-length", body.len()).body(body.clone());
-        let answer = self.call(PUT, method, url, |request| with(request).timeout(PUT_WITHIN)).await?;
-        answer.text().await.map_err(|error| super::away(PUT, error))
+        let answer = self.call(PUT, method, url, |request| with(request).timeout(PUT_TIMEOUT)).await?;
+        answer.text().await.map_err(|error| super::unreachable_error(PUT, error))
     }
 }
 
-fn odd(what: &str) -> StorageError {
-    StorageError::Refused(PUT, ErrorAnswer { status: StatusCode::OK, code: what.to_owned() })
+fn unexpected_response(what: &str) -> StorageError {
+    StorageError::Refused(PUT, ErrorResponse { status: StatusCode::OK, code: what.to_owned() })
 }
 
 fn pieces(path: PathBuf, begin: u64, length: u64) -> impl Stream<Item = io::Result<Vec<u8>>> {
@@ -117,7 +119,7 @@ fn pieces(path: PathBuf, begin: u64, length: u64) -> impl Stream<Item = io::Resu
         let mut file = tokio::fs::File::open(path).await?;
         file.seek(SeekFrom::Start(begin)).await?;
         let read = |(mut file, left): (tokio::fs::File, u64)| async move {
-            let mut piece = vec![0; left.min(PIECE) as usize];
+            let mut piece = vec![0; left.min(CHUNK_SIZE) as usize];
             file.read_exact(&mut piece).await?;
             let left = left - piece.len() as u64;
             io::Result::Ok((!piece.is_empty()).then_some((piece, (file, left))))

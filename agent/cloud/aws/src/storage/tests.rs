@@ -20,7 +20,7 @@ struct Bucket {
     /// The parts of the current multipart upload, keyed by part number.
     parts: BTreeMap<String, Vec<u8>>,
     /// Whether uploads need a checksum, as in a bucket with Object Lock.
-    wants_sums: bool,
+    needs_checksums: bool,
     sums: usize,
     /// Whether the bucket is addressed by host name.
     by_host: bool,
@@ -46,12 +46,12 @@ async fn start(bucket: Bucket, path: &str) -> (Shared, Storage) {
 
 type Answer = (StatusCode, [(&'static str, String); 1], String);
 
-fn says(status: StatusCode, text: &str) -> Answer {
+fn respond(status: StatusCode, text: &str) -> Answer {
     (status, [("etag", String::new())], text.to_owned())
 }
 
 fn refuses(status: StatusCode, code: &str) -> Answer {
-    says(status, &format!("<Error><Code>{code}</Code></Error>"))
+    respond(status, &format!("<Error><Code>{code}</Code></Error>"))
 }
 
 async fn answer(
@@ -68,13 +68,13 @@ async fn answer(
         Method::PUT => {
             let sum = headers.get("content-md5").map(|sum| *sum == BASE64_STANDARD.encode(Md5::digest(&body)));
             bucket.sums += usize::from(sum.is_some());
-            if sum == Some(false) || bucket.wants_sums && sum.is_none() {
+            if sum == Some(false) || bucket.needs_checksums && sum.is_none() {
                 return refuses(StatusCode::BAD_REQUEST, "InvalidRequest");
             }
             bucket.put(uri.path(), query.get("partNumber"), body)
         }
         Method::POST if bucket.wants_lengths && !headers.contains_key("content-length") => {
-            says(StatusCode::LENGTH_REQUIRED, "")
+            respond(StatusCode::LENGTH_REQUIRED, "")
         }
         _ => bucket.upload(uri.path(), &method, query.get("uploadId"), &String::from_utf8_lossy(&body)),
     }
@@ -83,14 +83,14 @@ async fn answer(
 impl Bucket {
     fn list(&self, path: &str, prefix: &str) -> Answer {
         match (self.by_host, path) {
-            (false, "/") => says(StatusCode::OK, "<ListAllMyBucketsResult></ListAllMyBucketsResult>"),
+            (false, "/") => respond(StatusCode::OK, "<ListAllMyBucketsResult></ListAllMyBucketsResult>"),
             (false, "/recordings") | (true, "/") => {
                 let found = self.objects.iter().filter_map(|(path, body)| {
                     let key = path.trim_start_matches(if self.by_host { "/" } else { "/recordings/" });
                     let size = body.len();
                     key.starts_with(prefix).then(|| format!("<Contents><Key>{key}</Key><Size>{size}</Size></Contents>"))
                 });
-                says(StatusCode::OK, &format!("<ListBucketResult>{}</ListBucketResult>", found.collect::<String>()))
+                respond(StatusCode::OK, &format!("<ListBucketResult>{}</ListBucketResult>", found.collect::<String>()))
             }
             _ => refuses(StatusCode::NOT_FOUND, if self.by_host { "NoSuchKey" } else { "NoSuchBucket" }),
         }
@@ -102,7 +102,7 @@ impl Bucket {
         }
         let Some(part) = part else {
             self.objects.insert(path.to_owned(), body.into());
-            return says(StatusCode::OK, "");
+            return respond(StatusCode::OK, "");
         };
         if path.ends_with("/refused") {
             return refuses(StatusCode::FORBIDDEN, "AccessDenied");
@@ -117,7 +117,7 @@ impl Bucket {
     fn upload(&mut self, path: &str, method: &Method, id: Option<&String>, parts: &str) -> Answer {
         let Some(id) = id else {
             self.parts.insert("begun".to_owned(), Vec::new());
-            return says(StatusCode::OK, "<InitiateResult><UploadId>a/b+c</UploadId></InitiateResult>");
+            return respond(StatusCode::OK, "<InitiateResult><UploadId>a/b+c</UploadId></InitiateResult>");
         };
         assert_eq!(id, "a/b+c");
         let held = std::mem::take(&mut self.parts);
@@ -129,7 +129,7 @@ impl Bucket {
             assert!(held.keys().all(|number| named(number)), "{parts}");
             self.objects.insert(path.to_owned(), held.into_values().flatten().collect());
         }
-        says(StatusCode::OK, "")
+        respond(StatusCode::OK, "")
     }
 }
 
@@ -140,21 +140,21 @@ fn file(text: &str) -> tempfile::NamedTempFile {
 }
 
 #[tokio::test]
-async fn a_bucket_that_wants_checksums_gets_them_and_no_other_has_files_read_twice() {
-    for wants_sums in [false, true] {
-        let (bucket, storage) = start(Bucket { wants_sums, ..Bucket::default() }, "/recordings/yard").await;
+async fn checksums_are_sent_only_if_required() {
+    for needs_checksums in [false, true] {
+        let (bucket, storage) = start(Bucket { needs_checksums, ..Bucket::default() }, "/recordings/yard").await;
         for key in ["1", "2"] {
             storage.put(key, file("frames").path(), 6).await.expect("taken");
         }
         let bucket = bucket.lock().expect("no panic");
-        assert_eq!((bucket.objects.len(), bucket.sums), (2, if wants_sums { 2 } else { 0 }));
+        assert_eq!((bucket.objects.len(), bucket.sums), (2, if needs_checksums { 2 } else { 0 }));
         assert_eq!(bucket.objects["/recordings/yard/1"], b"frames");
     }
 }
 
 #[tokio::test]
-async fn what_is_too_large_goes_in_parts_and_leaves_none_where_one_is_refused() {
-    let (bucket, storage) = start(Bucket { wants_sums: true, ..Bucket::default() }, "/recordings").await;
+async fn large_file_uses_multipart_and_a_failure_aborts_it() {
+    let (bucket, storage) = start(Bucket { needs_checksums: true, ..Bucket::default() }, "/recordings").await;
     let large = file("the frames of a whole day, and more");
     storage.put("cam1/day", large.path(), 29).await.expect("taken");
     let refused = storage.put("cam1/refused", large.path(), 29).await;
@@ -164,24 +164,24 @@ async fn what_is_too_large_goes_in_parts_and_leaves_none_where_one_is_refused() 
     assert_eq!((bucket.objects.len(), bucket.parts.len()), (1, 0));
 }
 
-async fn takes_parts(bucket: Bucket) {
+async fn assert_multipart_succeeds(bucket: Bucket) {
     let (bucket, storage) = start(bucket, "/recordings").await;
     storage.put("cam1/day", file("the frames of a whole day").path(), 25).await.expect("taken");
     assert_eq!(bucket.lock().expect("no panic").objects["/recordings/cam1/day"], b"the frames of a whole day");
 }
 
 #[tokio::test]
-async fn a_storage_that_wants_the_length_of_an_empty_request_takes_parts() {
-    takes_parts(Bucket { wants_lengths: true, ..Bucket::default() }).await;
+async fn multipart_works_if_empty_posts_need_a_length() {
+    assert_multipart_succeeds(Bucket { wants_lengths: true, ..Bucket::default() }).await;
 }
 
 #[tokio::test]
-async fn a_part_for_which_the_storage_was_too_busy_is_sent_again() {
-    takes_parts(Bucket { is_busy: true, ..Bucket::default() }).await;
+async fn throttled_part_is_retried() {
+    assert_multipart_succeeds(Bucket { is_busy: true, ..Bucket::default() }).await;
 }
 
 #[tokio::test]
-async fn a_bucket_is_found_whether_its_name_is_in_the_host_or_in_the_path() {
+async fn host_and_path_addressing_are_both_detected() {
     for (by_host, path, expected) in [
         (true, "/yard/north", "/yard/north/cam1/1"),
         (true, "", "/cam1/1"),
@@ -199,7 +199,7 @@ async fn a_bucket_is_found_whether_its_name_is_in_the_host_or_in_the_path() {
 }
 
 #[tokio::test]
-async fn a_proxy_of_the_environment_leads_to_the_storage() {
+async fn clients_use_the_environments_proxy() {
     let (_bucket, storage) = start(Bucket::default(), "/recordings").await;
     assert!([&storage.http, &storage.puts].iter().all(|client| format!("{client:?}").contains("proxies")));
 }

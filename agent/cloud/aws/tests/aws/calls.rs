@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use mtxfleet_aws::{Aws, AwsSettings, Registration};
-use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError, Group, InstanceState};
-use mtxfleet_leader::lifecycle::{Hook, HookAnswer, HookAsk, Word};
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse, Group, InstanceState};
+use mtxfleet_leader::lifecycle::{Hook, HookAction, HookRequest, HookResponse};
 use mtxfleet_wire::{InstanceId, Role, UnixMillis};
 
 use crate::cloud::Cloud;
@@ -39,22 +39,22 @@ fn error(code: &str, message: &str) -> String {
 
 async fn list(aws: &Aws, role: Role) -> Result<Group, CloudError> {
     match aws.call(role, &CloudCall::Describe).await? {
-        CloudAnswer::Group(group) => Ok(group),
-        CloudAnswer::Done => panic!("no listing"),
+        CloudResponse::Group(group) => Ok(group),
+        CloudResponse::Done => panic!("no listing"),
     }
 }
 
 #[tokio::test]
-async fn a_group_that_would_end_machines_to_even_its_zones_out_is_told_not_to_once() {
+async fn zone_rebalancing_is_suspended_once() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
-    let evens_out = group("viewers", "").replace("AZRebalance", "AlarmNotification");
+    let rebalancing = group("viewers", "").replace("AZRebalance", "AlarmNotification");
     for _ in 0..3 {
-        cloud.answer("DescribeAutoScalingGroups", 200, &evens_out);
+        cloud.answer("DescribeAutoScalingGroups", 200, &rebalancing);
         list(&aws, Role::Distribution).await.expect("whole");
     }
     let asked =
-        || cloud.told().calls.iter().filter(|call| call["Action"] == "SuspendProcesses").cloned().collect::<Vec<_>>();
+        || cloud.state().calls.iter().filter(|call| call["Action"] == "SuspendProcesses").cloned().collect::<Vec<_>>();
     let wait = async {
         while asked().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -65,14 +65,14 @@ async fn a_group_that_would_end_machines_to_even_its_zones_out_is_told_not_to_on
 }
 
 #[tokio::test]
-async fn a_group_that_did_not_hear_it_is_told_again_with_the_next_listing() {
+async fn failed_suspension_is_retried_after_the_next_listing() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
-    let evens_out = group("viewers", "").replace("AZRebalance", "AlarmNotification");
-    cloud.told().always.insert("DescribeAutoScalingGroups".to_owned(), evens_out);
+    let rebalancing = group("viewers", "").replace("AZRebalance", "AlarmNotification");
+    cloud.state().always.insert("DescribeAutoScalingGroups".to_owned(), rebalancing);
     cloud.answer("SuspendProcesses", 400, &error("Throttling", "Rate exceeded"));
     let wait = async {
-        while cloud.told().calls.iter().filter(|call| call["Action"] == "SuspendProcesses").count() < 2 {
+        while cloud.state().calls.iter().filter(|call| call["Action"] == "SuspendProcesses").count() < 2 {
             list(&aws, Role::Distribution).await.expect("whole");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -85,7 +85,7 @@ fn end(decrement: bool) -> CloudCall {
 }
 
 #[tokio::test]
-async fn a_group_is_listed_whole_and_states_that_nobody_knows_do_no_harm() {
+async fn listing_is_complete_and_tolerates_unknown_states() {
     let (cloud, listed) = (Cloud::start().await, "DescribeAutoScalingGroups");
     let aws = cloud.aws().await;
     let all = [
@@ -101,13 +101,13 @@ async fn a_group_is_listed_whole_and_states_that_nobody_knows_do_no_harm() {
     let group_listed = list(&aws, Role::Distribution).await.expect("listed");
     assert_eq!((group_listed.desired, group_listed.min, group_listed.max), (3, 1, 9));
     let states: Vec<InstanceState> = group_listed.instances.iter().map(|instance| instance.state).collect();
-    use InstanceState::{Ending, InService, Launching};
-    assert_eq!(states, [InService, Launching, Ending, Ending, InService, InService]);
+    use InstanceState::{InService, Launching, Terminating};
+    assert_eq!(states, [InService, Launching, Terminating, Terminating, InService, InService]);
     assert!(
         group_listed.instances.iter().all(|instance| !instance.protected),
         "scale-in protection is not operator protection"
     );
-    let calls = std::mem::take(&mut cloud.told().calls);
+    let calls = std::mem::take(&mut cloud.state().calls);
     assert_eq!((calls.len(), calls[0]["AutoScalingGroupNames.member.1"].as_str()), (1, "viewers"));
 
     // If the second page fails, the whole listing fails.
@@ -125,7 +125,7 @@ async fn instances_in_service_are_protected_from_the_groups_own_scale_in() {
     list(&aws, Role::Distribution).await.expect("listed");
     let protected = async {
         loop {
-            let last = cloud.told().calls.last().cloned().expect("one at least");
+            let last = cloud.state().calls.last().cloned().expect("one at least");
             if last["Action"] == "SetInstanceProtection" {
                 return last;
             }
@@ -138,7 +138,7 @@ async fn instances_in_service_are_protected_from_the_groups_own_scale_in() {
 }
 
 #[tokio::test]
-async fn the_other_roles_group_is_found_by_its_tags_and_only_one_may_have_them() {
+async fn other_roles_group_needs_unique_tags() {
     let (cloud, listed) = (Cloud::start().await, "DescribeAutoScalingGroups");
     let aws = cloud.aws().await;
     cloud.answer(listed, 200, &(group("other", "") + "<NextToken>more</NextToken>"));
@@ -148,7 +148,7 @@ async fn the_other_roles_group_is_found_by_its_tags_and_only_one_may_have_them()
         two.contains("2 Auto Scaling groups has the tags mtxfleet:cluster = prod and mtxfleet:role = ingestion"),
         "{two}"
     );
-    let calls = std::mem::take(&mut cloud.told().calls);
+    let calls = std::mem::take(&mut cloud.state().calls);
     assert_eq!(calls[0]["Filters.member.1.Name"], "tag:mtxfleet:cluster");
     assert_eq!(calls[0]["Filters.member.2.Values.member.1"], "ingestion");
     assert_eq!(calls[1]["NextToken"], "more");
@@ -160,7 +160,7 @@ async fn the_other_roles_group_is_found_by_its_tags_and_only_one_may_have_them()
 }
 
 #[tokio::test]
-async fn what_aws_does_not_do_is_told_apart() {
+async fn aws_errors_are_classified() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
     for (status, code, expected) in [
@@ -191,35 +191,35 @@ async fn what_aws_does_not_do_is_told_apart() {
     }
     cloud.answer("DescribeAutoScalingGroups", 200, &group("viewers", ""));
     let late = aws.call(Role::Distribution, &CloudCall::SetDesired { desired: 3 }).await;
-    assert_eq!((late, cloud.actions().len()), (Ok(CloudAnswer::Done), 1), "the group already has that size");
+    assert_eq!((late, cloud.actions().len()), (Ok(CloudResponse::Done), 1), "the group already has that size");
 }
 
 #[tokio::test]
-async fn credentials_are_renewed_before_they_end_and_when_aws_calls_them_old() {
+async fn credentials_are_renewed_before_expiry_and_when_rejected() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
     let key = async |cloud: &Cloud| {
         _ = list(&aws, Role::Distribution).await;
-        cloud.told().calls.pop().expect("a call")["key"].clone()
+        cloud.state().calls.pop().expect("a call")["key"].clone()
     };
     assert_eq!(key(&cloud).await, "AKFIRST");
-    cloud.told().give_credentials("AKSECOND", "2020-01-01T00:04:00Z");
+    cloud.state().give_credentials("AKSECOND", "2020-01-01T00:04:00Z");
     assert_eq!(key(&cloud).await, "AKFIRST", "the cached credentials are valid for years");
     cloud.answer("DescribeAutoScalingGroups", 403, &error("ExpiredToken", "The security token is expired"));
     assert_eq!(key(&cloud).await, "AKFIRST");
     assert_eq!(key(&cloud).await, "AKSECOND");
-    cloud.told().metadata.remove("meta-data/iam/security-credentials/agent");
+    cloud.state().metadata.remove("meta-data/iam/security-credentials/agent");
     assert_eq!(key(&cloud).await, "AKSECOND", "they are valid for four more minutes, and renewal fails");
-    cloud.told().give_credentials("AKTHIRD", "2020-01-01T06:00:00Z");
+    cloud.state().give_credentials("AKTHIRD", "2020-01-01T06:00:00Z");
     assert_eq!(key(&cloud).await, "AKTHIRD");
 
-    cloud.told().metadata.remove("meta-data/iam/security-credentials/");
+    cloud.state().metadata.remove("meta-data/iam/security-credentials/");
     let error = list(&cloud.aws().await, Role::Distribution).await.expect_err("no role").to_string();
     assert!(error.contains("give its launch template an instance profile"), "{error}");
 }
 
 #[tokio::test]
-async fn an_instance_is_ended_once_and_one_that_ends_already_is_let_be() {
+async fn termination_is_not_repeated_for_a_terminating_instance() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
     for (state, expected) in [
@@ -229,13 +229,13 @@ async fn an_instance_is_ended_once_and_one_that_ends_already_is_let_be() {
         ("Terminating:Wait", None),
     ] {
         cloud.answer("DescribeAutoScalingInstances", 200, &known(state));
-        assert_eq!(aws.call(Role::Distribution, &end(true)).await, Ok(CloudAnswer::Done), "{state}");
-        let calls = std::mem::take(&mut cloud.told().calls);
+        assert_eq!(aws.call(Role::Distribution, &end(true)).await, Ok(CloudResponse::Done), "{state}");
+        let calls = std::mem::take(&mut cloud.state().calls);
         let decrement = calls.get(1).map(|call| call["ShouldDecrementDesiredCapacity"].as_str());
         assert_eq!(decrement, expected, "{state}");
     }
     let other = CloudCall::End { instance: InstanceId::new("i-2").expect("valid"), decrement: true };
-    assert_eq!(aws.call(Role::Distribution, &other).await, Ok(CloudAnswer::Done), "it is gone");
+    assert_eq!(aws.call(Role::Distribution, &other).await, Ok(CloudResponse::Done), "it is gone");
     let own = aws.call(Role::Distribution, &end(true)).await;
     assert!(matches!(own, Err(CloudError::Refused(_))), "this instance is running but is not in a group");
     for state in ["Standby", "Detached"] {
@@ -249,7 +249,7 @@ async fn an_instance_is_ended_once_and_one_that_ends_already_is_let_be() {
     assert_eq!(aws.call(Role::Distribution, &end(true)).await, Err(CloudError::Refused(least.to_owned())));
     cloud.answer("DescribeAutoScalingInstances", 200, &known("InService"));
     cloud.answer(TERMINATE, 400, &error("ValidationError", "Instance Id not found - No managed instance found"));
-    assert_eq!(aws.call(Role::Distribution, &end(true)).await, Ok(CloudAnswer::Done), "the listing lagged behind");
+    assert_eq!(aws.call(Role::Distribution, &end(true)).await, Ok(CloudResponse::Done), "the listing lagged behind");
 }
 
 fn hook(name: &str, transition: &str) -> String {
@@ -271,37 +271,37 @@ const COMPLETE: &str = "CompleteLifecycleAction";
 const TERMINATE: &str = "TerminateInstanceInAutoScalingGroup";
 
 /// The error that AWS returns for a hook action that is too early or repeated.
-const NONE_WAITS: &str = "No active Lifecycle Action found with instance ID i-1";
+const NO_ACTIVE_ACTION: &str = "No active Lifecycle Action found with instance ID i-1";
 
 /// One instance and its lifecycle hooks. The fleet's hooks accept every action unless a test queues an error.
-struct Held {
+struct HookFixture {
     cloud: Cloud,
     aws: Aws,
 }
 
-impl Held {
-    async fn by(ours: &[String]) -> Self {
+impl HookFixture {
+    async fn new(ours: &[String]) -> Self {
         let cloud = Cloud::start().await;
-        cloud.told().always.insert(HOOKS.to_owned(), hooks(ours));
+        cloud.state().always.insert(HOOKS.to_owned(), hooks(ours));
         let aws = cloud.aws().await;
         Self { cloud, aws }
     }
 
     /// Lists the instance in `state`, and makes the next `calls` requests of `action` fail because no hook is waiting.
     fn in_state(&self, state: &str, action: &str, calls: usize) {
-        self.cloud.told().always.insert(STATE.to_owned(), known(state));
-        (0..calls).for_each(|_| self.cloud.answer(action, 400, &error("ValidationError", NONE_WAITS)));
+        self.cloud.state().always.insert(STATE.to_owned(), known(state));
+        (0..calls).for_each(|_| self.cloud.answer(action, 400, &error("ValidationError", NO_ACTIVE_ACTION)));
     }
 
-    async fn say(&self, hook: Hook, word: Word) -> (Result<HookAnswer, CloudError>, Vec<String>) {
-        let answer = self.aws.answer_hook(&HookAsk { number: 1, hook, word }).await;
+    async fn send(&self, hook: Hook, action: HookAction) -> (Result<HookResponse, CloudError>, Vec<String>) {
+        let answer = self.aws.answer_hook(&HookRequest { number: 1, hook, action }).await;
         (answer, self.cloud.actions())
     }
 
     /// Returns the instances whose hooks were completed.
     fn completed(&self) -> Vec<String> {
-        let told = self.cloud.told();
-        let calls = told.calls.iter().filter(|call| call["Action"] == COMPLETE);
+        let state = self.cloud.state();
+        let calls = state.calls.iter().filter(|call| call["Action"] == COMPLETE);
         calls.map(|call| call["InstanceId"].clone()).collect()
     }
 
@@ -321,68 +321,83 @@ fn called(actions: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_hook_is_told_first_and_the_machines_state_is_asked_for_only_when_nobody_waited() {
+async fn instance_state_is_fetched_only_if_no_hook_is_waiting() {
     let all = [hook("mtxfleet-launch", "LAUNCHING"), hook("mtxfleet-end", "TERMINATING"), hook("dns", "TERMINATING")];
-    let held = Held::by(&all).await;
-    let waits = Ok(HookAnswer::Waits(Duration::from_secs(90)));
-    assert_eq!(held.say(Hook::End, Word::Wait).await, (waits.clone(), called(&[HOOKS, BEAT])));
+    let fixture = HookFixture::new(&all).await;
+    let waits = Ok(HookResponse::Waits(Duration::from_secs(90)));
+    assert_eq!(fixture.send(Hook::Terminate, HookAction::Wait).await, (waits.clone(), called(&[HOOKS, BEAT])));
     assert_eq!(
-        held.say(Hook::End, Word::Wait).await,
+        fixture.send(Hook::Terminate, HookAction::Wait).await,
         (waits, called(&[BEAT])),
         "a heartbeat needs only one call"
     );
-    held.in_state("Terminating", BEAT, 1);
-    assert_eq!(held.say(Hook::End, Word::Wait).await, (Ok(HookAnswer::NotYet), called(&[BEAT])));
+    fixture.in_state("Terminating", BEAT, 1);
+    assert_eq!(fixture.send(Hook::Terminate, HookAction::Wait).await, (Ok(HookResponse::NotYet), called(&[BEAT])));
     for (state, answer) in [
-        ("Terminating", HookAnswer::NotYet),
-        ("Terminating:Wait", HookAnswer::NotYet),
-        ("Terminating:Proceed", HookAnswer::Over),
+        ("Terminating", HookResponse::NotYet),
+        ("Terminating:Wait", HookResponse::NotYet),
+        ("Terminating:Proceed", HookResponse::Over),
     ] {
-        held.in_state(state, COMPLETE, 1);
-        assert_eq!(held.say(Hook::End, Word::Continue).await, (Ok(answer), called(&[COMPLETE, STATE])), "{state}");
+        fixture.in_state(state, COMPLETE, 1);
+        assert_eq!(
+            fixture.send(Hook::Terminate, HookAction::Continue).await,
+            (Ok(answer), called(&[COMPLETE, STATE])),
+            "{state}"
+        );
     }
-    assert_eq!(held.say(Hook::End, Word::Continue).await, (Ok(HookAnswer::Over), called(&[COMPLETE])));
+    assert_eq!(
+        fixture.send(Hook::Terminate, HookAction::Continue).await,
+        (Ok(HookResponse::Over), called(&[COMPLETE]))
+    );
 
-    let abandon = HookAsk { number: 1, hook: Hook::Launch, word: Word::Abandon };
-    assert_eq!(held.aws.answer_hook(&abandon).await, Ok(HookAnswer::Over));
-    let call = held.cloud.told().calls.pop().expect("a call");
+    let abandon = HookRequest { number: 1, hook: Hook::Launch, action: HookAction::Abandon };
+    assert_eq!(fixture.aws.answer_hook(&abandon).await, Ok(HookResponse::Over));
+    let call = fixture.cloud.state().calls.pop().expect("a call");
     assert_eq!(
         (call["LifecycleHookName"].as_str(), call["LifecycleActionResult"].as_str()),
         ("mtxfleet-launch", "ABANDON")
     );
     assert_eq!((call["AutoScalingGroupName"].as_str(), call["InstanceId"].as_str()), ("viewers", "i-1"));
 
-    let held = Held::by(&[hook("dns", "TERMINATING")]).await;
-    held.in_state("Terminating:Wait", COMPLETE, 0);
-    let left_alone = held.say(Hook::End, Word::Continue).await;
-    assert_eq!(left_alone, (Ok(HookAnswer::Over), called(&[HOOKS, STATE])), "another party's hook is left alone");
+    let fixture = HookFixture::new(&[hook("dns", "TERMINATING")]).await;
+    fixture.in_state("Terminating:Wait", COMPLETE, 0);
+    let left_alone = fixture.send(Hook::Terminate, HookAction::Continue).await;
+    assert_eq!(left_alone, (Ok(HookResponse::Over), called(&[HOOKS, STATE])), "another party's hook is left alone");
 }
 
 #[tokio::test]
-async fn the_second_of_two_hooks_is_answered_though_the_first_was_before() {
-    let held = Held::by(&[hook("mtxfleet-end", "TERMINATING"), hook("mtxfleet-logs", "TERMINATING")]).await;
-    held.cloud.answer(COMPLETE, 200, "");
-    held.cloud.answer(COMPLETE, 400, &error("Throttling", "Rate exceeded"));
-    assert!(matches!(held.say(Hook::End, Word::Continue).await.0, Err(CloudError::Throttled(_))));
-    held.in_state("Terminating:Wait", COMPLETE, 1);
-    assert_eq!(held.say(Hook::End, Word::Continue).await, (Ok(HookAnswer::Over), called(&[COMPLETE, COMPLETE])));
+async fn second_hook_is_completed_if_the_first_already_is() {
+    let fixture = HookFixture::new(&[hook("mtxfleet-end", "TERMINATING"), hook("mtxfleet-logs", "TERMINATING")]).await;
+    fixture.cloud.answer(COMPLETE, 200, "");
+    fixture.cloud.answer(COMPLETE, 400, &error("Throttling", "Rate exceeded"));
+    assert!(matches!(fixture.send(Hook::Terminate, HookAction::Continue).await.0, Err(CloudError::Throttled(_))));
+    fixture.in_state("Terminating:Wait", COMPLETE, 1);
+    assert_eq!(
+        fixture.send(Hook::Terminate, HookAction::Continue).await,
+        (Ok(HookResponse::Over), called(&[COMPLETE, COMPLETE]))
+    );
 }
 
 #[tokio::test]
-async fn a_drained_machine_that_its_group_keeps_after_a_hook_was_given_up_is_ended_again() {
-    let held = Held::by(&[hook("mtxfleet-end", "TERMINATING")]).await;
-    held.in_state("Terminating:Retained", BEAT, 1);
-    assert_eq!(held.say(Hook::End, Word::Wait).await.0, Ok(HookAnswer::NotYet), "the node is still draining");
-    held.in_state("Terminating:Retained", COMPLETE, 1);
-    let answer = held.aws.answer_hook(&HookAsk { number: 1, hook: Hook::End, word: Word::Continue }).await;
-    let call = held.cloud.told().calls.pop().expect("a call");
-    assert_eq!((answer, call["Action"].as_str()), (Ok(HookAnswer::NotYet), TERMINATE));
+async fn retained_instance_is_terminated_again_after_its_drain() {
+    let fixture = HookFixture::new(&[hook("mtxfleet-end", "TERMINATING")]).await;
+    fixture.in_state("Terminating:Retained", BEAT, 1);
+    assert_eq!(
+        fixture.send(Hook::Terminate, HookAction::Wait).await.0,
+        Ok(HookResponse::NotYet),
+        "the node is still draining"
+    );
+    fixture.in_state("Terminating:Retained", COMPLETE, 1);
+    let answer =
+        fixture.aws.answer_hook(&HookRequest { number: 1, hook: Hook::Terminate, action: HookAction::Continue }).await;
+    let call = fixture.cloud.state().calls.pop().expect("a call");
+    assert_eq!((answer, call["Action"].as_str()), (Ok(HookResponse::NotYet), TERMINATE));
     assert_eq!(call["ShouldDecrementDesiredCapacity"], "false", "the group no longer counts the instance");
 }
 
 /// Returns a client for an ingestion agent on the same instance.
-fn of_ingestion(held: &Held) -> Aws {
-    Aws::new(AwsSettings { role: Role::Ingestion, ..held.aws.settings().clone() }, held.cloud.metadata())
+fn of_ingestion(fixture: &HookFixture) -> Aws {
+    Aws::new(AwsSettings { role: Role::Ingestion, ..fixture.aws.settings().clone() }, fixture.cloud.metadata())
 }
 
 fn end_dead() -> CloudCall {
@@ -390,66 +405,73 @@ fn end_dead() -> CloudCall {
 }
 
 #[tokio::test]
-async fn a_dead_machines_hook_is_answered_by_who_had_it_ended_unless_it_may_have_recordings() {
-    let held = Held::by(&[hook("mtxfleet-end", "TERMINATING")]).await;
+async fn orchestrator_completes_hooks_of_dead_distribution_instances_only() {
+    let fixture = HookFixture::new(&[hook("mtxfleet-end", "TERMINATING")]).await;
     let waiting = instance("i-2", "Terminating:Wait", true) + &instance("i-3", "Terminating:Wait", true);
-    held.cloud.told().always.insert(GROUPS.to_owned(), group("viewers", &waiting));
-    held.in_state("InService", COMPLETE, 0);
-    for aws in [&of_ingestion(&held), &held.aws] {
+    fixture.cloud.state().always.insert(GROUPS.to_owned(), group("viewers", &waiting));
+    fixture.in_state("InService", COMPLETE, 0);
+    for aws in [&of_ingestion(&fixture), &fixture.aws] {
         let role = aws.settings().role;
-        assert_eq!(aws.call(role, &end_dead()).await, Ok(CloudAnswer::Done));
-        assert!(held.completed().is_empty(), "no hook is completed before it opens, or for an ingestion instance");
+        assert_eq!(aws.call(role, &end_dead()).await, Ok(CloudResponse::Done));
+        assert!(fixture.completed().is_empty(), "no hook is completed before it opens, or for an ingestion instance");
         list(aws, role).await.expect("whole");
     }
-    assert_eq!(held.until_completed().await, ["i-2"], "i-3 has an agent");
+    assert_eq!(fixture.until_completed().await, ["i-2"], "i-3 has an agent");
 }
 
 #[tokio::test]
-async fn an_ingestion_node_that_leads_both_roles_answers_for_a_dead_distribution_node() {
-    let held = Held::by(&[hook("mtxfleet-end", "TERMINATING")]).await;
-    held.in_state("InService", COMPLETE, 0);
-    let aws = of_ingestion(&held);
-    assert_eq!(aws.call(Role::Distribution, &end_dead()).await, Ok(CloudAnswer::Done));
+async fn ingestion_leader_completes_hooks_for_the_distribution_role() {
+    let fixture = HookFixture::new(&[hook("mtxfleet-end", "TERMINATING")]).await;
+    fixture.in_state("InService", COMPLETE, 0);
+    let aws = of_ingestion(&fixture);
+    assert_eq!(aws.call(Role::Distribution, &end_dead()).await, Ok(CloudResponse::Done));
     let waiting = instance("i-2", "Terminating:Wait", true);
     for (role, listed) in [(Role::Ingestion, group("cameras", "")), (Role::Distribution, group("viewers", &waiting))] {
-        held.cloud.answer(GROUPS, 200, &listed);
+        fixture.cloud.answer(GROUPS, 200, &listed);
         list(&aws, role).await.expect("whole");
     }
-    assert_eq!(held.until_completed().await, ["i-2"]);
+    assert_eq!(fixture.until_completed().await, ["i-2"]);
 }
 
 #[tokio::test]
-async fn what_is_listed_of_a_warm_pool_is_no_end_of_the_launch_that_follows_it() {
-    let held = Held::by(&[hook("mtxfleet-launch", "LAUNCHING")]).await;
-    held.in_state("Warmed:Running", COMPLETE, 2);
-    assert_eq!(held.say(Hook::Launch, Word::Continue).await.0, Ok(HookAnswer::NotYet));
-    assert_eq!(held.aws.answer_in_warm_pool(Hook::Launch).await, Ok(HookAnswer::Over), "an instance that is in the pool has finished launching");
+async fn stale_warm_pool_state_does_not_complete_a_launch() {
+    let fixture = HookFixture::new(&[hook("mtxfleet-launch", "LAUNCHING")]).await;
+    fixture.in_state("Warmed:Running", COMPLETE, 2);
+    assert_eq!(fixture.send(Hook::Launch, HookAction::Continue).await.0, Ok(HookResponse::NotYet));
+    assert_eq!(
+        fixture.aws.answer_in_warm_pool(Hook::Launch).await,
+        Ok(HookResponse::Over),
+        "an instance that is in the pool has finished launching"
+    );
 }
 
 #[tokio::test]
-async fn a_successor_answers_for_dead_machines_that_were_replaced_before_it() {
-    let held = Held::by(&[hook("mtxfleet-end", "TERMINATING")]).await;
+async fn successor_completes_hooks_of_earlier_replacements() {
+    let fixture = HookFixture::new(&[hook("mtxfleet-end", "TERMINATING")]).await;
     let waiting = instance("i-2", "Terminating:Wait", true) + &instance("i-3", "Terminating:Wait", true);
-    held.cloud.told().always.insert(GROUPS.to_owned(), group("viewers", &waiting));
+    fixture.cloud.state().always.insert(GROUPS.to_owned(), group("viewers", &waiting));
     let ids = |ids: &[&str]| ids.iter().map(|id| InstanceId::new(*id).expect("valid")).collect();
-    held.aws.heard(&ids(&["i-2"]), &ids(&["i-2", "i-3"]));
-    list(&held.aws, Role::Distribution).await.expect("whole");
-    assert_eq!(held.until_completed().await, ["i-3"], "i-2 has an agent");
+    fixture.aws.update_dead_instances(&ids(&["i-2"]), &ids(&["i-2", "i-3"]));
+    list(&fixture.aws, Role::Distribution).await.expect("whole");
+    assert_eq!(fixture.until_completed().await, ["i-3"], "i-2 has an agent");
 }
 
 #[tokio::test]
-async fn a_launch_hook_of_another_name_is_left_to_whoever_answers_it_and_the_machine_is_launched_after_that() {
-    let held = Held::by(&[hook("dns", "LAUNCHING")]).await;
-    held.in_state("Pending:Wait", COMPLETE, 0);
-    assert_eq!(held.say(Hook::Launch, Word::Continue).await, (Ok(HookAnswer::Over), called(&[HOOKS, STATE])));
+async fn foreign_launch_hook_is_left_alone_and_delays_the_launch() {
+    let fixture = HookFixture::new(&[hook("dns", "LAUNCHING")]).await;
+    fixture.in_state("Pending:Wait", COMPLETE, 0);
+    assert_eq!(
+        fixture.send(Hook::Launch, HookAction::Continue).await,
+        (Ok(HookResponse::Over), called(&[HOOKS, STATE]))
+    );
     for (state, is_launched) in [("Pending:Wait", false), ("Pending:Proceed", false), ("InService", true)] {
-        held.in_state(state, COMPLETE, 0);
-        assert_eq!(held.aws.is_launched().await, Ok(is_launched), "{state}");
+        fixture.in_state(state, COMPLETE, 0);
+        assert_eq!(fixture.aws.is_launched().await, Ok(is_launched), "{state}");
     }
 }
 
 #[tokio::test]
-async fn a_place_in_a_target_group_is_taken_and_given_back() {
+async fn instance_registers_and_deregisters_in_a_target_group() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
     cloud.answer("DescribeAutoScalingGroups", 200, &group("viewers", ""));
@@ -459,7 +481,7 @@ async fn a_place_in_a_target_group_is_taken_and_given_back() {
     cloud.answer("DescribeTargetGroups", 200, described);
     let groups = aws.target_groups().await.expect("one");
     assert_eq!((groups.len(), groups[0].name.as_str(), groups[0].lags), (1, "rtsp", true));
-    for (health, place) in [
+    for (health, registration) in [
         ("<State>healthy</State>", Registration::Registered),
         ("<State>initial</State>", Registration::Registered),
         ("<State>unused</State><Reason>Target.NotInUse</Reason>", Registration::Registered),
@@ -471,34 +493,34 @@ async fn a_place_in_a_target_group_is_taken_and_given_back() {
              </TargetHealthDescriptions>"
         );
         cloud.answer("DescribeTargetHealth", 200, &described);
-        assert_eq!(aws.place(&groups[0]).await, Ok(place), "{health}");
+        assert_eq!(aws.registration(&groups[0]).await, Ok(registration), "{health}");
     }
     cloud.answer("DescribeTargetHealth", 400, &error("InvalidTarget", "not registered"));
-    assert_eq!(aws.place(&groups[0]).await, Ok(Registration::Absent));
+    assert_eq!(aws.registration(&groups[0]).await, Ok(Registration::Absent));
     assert_eq!((aws.register(&groups[0]).await, aws.deregister(&groups[0]).await), (Ok(()), Ok(())));
-    let call = cloud.told().calls.pop().expect("a call");
+    let call = cloud.state().calls.pop().expect("a call");
     assert_eq!((call["Action"].as_str(), call["Targets.member.1.Id"].as_str()), ("DeregisterTargets", "i-1"));
 }
 
 #[tokio::test]
-async fn a_secret_is_read_as_the_machines_role_and_an_error_names_the_right() {
+async fn secret_is_read_and_an_error_names_the_action() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
-    cloud.told().always.insert("fleet/key".to_owned(), "0f0f".to_owned());
+    cloud.state().always.insert("fleet/key".to_owned(), "0f0f".to_owned());
     assert_eq!(aws.secret("fleet/key").await.as_deref(), Ok("0f0f"));
     let none = aws.secret("fleet/none").await.expect_err("there is none").to_string();
     assert!(none.contains("secretsmanager:GetSecretValue: 400") && none.contains("ResourceNotFound"), "{none}");
 }
 
 #[tokio::test]
-async fn what_is_logged_goes_to_a_stream_that_may_be_there() {
+async fn logs_are_written_to_an_existing_stream() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
     cloud.answer("CreateLogStream", 400, r#"{"__type": "ResourceAlreadyExistsException"}"#);
     assert_eq!(aws.open_log("berlin", "i-1").await, Ok(()));
     let lines = [(UnixMillis(5), "mtxfleet: up".to_owned())];
     assert_eq!(aws.write_log("berlin", "i-1", &lines).await, Ok(()));
-    let sent: serde_json::Value = serde_json::from_str(&cloud.told().calls[1]["body"]).expect("JSON");
+    let sent: serde_json::Value = serde_json::from_str(&cloud.state().calls[1]["body"]).expect("JSON");
     assert_eq!(sent["logEvents"], serde_json::json!([{ "timestamp": 5, "message": "mtxfleet: up" }]));
     cloud.answer("PutLogEvents", 400, r#"{"__type": "ResourceNotFoundException"}"#);
     let none = aws.write_log("berlin", "i-1", &lines).await.expect_err("there is no such group").to_string();
@@ -506,37 +528,37 @@ async fn what_is_logged_goes_to_a_stream_that_may_be_there() {
 }
 
 #[tokio::test]
-async fn credentials_that_a_service_of_json_calls_old_are_renewed_too() {
+async fn credentials_rejected_by_a_json_service_are_renewed() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
     cloud.answer("PutLogEvents", 400, r#"{"__type": "ExpiredTokenException"}"#);
     assert!(aws.write_log("berlin", "i-1", &[]).await.is_err());
-    cloud.told().give_credentials("AKSECOND", "2030-01-01T00:00:00Z");
+    cloud.state().give_credentials("AKSECOND", "2030-01-01T00:00:00Z");
     assert_eq!(aws.write_log("berlin", "i-1", &[]).await, Ok(()));
-    let keys: Vec<String> = cloud.told().calls.iter().map(|call| call["key"].clone()).collect();
+    let keys: Vec<String> = cloud.state().calls.iter().map(|call| call["key"].clone()).collect();
     assert_eq!(keys, ["AKFIRST", "AKSECOND"]);
 }
 
 #[tokio::test]
-async fn a_refusal_of_ec2_is_told_by_its_code_and_old_credentials_are_renewed() {
+async fn ec2_error_includes_its_code_and_renews_credentials() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
     cloud.answer("DescribeTags", 400, &error("RequestExpired", "Request has expired."));
     let refused = aws.is_tagged_protected().await.expect_err("refused").to_string();
     assert!(refused.contains("ec2:DescribeTags: 400 Bad Request RequestExpired"), "{refused}");
-    cloud.told().give_credentials("AKSECOND", "2030-01-01T00:00:00Z");
+    cloud.state().give_credentials("AKSECOND", "2030-01-01T00:00:00Z");
     assert_eq!(aws.is_tagged_protected().await, Ok(false));
-    assert_eq!(cloud.told().calls[1]["key"], "AKSECOND");
+    assert_eq!(cloud.state().calls[1]["key"], "AKSECOND");
 }
 
 #[tokio::test]
-async fn lines_that_are_logged_each_second_need_no_new_connection_each() {
+async fn log_writes_reuse_connections() {
     let cloud = Cloud::start().await;
     let aws = cloud.aws().await;
     for _ in 0..10 {
         assert_eq!(aws.write_log("berlin", "i-1", &[]).await, Ok(()));
     }
-    let mut connections: Vec<String> = cloud.told().calls.iter().map(|call| call["from"].clone()).collect();
+    let mut connections: Vec<String> = cloud.state().calls.iter().map(|call| call["from"].clone()).collect();
     connections.dedup();
     assert!(connections.len() < 5, "{connections:?}");
 }

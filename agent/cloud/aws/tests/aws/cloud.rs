@@ -15,7 +15,7 @@ use url::form_urlencoded::parse;
 pub type Call = BTreeMap<String, String>;
 
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct MockState {
     /// The metadata values, keyed by their path under `/latest/`.
     pub metadata: BTreeMap<String, String>,
     /// The paths under `/latest/` that return status 500.
@@ -36,7 +36,7 @@ pub struct Told {
 #[derive(Debug, Clone)]
 pub struct Cloud {
     pub url: Url,
-    told: Arc<Mutex<Told>>,
+    state: Arc<Mutex<MockState>>,
 }
 
 impl Cloud {
@@ -45,13 +45,13 @@ impl Cloud {
         _ = rustls::crypto::ring::default_provider().install_default();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("bound")).parse().expect("a URL");
-        let cloud = Self { url, told: Arc::default() };
+        let cloud = Self { url, state: Arc::default() };
         let router = Router::new().fallback(answer).with_state(cloud.clone());
         tokio::spawn(
             async move { axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>()).await },
         );
-        let mut told = cloud.told();
-        told.token_status = 200;
+        let mut state = cloud.state();
+        state.token_status = 200;
         for (path, text) in [
             ("meta-data/instance-id", "i-1"),
             ("meta-data/local-ipv4", "10.0.0.7"),
@@ -60,24 +60,24 @@ impl Cloud {
             ("meta-data/tags/instance/aws:autoscaling:groupName", "viewers"),
             ("meta-data/iam/security-credentials/", "agent"),
         ] {
-            told.metadata.insert(path.to_owned(), text.to_owned());
+            state.metadata.insert(path.to_owned(), text.to_owned());
         }
-        told.give_credentials("AKFIRST", "2030-01-01T00:00:00Z");
-        drop(told);
+        state.give_credentials("AKFIRST", "2030-01-01T00:00:00Z");
+        drop(state);
         cloud
     }
 
-    pub fn told(&self) -> MutexGuard<'_, Told> {
-        self.told.lock().expect("no test panicked in it")
+    pub fn state(&self) -> MutexGuard<'_, MockState> {
+        self.state.lock().expect("no test panicked in it")
     }
 
     pub fn answer(&self, action: &str, status: u16, body: &str) {
-        self.told().answers.entry(action.to_owned()).or_default().push_back((status, body.to_owned()));
+        self.state().answers.entry(action.to_owned()).or_default().push_back((status, body.to_owned()));
     }
 
     /// Returns the `Action` of each call since this was last called, in order.
     pub fn actions(&self) -> Vec<String> {
-        std::mem::take(&mut self.told().calls).into_iter().map(|call| call["Action"].clone()).collect()
+        std::mem::take(&mut self.state().calls).into_iter().map(|call| call["Action"].clone()).collect()
     }
 
     pub fn metadata(&self) -> Metadata {
@@ -95,7 +95,7 @@ impl Cloud {
             endpoints: endpoints.resolve().expect("all on this machine"),
             cluster: "prod".parse().expect("valid"),
             role: Role::Distribution,
-            machine: Machine::ask(&metadata).await.expect("known"),
+            machine: Machine::fetch(&metadata).await.expect("known"),
             target_groups: Vec::new(),
             wall: || UnixMillis(1_577_836_800_000),
         };
@@ -103,7 +103,7 @@ impl Cloud {
     }
 }
 
-impl Told {
+impl MockState {
     pub fn give_credentials(&mut self, key: &str, until: &str) {
         let given = format!(
             r#"{{"Code": "Success", "AccessKeyId": "{key}", "SecretAccessKey": "s", "Token": "t", "Expiration": "{until}"}}"#
@@ -120,26 +120,26 @@ async fn answer(
     headers: HeaderMap,
     body: String,
 ) -> (StatusCode, String) {
-    let mut told = cloud.told();
+    let mut state = cloud.state();
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let status = |status: u16| StatusCode::from_u16(status).expect("valid");
     let key = header("authorization").split(['=', '/']).nth(1).unwrap_or_default().to_owned();
     match (method, uri.path().strip_prefix("/latest/")) {
         (Method::PUT, Some("api/token")) => {
-            told.tokens += u32::from(told.token_status == 200);
-            (status(told.token_status), format!("token-{}", told.tokens))
+            state.tokens += u32::from(state.token_status == 200);
+            (status(state.token_status), format!("token-{}", state.tokens))
         }
-        (Method::GET, Some(_)) if header("x-aws-ec2-metadata-token") != format!("token-{}", told.tokens) => {
+        (Method::GET, Some(_)) if header("x-aws-ec2-metadata-token") != format!("token-{}", state.tokens) => {
             (StatusCode::UNAUTHORIZED, String::new())
         }
-        (Method::GET, Some(path)) if told.broken.contains(path) => (StatusCode::INTERNAL_SERVER_ERROR, String::new()),
-        (Method::GET, Some(path)) => match told.metadata.get(path) {
+        (Method::GET, Some(path)) if state.broken.contains(path) => (StatusCode::INTERNAL_SERVER_ERROR, String::new()),
+        (Method::GET, Some(path)) => match state.metadata.get(path) {
             Some(text) => (StatusCode::OK, text.clone()),
             None => (StatusCode::NOT_FOUND, String::new()),
         },
         _ if header("x-amz-target") == "secretsmanager.GetSecretValue" => {
             let asked: serde_json::Value = serde_json::from_str(&body).unwrap_or_default();
-            match told.always.get(asked["SecretId"].as_str().unwrap_or_default()) {
+            match state.always.get(asked["SecretId"].as_str().unwrap_or_default()) {
                 Some(text) => (StatusCode::OK, serde_json::json!({ "SecretString": text }).to_string()),
                 None => (StatusCode::BAD_REQUEST, r#"{"__type": "ResourceNotFoundException"}"#.to_owned()),
             }
@@ -147,8 +147,8 @@ async fn answer(
         _ if header("x-amz-target").starts_with("Logs_") => {
             let action = header("x-amz-target").split('.').nth(1).unwrap_or_default().to_owned();
             let call = [("Action", action.clone()), ("body", body), ("key", key), ("from", from.to_string())];
-            told.calls.push(call.map(|(name, value)| (name.to_owned(), value)).into());
-            let next = told.answers.get_mut(&action).and_then(VecDeque::pop_front);
+            state.calls.push(call.map(|(name, value)| (name.to_owned(), value)).into());
+            let next = state.answers.get_mut(&action).and_then(VecDeque::pop_front);
             let (code, text) = next.unwrap_or((200, "{}".to_owned()));
             (status(code), text)
         }
@@ -156,17 +156,17 @@ async fn answer(
         _ if header("x-amz-content-sha256") == "UNSIGNED-PAYLOAD" => {
             let token = header("x-amz-security-token");
             let call = [("Action", "s3"), ("path", uri.path()), ("key", key.as_str()), ("token", token)];
-            told.calls.push(call.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
-            let refusal = told.always.get(&key).cloned();
+            state.calls.push(call.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
+            let refusal = state.always.get(&key).cloned();
             refusal.map_or((StatusCode::OK, String::new()), |text| (StatusCode::BAD_REQUEST, text))
         }
         _ => {
             let mut call: Call = parse(body.as_bytes()).into_owned().collect();
             call.insert("key".to_owned(), key);
             let action = call["Action"].clone();
-            told.calls.push(call);
-            let next = told.answers.get_mut(&action).and_then(VecDeque::pop_front);
-            let (code, result) = next.unwrap_or_else(|| (200, told.always.get(&action).cloned().unwrap_or_default()));
+            state.calls.push(call);
+            let next = state.answers.get_mut(&action).and_then(VecDeque::pop_front);
+            let (code, result) = next.unwrap_or_else(|| (200, state.always.get(&action).cloned().unwrap_or_default()));
             let body = match code {
                 200 => format!("<{action}Response><{action}Result>{result}</{action}Result></{action}Response>"),
                 _ => format!(

@@ -3,5 +3,5 @@
 mod calls;
 mod cloud;
 mod metadata;
-mod rights;
+mod permissions;
 mod storage;

@@ -14,14 +14,14 @@ use tokio::process::Command;
 use tokio::time::{Instant, timeout_at};
 
 /// Entries that arrive within this time are sent in one request.
-const GATHERED_FOR: Duration = Duration::from_secs(1);
+const BATCH_WINDOW: Duration = Duration::from_secs(1);
 /// Longer entries are truncated.
-const MOST_OF_ONE: usize = 200_000;
+const MAX_ENTRY_BYTES: usize = 200_000;
 /// The maximum time span of a batch. CloudWatch rejects a request that spans more than a day.
-const MOST_MILLIS: u64 = 12 * 3_600_000;
+const MAX_BATCH_SPAN_MS: u64 = 12 * 3_600_000;
 /// The delay after the first failure. It doubles for each further attempt.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const TRIES: u32 = 8;
+const MAX_ATTEMPTS: u32 = 8;
 
 /// A journal entry, as `journalctl --output=json` prints it.
 #[derive(Deserialize)]
@@ -47,7 +47,7 @@ struct Batch {
 }
 
 impl Batch {
-    fn take(&mut self, line: &str) {
+    fn push(&mut self, line: &str) {
         // Ignore other output of journalctl, such as boot separators.
         let Ok(entry) = serde_json::from_str::<Entry>(line) else { return };
         let text = match &entry.text {
@@ -59,8 +59,8 @@ impl Batch {
             _ => String::new(),
         };
         let mut text = format!("{}: {text}", entry.by.as_str().unwrap_or("-"));
-        text.truncate(text.floor_char_boundary(MOST_OF_ONE));
-        self.bytes += text.len() + logs::BYTES_BESIDE;
+        text.truncate(text.floor_char_boundary(MAX_ENTRY_BYTES));
+        self.bytes += text.len() + logs::BYTES_PER_LINE_OVERHEAD;
         self.lines.push((UnixMillis(entry.micros.parse::<u64>().unwrap_or_default() / 1_000), text));
         self.cursor = entry.cursor;
     }
@@ -68,7 +68,9 @@ impl Batch {
     fn is_full(&self) -> bool {
         let millis = || self.lines.iter().map(|(at, _)| at.0);
         let span = millis().max().unwrap_or_default() - millis().min().unwrap_or_default();
-        self.lines.len() == logs::MOST_LINES || self.bytes + 2 * MOST_OF_ONE > logs::MOST_BYTES || span > MOST_MILLIS
+        self.lines.len() == logs::MAX_LINES
+            || self.bytes + 2 * MAX_ENTRY_BYTES > logs::MAX_BYTES
+            || span > MAX_BATCH_SPAN_MS
     }
 }
 
@@ -76,7 +78,7 @@ impl Batch {
 /// position, sending starts at the current boot.
 pub(super) async fn send(aws: &Aws, group: &str, cursor: Option<&Path>) -> anyhow::Result<()> {
     let stream = aws.settings().machine.instance.as_str();
-    try_often(async || aws.open_log(group, stream).await).await?;
+    retry(async || aws.open_log(group, stream).await).await?;
     let sent = cursor.and_then(|file| std::fs::read_to_string(file).ok()).filter(|sent| !sent.is_empty());
     let from = sent.map_or_else(|| "--boot".to_owned(), |sent| format!("--after-cursor={sent}"));
     // Without `--all`, journalctl prints `null` for messages over 4,096 bytes.
@@ -99,12 +101,12 @@ pub(super) async fn forward(
     let (stream, mut lines) = (aws.settings().machine.instance.as_str(), BufReader::new(journal).lines());
     loop {
         let mut batch = Batch::default();
-        batch.take(&lines.next_line().await?.context("journalctl has exited")?);
-        let until = Instant::now() + GATHERED_FOR;
+        batch.push(&lines.next_line().await?.context("journalctl has exited")?);
+        let until = Instant::now() + BATCH_WINDOW;
         while !batch.is_full()
             && let Ok(Ok(Some(line))) = timeout_at(until, lines.next_line()).await
         {
-            batch.take(&line);
+            batch.push(&line);
         }
         if batch.lines.is_empty() {
             continue;
@@ -112,8 +114,8 @@ pub(super) async fn forward(
         // Sort the entries, because the clock may have been set back.
         batch.lines.sort_by_key(|(at, _)| *at);
         // The last entry may be days later than the others if the machine was stopped, as in a warm pool.
-        for lines in batch.lines.chunk_by(|(one, _), (next, _)| next.0 - one.0 < MOST_MILLIS) {
-            try_often(async || aws.write_log(group, stream, lines).await).await?;
+        for lines in batch.lines.chunk_by(|(one, _), (next, _)| next.0 - one.0 < MAX_BATCH_SPAN_MS) {
+            retry(async || aws.write_log(group, stream, lines).await).await?;
         }
         if let Some(file) = cursor {
             // Ignore errors. On a full disk, duplicate entries after a restart are better than none, and a warning
@@ -123,11 +125,11 @@ pub(super) async fn forward(
     }
 }
 
-async fn try_often(ask: impl AsyncFn() -> Result<(), mtxfleet_leader::cloud::CloudError>) -> anyhow::Result<()> {
+async fn retry(ask: impl AsyncFn() -> Result<(), mtxfleet_leader::cloud::CloudError>) -> anyhow::Result<()> {
     let mut tried = 0;
     while let Err(error) = ask().await {
         tried += 1;
-        if tried == TRIES {
+        if tried == MAX_ATTEMPTS {
             return Err(error.into());
         }
         tokio::time::sleep(FIRST_PAUSE * 2_u32.pow(tried - 1)).await;
@@ -140,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_keep_who_wrote_them_and_when_and_what_is_no_text_is_no_end() {
+    fn entries_keep_source_and_time_and_tolerate_binary_messages() {
         let mut batch = Batch::default();
         for line in [
             r#"{"__CURSOR":"s=1;i=1","__REALTIME_TIMESTAMP":"1700000000123456","SYSLOG_IDENTIFIER":"mtxfleet","MESSAGE":"up"}"#,
@@ -148,7 +150,7 @@ mod tests {
             "-- Boot 1 --",
             r#"{"__CURSOR":"s=1;i=3","__REALTIME_TIMESTAMP":"1700000002000000","SYSLOG_IDENTIFIER":"kernel","MESSAGE":null}"#,
         ] {
-            batch.take(line);
+            batch.push(line);
         }
         let lines: Vec<(u64, &str)> = batch.lines.iter().map(|(at, line)| (at.0, line.as_str())).collect();
         let expected = [
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn one_call_has_no_more_than_aws_takes() {
+    fn batch_stays_within_aws_limits() {
         let line = |second: u64, length: usize| {
             let text = "x".repeat(length);
             format!(r#"{{"__CURSOR":"c","__REALTIME_TIMESTAMP":"{second}000000","MESSAGE":"{text}"}}"#)
@@ -170,15 +172,15 @@ mod tests {
             let taken = (0..20_000).take_while(|n| {
                 let is_full = batch.is_full();
                 if !is_full {
-                    batch.take(&line(n * seconds, length));
+                    batch.push(&line(n * seconds, length));
                 }
                 !is_full
             });
             (taken.count(), batch.bytes)
         };
-        assert_eq!(fill(0, 10).0, logs::MOST_LINES);
+        assert_eq!(fill(0, 10).0, logs::MAX_LINES);
         let (lines, bytes) = fill(0, 300_000);
-        assert!(lines >= 3 && bytes <= logs::MOST_BYTES, "{lines} lines, {bytes} bytes");
+        assert!(lines >= 3 && bytes <= logs::MAX_BYTES, "{lines} lines, {bytes} bytes");
         assert!(fill(3_600, 10).0 < 24, "a batch spans less than a day");
     }
 }

@@ -9,7 +9,7 @@
 //! ```
 
 mod journal;
-mod outlook;
+mod lifecycle;
 mod targets;
 
 use std::collections::BTreeSet;
@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use mtxfleet_agent_check::LoadBalancer;
 use mtxfleet_aws::{Aws, AwsSettings, Endpoints, Metadata};
-use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError};
-use mtxfleet_leader::lifecycle::{Hook, HookAnswer, HookAsk, Word};
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse};
+use mtxfleet_leader::lifecycle::{Hook, HookAction, HookRequest, HookResponse};
 use mtxfleet_node::event::Event;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{ClusterName, ImageId, InstanceId, Role};
@@ -29,26 +29,26 @@ use tokio::time::Instant;
 
 use crate::driver::Driver;
 use crate::settings::{AwsCloud, Machine};
-use targets::{Said, TargetGroups};
+use targets::{DesiredState, TargetGroups};
 
 #[derive(Debug, Clone)]
-pub(super) struct AwsSide {
+pub(super) struct AwsDriver {
     aws: Aws,
     target_groups: TargetGroups,
     /// True once the launch hook is complete, whether this agent or an earlier one completed it.
     launched: watch::Sender<bool>,
     /// While the instance is out of service, the time until which load balancers may still send new connections. It is
     /// `None` until they have been checked.
-    newcomers_until: watch::Receiver<Option<Instant>>,
+    new_connections_until: watch::Receiver<Option<Instant>>,
 }
 
 /// How long a command waits for the metadata service.
-const COMMANDS_WAIT: Duration = Duration::from_secs(5);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time that a newly started agent needs to check its load balancers.
-const LOOKED_WITHIN: Duration = Duration::from_secs(1);
+const FIRST_CHECK_TIME: Duration = Duration::from_secs(1);
 
-impl AwsSide {
+impl AwsDriver {
     pub(super) fn start(
         config: &AwsCloud,
         cluster: &ClusterName,
@@ -56,14 +56,15 @@ impl AwsSide {
         events: mpsc::Sender<Event>,
     ) -> anyhow::Result<Self> {
         let aws = aws(config, cluster, role)?;
-        let ((says, said), (launched, is_launched)) = (watch::channel(Said::default()), watch::channel(false));
-        let (until, newcomers_until) = watch::channel(None);
-        tokio::spawn(outlook::follow(aws.clone(), events.clone()));
+        let ((state_sender, state), (launched, is_launched)) =
+            (watch::channel(DesiredState::default()), watch::channel(false));
+        let (until, new_connections_until) = watch::channel(None);
+        tokio::spawn(lifecycle::follow(aws.clone(), events.clone()));
         if aws.settings().machine.group.is_none() {
-            tokio::spawn(outlook::follow_tags(aws.clone(), events.clone()));
+            tokio::spawn(lifecycle::follow_tags(aws.clone(), events.clone()));
         }
-        tokio::spawn(targets::follow(aws.clone(), is_launched, said, until, events));
-        Ok(Self { aws, target_groups: TargetGroups(says), launched, newcomers_until })
+        tokio::spawn(targets::follow(aws.clone(), is_launched, state, until, events));
+        Ok(Self { aws, target_groups: TargetGroups(state_sender), launched, new_connections_until })
     }
 }
 
@@ -73,30 +74,30 @@ pub(super) fn driver(
     role: Role,
     events: mpsc::Sender<Event>,
 ) -> anyhow::Result<Arc<dyn Driver>> {
-    Ok(Arc::new(AwsSide::start(config, cluster, role, events)?))
+    Ok(Arc::new(AwsDriver::start(config, cluster, role, events)?))
 }
 
 #[async_trait::async_trait]
-impl Driver for AwsSide {
-    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
+impl Driver for AwsDriver {
+    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError> {
         self.aws.call(role, call).await
     }
 
     /// Delays the termination of a drained instance while load balancers may still send it new connections. Clients
     /// that are sent to a terminated instance would wait for a long timeout.
-    async fn answer_hook(&self, ask: HookAsk) -> Result<HookAnswer, CloudError> {
-        if ask.hook == Hook::End {
+    async fn answer_hook(&self, ask: HookRequest) -> Result<HookResponse, CloudError> {
+        if ask.hook == Hook::Terminate {
             self.launched.send_replace(true);
         }
-        let until = *self.newcomers_until.borrow();
-        let left = until.map_or(LOOKED_WITHIN, |until| until.saturating_duration_since(Instant::now()));
-        if (ask.hook, ask.word) == (Hook::End, Word::Continue) && !left.is_zero() {
-            let answer = self.aws.answer_hook(&HookAsk { word: Word::Wait, ..ask }).await;
-            let until_then = |patience: Duration| HookAnswer::Waits(patience.min(left * 3));
-            return answer.map(|answer| if let HookAnswer::Waits(all) = answer { until_then(all) } else { answer });
+        let until = *self.new_connections_until.borrow();
+        let left = until.map_or(FIRST_CHECK_TIME, |until| until.saturating_duration_since(Instant::now()));
+        if (ask.hook, ask.action) == (Hook::Terminate, HookAction::Continue) && !left.is_zero() {
+            let answer = self.aws.answer_hook(&HookRequest { action: HookAction::Wait, ..ask }).await;
+            let until_then = |wait: Duration| HookResponse::Waits(wait.min(left * 3));
+            return answer.map(|answer| if let HookResponse::Waits(all) = answer { until_then(all) } else { answer });
         }
         let answer = self.aws.answer_hook(&ask).await;
-        if ask.hook == Hook::Launch && answer == Ok(HookAnswer::Over) && ask.word != Word::Abandon {
+        if ask.hook == Hook::Launch && answer == Ok(HookResponse::Over) && ask.action != HookAction::Abandon {
             self.launched.send_replace(true);
         }
         answer
@@ -106,8 +107,8 @@ impl Driver for AwsSide {
         Some(Arc::new(self.target_groups.clone()))
     }
 
-    fn set_heard(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
-        self.aws.heard(live, replaced);
+    fn set_known_instances(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
+        self.aws.update_dead_instances(live, replaced);
     }
 }
 
@@ -134,7 +135,7 @@ pub(super) fn aws(config: &AwsCloud, cluster: &ClusterName, role: Role) -> anyho
 /// Fails if the metadata service is unreachable.
 pub async fn user_data() -> anyhow::Result<Option<String>> {
     let metadata = Metadata::new(&Endpoints::default().resolve()?)?;
-    Ok(outlook::soon(COMMANDS_WAIT, async || metadata.get("user-data").await).await?)
+    Ok(lifecycle::retry_for(METADATA_TIMEOUT, async || metadata.get("user-data").await).await?)
 }
 
 /// Reads a secret from AWS Secrets Manager with this instance's IAM role.
@@ -157,7 +158,8 @@ pub async fn send_logs(group: &str, cursor: Option<&Path>) -> anyhow::Result<()>
 async fn this_machine() -> anyhow::Result<Aws> {
     let endpoints = Endpoints::default().resolve()?;
     let metadata = Metadata::new(&endpoints)?;
-    let machine = outlook::soon(COMMANDS_WAIT, async || mtxfleet_aws::Machine::ask(&metadata).await).await?;
+    let machine =
+        lifecycle::retry_for(METADATA_TIMEOUT, async || mtxfleet_aws::Machine::fetch(&metadata).await).await?;
     let (cluster, role, target_groups) = ("none".parse()?, Role::Distribution, Vec::new());
     let settings = AwsSettings { endpoints, cluster, role, machine, target_groups, wall: Clock::wall };
     Ok(Aws::new(settings, metadata))
@@ -165,14 +167,14 @@ async fn this_machine() -> anyhow::Result<Aws> {
 
 /// Returns this instance's metadata. Waits until the instance has left any warm pool.
 pub(super) async fn machine(config: &AwsCloud, cluster: &ClusterName, role: Role) -> anyhow::Result<Machine> {
-    let nobody = aws(config, cluster, role)?;
-    let asked = outlook::sure(async || mtxfleet_aws::Machine::ask(nobody.metadata()).await).await;
+    let bootstrap = aws(config, cluster, role)?;
+    let asked = lifecycle::retry_forever(async || mtxfleet_aws::Machine::fetch(bootstrap.metadata()).await).await;
     let mtxfleet_aws::Machine { instance, region, zone, address, group } = asked;
-    let get = async |path: &'static str| outlook::sure(async || nobody.metadata().get(path).await).await;
+    let get = async |path: &'static str| lifecycle::retry_forever(async || bootstrap.metadata().get(path).await).await;
     let image = get("meta-data/ami-id").await.and_then(|image| ImageId::new(image.trim()).ok());
     let mut machine = Machine { instance, region, zone, address, public: None, group, image };
     tracing::info!(instance = %machine.instance, zone = machine.zone, group = machine.group, "running on an AWS instance");
-    outlook::leave_warm_pool(&aws(&AwsCloud { machine: machine.clone(), ..config.clone() }, cluster, role)?).await;
+    lifecycle::leave_warm_pool(&aws(&AwsCloud { machine: machine.clone(), ..config.clone() }, cluster, role)?).await;
     // Read the public address last, because it changes when an instance wakes from hibernation in the pool.
     machine.public = get("meta-data/public-ipv4").await.map(|address| address.trim().to_owned());
     Ok(machine)

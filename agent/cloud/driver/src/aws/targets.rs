@@ -11,53 +11,53 @@ use std::time::Duration;
 use mtxfleet_agent_check::LoadBalancer;
 use mtxfleet_aws::{Aws, Registration, TargetGroup};
 use mtxfleet_leader::cloud::CloudError;
-use mtxfleet_node::effect::BalancerWord;
+use mtxfleet_node::effect::BackendState;
 use mtxfleet_node::event::Event;
-use mtxfleet_node::publishing::balancers::ASKS;
+use mtxfleet_node::publishing::balancers::MIN_POLLS;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 /// The poll interval while a change is in progress.
-const SOON: Duration = Duration::from_secs(1);
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval once the groups are in the desired state. AWS is only queried while the instance is out of
 /// service.
-const SETTLED: Duration = Duration::from_secs(10);
+const SETTLED_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How often to check whether the group has finished launching this instance.
-const LAUNCHED: Duration = Duration::from_secs(5);
+const LAUNCH_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a Network Load Balancer may keep sending new connections to a deregistered target. AWS recommends this
 /// delay, and users have measured it (aws/containers-roadmap, issue 470).
-const NEWCOMERS: Duration = Duration::from_secs(120);
+const DEREGISTRATION_LAG: Duration = Duration::from_secs(120);
 
 /// Passes the node's backend state to [`follow`].
 #[derive(Debug, Clone)]
-pub(super) struct TargetGroups(pub(super) watch::Sender<Said>);
+pub(super) struct TargetGroups(pub(super) watch::Sender<DesiredState>);
 
 impl LoadBalancer for TargetGroups {
-    fn set_word(&self, word: BalancerWord) {
-        self.0.send_modify(|said| said.word = Some(word));
+    fn set_state(&self, state: BackendState) {
+        self.0.send_modify(|desired| desired.state = Some(state));
     }
 
     fn set_needed(&self, is_needed: Option<bool>) {
-        self.0.send_if_modified(|said| std::mem::replace(&mut said.is_needed, is_needed) != is_needed);
+        self.0.send_if_modified(|desired| std::mem::replace(&mut desired.is_needed, is_needed) != is_needed);
     }
 }
 
 /// The state that the node wants the load balancers to apply.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Said {
-    pub(super) word: Option<BalancerWord>,
-    /// The value of [`mtxfleet_node::Node::is_needed_though_ill`].
+pub(super) struct DesiredState {
+    pub(super) state: Option<BackendState>,
+    /// The value of [`mtxfleet_node::Node::is_needed_though_unhealthy`].
     pub(super) is_needed: Option<bool>,
 }
 
-impl Said {
+impl DesiredState {
     /// Returns whether the instance should be registered, or `None` to leave it as it is.
-    fn is_to_serve(self) -> Option<bool> {
-        match self.word? {
-            BalancerWord::Up { .. } | BalancerWord::Ready { .. } => Some(true),
-            BalancerWord::Drain => Some(false),
+    fn should_be_registered(self) -> Option<bool> {
+        match self.state? {
+            BackendState::Up { .. } | BackendState::Ready { .. } => Some(true),
+            BackendState::Drain => Some(false),
             // The target group's own health check handles a server that is unreachable.
-            BalancerWord::Down => self.is_needed,
+            BackendState::Down => self.is_needed,
         }
     }
 }
@@ -67,8 +67,8 @@ impl Said {
 pub(super) async fn follow(
     aws: Aws,
     mut launched: watch::Receiver<bool>,
-    mut says: watch::Receiver<Said>,
-    newcomers: watch::Sender<Option<Instant>>,
+    mut desired_states: watch::Receiver<DesiredState>,
+    deadline: watch::Sender<Option<Instant>>,
     events: mpsc::Sender<Event>,
 ) {
     // Wait for the launch, because the group does not register the instance before that either.
@@ -76,29 +76,29 @@ pub(super) async fn follow(
         return;
     }
     while !events.is_closed() && aws.is_launched().await == Ok(false) {
-        tokio::time::sleep(LAUNCHED).await;
+        tokio::time::sleep(LAUNCH_POLL_INTERVAL).await;
     }
     let mut targets = Targets { aws, known: None };
     let (mut failures, mut drains_since) = (0, None);
     loop {
-        let said = *says.borrow_and_update();
-        drains_since = (said.word == Some(BalancerWord::Drain)).then(|| drains_since.unwrap_or_else(Instant::now));
-        let looked = targets.follow(said.is_to_serve()).await;
-        failures = if looked.has_failed { failures + 1 } else { 0 };
-        let until = drains_since.and_then(|since| targets.newcomers_until(since));
+        let desired = *desired_states.borrow_and_update();
+        drains_since = (desired.state == Some(BackendState::Drain)).then(|| drains_since.unwrap_or_else(Instant::now));
+        let outcome = targets.follow(desired.should_be_registered()).await;
+        failures = if outcome.has_failed { failures + 1 } else { 0 };
+        let until = drains_since.and_then(|since| targets.new_connections_until(since));
         // Send the deadline before confirming the state, so that the drain does not finish its wait too early.
-        if newcomers.send_if_modified(|known| std::mem::replace(known, until) != until)
+        if deadline.send_if_modified(|known| std::mem::replace(known, until) != until)
             && let Some(until) = until
         {
-            _ = events.send(Event::NewcomersSent(until.saturating_duration_since(Instant::now()))).await;
+            _ = events.send(Event::NewClientsExpected(until.saturating_duration_since(Instant::now()))).await;
         }
-        for group in looked.heard {
-            poll(&group, said.word, &events).await;
+        for group in outcome.confirmed {
+            poll(&group, desired.state, &events).await;
         }
-        let soon = (SOON * 2_u32.pow(failures.min(4))).min(SETTLED);
-        let pause = tokio::time::sleep(if looked.is_settled { SETTLED } else { soon });
+        let soon = (CHANGE_POLL_INTERVAL * 2_u32.pow(failures.min(4))).min(SETTLED_POLL_INTERVAL);
+        let pause = tokio::time::sleep(if outcome.is_settled { SETTLED_POLL_INTERVAL } else { soon });
         tokio::select! {
-            changed = says.changed() => if changed.is_err() { return },
+            changed = desired_states.changed() => if changed.is_err() { return },
             () = pause => {}
         }
     }
@@ -106,10 +106,10 @@ pub(super) async fn follow(
 
 /// Reports the target group to the node as a polling load balancer. It sends enough polls for the group to count
 /// immediately.
-async fn poll(group: &str, word: Option<BalancerWord>, events: &mpsc::Sender<Event>) {
-    let Some(word) = word else { return };
-    for _ in 0..ASKS {
-        _ = events.send(Event::BalancerPolled { who: format!("target group {group}"), word }).await;
+async fn poll(group: &str, state: Option<BackendState>, events: &mpsc::Sender<Event>) {
+    let Some(state) = state else { return };
+    for _ in 0..MIN_POLLS {
+        _ = events.send(Event::BalancerPolled { poller: format!("target group {group}"), state }).await;
     }
 }
 
@@ -120,16 +120,16 @@ struct Targets {
 }
 
 /// The result of syncing all target groups once.
-struct Looked {
+struct SyncOutcome {
     /// The names of the groups that are in the desired state.
-    heard: Vec<String>,
+    confirmed: Vec<String>,
     /// True if all groups are in the desired state.
     is_settled: bool,
     has_failed: bool,
 }
 
 impl Targets {
-    async fn follow(&mut self, serves: Option<bool>) -> Looked {
+    async fn follow(&mut self, serves: Option<bool>) -> SyncOutcome {
         // Report detached groups as confirmed. They send no traffic, so a drain must not wait for them.
         let mut gone = Vec::new();
         // List the groups again when draining, because new ones may have been attached.
@@ -147,34 +147,34 @@ impl Targets {
                 }
                 Err(error) if self.known.is_none() => {
                     tracing::warn!(%error, "cannot list this instance's target groups; retrying");
-                    return Looked { heard: Vec::new(), is_settled: false, has_failed: true };
+                    return SyncOutcome { confirmed: Vec::new(), is_settled: false, has_failed: true };
                 }
                 Err(_) => {}
             }
         }
-        let mut looked = Looked { heard: gone, is_settled: true, has_failed: false };
+        let mut outcome = SyncOutcome { confirmed: gone, is_settled: true, has_failed: false };
         for target in self.known.iter_mut().flatten() {
             match target.follow(&self.aws, serves).await {
-                Ok(true) => looked.heard.push(target.group.name.clone()),
-                Ok(false) => looked.is_settled = false,
+                Ok(true) => outcome.confirmed.push(target.group.name.clone()),
+                Ok(false) => outcome.is_settled = false,
                 Err(error) => {
-                    (looked.is_settled, looked.has_failed) = (false, true);
+                    (outcome.is_settled, outcome.has_failed) = (false, true);
                     tracing::warn!(%error, group = target.group.name, "cannot update this instance's registration in the target group");
                 }
             }
         }
-        looked
+        outcome
     }
 
     /// Returns the time until which new connections may arrive, for an instance that has been draining `since`. Returns
     /// `None` if that is not known yet.
-    fn newcomers_until(&self, since: Instant) -> Option<Instant> {
+    fn new_connections_until(&self, since: Instant) -> Option<Instant> {
         // After the lag, no new connections arrive even if AWS does not respond. Count only groups that lag, because a
         // drain never shortens its wait.
-        let until = |target: &Target| target.group.lags.then(|| target.out_since.unwrap_or(since) + NEWCOMERS);
+        let until = |target: &Target| target.group.lags.then(|| target.out_since.unwrap_or(since) + DEREGISTRATION_LAG);
         match &self.known {
             Some(known) => Some(known.iter().filter_map(until).max().unwrap_or(since)),
-            None => (since.elapsed() >= NEWCOMERS).then_some(since),
+            None => (since.elapsed() >= DEREGISTRATION_LAG).then_some(since),
         }
     }
 }
@@ -194,16 +194,16 @@ impl Target {
         if serves && self.is_in {
             return Ok(true);
         }
-        let is_there = aws.place(&self.group).await? == Registration::Registered;
+        let is_registered = aws.registration(&self.group).await? == Registration::Registered;
         // Never cache a deregistered state, because the group may register the instance again.
-        self.is_in = serves && is_there;
-        self.out_since = if is_there { None } else { self.out_since.or_else(|| Some(Instant::now())) };
-        match (serves, is_there) {
+        self.is_in = serves && is_registered;
+        self.out_since = if is_registered { None } else { self.out_since.or_else(|| Some(Instant::now())) };
+        match (serves, is_registered) {
             (true, false) => aws.register(&self.group).await?,
             (false, true) => aws.deregister(&self.group).await?,
             _ => {}
         }
-        Ok(serves == is_there)
+        Ok(serves == is_registered)
     }
 }
 
@@ -212,12 +212,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_ill_unseen_by_checks_is_taken_out_while_another_is_well_and_a_server_that_is_away_stays() {
-        let serves = |word, is_needed| Said { word, is_needed }.is_to_serve();
-        let up = Some(BalancerWord::Up { weight: 100 });
+    fn unhealthy_node_is_deregistered_only_if_it_is_not_needed() {
+        let serves = |state, is_needed| DesiredState { state, is_needed }.should_be_registered();
+        let up = Some(BackendState::Up { weight: 100 });
         assert_eq!((serves(None, None), serves(up, None), serves(up, Some(false))), (None, Some(true), Some(true)));
-        assert_eq!(serves(Some(BalancerWord::Drain), Some(true)), Some(false));
-        let down = |is_needed| serves(Some(BalancerWord::Down), is_needed);
+        assert_eq!(serves(Some(BackendState::Drain), Some(true)), Some(false));
+        let down = |is_needed| serves(Some(BackendState::Down), is_needed);
         assert_eq!((down(None), down(Some(false)), down(Some(true))), (None, Some(false), Some(true)));
     }
 }

@@ -4,9 +4,9 @@
 mod mock;
 
 use mock::Cloud;
-use mtxfleet_leader::lifecycle::Farewell;
-use mtxfleet_node::effect::BalancerWord;
-use mtxfleet_node::publishing::balancers::ASKS;
+use mtxfleet_leader::lifecycle::TerminationNotice;
+use mtxfleet_node::effect::BackendState;
+use mtxfleet_node::publishing::balancers::MIN_POLLS;
 
 use super::*;
 
@@ -38,11 +38,11 @@ fn hooks(name: &str) -> String {
 
 impl Cloud {
     fn always(&self, action: &str, answer: String) {
-        self.told().always.insert(action.to_owned(), answer);
+        self.state().always.insert(action.to_owned(), answer);
     }
 
     fn target_state(&self, state: &str) {
-        self.told().metadata.insert("meta-data/autoscaling/target-lifecycle-state".to_owned(), state.to_owned());
+        self.state().metadata.insert("meta-data/autoscaling/target-lifecycle-state".to_owned(), state.to_owned());
     }
 
     fn config(&self) -> AwsCloud {
@@ -61,13 +61,15 @@ impl Cloud {
     }
 
     /// Waits until the mock has received this action.
-    async fn until_asked(&self, action: &str) {
+    async fn wait_for_action(&self, action: &str) {
         let asked = async {
-            while !self.told().calls.iter().any(|call| call["Action"] == action) {
+            while !self.state().calls.iter().any(|call| call["Action"] == action) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), asked).await.unwrap_or_else(|_| panic!("{action} was never called"));
+        tokio::time::timeout(Duration::from_secs(20), asked)
+            .await
+            .unwrap_or_else(|_| panic!("{action} was never called"));
     }
 }
 
@@ -81,10 +83,10 @@ fn prod() -> ClusterName {
 }
 
 #[tokio::test]
-async fn a_machine_in_a_warm_pool_is_let_go_there_and_joins_nothing_until_it_leaves() {
+async fn warm_pool_instance_completes_its_hook_and_waits_to_join() {
     let cloud = Cloud::start().await;
     let has_address = |address: &str| {
-        cloud.told().metadata.insert("meta-data/public-ipv4".to_owned(), address.to_owned());
+        cloud.state().metadata.insert("meta-data/public-ipv4".to_owned(), address.to_owned());
     };
     has_address("198.51.100.7");
     cloud.target_state("Warmed:Hibernated");
@@ -94,7 +96,7 @@ async fn a_machine_in_a_warm_pool_is_let_go_there_and_joins_nothing_until_it_lea
     let mut machine = std::pin::pin!(machine(&config, &cluster, Role::Distribution));
     tokio::select! {
         _ = &mut machine => panic!("it is in the pool"),
-        () = cloud.until_asked("CompleteLifecycleAction") => {}
+        () = cloud.wait_for_action("CompleteLifecycleAction") => {}
     }
     has_address("198.51.100.8");
     cloud.target_state("InService");
@@ -106,7 +108,7 @@ async fn a_machine_in_a_warm_pool_is_let_go_there_and_joins_nothing_until_it_lea
 }
 
 #[tokio::test]
-async fn a_machine_joins_nothing_while_aws_does_not_say_whether_it_is_in_a_warm_pool() {
+async fn instance_waits_while_its_warm_pool_state_is_unknown() {
     let cloud = Cloud::start().await;
     cloud.always("DescribeLifecycleHooks", hooks("mtxfleet-launch"));
     // The metadata has no target state yet, so the driver asks the group.
@@ -117,14 +119,14 @@ async fn a_machine_joins_nothing_while_aws_does_not_say_whether_it_is_in_a_warm_
     let mut machine = std::pin::pin!(machine(&config, &cluster, Role::Distribution));
     tokio::select! {
         _ = &mut machine => panic!("it is in the pool"),
-        () = cloud.until_asked("CompleteLifecycleAction") => {}
+        () = cloud.wait_for_action("CompleteLifecycleAction") => {}
     }
 }
 
 #[tokio::test]
-async fn where_the_metadata_shows_no_tags_a_machine_is_known_by_its_group_and_protected_all_the_same() {
+async fn group_and_protection_come_from_the_api_without_metadata_tags() {
     let cloud = Cloud::start().await;
-    cloud.told().metadata.remove("meta-data/tags/instance/aws:autoscaling:groupName");
+    cloud.state().metadata.remove("meta-data/tags/instance/aws:autoscaling:groupName");
     cloud.always(INSTANCES, instance("Warmed:Pending:Wait"));
     cloud.always("DescribeLifecycleHooks", hooks("mtxfleet-launch"));
     let config = AwsCloud { machine: Machine { group: None, ..cloud.config().machine }, ..cloud.config() };
@@ -132,61 +134,71 @@ async fn where_the_metadata_shows_no_tags_a_machine_is_known_by_its_group_and_pr
     let mut machine = std::pin::pin!(machine(&config, &cluster, Role::Distribution));
     tokio::select! {
         _ = &mut machine => panic!("it is in the pool"),
-        () = cloud.until_asked("CompleteLifecycleAction") => {}
+        () = cloud.wait_for_action("CompleteLifecycleAction") => {}
     }
     cloud.always("DescribeTags", "<item><resourceId>i-1</resourceId></item>".to_owned());
     let (events_in, mut events) = mpsc::channel(8);
-    tokio::spawn(outlook::follow_tags(cloud.aws().await, events_in));
-    assert!(matches!(next(&mut events).await, Event::ProtectOrdered { protected: true }));
+    tokio::spawn(lifecycle::follow_tags(cloud.aws().await, events_in));
+    assert!(matches!(next(&mut events).await, Event::ProtectRequested { protected: true }));
 }
 
 #[tokio::test]
-async fn a_command_ends_when_the_metadata_service_gives_no_answer() {
+async fn command_fails_when_metadata_is_unavailable() {
     let cloud = Cloud::start().await;
     let metadata = cloud.metadata();
     let ask = async || {
-        let asked = outlook::soon(Duration::from_millis(100), async || mtxfleet_aws::Machine::ask(&metadata).await);
+        let asked =
+            lifecycle::retry_for(Duration::from_millis(100), async || mtxfleet_aws::Machine::fetch(&metadata).await);
         tokio::time::timeout(Duration::from_secs(20), asked).await.expect("it ends")
     };
-    cloud.told().metadata.remove("meta-data/placement/region");
+    cloud.state().metadata.remove("meta-data/placement/region");
     assert!(ask().await.expect_err("no region").to_string().contains("placement/region"));
-    cloud.told().metadata.insert("meta-data/placement/region".to_owned(), "eu-central-1".to_owned());
+    cloud.state().metadata.insert("meta-data/placement/region".to_owned(), "eu-central-1".to_owned());
     assert_eq!(ask().await.map(|machine| machine.region).as_deref(), Ok("eu-central-1"));
 }
 
 #[tokio::test]
-async fn what_is_to_become_of_the_machine_is_an_event_and_without_a_hook_there_is_little_time() {
+async fn lifecycle_changes_become_events_with_a_short_deadline_without_a_hook() {
     let cloud = Cloud::start().await;
     cloud.always("DescribeLifecycleHooks", hooks("somebody-elses"));
     let (events_in, mut events) = mpsc::channel(8);
-    let _side = AwsSide::start(&cloud.config(), &prod(), Role::Distribution, events_in).expect("started");
-    assert!(matches!(next(&mut events).await, Event::Farewell(None)));
-    cloud.told().metadata.insert("meta-data/tags/instance/mtxfleet:protected".to_owned(), "true".to_owned());
+    let _driver = AwsDriver::start(&cloud.config(), &prod(), Role::Distribution, events_in).expect("started");
+    assert!(matches!(next(&mut events).await, Event::TerminationNotice(None)));
+    cloud.state().metadata.insert("meta-data/tags/instance/mtxfleet:protected".to_owned(), "true".to_owned());
     cloud.target_state("Standby");
     assert!(matches!(next(&mut events).await, Event::Standby(true)));
-    assert!(matches!(next(&mut events).await, Event::ProtectOrdered { protected: true }));
+    assert!(matches!(next(&mut events).await, Event::ProtectRequested { protected: true }));
     cloud.target_state("Terminated");
-    let Event::Farewell(Some(Farewell { by: None, by_group: true, .. })) = next(&mut events).await else {
+    let Event::TerminationNotice(Some(TerminationNotice { by: None, by_group: true, .. })) = next(&mut events).await
+    else {
         panic!("the group ends it")
     };
-    let Event::Farewell(Some(Farewell { by: Some(by), .. })) = next(&mut events).await else { panic!("in 30 s") };
+    let Event::TerminationNotice(Some(TerminationNotice { by: Some(by), .. })) = next(&mut events).await else {
+        panic!("in 30 s")
+    };
     assert!(by.since(Clock::wall()) <= Duration::from_secs(30));
 }
 
 #[tokio::test]
-async fn an_agent_that_was_started_again_looks_at_its_balancers_before_it_lets_its_machine_end() {
+async fn restarted_agent_checks_load_balancers_before_allowing_termination() {
     let cloud = Cloud::start().await;
     let group =
         "<AutoScalingGroups><member><AutoScalingGroupName>viewers</AutoScalingGroupName></member></AutoScalingGroups>";
     cloud.always("DescribeAutoScalingGroups", group.to_owned());
     cloud.always("DescribeLifecycleHooks", hooks("mtxfleet"));
     let (events_in, _events) = mpsc::channel(8);
-    let side = AwsSide::start(&cloud.config(), &prod(), Role::Distribution, events_in).expect("started");
-    side.target_groups.set_word(BalancerWord::Drain);
-    let answer = async || side.answer_hook(HookAsk { number: 1, hook: Hook::End, word: Word::Continue }).await;
-    assert_eq!(answer().await, Ok(HookAnswer::Waits(Duration::from_secs(3))), "the load balancers have not been checked yet");
+    let driver = AwsDriver::start(&cloud.config(), &prod(), Role::Distribution, events_in).expect("started");
+    driver.target_groups.set_state(BackendState::Drain);
+    let answer = async || {
+        driver.answer_hook(HookRequest { number: 1, hook: Hook::Terminate, action: HookAction::Continue }).await
+    };
+    assert_eq!(
+        answer().await,
+        Ok(HookResponse::Waits(Duration::from_secs(3))),
+        "the load balancers have not been checked yet"
+    );
     let over = async {
-        while answer().await != Ok(HookAnswer::Over) {
+        while answer().await != Ok(HookResponse::Over) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -199,7 +211,7 @@ const GROUP: &str = "<AutoScalingGroups><member><AutoScalingGroupName>viewers</A
 
 /// Starts the driver for an instance in this lifecycle state, whose group has one target group, and completes the
 /// launch hook.
-async fn launched(cloud: &Cloud, state: &str) -> (AwsSide, mpsc::Receiver<Event>) {
+async fn launched(cloud: &Cloud, state: &str) -> (AwsDriver, mpsc::Receiver<Event>) {
     let targets = "<TargetGroups><member><TargetGroupArn>arn:a</TargetGroupArn><TargetGroupName>rtsp</TargetGroupName>
         <Protocol>TCP</Protocol></member></TargetGroups>";
     cloud.always("DescribeAutoScalingGroups", GROUP.to_owned());
@@ -207,30 +219,30 @@ async fn launched(cloud: &Cloud, state: &str) -> (AwsSide, mpsc::Receiver<Event>
     cloud.always("DescribeLifecycleHooks", hooks("mtxfleet"));
     cloud.always(INSTANCES, instance(state));
     let (events_in, events) = mpsc::channel(8);
-    let side = AwsSide::start(&cloud.config(), &prod(), Role::Distribution, events_in).expect("started");
-    side.target_groups.set_word(BalancerWord::Ready { weight: 100 });
-    let answer = side.answer_hook(HookAsk { number: 1, hook: Hook::Launch, word: Word::Continue }).await;
-    assert_eq!(answer, Ok(HookAnswer::Over));
-    (side, events)
+    let driver = AwsDriver::start(&cloud.config(), &prod(), Role::Distribution, events_in).expect("started");
+    driver.target_groups.set_state(BackendState::Ready { weight: 100 });
+    let answer = driver.answer_hook(HookRequest { number: 1, hook: Hook::Launch, action: HookAction::Continue }).await;
+    assert_eq!(answer, Ok(HookResponse::Over));
+    (driver, events)
 }
 
 #[tokio::test]
-async fn a_machine_that_somebody_elses_hook_holds_is_not_put_into_target_groups_yet() {
+async fn instance_held_by_another_hook_is_not_registered_yet() {
     let cloud = Cloud::start().await;
     let _running = launched(&cloud, "Pending:Wait").await;
-    cloud.until_asked(INSTANCES).await;
+    cloud.wait_for_action(INSTANCES).await;
     assert!(!cloud.actions().iter().any(|action| action.contains("Target")));
 }
 
 #[tokio::test]
 async fn a_drain_does_not_wait_for_a_target_group_that_was_detached() {
     let cloud = Cloud::start().await;
-    let (side, mut events) = launched(&cloud, "InService").await;
-    cloud.until_asked("RegisterTargets").await;
+    let (driver, mut events) = launched(&cloud, "InService").await;
+    cloud.wait_for_action("RegisterTargets").await;
     cloud.always("DescribeAutoScalingGroups", GROUP.replace("<member>arn:a</member>", ""));
-    side.target_groups.set_word(BalancerWord::Drain);
+    driver.target_groups.set_state(BackendState::Drain);
     let who = loop {
-        if let Event::BalancerPolled { who, word: BalancerWord::Drain } = next(&mut events).await {
+        if let Event::BalancerPolled { poller: who, state: BackendState::Drain } = next(&mut events).await {
             break who;
         }
     };
@@ -238,53 +250,61 @@ async fn a_drain_does_not_wait_for_a_target_group_that_was_detached() {
 }
 
 #[tokio::test]
-async fn target_groups_follow_the_word_and_a_drained_machine_stays_while_newcomers_are_sent() {
+async fn target_groups_follow_the_state_and_termination_waits_for_new_connections() {
     let cloud = Cloud::start().await;
-    let (side, mut events) = launched(&cloud, "InService").await;
-    cloud.until_asked("RegisterTargets").await;
+    let (driver, mut events) = launched(&cloud, "InService").await;
+    cloud.wait_for_action("RegisterTargets").await;
     cloud.always(TARGET_HEALTH, target("healthy"));
-    let mut newcomers = None;
-    let mut heard = async |wanted| loop {
+    let mut lag = None;
+    let mut expect_poll = async |wanted| loop {
         match next(&mut events).await {
-            Event::BalancerPolled { who, word } => {
+            Event::BalancerPolled { poller: who, state: word } => {
                 assert_eq!((who.as_str(), word), ("target group rtsp", wanted));
                 return;
             }
-            Event::NewcomersSent(left) => newcomers = Some(left),
+            Event::NewClientsExpected(left) => lag = Some(left),
             _ => {}
         }
     };
-    for _ in 0..ASKS {
-        heard(BalancerWord::Ready { weight: 100 }).await;
+    for _ in 0..MIN_POLLS {
+        expect_poll(BackendState::Ready { weight: 100 }).await;
     }
 
-    side.target_groups.set_word(BalancerWord::Drain);
-    cloud.until_asked("DeregisterTargets").await;
+    driver.target_groups.set_state(BackendState::Drain);
+    cloud.wait_for_action("DeregisterTargets").await;
     cloud.always(TARGET_HEALTH, target("draining"));
-    heard(BalancerWord::Drain).await;
-    assert!(newcomers.is_some_and(|left| left > Duration::from_secs(110)), "the deadline arrives before the confirmation: {newcomers:?}");
+    expect_poll(BackendState::Drain).await;
+    assert!(
+        lag.is_some_and(|left| left > Duration::from_secs(110)),
+        "the deadline arrives before the confirmation: {lag:?}"
+    );
     cloud.always(INSTANCES, instance("Terminating:Wait"));
     cloud.actions();
-    let answer = side.answer_hook(HookAsk { number: 2, hook: Hook::End, word: Word::Continue }).await;
-    assert_eq!(answer, Ok(HookAnswer::Waits(Duration::from_secs(30))), "the Network Load Balancer may still send new connections");
-    cloud.until_asked("RecordLifecycleActionHeartbeat").await;
+    let answer =
+        driver.answer_hook(HookRequest { number: 2, hook: Hook::Terminate, action: HookAction::Continue }).await;
+    assert_eq!(
+        answer,
+        Ok(HookResponse::Waits(Duration::from_secs(30))),
+        "the Network Load Balancer may still send new connections"
+    );
+    cloud.wait_for_action("RecordLifecycleActionHeartbeat").await;
 }
 
 #[tokio::test]
-async fn a_drain_waits_for_no_newcomers_of_an_application_load_balancer_nor_of_one_that_leads_to_the_agent() {
+async fn drain_does_not_wait_for_application_balancers_or_agent_port_groups() {
     for (protocol, port) in [("HTTP", 8888), ("TCP", 8780)] {
         let cloud = Cloud::start().await;
-        let (side, mut events) = launched(&cloud, "InService").await;
+        let (driver, mut events) = launched(&cloud, "InService").await;
         let targets = format!(
             "<TargetGroups><member><TargetGroupArn>arn:a</TargetGroupArn><TargetGroupName>a</TargetGroupName>
              <Protocol>{protocol}</Protocol><Port>{port}</Port></member></TargetGroups>"
         );
         cloud.always("DescribeTargetGroups", targets);
         cloud.always(TARGET_HEALTH, target("healthy"));
-        side.target_groups.set_word(BalancerWord::Drain);
+        driver.target_groups.set_state(BackendState::Drain);
         // Only the first event matters, because a drain never shortens its wait.
         let left = loop {
-            if let Event::NewcomersSent(left) = next(&mut events).await {
+            if let Event::NewClientsExpected(left) = next(&mut events).await {
                 break left;
             }
         };
@@ -293,27 +313,27 @@ async fn a_drain_waits_for_no_newcomers_of_an_application_load_balancer_nor_of_o
 }
 
 #[tokio::test]
-async fn a_drained_machine_that_its_group_puts_back_into_a_target_group_is_taken_out_again() {
+async fn re_registered_drained_instance_is_deregistered_again() {
     let cloud = Cloud::start().await;
-    let (side, mut events) = launched(&cloud, "InService").await;
+    let (driver, mut events) = launched(&cloud, "InService").await;
     cloud.always(TARGET_HEALTH, target("draining"));
-    side.target_groups.set_word(BalancerWord::Drain);
-    while !matches!(next(&mut events).await, Event::BalancerPolled { word: BalancerWord::Drain, .. }) {}
+    driver.target_groups.set_state(BackendState::Drain);
+    while !matches!(next(&mut events).await, Event::BalancerPolled { state: BackendState::Drain, .. }) {}
     cloud.always(TARGET_HEALTH, target("healthy"));
     cloud.actions();
     // Any state change triggers an immediate check, instead of the periodic one every ten seconds.
-    side.target_groups.set_needed(Some(true));
-    cloud.until_asked("DeregisterTargets").await;
+    driver.target_groups.set_needed(Some(true));
+    cloud.wait_for_action("DeregisterTargets").await;
 }
 
 #[tokio::test]
-async fn a_machine_knows_its_image_where_the_metadata_does() {
+async fn image_comes_from_the_metadata() {
     let cloud = Cloud::start().await;
     cloud.target_state("InService");
     let (config, cluster) = (cloud.config(), prod());
     for (listed, known) in [(None, None), (Some("ami-0abc"), Some("ami-0abc")), (Some("no image"), None)] {
         let listed = listed.map(|image| ("meta-data/ami-id".to_owned(), image.to_owned()));
-        cloud.told().metadata.extend(listed);
+        cloud.state().metadata.extend(listed);
         let machine = machine(&config, &cluster, Role::Distribution).await.expect("known");
         assert_eq!(machine.image.as_ref().map(ImageId::as_str), known);
     }
@@ -326,19 +346,19 @@ async fn logged(hours: &[u64], cursor: Option<&Path>) -> (Vec<usize>, String) {
     let line = |hour: &u64| format!("{{\"__CURSOR\":\"c\",\"__REALTIME_TIMESTAMP\":\"{}\"}}\n", hour * 3_600_000_000);
     let lines: String = hours.iter().map(line).collect();
     let ended = journal::forward(&cloud.aws().await, "berlin", lines.as_bytes(), cursor).await;
-    let calls = cloud.told().calls.iter().map(|call| call["body"].matches("timestamp").count()).collect();
+    let calls = cloud.state().calls.iter().map(|call| call["body"].matches("timestamp").count()).collect();
     (calls, ended.expect_err("forwarding only ends with an error").to_string())
 }
 
 #[tokio::test]
-async fn the_journal_of_a_machine_that_rested_for_days_goes_in_calls_that_span_no_day() {
+async fn journal_batches_never_span_a_day() {
     assert_eq!(logged(&[1, 1, 72, 72], None).await.0, [2, 1, 1]);
     assert_eq!(logged(&[72, 72, 1], None).await.0, [1, 2], "its clock was set back");
 }
 
 #[tokio::test]
-async fn the_journal_is_sent_on_where_the_disk_does_not_take_how_far_it_has_come() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let (calls, ended) = logged(&[1, 14, 15], Some(folder.path())).await;
+async fn journal_is_sent_even_if_the_cursor_cannot_be_saved() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (calls, ended) = logged(&[1, 14, 15], Some(dir.path())).await;
     assert_eq!((calls.iter().sum(), ended.as_str()), (3_usize, "journalctl has exited"));
 }

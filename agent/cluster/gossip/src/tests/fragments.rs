@@ -11,7 +11,7 @@ fn sender(node: &str, generation: u64) -> Sender {
 }
 
 /// A sender and a receiver connected without a socket.
-struct Line {
+struct Channel {
     sealer: Sealer,
     opener: Opener,
     senders: Senders,
@@ -19,7 +19,7 @@ struct Line {
     now: Instant,
 }
 
-impl Line {
+impl Channel {
     fn new(from: &Sender) -> Self {
         let cluster = ClusterName::new("fleet").unwrap();
         Self {
@@ -44,7 +44,7 @@ impl Line {
         (0..count).zip(bytes.chunks(max_body)).map(&mut seal).collect()
     }
 
-    fn receive(&mut self, datagram: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
+    fn receive(&mut self, datagram: &[u8]) -> Result<Option<Vec<u8>>, RejectReason> {
         let mut datagram = datagram.to_vec();
         let opened = self.opener.open(&mut datagram).unwrap();
         let whole = self.senders.take(&opened, self.now, &self.counters)?;
@@ -52,7 +52,7 @@ impl Line {
     }
 
     fn reassemblies_given_up(&self) -> u64 {
-        self.counters.snapshot().refused(Refusal::Reassembly)
+        self.counters.snapshot().refused(RejectReason::Reassembly)
     }
 
     fn assert_bounded(&self) {
@@ -64,28 +64,28 @@ impl Line {
 
 #[test]
 fn a_replay_is_refused() {
-    let mut line = Line::new(&sender("n1", 1));
-    let datagrams = line.send(b"short");
-    assert_eq!(line.receive(&datagrams[0]), Ok(Some(b"short".to_vec())));
-    assert_eq!(line.receive(&datagrams[0]), Err(Refusal::Replayed));
+    let mut channel = Channel::new(&sender("n1", 1));
+    let datagrams = channel.send(b"short");
+    assert_eq!(channel.receive(&datagrams[0]), Ok(Some(b"short".to_vec())));
+    assert_eq!(channel.receive(&datagrams[0]), Err(RejectReason::Replayed));
 }
 
 #[test]
-fn an_older_start_is_refused_once_a_newer_one_was_heard() {
-    let mut old = Line::new(&sender("n1", 1));
-    let mut new = Line::new(&sender("n1", 2));
+fn older_generation_is_rejected_after_a_newer_one() {
+    let mut old = Channel::new(&sender("n1", 1));
+    let mut new = Channel::new(&sender("n1", 2));
     let from_old = [old.send(b"one"), old.send(b"two")].concat();
     let from_new = new.send(b"three");
     assert!(old.receive(&from_old[0]).is_ok());
     // A new generation restarts its counter, which is not a replay.
     assert!(old.receive(&from_new[0]).is_ok());
-    assert_eq!(old.receive(&from_old[1]), Err(Refusal::Replayed));
+    assert_eq!(old.receive(&from_old[1]), Err(RejectReason::Replayed));
 }
 
 #[test]
 fn senders_do_not_share_a_window() {
-    let mut one = Line::new(&sender("n1", 1));
-    let mut two = Line::new(&sender("n2", 1));
+    let mut one = Channel::new(&sender("n1", 1));
+    let mut two = Channel::new(&sender("n2", 1));
     let from_one = one.send(b"a");
     let from_two = two.send(b"b");
     assert!(one.receive(&from_one[0]).is_ok());
@@ -93,88 +93,88 @@ fn senders_do_not_share_a_window() {
 }
 
 #[test]
-fn a_message_with_a_lost_part_is_given_up_after_a_while_and_counted() {
-    let mut line = Line::new(&sender("n1", 1));
-    let parts = line.send(&[7; 5_000]);
+fn incomplete_message_expires_and_is_counted() {
+    let mut channel = Channel::new(&sender("n1", 1));
+    let parts = channel.send(&[7; 5_000]);
     for part in &parts[1..] {
-        assert_eq!(line.receive(part), Ok(None));
+        assert_eq!(channel.receive(part), Ok(None));
     }
-    line.now += MAX_AGE + Duration::from_millis(1);
-    let other = line.send(&[8; 2_000]);
-    assert_eq!(line.receive(&other[0]), Ok(None));
-    assert_eq!(line.reassemblies_given_up(), 1);
-    assert_eq!(line.senders.partial.len(), 1);
+    channel.now += MAX_AGE + Duration::from_millis(1);
+    let other = channel.send(&[8; 2_000]);
+    assert_eq!(channel.receive(&other[0]), Ok(None));
+    assert_eq!(channel.reassemblies_given_up(), 1);
+    assert_eq!(channel.senders.partial.len(), 1);
     // The late fragment starts a message that never completes, and is subject to the same limits.
-    assert_eq!(line.receive(&parts[0]), Ok(None));
-    line.assert_bounded();
+    assert_eq!(channel.receive(&parts[0]), Ok(None));
+    channel.assert_bounded();
 }
 
 #[test]
-fn parts_that_contradict_each_other_drop_the_message() {
-    let mut line = Line::new(&sender("n1", 1));
+fn inconsistent_fragments_drop_the_message() {
+    let mut channel = Channel::new(&sender("n1", 1));
     let mut seal = |counter, index, count, raw_length| {
         let mut out = Vec::new();
-        line.sealer.seal(Part { counter, index, count, raw_length }, b"x", &mut out);
+        channel.sealer.seal(Part { counter, index, count, raw_length }, b"x", &mut out);
         out
     };
     let (first, other_count) = (seal(10, 0, 3, 0), seal(11, 1, 4, 0));
     let (second, other_length) = (seal(20, 0, 2, 100), seal(21, 1, 2, 200));
     let (outside, before_all) = (seal(30, 5, 5, 0), seal(2, 3, 4, 0));
     let too_many = seal(40, 0, u16::MAX, 0);
-    assert_eq!(line.receive(&first), Ok(None));
-    assert_eq!(line.receive(&other_count), Err(Refusal::Reassembly));
-    assert_eq!(line.receive(&second), Ok(None));
-    assert_eq!(line.receive(&other_length), Err(Refusal::Reassembly));
-    assert_eq!(line.receive(&outside), Err(Refusal::Reassembly));
-    assert_eq!(line.receive(&before_all), Err(Refusal::Reassembly));
-    assert_eq!(line.receive(&too_many), Err(Refusal::Reassembly));
-    assert!(line.senders.partial.is_empty());
-    line.assert_bounded();
+    assert_eq!(channel.receive(&first), Ok(None));
+    assert_eq!(channel.receive(&other_count), Err(RejectReason::Reassembly));
+    assert_eq!(channel.receive(&second), Ok(None));
+    assert_eq!(channel.receive(&other_length), Err(RejectReason::Reassembly));
+    assert_eq!(channel.receive(&outside), Err(RejectReason::Reassembly));
+    assert_eq!(channel.receive(&before_all), Err(RejectReason::Reassembly));
+    assert_eq!(channel.receive(&too_many), Err(RejectReason::Reassembly));
+    assert!(channel.senders.partial.is_empty());
+    channel.assert_bounded();
 }
 
 #[test]
-fn a_member_that_only_ever_sends_first_parts_holds_a_bounded_share() {
-    let mut line = Line::new(&sender("n1", 1));
+fn incomplete_messages_per_sender_are_bounded() {
+    let mut channel = Channel::new(&sender("n1", 1));
     for _ in 0..100 {
-        let parts = line.send(&[7; 3_000]);
-        assert_eq!(line.receive(&parts[0]), Ok(None));
-        line.assert_bounded();
+        let parts = channel.send(&[7; 3_000]);
+        assert_eq!(channel.receive(&parts[0]), Ok(None));
+        channel.assert_bounded();
     }
-    assert_eq!(line.senders.partial.len(), MAX_PARTIAL_PER_SENDER);
-    assert_eq!(line.reassemblies_given_up(), 100 - MAX_PARTIAL_PER_SENDER as u64);
+    assert_eq!(channel.senders.partial.len(), MAX_PARTIAL_PER_SENDER);
+    assert_eq!(channel.reassemblies_given_up(), 100 - MAX_PARTIAL_PER_SENDER as u64);
 }
 
 #[test]
 fn the_bytes_of_all_incomplete_messages_are_bounded() {
-    let mut line = Line::new(&sender("n0", 1));
+    let mut channel = Channel::new(&sender("n0", 1));
     for node in 0..8 {
-        line.sealer = Line::new(&sender(&format!("n{node}"), 1)).sealer;
-        let parts = line.send(&vec![7; MAX_MESSAGE - 2_000]);
+        channel.sealer = Channel::new(&sender(&format!("n{node}"), 1)).sealer;
+        let parts = channel.send(&vec![7; MAX_MESSAGE - 2_000]);
         for part in &parts[1..] {
-            assert_eq!(line.receive(part), Ok(None));
+            assert_eq!(channel.receive(part), Ok(None));
         }
-        line.assert_bounded();
+        channel.assert_bounded();
     }
-    assert!(line.reassemblies_given_up() >= 4);
+    assert!(channel.reassemblies_given_up() >= 4);
 }
 
 #[test]
-fn the_sender_not_heard_for_longest_is_forgotten_first() {
-    let mut line = Line::new(&sender("n", 1));
-    let hear = |line: &mut Line, node: usize| {
+fn least_recently_seen_sender_is_evicted() {
+    let mut channel = Channel::new(&sender("n", 1));
+    let receive_from = |channel: &mut Channel, node: usize| {
         let sender = sender(&format!("n{node}"), 1);
         let part = Part { counter: 1, index: 0, count: 1, raw_length: 0 };
-        line.now += Duration::from_millis(1);
+        channel.now += Duration::from_millis(1);
         let opened = Opened { sender, part, body: b"x", key: 0 };
-        line.senders.take(&opened, line.now, &line.counters).map(|_| ())
+        channel.senders.take(&opened, channel.now, &channel.counters).map(|_| ())
     };
     for node in 0..=MAX_SENDERS {
-        assert_eq!(hear(&mut line, node), Ok(()));
+        assert_eq!(receive_from(&mut channel, node), Ok(()));
     }
-    assert_eq!(line.senders.known.len(), MAX_SENDERS);
-    assert_eq!(hear(&mut line, 1), Err(Refusal::Replayed), "still known");
-    assert_eq!(hear(&mut line, 0), Ok(()), "forgotten, so its first counter is taken as new");
-    assert_eq!(line.counters.snapshot().datagrams_in, 0, "this test bypasses the socket");
+    assert_eq!(channel.senders.known.len(), MAX_SENDERS);
+    assert_eq!(receive_from(&mut channel, 1), Err(RejectReason::Replayed), "still known");
+    assert_eq!(receive_from(&mut channel, 0), Ok(()), "forgotten, so its first counter is taken as new");
+    assert_eq!(channel.counters.snapshot().datagrams_in, 0, "this test bypasses the socket");
 }
 
 /// Returns a proptest configuration that runs `usual` cases, unless `PROPTEST_CASES` overrides the number.
@@ -193,14 +193,14 @@ proptest! {
         twice in prop::collection::vec(any::<bool>(), 64),
         lost in prop::collection::vec(prop::bool::weighted(0.1), 64),
     ) {
-        let mut line = Line::new(&sender("n1", 1));
+        let mut channel = Channel::new(&sender("n1", 1));
         let messages: Vec<Vec<u8>> = lengths.iter().enumerate().map(|(n, &length)| vec![n as u8; length]).collect();
         let mut on_the_way = Vec::new();
         let mut expected = Vec::new();
         let mut number = 0;
         for message in &messages {
             let mut complete = true;
-            for datagram in line.send(message) {
+            for datagram in channel.send(message) {
                 let place = number % 64;
                 number += 1;
                 if lost[place] {
@@ -219,11 +219,11 @@ proptest! {
         on_the_way.sort();
         let mut arrived = Vec::new();
         for (_, datagram) in &on_the_way {
-            match line.receive(datagram) {
+            match channel.receive(datagram) {
                 Ok(whole) => arrived.extend(whole),
-                Err(why) => prop_assert_eq!(why, Refusal::Replayed),
+                Err(why) => prop_assert_eq!(why, RejectReason::Replayed),
             }
-            line.assert_bounded();
+            channel.assert_bounded();
         }
         arrived.sort();
         expected.sort();

@@ -19,28 +19,28 @@ fn seal_one(cluster_name: &str, key: u8, body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_datagram_of_another_key_is_forged_and_left_as_it_was() {
+fn wrong_key_is_rejected_and_leaves_the_datagram_unchanged() {
     let mut datagram = seal_one("fleet", 1, b"hello");
     let before = datagram.clone();
     let opener = Opener::new(&cluster("fleet"), &[[2; 32], [3; 32]]);
-    assert_eq!(opener.open(&mut datagram).unwrap_err(), Refusal::Forged);
+    assert_eq!(opener.open(&mut datagram).unwrap_err(), RejectReason::Forged);
     assert_eq!(datagram, before);
 }
 
 #[test]
-fn a_datagram_of_another_cluster_with_the_same_key_is_refused() {
+fn other_cluster_with_the_same_key_is_rejected() {
     let opener = Opener::new(&cluster("fleet-b"), &[[1; 32]]);
     let mut datagram = seal_one("fleet-a", 1, b"hello");
-    assert_eq!(opener.open(&mut datagram).unwrap_err(), Refusal::OtherCluster);
+    assert_eq!(opener.open(&mut datagram).unwrap_err(), RejectReason::OtherCluster);
     // The plaintext cluster tag is only a hint. A datagram with a swapped tag fails authentication.
     let mut disguised = seal_one("fleet-a", 1, b"hello");
     let own = seal_one("fleet-b", 1, b"hello");
     disguised[..CLEAR].copy_from_slice(&own[..CLEAR]);
-    assert_eq!(opener.open(&mut disguised).unwrap_err(), Refusal::Forged);
+    assert_eq!(opener.open(&mut disguised).unwrap_err(), RejectReason::Forged);
 }
 
 #[test]
-fn either_of_two_keys_opens_and_it_says_which() {
+fn any_configured_key_decrypts_and_its_index_is_reported() {
     let opener = Opener::new(&cluster("fleet"), &[[1; 32], [2; 32]]);
     for (key, place) in [(1, 0), (2, 1)] {
         let mut datagram = seal_one("fleet", key, b"hello");
@@ -56,21 +56,21 @@ fn every_truncation_is_refused() {
     for length in 0..whole.len() {
         let mut cut = whole[..length].to_vec();
         let why = opener.open(&mut cut).unwrap_err();
-        let expected = if length < MIN_DATAGRAM { Refusal::Truncated } else { Refusal::Forged };
+        let expected = if length < MIN_DATAGRAM { RejectReason::Truncated } else { RejectReason::Forged };
         assert_eq!(why, expected, "{length} bytes");
     }
 }
 
 #[test]
-fn a_datagram_too_long_is_refused_unread() {
+fn oversize_datagram_is_rejected() {
     let opener = Opener::new(&cluster("fleet"), &[[1; 32]]);
     let mut datagram = seal_one("fleet", 1, &[0; 100]);
     datagram.resize(MAX_DATAGRAM + 1, 0);
-    assert_eq!(opener.open(&mut datagram).unwrap_err(), Refusal::Oversize);
+    assert_eq!(opener.open(&mut datagram).unwrap_err(), RejectReason::Oversize);
 }
 
 #[test]
-fn a_full_datagram_has_the_full_length_whatever_the_sender_is_called() {
+fn max_body_fills_the_datagram_for_any_sender() {
     for (node, address) in [("n", "127.0.0.1:1"), (&"x".repeat(128), "[2001:db8::1]:65535")] {
         let mut sealer = Sealer::new(&cluster("fleet"), &[1; 32], &sender(node, address), [3; 16]);
         let body = vec![7; sealer.max_body()];
@@ -97,7 +97,7 @@ fn equal_bodies_are_sealed_differently() {
 
 proptest! {
     #[test]
-    fn what_is_sealed_opens_to_the_same(
+    fn datagrams_round_trip(
         node in "[A-Za-z0-9._~-]{1,128}",
         address in any::<SocketAddr>(),
         generation in any::<u64>(),
@@ -135,7 +135,7 @@ proptest! {
     }
 
     #[test]
-    fn an_odd_header_sealed_by_a_member_never_panics(header in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn malformed_authenticated_header_never_panics(header in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = decode(1, &header);
     }
 }

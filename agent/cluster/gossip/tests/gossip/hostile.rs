@@ -8,36 +8,36 @@ use super::*;
 async fn a_node_with_the_wrong_key_never_appears_and_is_counted() {
     let mut nodes = fleet(2).await;
     let seed = nodes[0].gossip.advertised();
-    let mut stranger = Node::start(GossipSettings { keys: vec![[9; 32]], ..settings("stranger", &[seed]) }).await;
+    let mut outsider = Node::start(GossipSettings { keys: vec![[9; 32]], ..settings("stranger", &[seed]) }).await;
     all_see_all(&mut nodes).await;
     let refused = async {
-        while nodes[0].gossip.figures().refused(Refusal::Forged) < 5 {
+        while nodes[0].gossip.metrics().refused(RejectReason::Forged) < 5 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, refused).await.expect("its datagrams are counted");
+    timeout(TIMEOUT, refused).await.expect("its datagrams are counted");
     assert!(nodes[0].peer("stranger").is_none() && nodes[1].peer("stranger").is_none());
-    assert!(stranger.inbox.try_recv().is_err(), "the outsider sees no peers");
+    assert!(outsider.inbox.try_recv().is_err(), "the outsider sees no peers");
 }
 
 #[tokio::test]
-async fn a_cluster_of_another_name_with_the_same_key_stays_apart() {
+async fn clusters_with_different_names_stay_separate() {
     let mut nodes = fleet(2).await;
     let seed = nodes[0].gossip.advertised();
     let other = GossipSettings { cluster: ClusterName::new("other").unwrap(), ..settings("n9", &[seed]) };
     let _other = Node::start(other).await;
     all_see_all(&mut nodes).await;
     let refused = async {
-        while nodes[0].gossip.figures().refused(Refusal::OtherCluster) < 5 {
+        while nodes[0].gossip.metrics().refused(RejectReason::OtherCluster) < 5 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, refused).await.expect("its datagrams are counted");
+    timeout(TIMEOUT, refused).await.expect("its datagrams are counted");
     assert!(nodes[0].peer("n9").is_none());
 }
 
 #[tokio::test]
-async fn a_key_is_replaced_node_by_node_with_nobody_lost() {
+async fn rolling_key_rotation_loses_no_node() {
     const NEW: [u8; 32] = [2; 32];
     let mut nodes = vec![Node::start(GossipSettings { keys: vec![KEY, NEW], ..settings("n1", &[]) }).await];
     let seed = nodes[0].gossip.advertised();
@@ -47,12 +47,12 @@ async fn a_key_is_replaced_node_by_node_with_nobody_lost() {
     }
     all_see_all(&mut nodes).await;
     let with_other_key = async {
-        while nodes.iter().any(|node| node.gossip.figures().opened_with_old_key == 0) {
+        while nodes.iter().any(|node| node.gossip.metrics().opened_with_old_key == 0) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, with_other_key).await.expect("every node counts datagrams that use the other key");
-    assert!(nodes.iter().all(|node| node.gossip.figures().refused(Refusal::Forged) == 0));
+    timeout(TIMEOUT, with_other_key).await.expect("every node counts datagrams that use the other key");
+    assert!(nodes.iter().all(|node| node.gossip.metrics().refused(RejectReason::Forged) == 0));
 }
 
 #[tokio::test]
@@ -76,18 +76,18 @@ async fn a_flood_of_garbage_does_not_end_gossip() {
     }
     nodes[0].gossip.set(OwnReport::Load(load(9))).await.unwrap();
     nodes[1]
-        .until("the load of n1 after the flood", PATIENCE, |peers| {
+        .until("the load of n1 after the flood", TIMEOUT, |peers| {
             find(peers, "n1").is_some_and(|peer| peer.alive && peer.load == Some(load(9)))
         })
         .await;
-    let figures = nodes[0].gossip.figures();
-    let refused: u64 = figures.refused.iter().map(|(_, count)| count).sum();
-    assert!(refused > 1_000, "most datagrams arrive and are rejected: {figures:?}");
-    assert!(figures.refused(Refusal::Truncated) > 0 && figures.refused(Refusal::Oversize) > 0, "{figures:?}");
+    let metrics = nodes[0].gossip.metrics();
+    let refused: u64 = metrics.refused.iter().map(|(_, count)| count).sum();
+    assert!(refused > 1_000, "most datagrams arrive and are rejected: {metrics:?}");
+    assert!(metrics.refused(RejectReason::Truncated) > 0 && metrics.refused(RejectReason::Oversize) > 0, "{metrics:?}");
 }
 
 #[tokio::test]
-async fn datagrams_recorded_on_the_way_are_refused_when_they_come_again() {
+async fn replayed_datagrams_are_rejected() {
     // n2 reaches n1 through a relay that sends everything twice.
     let mut one = Node::start(settings("n1", &[])).await;
     let relay = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -102,7 +102,7 @@ async fn datagrams_recorded_on_the_way_are_refused_when_they_come_again() {
             }
         }
     };
-    let bound = PATIENCE;
+    let bound = TIMEOUT;
     tokio::select! {
         () = repeat => unreachable!("the relay never returns"),
         () = async {
@@ -110,12 +110,12 @@ async fn datagrams_recorded_on_the_way_are_refused_when_they_come_again() {
             two.until("n1", bound, |peers| alive(peers) == 1).await;
         } => {}
     }
-    let figures = one.gossip.figures();
-    assert!(figures.refused(Refusal::Replayed) > 0, "{figures:?}");
+    let metrics = one.gossip.metrics();
+    assert!(metrics.refused(RejectReason::Replayed) > 0, "{metrics:?}");
 }
 
 #[tokio::test]
-async fn settings_that_cannot_work_are_refused_with_what_to_do() {
+async fn invalid_settings_are_rejected_with_advice() {
     let refused = async |change: &dyn Fn(&mut GossipSettings)| {
         let mut settings = settings("n1", &[]);
         change(&mut settings);
@@ -130,6 +130,6 @@ async fn settings_that_cannot_work_are_refused_with_what_to_do() {
 }
 
 #[test]
-fn keys_are_not_shown() {
+fn debug_output_omits_the_keys() {
     assert!(!format!("{:?}", settings("n1", &[])).contains("1, 1, 1"));
 }

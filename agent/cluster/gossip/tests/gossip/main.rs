@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use mtxfleet_gossip::{Gossip, GossipError, GossipSettings, Refusal};
+use mtxfleet_gossip::{Gossip, GossipError, GossipSettings, RejectReason};
 use mtxfleet_leader::{OwnReport, Peer};
 use mtxfleet_wire::{
     Bitrate, ClusterName, DrainId, DrainReport, Leg, LegId, LoadReport, NodeFacts, NodeId, Phase, Role, ServerHealth,
@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout};
 const KEY: [u8; 32] = [1; 32];
 
 /// The timeout for waits whose duration is not under test.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn settings(node: &str, seeds: &[SocketAddr]) -> GossipSettings {
     GossipSettings {
@@ -45,14 +45,14 @@ fn settings(node: &str, seeds: &[SocketAddr]) -> GossipSettings {
 }
 
 /// Limits the number of fleets that run concurrently. More would slow each other down.
-static TURNS: Semaphore = Semaphore::const_new(2);
+static FLEET_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// A gossip node and its latest list of peers.
 struct Node {
     gossip: Gossip,
     inbox: mpsc::Receiver<Vec<Peer>>,
     peers: Vec<Peer>,
-    _turn: Option<SemaphorePermit<'static>>,
+    _permit: Option<SemaphorePermit<'static>>,
 }
 
 impl Node {
@@ -60,23 +60,23 @@ impl Node {
         static GENERATION: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
         let generation = UnixMillis(GENERATION.fetch_add(1, Relaxed));
         let (gossip, inbox) = Gossip::start(settings, generation).await.unwrap();
-        Self { gossip, inbox, peers: Vec::new(), _turn: None }
+        Self { gossip, inbox, peers: Vec::new(), _permit: None }
     }
 
     /// Waits until the peer list satisfies `condition`.
-    async fn until(&mut self, what: &str, bound: Duration, is_so: impl Fn(&[Peer]) -> bool) {
+    async fn until(&mut self, what: &str, bound: Duration, condition: impl Fn(&[Peer]) -> bool) {
         let wait = async {
-            while !is_so(&self.peers) {
+            while !condition(&self.peers) {
                 self.peers = self.inbox.recv().await.expect("gossip is running");
             }
         };
         if timeout(bound, wait).await.is_err() {
             let known: Vec<_> = self.peers.iter().map(|peer| (&peer.node, peer.alive)).collect();
-            panic!("not within {bound:?}: {what}; known: {known:?}; {:?}", self.gossip.figures());
+            panic!("not within {bound:?}: {what}; known: {known:?}; {:?}", self.gossip.metrics());
         }
     }
 
-    async fn assert_nobody_suspected_for(&mut self, time: Duration, others: usize) {
+    async fn assert_no_suspects_for(&mut self, time: Duration, others: usize) {
         let mut suspected = None;
         let (_, stall) = with_longest_stall(timeout(time, async {
             while suspected.is_none() {
@@ -147,8 +147,8 @@ fn stream(name: &str, legs: usize) -> StreamReport {
 
 /// Starts the nodes `n1` to `n<count>`, with `n1` as the seed of the others.
 async fn fleet(count: usize) -> Vec<Node> {
-    let turn = TURNS.acquire().await.ok();
-    let mut nodes = vec![Node { _turn: turn, ..Node::start(settings("n1", &[])).await }];
+    let permit = FLEET_PERMITS.acquire().await.ok();
+    let mut nodes = vec![Node { _permit: permit, ..Node::start(settings("n1", &[])).await }];
     let seed = nodes[0].gossip.advertised();
     for number in 2..=count {
         nodes.push(Node::start(settings(&format!("n{number}"), &[seed])).await);
@@ -158,7 +158,7 @@ async fn fleet(count: usize) -> Vec<Node> {
 
 async fn all_see_all(nodes: &mut [Node]) {
     let others = nodes.len() - 1;
-    on_all(nodes, async |node| node.until("all others alive", PATIENCE, |peers| alive(peers) == others).await).await;
+    on_all(nodes, async |node| node.until("all others alive", TIMEOUT, |peers| alive(peers) == others).await).await;
 }
 
 async fn on_all(nodes: &mut [Node], check: impl AsyncFn(&mut Node)) {

@@ -18,7 +18,7 @@ async fn all_see_all_within_two_seconds_and_a_change_within_one() {
         nodes[4].gossip.set(OwnReport::Facts(Box::new(facts("zone-a")))).await.unwrap();
         nodes[4].gossip.set(OwnReport::Load(load(7))).await.unwrap();
         on_all(&mut nodes[..4], async |node| {
-            node.until("the change of n5", PATIENCE, |peers| {
+            node.until("the change of n5", TIMEOUT, |peers| {
                 find(peers, "n5").is_some_and(|peer| peer.load == Some(load(7)) && peer.facts == Some(facts("zone-a")))
             })
             .await;
@@ -28,21 +28,21 @@ async fn all_see_all_within_two_seconds_and_a_change_within_one() {
     .await;
     assert_within(Duration::from_secs(1), begun.elapsed(), stall);
     for node in &nodes {
-        let figures = node.gossip.figures();
-        assert!(figures.datagrams_in > 0 && figures.bytes_out > 0);
-        assert!(figures.refused.iter().all(|&(_, count)| count == 0), "{figures:?}");
+        let metrics = node.gossip.metrics();
+        assert!(metrics.datagrams_in > 0 && metrics.bytes_out > 0);
+        assert!(metrics.refused.iter().all(|&(_, count)| count == 0), "{metrics:?}");
     }
 }
 
 #[tokio::test]
-async fn a_node_that_crashes_is_not_alive_within_three_seconds_and_nobody_else_is_suspected() {
+async fn crash_is_detected_within_three_seconds_without_false_suspicions() {
     let mut nodes = fleet(4).await;
     all_see_all(&mut nodes).await;
     drop(nodes.pop());
     let begun = Instant::now();
     let suspected = Cell::new(false);
     let ((), stall) = with_longest_stall(on_all(&mut nodes, async |node| {
-        node.until("n4 not alive", PATIENCE, |peers| {
+        node.until("n4 not alive", TIMEOUT, |peers| {
             suspected.set(suspected.get() || peers.iter().any(|peer| peer.node.as_str() != "n4" && !peer.alive));
             find(peers, "n4").is_some_and(|peer| !peer.alive)
         })
@@ -54,12 +54,12 @@ async fn a_node_that_crashes_is_not_alive_within_three_seconds_and_nobody_else_i
 }
 
 #[tokio::test]
-async fn a_node_that_comes_back_counts_once_with_its_newest_start() {
+async fn restarted_node_appears_once_with_its_newest_generation() {
     let mut nodes = fleet(2).await;
     all_see_all(&mut nodes).await;
     let seed = nodes[0].gossip.advertised();
     nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("old")))).await.unwrap();
-    let bound = PATIENCE;
+    let bound = TIMEOUT;
     let is_in = |zone: &'static str| {
         move |peers: &[Peer]| {
             peers.len() == 1 && peers[0].alive && peers[0].facts.as_ref().is_some_and(|facts| facts.zone == zone)
@@ -75,19 +75,19 @@ async fn a_node_that_comes_back_counts_once_with_its_newest_start() {
     nodes[0].until("n2 in the new zone", bound, is_in("new")).await;
     nodes[1].until("n1 only", bound, |peers| peers.len() == 1 && alive(peers) == 1).await;
     // The node keeps gossiping and does not mistake its previous run for a duplicate ID.
-    let heard = || nodes[1].gossip.figures().datagrams_in;
-    let enough = heard() + 50;
+    let received = || nodes[1].gossip.metrics().datagrams_in;
+    let enough = received() + 50;
     let gossips = async {
-        while heard() < enough {
+        while received() < enough {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     timeout(bound, gossips).await.expect("datagrams keep arriving");
-    assert_eq!(nodes[1].gossip.figures().refused(Refusal::OwnName), 0);
+    assert_eq!(nodes[1].gossip.metrics().refused(RejectReason::OwnName), 0);
 }
 
 #[tokio::test]
-async fn nodes_hear_each_other_over_ipv6() {
+async fn gossip_works_over_ipv6() {
     let here = SocketAddr::from((Ipv6Addr::LOCALHOST, 0));
     if let Err(error) = UdpSocket::bind(here).await {
         return skipped("gossip over IPv6", &error.to_string());
@@ -107,7 +107,7 @@ async fn a_node_that_leaves_vanishes_without_being_suspected() {
     let leaver = nodes.pop().unwrap();
     let suspected = Cell::new(false);
     let rest = on_all(&mut nodes, async |node| {
-        node.until("n3 gone", PATIENCE, |peers| {
+        node.until("n3 gone", TIMEOUT, |peers| {
             suspected.set(suspected.get() || alive(peers) < peers.len());
             find(peers, "n3").is_none()
         })
@@ -118,7 +118,7 @@ async fn a_node_that_leaves_vanishes_without_being_suspected() {
 }
 
 #[tokio::test]
-async fn a_node_that_leaves_while_the_others_are_held_up_vanishes_all_the_same() {
+async fn departure_reaches_peers_that_are_stalled() {
     let mut nodes = fleet(2).await;
     let seed = nodes[0].gossip.advertised();
     // The leaving node runs on its own thread, so that only the others stall.
@@ -127,30 +127,30 @@ async fn a_node_that_leaves_while_the_others_are_held_up_vanishes_all_the_same()
     let there = std::thread::spawn(move || {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             let mut leaver = Node::start(settings("n3", &[seed])).await;
-            leaver.until("all others alive", PATIENCE, |peers| alive(peers) == 2).await;
+            leaver.until("all others alive", TIMEOUT, |peers| alive(peers) == 2).await;
             let _ = going.await;
             leaver.gossip.leave().await;
             to_here.send(()).unwrap();
         });
     });
-    on_all(&mut nodes, async |node| node.until("all others alive", PATIENCE, |peers| alive(peers) == 2).await).await;
+    on_all(&mut nodes, async |node| node.until("all others alive", TIMEOUT, |peers| alive(peers) == 2).await).await;
     go.send(()).unwrap();
     // Block the other two nodes for longer than a departure would take without waiting for them.
     let _ = from_there.recv_timeout(Duration::from_secs(1));
     on_all(&mut nodes, async |node| {
-        node.until("n3 gone", PATIENCE, |peers| find(peers, "n3").is_none()).await;
+        node.until("n3 gone", TIMEOUT, |peers| find(peers, "n3").is_none()).await;
     })
     .await;
     there.join().unwrap();
 }
 
 #[tokio::test]
-async fn seeds_handed_in_later_join_two_fleets() {
+async fn seeds_added_later_merge_two_fleets() {
     let mut one = Node::start(settings("n1", &[])).await;
     let mut two = Node::start(settings("n2", &[])).await;
     // The node's own address and a dead address are harmless in the list.
     two.gossip.add_seeds(vec![two.gossip.advertised(), ([127, 0, 0, 1], 9).into(), one.gossip.advertised()]);
-    let bound = PATIENCE;
+    let bound = TIMEOUT;
     one.until("n2", bound, |peers| alive(peers) == 1).await;
     two.until("n1", bound, |peers| alive(peers) == 1).await;
 }
@@ -164,8 +164,8 @@ async fn a_name_among_the_seeds_is_looked_up() {
         format!("localhost:{}", one.gossip.advertised().port()),
     ];
     let mut two = Node::start(GossipSettings { seeds, ..settings("n2", &[]) }).await;
-    one.until("n2", PATIENCE, |peers| alive(peers) == 1).await;
-    two.until("n1", PATIENCE, |peers| alive(peers) == 1).await;
+    one.until("n2", TIMEOUT, |peers| alive(peers) == 1).await;
+    two.until("n1", TIMEOUT, |peers| alive(peers) == 1).await;
 }
 
 /// Forwards datagrams to `node` and drops `lost` percent of them.
@@ -181,7 +181,7 @@ async fn lossy_relay(relay: UdpSocket, node: SocketAddr, lost: u64) {
 }
 
 #[tokio::test]
-async fn with_a_quarter_of_all_datagrams_lost_all_find_each_other_and_nobody_is_suspected() {
+async fn fleet_forms_without_suspicions_at_25_percent_loss() {
     let mut nodes = Vec::new();
     let mut relays = JoinSet::new();
     let mut seeds = Vec::new();
@@ -195,16 +195,16 @@ async fn with_a_quarter_of_all_datagrams_lost_all_find_each_other_and_nobody_is_
         nodes.push(node);
     }
     all_see_all(&mut nodes).await;
-    on_all(&mut nodes, async |node| node.assert_nobody_suspected_for(Duration::from_secs(5), 4).await).await;
+    on_all(&mut nodes, async |node| node.assert_no_suspects_for(Duration::from_secs(5), 4).await).await;
     nodes[0].gossip.set(OwnReport::Load(load(3))).await.unwrap();
     on_all(&mut nodes[1..], async |node| {
-        node.until("the load of n1", PATIENCE, |peers| find(peers, "n1").is_some_and(|peer| peer.load.is_some())).await;
+        node.until("the load of n1", TIMEOUT, |peers| find(peers, "n1").is_some_and(|peer| peer.load.is_some())).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_node_that_was_held_up_for_two_seconds_suspects_nobody_when_it_goes_on() {
+async fn node_suspects_no_peer_after_a_two_second_stall() {
     // The other nodes run on their own thread, so that only this node stalls.
     let (to_here, from_there) = std::sync::mpsc::channel();
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
@@ -216,77 +216,77 @@ async fn a_node_that_was_held_up_for_two_seconds_suspects_nobody_when_it_goes_on
         });
     });
     // This can take a while, because `fleet` waits for a permit.
-    let seed = from_there.recv_timeout(PATIENCE).unwrap();
+    let seed = from_there.recv_timeout(TIMEOUT).unwrap();
     let mut here = Node::start(settings("here", &[seed])).await;
-    here.until("all others", PATIENCE, |peers| alive(peers) == 3).await;
+    here.until("all others", TIMEOUT, |peers| alive(peers) == 3).await;
     // Let chitchat collect enough samples to outweigh its prior.
     here.gossip.set(OwnReport::Load(load(1))).await.unwrap();
     let _ = timeout(Duration::from_secs(1), here.until("nothing", Duration::from_secs(9), |_| false)).await;
     // Block the runtime, as SIGSTOP or an overloaded machine would.
     assert!(from_there.recv_timeout(Duration::from_secs(2)).is_err());
-    here.assert_nobody_suspected_for(Duration::from_secs(2), 3).await;
+    here.assert_no_suspects_for(Duration::from_secs(2), 3).await;
     let _ = end.send(());
     there.join().unwrap();
 }
 
 #[tokio::test]
-async fn a_dead_node_is_forgotten_after_the_grace() {
+async fn dead_node_is_forgotten_after_the_grace_period() {
     let short = |node: &str, seeds: &[SocketAddr]| GossipSettings {
         dead_node_grace: Duration::from_secs(1),
         ..settings(node, seeds)
     };
     let mut one = Node::start(short("n1", &[])).await;
     let two = Node::start(short("n2", &[one.gossip.advertised()])).await;
-    one.until("n2", PATIENCE, |peers| alive(peers) == 1).await;
+    one.until("n2", TIMEOUT, |peers| alive(peers) == 1).await;
     drop(two);
-    one.until("n2 not alive", PATIENCE, |peers| alive(peers) == 0).await;
-    one.until("n2 forgotten", PATIENCE, <[Peer]>::is_empty).await;
+    one.until("n2 not alive", TIMEOUT, |peers| alive(peers) == 0).await;
+    one.until("n2 forgotten", TIMEOUT, <[Peer]>::is_empty).await;
 }
 
 /// A node that joined recently remembers dead nodes longer than its peers do. `n2` plays that role here, and `n3`
 /// publishes enough data to stand for many dead nodes.
 #[tokio::test]
-async fn a_node_is_heard_while_it_remembers_the_dead_whom_the_others_have_forgotten() {
+async fn state_of_dead_nodes_does_not_crowd_out_live_updates() {
     let forgets_soon = GossipSettings { dead_node_grace: Duration::from_secs(2), ..settings("n1", &[]) };
-    let mut nodes = vec![Node { _turn: TURNS.acquire().await.ok(), ..Node::start(forgets_soon).await }];
+    let mut nodes = vec![Node { _permit: FLEET_PERMITS.acquire().await.ok(), ..Node::start(forgets_soon).await }];
     for node in ["n2", "n3", "n4"] {
         nodes.push(Node::start(settings(node, &[nodes[0].gossip.advertised()])).await);
     }
     let streams: Vec<StreamReport> = (0..16).map(|number| stream(&format!("cam{number}"), 400)).collect();
     nodes[2].gossip.set_streams(&streams).await;
     let has_all = |peers: &[Peer]| find(peers, "n3").is_some_and(|peer| peer.streams.len() == streams.len());
-    nodes[1].until("the streams of n3", PATIENCE, has_all).await;
+    nodes[1].until("the streams of n3", TIMEOUT, has_all).await;
     // Publish an initial value now, because chitchat prioritizes a node's first value.
     nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("old")))).await.unwrap();
-    nodes[0].until("n2", PATIENCE, |peers| find(peers, "n2").is_some_and(|peer| peer.facts.is_some())).await;
+    nodes[0].until("n2", TIMEOUT, |peers| find(peers, "n2").is_some_and(|peer| peer.facts.is_some())).await;
     all_see_all(&mut nodes).await;
     nodes.truncate(2);
-    nodes[0].until("n3 and n4 forgotten", PATIENCE, |peers| peers.len() == 1).await;
+    nodes[0].until("n3 and n4 forgotten", TIMEOUT, |peers| peers.len() == 1).await;
     nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("new")))).await.unwrap();
-    let is_heard = |peers: &[Peer]| find(peers, "n2").is_some_and(|peer| peer.facts == Some(facts("new")));
-    nodes[0].until("the new facts of n2", PATIENCE, is_heard).await;
+    let has_new_facts = |peers: &[Peer]| find(peers, "n2").is_some_and(|peer| peer.facts == Some(facts("new")));
+    nodes[0].until("the new facts of n2", TIMEOUT, has_new_facts).await;
     let mut newcomer = Node::start(settings("n5", &[nodes[1].gossip.advertised()])).await;
-    newcomer.until("the last report of n3", PATIENCE, has_all).await;
+    newcomer.until("the last report of n3", TIMEOUT, has_all).await;
 }
 
 #[tokio::test]
-async fn two_agents_of_one_id_are_told_and_the_first_is_heard_again_when_the_second_is_gone() {
+async fn duplicate_id_is_reported_and_the_original_recovers() {
     let mut nodes = fleet(3).await;
     all_see_all(&mut nodes).await;
     let seeds: Vec<SocketAddr> = nodes.iter().map(|node| node.gossip.advertised()).collect();
     let twin = Node::start(settings("n3", &seeds)).await;
-    let told = async {
-        while nodes[..2].iter().any(|node| node.gossip.counters().strangers.all(Instant::now()).is_empty()) {
+    let reported = async {
+        while nodes[..2].iter().any(|node| node.gossip.counters().rejected_senders.all(Instant::now()).is_empty()) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(PATIENCE, told).await.expect("both peers report the duplicate");
-    let stranger = nodes[0].gossip.counters().strangers.all(Instant::now()).remove(0);
-    assert_eq!((stranger.why, stranger.address), (Refusal::IdTwice, seeds[2]));
-    assert_eq!(stranger.node, Some(NodeId::new("n3").unwrap()));
+    timeout(TIMEOUT, reported).await.expect("both peers report the duplicate");
+    let sender = nodes[0].gossip.counters().rejected_senders.all(Instant::now()).remove(0);
+    assert_eq!((sender.why, sender.address), (RejectReason::DuplicateId, seeds[2]));
+    assert_eq!(sender.node, Some(NodeId::new("n3").unwrap()));
     drop(twin);
     let sees_it =
         |peers: &[Peer]| find(peers, "n3").is_some_and(|peer| peer.alive && peer.facts == Some(facts("first")));
     nodes[2].gossip.set(OwnReport::Facts(Box::new(facts("first")))).await.unwrap();
-    on_all(&mut nodes[..2], async |node| node.until("n3 again", PATIENCE, sees_it).await).await;
+    on_all(&mut nodes[..2], async |node| node.until("n3 again", TIMEOUT, sees_it).await).await;
 }

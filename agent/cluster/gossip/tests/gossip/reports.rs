@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn big_reports_cross_in_pieces_and_change_one_shard_at_a_time() {
+async fn large_reports_are_fragmented_and_updated_by_shard() {
     let mut nodes = fleet(3).await;
     all_see_all(&mut nodes).await;
     let mut streams: Vec<_> = (0..200).map(|n| stream(&format!("site/cam{n}"), 4)).collect();
@@ -15,7 +15,7 @@ async fn big_reports_cross_in_pieces_and_change_one_shard_at_a_time() {
     for round in 0..2 {
         let expected = sorted(streams.clone());
         on_all(&mut nodes[1..], async |node| {
-            node.until("all streams of n1", PATIENCE, |peers| {
+            node.until("all streams of n1", TIMEOUT, |peers| {
                 find(peers, "n1").is_some_and(|peer| sorted(peer.streams.to_vec()) == expected)
             })
             .await;
@@ -27,9 +27,9 @@ async fn big_reports_cross_in_pieces_and_change_one_shard_at_a_time() {
             nodes[0].gossip.set_streams(&streams).await;
         }
     }
-    let figures = nodes[1].gossip.figures();
-    assert!(figures.bytes_in / figures.datagrams_in < 1_200);
-    assert_eq!(figures.unreadable_values, 0);
+    let metrics = nodes[1].gossip.metrics();
+    assert!(metrics.bytes_in / metrics.datagrams_in < 1_200);
+    assert_eq!(metrics.unreadable_values, 0);
 }
 
 #[tokio::test]
@@ -47,7 +47,7 @@ async fn a_drain_appears_and_disappears() {
         waiting_more: 0,
         pushed: vec![],
     };
-    let bound = PATIENCE;
+    let bound = TIMEOUT;
     nodes[0].gossip.set(OwnReport::Drain(None)).await.unwrap();
     nodes[0].gossip.set(OwnReport::Drain(Some(drain.clone()))).await.unwrap();
     nodes[1].until("the drain", bound, |peers| find(peers, "n1").is_some_and(|peer| peer.drain.is_some())).await;
@@ -56,14 +56,14 @@ async fn a_drain_appears_and_disappears() {
 }
 
 #[tokio::test]
-async fn a_report_too_long_is_an_error_and_the_last_one_stays() {
+async fn oversize_report_fails_and_keeps_the_previous_value() {
     let mut nodes = fleet(2).await;
     nodes[0].gossip.set(OwnReport::Facts(Box::new(facts("zone-a")))).await.unwrap();
     let error = nodes[0].gossip.set(OwnReport::Facts(Box::new(facts(&"z".repeat(100_000))))).await.unwrap_err();
     assert!(matches!(error, GossipError::TooLong { key: "facts", bytes: 100_000.. }), "{error}");
-    assert_eq!(nodes[0].gossip.figures().oversize_values, 1);
+    assert_eq!(nodes[0].gossip.metrics().oversize_values, 1);
     nodes[1]
-        .until("the last facts", PATIENCE, |peers| {
+        .until("the last facts", TIMEOUT, |peers| {
             find(peers, "n1").is_some_and(|peer| peer.facts == Some(facts("zone-a")))
         })
         .await;

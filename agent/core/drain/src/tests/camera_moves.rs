@@ -6,7 +6,7 @@ use mtxfleet_wire::CameraSource::Pulled;
 use mtxfleet_wire::{HandOverRecord, MoveReason};
 use proptest::prelude::*;
 
-use super::cameras::{NODES, OWNER, World, id, patience};
+use super::cameras::{NODES, OWNER, World, any_delay, id};
 use crate::{Action, DrainSettings};
 
 fn settings() -> DrainSettings {
@@ -17,7 +17,7 @@ fn settings() -> DrainSettings {
 fn run(world: &mut World) -> HandOverRecord {
     let mut begun = false;
     while world.now < Duration::from_secs(400) {
-        world.look();
+        world.poll();
         let camera_move = world.camera_move.as_ref().expect("a handover exists");
         begun |= !camera_move.is_over();
         if begun && camera_move.is_over() {
@@ -28,7 +28,7 @@ fn run(world: &mut World) -> HandOverRecord {
 }
 
 #[test]
-fn workers_bridge_the_change_and_come_back_and_cameras_that_stay_are_not_touched() {
+fn workers_bridge_and_return_while_other_cameras_are_unaffected() {
     let mut world = World::moving_cameras(settings())
         .camera("cam1", Pulled, Some(5))
         .camera("cam2", Pulled, None)
@@ -36,7 +36,7 @@ fn workers_bridge_the_change_and_come_back_and_cameras_that_stay_are_not_touched
         .worker("cam1", Some("dist-2"), Some(9))
         .worker("cam2", Some("dist-1"), Some(0));
     let record = run(&mut world);
-    assert_eq!(world.cut, Vec::<String>::new());
+    assert_eq!(world.disconnected, Vec::<String>::new());
     assert_eq!(world.reasons(), [[MoveReason::OwnerChanges; 2], [MoveReason::OwnerChanged; 2]].concat());
     let at: Vec<_> = world.workers.iter().map(|worker| worker.at).collect();
     assert_eq!(at, [Some("dist-1"), Some("dist-2"), Some("dist-1")], "each worker is back on its original node");
@@ -46,24 +46,24 @@ fn workers_bridge_the_change_and_come_back_and_cameras_that_stay_are_not_touched
 }
 
 #[test]
-fn a_worker_that_stays_is_cut_at_the_deadline_and_named_and_holds_up_no_other_camera() {
+fn stuck_worker_is_disconnected_at_the_deadline_without_delaying_other_cameras() {
     let mut world = World::moving_cameras(settings())
         .camera("cam1", Pulled, Some(0))
         .camera("cam2", Pulled, Some(0))
         .worker("cam1", Some("dist-1"), None)
         .worker("cam2", Some("dist-1"), Some(2));
     while world.cameras["cam2"].here {
-        world.look();
+        world.poll();
         assert!(world.now < Duration::from_secs(20), "cam2 must not wait for cam1");
     }
     let record = run(&mut world);
-    assert_eq!(world.cut, ["w0"]);
+    assert_eq!(world.disconnected, ["w0"]);
     assert_eq!(record.cut, [id("w0")].into());
     assert_eq!(record.moved.len(), 2, "the camera moves anyway: {record:?}");
 }
 
 #[test]
-fn each_camera_has_its_own_deadline_however_often_others_come() {
+fn adding_cameras_does_not_extend_an_earlier_deadline() {
     let mut world =
         World::moving_cameras(settings()).camera("cam0", Pulled, Some(0)).worker("cam0", Some("dist-1"), None);
     // Another camera is added every 20 s and moves immediately.
@@ -72,45 +72,48 @@ fn each_camera_has_its_own_deadline_however_often_others_come() {
     }
     let deadline = world.wall().0 + settings().camera_deadline.as_millis() as u64;
     while world.cameras["cam0"].here {
-        world.look();
+        world.poll();
         if world.now > Duration::from_secs(1) && world.cameras["cam0"].here {
-            let told = world.camera_move.as_ref().expect("a handover exists").deadline().0;
-            assert!(told.abs_diff(deadline) <= 400, "the deadline moved by {} ms", told.abs_diff(deadline));
+            let reported = world.camera_move.as_ref().expect("a handover exists").deadline().0;
+            assert!(reported.abs_diff(deadline) <= 400, "the deadline moved by {} ms", reported.abs_diff(deadline));
         }
-        assert!(world.now < settings().camera_deadline + Duration::from_secs(10), "cam0 is still here after its deadline");
+        assert!(
+            world.now < settings().camera_deadline + Duration::from_secs(10),
+            "cam0 is still here after its deadline"
+        );
     }
-    assert_eq!(world.cut, ["w0"]);
+    assert_eq!(world.disconnected, ["w0"]);
 }
 
 #[test]
-fn nobody_is_cut_for_a_camera_whose_next_owner_fails_and_it_stays() {
+fn camera_and_readers_stay_if_the_next_owner_fails() {
     let mut world = World::moving_cameras(settings())
         .camera("cam1", Pulled, Some(0))
         .worker("cam1", Some("dist-1"), None)
         .worker("cam1", None, None);
-    world.look();
+    world.poll();
     let camera = world.cameras.get_mut("cam1").expect("the camera exists");
     (camera.elsewhere_after, camera.elsewhere_since) = (None, None);
     let record = run(&mut world);
-    assert_eq!(world.cut, Vec::<String>::new());
+    assert_eq!(world.disconnected, Vec::<String>::new());
     assert_eq!((record.kept, record.moved.len()), (vec![id("cam1")], 0));
     assert!(world.cameras["cam1"].here);
 }
 
 #[test]
-fn a_camera_that_is_placed_here_again_stays_with_its_readers() {
+fn cancelled_move_keeps_the_camera_and_its_readers() {
     let mut world =
         World::moving_cameras(settings()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
-    world.look();
+    world.poll();
     let camera_move = world.camera_move.as_mut().expect("a handover exists");
     assert!(!camera_move.is_over() && !camera_move.is_released(&id("cam1")));
-    camera_move.call_off(|stream| stream.as_str() == "cam1");
+    camera_move.cancel_where(|stream| stream.as_str() == "cam1");
     assert!(camera_move.is_over());
-    assert_eq!((camera_move.report().moving.len(), world.cut.len()), (0, 0));
+    assert_eq!((camera_move.report().moving.len(), world.disconnected.len()), (0, 0));
 }
 
 #[test]
-fn no_more_workers_are_under_way_at_once_than_the_next_owners_spare_bandwidth_carries() {
+fn concurrent_moves_fit_the_next_owners_spare_bandwidth() {
     let mut world = World::moving_cameras(settings());
     // The move may use half of the spare bandwidth, which fits two legs of 2 Mbit/s.
     world.spare = 8_000_000;
@@ -120,20 +123,20 @@ fn no_more_workers_are_under_way_at_once_than_the_next_owners_spare_bandwidth_ca
     }
     let mut most = 0;
     while world.workers.iter().any(|worker| worker.at != Some(OWNER)) && world.now < Duration::from_secs(30) {
-        world.look();
+        world.poll();
         let to_owner = |ordered: &(u32, mtxfleet_wire::LegNotice)| ordered.1.reason == MoveReason::OwnerChanges;
         most = most.max(world.workers.iter().filter(|w| w.ordered.as_ref().is_some_and(to_owner)).count());
         if world.cameras.values().all(|camera| !camera.here) {
             break;
         }
     }
-    run_out(&mut world);
-    assert_eq!((most, world.cut.len()), (2, 0));
+    run_to_end(&mut world);
+    assert_eq!((most, world.disconnected.len()), (2, 0));
 }
 
-fn run_out(world: &mut World) {
+fn run_to_end(world: &mut World) {
     while !world.camera_move.as_ref().is_some_and(crate::CameraMove::is_over) {
-        world.look();
+        world.poll();
         assert!(world.now < Duration::from_secs(100));
     }
 }
@@ -145,8 +148,8 @@ proptest! {
     /// deadline, and no camera is released unless another node has it.
     #[test]
     fn cooperating_workers_never_lose_their_stream(
-        cameras in prop::collection::vec(patience(), 1..5),
-        workers in prop::collection::vec((0..5usize, 0..4usize, patience()), 0..8),
+        cameras in prop::collection::vec(any_delay(), 1..5),
+        workers in prop::collection::vec((0..5usize, 0..4usize, any_delay()), 0..8),
         lag in 0..6usize,
     ) {
         let mut world = World::moving_cameras(settings());
@@ -159,11 +162,11 @@ proptest! {
             world = world.worker(&stream, NODES.get(node).copied(), obeys);
         }
         for _ in 0..600 {
-            let actions = world.look();
+            let actions = world.poll();
             let ends = actions.iter().any(|action| matches!(action, Action::Ended(_) | Action::PhaseEntered(_)));
             prop_assert!(!ends, "the node stays in service: {actions:?}");
             if world.now < settings().camera_deadline / 2 {
-                for name in &world.cut {
+                for name in &world.disconnected {
                     let worker = world.workers.iter().find(|worker| worker.name == *name).expect("known");
                     prop_assert!(worker.obeys_after.is_none(), "{name} was disconnected");
                 }

@@ -11,10 +11,10 @@ use mtxfleet_wire::{
 };
 use proptest::prelude::*;
 
-use super::world::{LOOK_EVERY, candidate};
+use super::world::{POLL_INTERVAL, candidate};
 use crate::{
-    Action, CameraMove, Drain, DrainSettings, IngestionSide, Observation, ObservedCamera, ObservedLeg, Order, Owner,
-    Pull, Reader,
+    Action, CameraMove, Drain, DrainSettings, DrainSpec, IngestionSide, Observation, ObservedCamera, ObservedLeg,
+    Owner, Pull, Reader,
 };
 
 pub(super) fn id<T: std::str::FromStr>(text: &str) -> T {
@@ -22,7 +22,7 @@ pub(super) fn id<T: std::str::FromStr>(text: &str) -> T {
 }
 
 /// The number of polls before a simulated camera or worker acts. `None` means never.
-pub(super) type Patience = Option<u32>;
+pub(super) type Delay = Option<u32>;
 
 #[derive(Debug, Clone)]
 pub(super) struct Camera {
@@ -30,7 +30,7 @@ pub(super) struct Camera {
     pub(super) here: bool,
     /// The number of polls until the next owner has the camera, counted from the start of the drain or, for a plain
     /// publisher, from its disconnection.
-    pub(super) elsewhere_after: Patience,
+    pub(super) elsewhere_after: Delay,
     pub(super) elsewhere_since: Option<Duration>,
     gone_at: Option<u32>,
     /// The camera is reachable and sending data.
@@ -52,7 +52,7 @@ pub(super) struct Worker {
     leg: LegId,
     /// The node that the worker reads from, or `None` for the draining node.
     pub(super) at: Option<&'static str>,
-    pub(super) obeys_after: Patience,
+    pub(super) obeys_after: Delay,
     pub(super) ordered: Option<(u32, LegNotice)>,
 }
 
@@ -61,7 +61,7 @@ pub(super) const OWNER: &str = "ingest-2";
 
 pub(super) struct World {
     pub(super) now: Duration,
-    looks: u32,
+    polls: u32,
     pub(super) cameras: BTreeMap<String, Camera>,
     pub(super) workers: Vec<Worker>,
     pub(super) drain: Drain,
@@ -69,54 +69,54 @@ pub(super) struct World {
     pub(super) camera_move: Option<CameraMove>,
     log: Vec<Action>,
     /// The workers that lost their stream because of the drain.
-    pub(super) cut: Vec<String>,
+    pub(super) disconnected: Vec<String>,
     legs: u32,
     /// The gossip delay, in polls, with which the draining node learns about other nodes.
     pub(super) lag: usize,
     /// The next owner's spare bandwidth in bits per second.
     pub(super) spare: u64,
-    heard: VecDeque<(Vec<ObservedLeg>, BTreeMap<StreamName, Owner>)>,
+    gossip_queue: VecDeque<(Vec<ObservedLeg>, BTreeMap<StreamName, Owner>)>,
     most_away: usize,
     /// Set if more cameras were reconnecting concurrently than the successful reconnects so far allow.
     too_many_away: bool,
     /// If set, distribution nodes use relays, which switch this many polls after the next owner has the camera.
-    relays: Option<Patience>,
+    relays: Option<Delay>,
     is_watched: bool,
-    pub(super) newcomers_until: Option<Mono>,
+    pub(super) new_clients_until: Option<Mono>,
 }
 
 impl World {
     pub(super) fn new(settings: DrainSettings) -> Self {
-        let order = Order {
+        let order = DrainSpec {
             drain: id("d1"),
             node: id("ingest-1"),
             reason: "test".into(),
             forced: false,
             keep: false,
-            by_hand: true,
+            manual: true,
             ordered_by: None,
             plan: None,
         };
         let (drain, log) = Drain::begin(order, settings, Mono(Duration::ZERO), UnixMillis(1_000_000));
-        let (cameras, workers, cut, heard) = Default::default();
+        let (cameras, workers, cut, gossip_queue) = Default::default();
         Self {
             now: Duration::ZERO,
-            looks: 0,
+            polls: 0,
             cameras,
             workers,
             drain,
             camera_move: None,
             log,
-            cut,
+            disconnected: cut,
             legs: 0,
             lag: 0,
             spare: 1_000_000_000,
-            heard,
+            gossip_queue,
             most_away: 0,
             too_many_away: false,
             relays: None,
             is_watched: false,
-            newcomers_until: None,
+            new_clients_until: None,
         }
     }
 
@@ -127,7 +127,7 @@ impl World {
         Self { camera_move: Some(camera_move), ..Self::new(settings) }
     }
 
-    pub(super) fn camera(mut self, name: &str, source: CameraSource, elsewhere_after: Patience) -> Self {
+    pub(super) fn camera(mut self, name: &str, source: CameraSource, elsewhere_after: Delay) -> Self {
         let (here, pulls) = (true, BTreeSet::new());
         let available = true;
         let (elsewhere_since, gone_at, comes_back_here, is_held, returns) = Default::default();
@@ -147,7 +147,7 @@ impl World {
         self
     }
 
-    pub(super) fn worker(mut self, stream: &str, at: Option<&'static str>, obeys_after: Patience) -> Self {
+    pub(super) fn worker(mut self, stream: &str, at: Option<&'static str>, obeys_after: Delay) -> Self {
         let (name, leg) = (format!("w{}", self.workers.len()), self.new_leg());
         self.workers.push(Worker { name, stream: stream.to_owned(), leg, at, obeys_after, ordered: None });
         if let Some(node) = at {
@@ -165,23 +165,23 @@ impl World {
         UnixMillis(1_000_000 + self.now.as_millis() as u64)
     }
 
-    pub(super) fn look(&mut self) -> Vec<Action> {
-        self.now += LOOK_EVERY;
-        self.looks += 1;
+    pub(super) fn poll(&mut self) -> Vec<Action> {
+        self.now += POLL_INTERVAL;
+        self.polls += 1;
         self.cameras_act();
         self.workers_act();
-        let seen = self.seen();
+        let seen = self.observation();
         let is_elsewhere = |(_, camera): &(&String, &Camera)| camera.here && camera.elsewhere_since.is_some();
         let elsewhere = self.cameras.iter().filter(is_elsewhere).map(|(name, _)| id(name));
         let actions = match &mut self.camera_move {
             None => self.drain.observe(&seen),
             Some(camera_move) => {
-                camera_move.take_in(elsewhere, Mono(self.now));
+                camera_move.add(elsewhere, Mono(self.now));
                 camera_move.observe(&seen)
             }
         };
         for action in &actions {
-            self.obey(action);
+            self.apply(action);
         }
         let released: Vec<StreamName> = match &self.camera_move {
             None => self.drain.released(),
@@ -208,7 +208,7 @@ impl World {
     }
 
     fn cameras_act(&mut self) {
-        let relays_come = self.relays.flatten().map(|looks| LOOK_EVERY * looks);
+        let relays_come = self.relays.flatten().map(|polls| POLL_INTERVAL * polls);
         for camera in self.cameras.values_mut() {
             if let (Some(after), Some(since)) = (relays_come, camera.elsewhere_since)
                 && self.now >= since + after
@@ -220,7 +220,7 @@ impl World {
                 _ => Some(0),
             };
             if let (Some(after), Some(since)) = (camera.elsewhere_after, since)
-                && self.looks >= since + after
+                && self.polls >= since + after
             {
                 camera.elsewhere_since.get_or_insert(self.now);
             }
@@ -231,9 +231,9 @@ impl World {
         let mut reports = Vec::new();
         for at in 0..self.workers.len() {
             let worker = &mut self.workers[at];
-            let (Some((looks, notice)), Some(after)) = (&mut worker.ordered, worker.obeys_after) else { continue };
-            *looks += 1;
-            if *looks <= after {
+            let (Some((polls, notice)), Some(after)) = (&mut worker.ordered, worker.obeys_after) else { continue };
+            *polls += 1;
+            if *polls <= after {
                 continue;
             }
             let (old, to) = (worker.leg.clone(), notice.candidates[0].node.clone());
@@ -252,10 +252,10 @@ impl World {
                 counters: StitchCounters::default(),
             });
         }
-        reports.into_iter().for_each(|report| self.told(report));
+        reports.into_iter().for_each(|report| self.send_report(report));
     }
 
-    fn told(&mut self, report: WorkerReport) {
+    fn send_report(&mut self, report: WorkerReport) {
         match &mut self.camera_move {
             None => self.drain.worker_reported(report),
             Some(camera_move) => camera_move.worker_reported(report),
@@ -273,7 +273,7 @@ impl World {
         }
     }
 
-    fn seen(&mut self) -> Observation {
+    fn observation(&mut self) -> Observation {
         let (here, elsewhere): (Vec<&Worker>, Vec<&Worker>) = self.workers.iter().partition(|w| w.at.is_none());
         let legs = here.into_iter().map(|worker| self.observed(worker)).collect();
         let elsewhere: Vec<ObservedLeg> = elsewhere.into_iter().map(|worker| self.observed(worker)).collect();
@@ -281,11 +281,11 @@ impl World {
             let since = UnixMillis(1_000_000 + camera.elsewhere_since?.as_millis() as u64);
             Some((id(name), Owner { node: id(OWNER), rtsp: "i2:8554".into(), since }))
         });
-        self.heard.push_back((elsewhere, owners.collect()));
-        while self.heard.len() > self.lag + 1 {
-            self.heard.pop_front();
+        self.gossip_queue.push_back((elsewhere, owners.collect()));
+        while self.gossip_queue.len() > self.lag + 1 {
+            self.gossip_queue.pop_front();
         }
-        let (elsewhere, owners) = self.heard.front().cloned().expect("an entry was just pushed");
+        let (elsewhere, owners) = self.gossip_queue.front().cloned().expect("an entry was just pushed");
         let cameras = self.cameras.iter().filter(|(_, camera)| camera.here).map(|(name, camera)| ObservedCamera {
             stream: id(name),
             source: camera.source,
@@ -319,10 +319,10 @@ impl World {
         Observation {
             now: Mono(self.now),
             wall: self.wall(),
-            looked: Some(Mono(self.now)),
+            sampled_at: Some(Mono(self.now)),
             legs,
             candidates: vec![candidate(OWNER, Some(self.spare), &[])],
-            newcomers_until: self.newcomers_until,
+            new_clients_until: self.new_clients_until,
             ingestion: Some(side),
             viewers: self.viewers(),
             ..Observation::default()
@@ -335,11 +335,11 @@ impl World {
         here.map(|(name, _)| Reader { session: format!("viewer {name}"), stream: name.clone() }).collect()
     }
 
-    fn obey(&mut self, action: &Action) {
+    fn apply(&mut self, action: &Action) {
         match action {
             Action::Notify(legs) => {
                 for notice in legs {
-                    self.told(WorkerReport::Acknowledged {
+                    self.send_report(WorkerReport::Acknowledged {
                         drain: id("d1"),
                         worker: notice.worker.clone(),
                         leg: notice.leg.clone(),
@@ -362,7 +362,7 @@ impl World {
 
     fn disconnect(&mut self, session: &str) {
         if let Some((name, _)) = session.strip_prefix("publisher ").and_then(|rest| rest.rsplit_once(' ')) {
-            let looks = self.looks;
+            let polls = self.polls;
             let camera = self.cameras.get_mut(name).expect("known");
             if camera.comes_back_here {
                 camera.returns += 1;
@@ -373,7 +373,7 @@ impl World {
             if camera.is_held {
                 return self.source_ends(name, |at| at.is_none_or(|node| pulls.contains(node)));
             }
-            camera.gone_at = Some(looks);
+            camera.gone_at = Some(polls);
             // The camera's workers reconnect to wherever the stream is available next.
             for index in 0..self.workers.len() {
                 if self.workers[index].stream == name {
@@ -393,7 +393,7 @@ impl World {
         let leg = session.strip_prefix("session-").expect("the session belongs to a leg");
         let worker = self.workers.iter_mut().find(|worker| worker.leg.as_str() == leg);
         if let Some(worker) = worker {
-            self.cut.push(worker.name.clone());
+            self.disconnected.push(worker.name.clone());
             worker.at = Some(NODES[0]);
         }
     }
@@ -403,7 +403,7 @@ impl World {
         for index in 0..self.workers.len() {
             let worker = &self.workers[index];
             if worker.stream == stream && worker.at != Some(OWNER) && at(worker.at) {
-                self.cut.push(worker.name.clone());
+                self.disconnected.push(worker.name.clone());
                 let leg = self.new_leg();
                 let worker = &mut self.workers[index];
                 (worker.leg, worker.ordered) = (leg, None);
@@ -414,7 +414,7 @@ impl World {
 
     fn run(&mut self) -> DrainRecord {
         while self.now < Duration::from_secs(900) {
-            for action in self.look() {
+            for action in self.poll() {
                 if let Action::Ended(record) | Action::Cancelled(record) = action {
                     return record;
                 }
@@ -424,7 +424,7 @@ impl World {
     }
 
     fn restart_agent(&mut self) {
-        let saved = serde_json::to_string(&self.drain.lasting()).expect("the drain serializes");
+        let saved = serde_json::to_string(&self.drain.persistent_state()).expect("the drain serializes");
         self.now += Duration::from_secs(1);
         self.drain = serde_json::from_str(&saved).expect("the drain deserializes");
         let actions = self.drain.resume(Mono(self.now), self.wall());
@@ -437,6 +437,6 @@ impl World {
     }
 }
 
-pub(super) fn patience() -> impl Strategy<Value = Patience> {
+pub(super) fn any_delay() -> impl Strategy<Value = Delay> {
     prop_oneof![8 => (0..20u32).prop_map(Some), 1 => Just(None)]
 }

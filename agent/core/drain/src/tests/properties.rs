@@ -5,38 +5,38 @@ use std::time::Duration;
 use mtxfleet_wire::{LegEnd, LegId, Mono, Phase};
 use proptest::prelude::*;
 
-use super::world::{Conduct, World, candidate};
+use super::world::{Behavior, World, candidate};
 use crate::{Action, DrainSettings, Reader};
 
-fn conduct() -> impl Strategy<Value = Conduct> {
+fn behavior() -> impl Strategy<Value = Behavior> {
     prop_oneof![
-        6 => (0..30u32).prop_map(|after| Conduct::Moves { after }),
-        1 => Just(Conduct::Stays),
-        1 => Just(Conduct::Silent),
+        6 => (0..30u32).prop_map(|after| Behavior::Moves { after }),
+        1 => Just(Behavior::Stays),
+        1 => Just(Behavior::Silent),
     ]
 }
 
 /// A change in the environment during one poll.
 #[derive(Debug, Clone)]
-enum Fate {
+enum Disturbance {
     Nothing,
     AgentKilled(u64),
-    ServerAway(bool),
-    WorkerJoins(u8, Conduct),
+    ServerDown(bool),
+    WorkerJoins(u8, Behavior),
     ViewerLeaves,
     CandidateGoes,
     CandidateComes,
 }
 
-fn fate() -> impl Strategy<Value = Fate> {
+fn disturbance() -> impl Strategy<Value = Disturbance> {
     prop_oneof![
-        12 => Just(Fate::Nothing),
-        1 => (0..5000u64).prop_map(Fate::AgentKilled),
-        1 => any::<bool>().prop_map(Fate::ServerAway),
-        1 => (0..4u8, conduct()).prop_map(|(stream, conduct)| Fate::WorkerJoins(stream, conduct)),
-        1 => Just(Fate::ViewerLeaves),
-        1 => Just(Fate::CandidateGoes),
-        1 => Just(Fate::CandidateComes),
+        12 => Just(Disturbance::Nothing),
+        1 => (0..5000u64).prop_map(Disturbance::AgentKilled),
+        1 => any::<bool>().prop_map(Disturbance::ServerDown),
+        1 => (0..4u8, behavior()).prop_map(|(stream, behavior)| Disturbance::WorkerJoins(stream, behavior)),
+        1 => Just(Disturbance::ViewerLeaves),
+        1 => Just(Disturbance::CandidateGoes),
+        1 => Just(Disturbance::CandidateComes),
     ]
 }
 
@@ -47,15 +47,15 @@ proptest! {
     /// before it is told to move, is not disconnected before the worker deadline, and appears in the record.
     #[test]
     fn phases_run_in_order_and_no_worker_is_disconnected_early(
-        workers in prop::collection::vec((0..4u8, conduct()), 0..12),
+        workers in prop::collection::vec((0..4u8, behavior()), 0..12),
         viewers in 0..30usize,
         pollers in prop::collection::vec(0..8u32, 0..3),
-        fates in prop::collection::vec(fate(), 0..150),
+        fates in prop::collection::vec(disturbance(), 0..150),
     ) {
         let settings = DrainSettings::default();
         let mut world = World::new(settings.clone());
-        for (stream, conduct) in workers {
-            world = world.with_worker(&format!("cam{stream}"), conduct);
+        for (stream, behavior) in workers {
+            world = world.with_worker(&format!("cam{stream}"), behavior);
         }
         world.viewers = (0..viewers).map(|n| Reader { session: format!("viewer-{n}"), stream: "cam1".into() }).collect();
         for (n, every) in pollers.into_iter().enumerate() {
@@ -67,29 +67,29 @@ proptest! {
         let mut sessions_of_legs: BTreeSet<String> = BTreeSet::new();
         let mut away = Duration::ZERO;
         let record = loop {
-            match fates.next().unwrap_or(Fate::ServerAway(false)) {
-                Fate::Nothing => {}
-                Fate::AgentKilled(ms) => {
+            match fates.next().unwrap_or(Disturbance::ServerDown(false)) {
+                Disturbance::Nothing => {}
+                Disturbance::AgentKilled(ms) => {
                     away += Duration::from_millis(ms);
                     world.restart_agent(Duration::from_millis(ms));
                 }
-                Fate::ServerAway(is_away) => world.server_up = !is_away,
-                Fate::WorkerJoins(stream, conduct) if world.drain.phase() < Phase::ViewerDraining => {
-                    let n = 100 + world.looks as usize;
+                Disturbance::ServerDown(is_away) => world.server_up = !is_away,
+                Disturbance::WorkerJoins(stream, behavior) if world.drain.phase() < Phase::ViewerDraining => {
+                    let n = 100 + world.steps as usize;
                     let leg = super::world::leg(n, &format!("cam{stream}"));
-                    world.workers.push(super::world::Worker { leg, conduct, ordered_for: None });
+                    world.workers.push(super::world::Worker { leg, behavior, ordered_for: None });
                 }
-                Fate::WorkerJoins(..) => {}
-                Fate::ViewerLeaves => { world.viewers.pop(); }
-                Fate::CandidateGoes => { world.candidates.pop(); }
-                Fate::CandidateComes => {
+                Disturbance::WorkerJoins(..) => {}
+                Disturbance::ViewerLeaves => { world.viewers.pop(); }
+                Disturbance::CandidateGoes => { world.candidates.pop(); }
+                Disturbance::CandidateComes => {
                     let name = format!("dist-{}", 2 + world.candidates.len());
                     world.candidates.push(candidate(&name, Some(50_000_000), &["cam1", "cam2"]));
                 }
             }
             sessions_of_legs.extend(world.workers.iter().map(|worker| worker.leg.session.clone()));
             let mut ended = None;
-            for action in world.look() {
+            for action in world.poll() {
                 match action {
                     Action::Notify(legs) => told.extend(legs.into_iter().map(|leg| leg.leg)),
                     Action::Move(legs) => for leg in legs {

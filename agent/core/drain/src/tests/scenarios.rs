@@ -7,7 +7,7 @@ use mtxfleet_wire::{
     WorkerReport,
 };
 
-use super::world::{Conduct, LOOK_EVERY, World, candidate, leg};
+use super::world::{Behavior, POLL_INTERVAL, World, candidate, leg};
 use crate::cameras::CameraProgress;
 use crate::{Action, Archived, DrainSettings, Observation, Reader, Successor};
 
@@ -24,7 +24,7 @@ fn phases(world: &World) -> Vec<Phase> {
 }
 
 #[test]
-fn an_idle_node_goes_through_all_five_phases_in_little_time() {
+fn idle_node_completes_all_phases_quickly() {
     let mut world = World::new(DrainSettings::default());
     let record = world.run();
     assert_eq!(phases(&world), Phase::ALL);
@@ -35,8 +35,8 @@ fn an_idle_node_goes_through_all_five_phases_in_little_time() {
 #[test]
 fn workers_move_and_are_never_disconnected() {
     let mut world = World::new(DrainSettings::default())
-        .with_worker("cam1", Conduct::Moves { after: 3 })
-        .with_worker("cam1", Conduct::Moves { after: 9 });
+        .with_worker("cam1", Behavior::Moves { after: 3 })
+        .with_worker("cam1", Behavior::Moves { after: 9 });
     let record = world.run();
     assert!(!world.log.iter().any(|action| matches!(action, Action::Disconnect { .. })));
     let moved = LegEnd::Moved(NodeId::new("dist-2").ok());
@@ -44,10 +44,10 @@ fn workers_move_and_are_never_disconnected() {
 }
 
 #[test]
-fn a_worker_that_stays_is_disconnected_at_the_deadline_and_named() {
+fn stuck_worker_is_disconnected_at_the_deadline_and_recorded() {
     let mut world = World::new(DrainSettings::default())
-        .with_worker("cam1", Conduct::Stays)
-        .with_worker("cam1", Conduct::Moves { after: 1 });
+        .with_worker("cam1", Behavior::Stays)
+        .with_worker("cam1", Behavior::Moves { after: 1 });
     let record = world.run();
     assert_eq!(record.legs[0].how, LegEnd::Disconnected);
     assert_eq!(record.legs[1].how, LegEnd::Moved(NodeId::new("dist-2").ok()));
@@ -55,10 +55,10 @@ fn a_worker_that_stays_is_disconnected_at_the_deadline_and_named() {
 }
 
 #[test]
-fn what_a_worker_lost_that_was_cut_off_while_it_moved_is_in_the_record() {
-    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Stays);
-    while !world.look().iter().any(|action| matches!(action, Action::Disconnect { .. })) {}
-    world.look();
+fn loss_of_a_worker_disconnected_mid_move_is_recorded() {
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Behavior::Stays);
+    while !world.poll().iter().any(|action| matches!(action, Action::Disconnect { .. })) {}
+    world.poll();
     let leg = leg(0, "cam1");
     // The worker had already lost 7 packets before the drain.
     world.drain.worker_reported(WorkerReport::Moved {
@@ -76,8 +76,8 @@ fn what_a_worker_lost_that_was_cut_off_while_it_moved_is_in_the_record() {
 }
 
 #[test]
-fn a_silent_worker_holds_the_first_phase_for_its_deadline_only() {
-    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Silent);
+fn unresponsive_worker_delays_phase_1_only_until_its_deadline() {
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Behavior::Silent);
     let record = world.run();
     let first = &record.phases[0];
     assert!(first.timed_out && first.seconds < 3.5, "{first:?}");
@@ -85,7 +85,7 @@ fn a_silent_worker_holds_the_first_phase_for_its_deadline_only() {
 }
 
 #[test]
-fn a_balancer_that_never_polls_ends_the_phase_at_its_deadline_and_is_named() {
+fn balancer_that_never_polls_times_out_and_is_recorded() {
     let mut world = World::new(DrainSettings::default());
     world.pollers.insert("lb-1".into(), 0);
     let record = world.run();
@@ -95,7 +95,7 @@ fn a_balancer_that_never_polls_ends_the_phase_at_its_deadline_and_is_named() {
 }
 
 #[test]
-fn the_balancer_must_poll_again_after_it_was_told() {
+fn balancer_must_poll_twice() {
     let mut world = World::new(DrainSettings { quiet: Duration::ZERO, ..DrainSettings::default() });
     world.pollers.insert("lb-1".into(), 10);
     let record = world.run();
@@ -106,7 +106,7 @@ fn the_balancer_must_poll_again_after_it_was_told() {
 
 #[test]
 fn readers_without_a_leg_are_disconnected_after_the_last_leg_moved() {
-    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 20 });
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Behavior::Moves { after: 20 });
     world.readers = viewers(3);
     let record = world.run();
     assert_eq!(record.readers_disconnected, 3);
@@ -123,7 +123,7 @@ fn viewers_are_disconnected_a_few_at_a_time_in_the_last_part_of_the_window() {
     let mut most_at_once = 0;
     let mut first_cut = None;
     let record = loop {
-        let actions = world.look();
+        let actions = world.poll();
         let cut = actions.iter().filter(|action| matches!(action, Action::Disconnect { .. })).count();
         most_at_once = most_at_once.max(cut);
         if cut > 0 {
@@ -140,16 +140,16 @@ fn viewers_are_disconnected_a_few_at_a_time_in_the_last_part_of_the_window() {
 }
 
 #[test]
-fn of_thousands_who_leave_by_themselves_in_time_none_is_disconnected() {
+fn thousands_of_viewers_that_leave_in_time_are_not_disconnected() {
     let (all, leave_within) = (2_000, Duration::from_secs(15));
     let mut world = World::new(DrainSettings::default());
     world.viewers = viewers(all);
     while world.drain.phase() != Phase::ViewerDraining {
-        world.look();
+        world.poll();
     }
     let since = world.now;
     while !world.viewers.is_empty() {
-        world.look();
+        world.poll();
         let gone = (world.now - since).div_duration_f64(leave_within);
         world.viewers.truncate((all as f64 * (1.0 - gone)) as usize);
     }
@@ -158,13 +158,13 @@ fn of_thousands_who_leave_by_themselves_in_time_none_is_disconnected() {
 }
 
 #[test]
-fn more_viewers_than_the_window_has_time_for_are_cut_at_the_pace_or_before_their_machine_is_gone() {
+fn excess_viewers_follow_the_rate_limit_unless_termination_comes_first() {
     let machine_lasts = Duration::from_secs(140);
     for is_gone in [false, true] {
         let mut world = World::new(DrainSettings { disconnects_per_second: 1.0, ..DrainSettings::default() });
         world.viewers = viewers(150);
         if is_gone {
-            world.drain.hurry(Mono(Duration::ZERO), machine_lasts);
+            world.drain.limit_time(Mono(Duration::ZERO), machine_lasts);
         }
         let record = world.run();
         assert_eq!((record.viewers_disconnected, record.phases[3].timed_out), (150, false), "{record:#?}");
@@ -173,11 +173,11 @@ fn more_viewers_than_the_window_has_time_for_are_cut_at_the_pace_or_before_their
 }
 
 #[test]
-fn viewers_that_leave_by_themselves_are_counted_and_end_the_phase() {
+fn departing_viewers_are_counted_and_end_the_phase() {
     let mut world = World::new(DrainSettings::default());
     world.viewers = viewers(5);
     for _ in 0..20 {
-        world.look();
+        world.poll();
     }
     world.viewers.clear();
     let record = world.run();
@@ -186,12 +186,12 @@ fn viewers_that_leave_by_themselves_are_counted_and_end_the_phase() {
 }
 
 #[test]
-fn a_batch_takes_no_more_than_its_share_of_the_spare_bandwidth() {
+fn batch_stays_within_its_share_of_spare_bandwidth() {
     let mut world = World::new(DrainSettings::default());
     // Half of 8 Mbit/s fits two streams of 2 Mbit/s.
     world.candidates = vec![candidate("dist-2", Some(8_000_000), &["cam1"])];
     for _ in 0..6 {
-        world = world.with_worker("cam1", Conduct::Moves { after: 2 });
+        world = world.with_worker("cam1", Behavior::Moves { after: 2 });
     }
     let record = world.run();
     let largest = world.log.iter().map(|action| if let Action::Move(legs) = action { legs.len() } else { 0 }).max();
@@ -204,30 +204,26 @@ fn a_full_fleet_still_lets_one_leg_move_at_a_time() {
     let mut world = World::new(DrainSettings::default());
     world.candidates = vec![candidate("dist-2", Some(0), &["cam1"])];
     for _ in 0..3 {
-        world = world.with_worker("cam1", Conduct::Moves { after: 1 });
+        world = world.with_worker("cam1", Behavior::Moves { after: 1 });
     }
     let record = world.run();
     assert!(record.legs.iter().all(|leg| leg.how != LegEnd::Disconnected), "{:?}", record.legs);
 }
 
 #[test]
-fn legs_wait_for_a_warm_node_and_then_for_no_longer_than_patience() {
-    let mut world = World::new(DrainSettings::default()).with_worker("cam9", Conduct::Moves { after: 1 });
+fn legs_wait_for_a_warm_node_only_until_the_timeout() {
+    let mut world = World::new(DrainSettings::default()).with_worker("cam9", Behavior::Moves { after: 1 });
     let record = world.run();
-    assert!(
-        world.now > DrainSettings::default().warm_patience && world.now < Duration::from_secs(9),
-        "{:?}",
-        world.now
-    );
+    assert!(world.now > DrainSettings::default().warm_timeout && world.now < Duration::from_secs(9), "{:?}", world.now);
     assert_ne!(record.legs[0].how, LegEnd::Disconnected);
 }
 
 #[test]
-fn a_leg_is_told_of_few_nodes_and_of_a_warm_one_among_them_however_many_there_are() {
-    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
+fn notice_lists_few_candidates_and_includes_a_warm_one() {
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Behavior::Moves { after: 1 });
     let cold: Vec<Successor> = (2..32).map(|n| candidate(&format!("dist-{n}"), Some(1_000_000_000), &[])).collect();
     world.candidates = cold;
-    world.look();
+    world.poll();
     let notices = |world: &World| -> Vec<LegNotice> {
         let told = world.log.iter().filter_map(|action| match action {
             Action::Notify(legs) | Action::Move(legs) => Some(legs.clone()),
@@ -247,13 +243,13 @@ fn a_leg_is_told_of_few_nodes_and_of_a_warm_one_among_them_however_many_there_ar
 }
 
 #[test]
-fn what_gossip_is_told_of_a_drain_fits_however_many_streams_are_read_and_all_are_told_in_the_end() {
+fn report_fits_gossip_and_eventually_covers_every_stream() {
     let mut world = World::new(DrainSettings::default());
     for n in 0..2_000 {
-        world = world.with_worker(&format!("a-site-with-a-long-name/building-{n:04}/entrance"), Conduct::Stays);
+        world = world.with_worker(&format!("a-site-with-a-long-name/building-{n:04}/entrance"), Behavior::Stays);
         world.workers[n].leg.leg = LegId::new(format!("{n:036}")).expect("valid");
     }
-    world.look();
+    world.poll();
     for (is_moving, source) in [(true, None), (false, None), (false, Some(CameraSource::Pushed))] {
         let mut drain = world.drain.clone();
         let camera = |leg: &crate::LegProgress| Some((leg.stream.clone(), CameraProgress::new(source?)));
@@ -270,7 +266,11 @@ fn what_gossip_is_told_of_a_drain_fits_however_many_streams_are_read_and_all_are
             let report = drain.report();
             let length = serde_json::to_string(&report).expect("the report serializes").len();
             assert!(length < MAX_GOSSIP_VALUE && !report.streams.is_empty(), "{length} bytes");
-            assert_eq!(report.moving.len(), if is_moving { report.streams.len() } else { 0 }, "every moving leg has its stream listed");
+            assert_eq!(
+                report.moving.len(),
+                if is_moving { report.streams.len() } else { 0 },
+                "every moving leg has its stream listed"
+            );
             for leg in drain.legs.values_mut().filter(|leg| report.streams.contains_key(&leg.stream)) {
                 leg.end = LegEnd::Moved(None);
             }
@@ -280,8 +280,8 @@ fn what_gossip_is_told_of_a_drain_fits_however_many_streams_are_read_and_all_are
 }
 
 #[test]
-fn with_nowhere_to_go_workers_keep_their_legs_until_the_deadline() {
-    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
+fn without_candidates_workers_stay_until_the_deadline() {
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Behavior::Moves { after: 1 });
     world.candidates.clear();
     let record = world.run();
     assert!(!world.log.iter().any(|action| matches!(action, Action::Move(_))));
@@ -290,22 +290,22 @@ fn with_nowhere_to_go_workers_keep_their_legs_until_the_deadline() {
 }
 
 #[test]
-fn a_worker_that_comes_in_the_middle_is_told_and_moves_too() {
-    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 10 });
+fn worker_that_connects_mid_drain_is_notified_and_moves() {
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Behavior::Moves { after: 10 });
     for _ in 0..8 {
-        world.look();
+        world.poll();
     }
-    world = world.with_worker("cam1", Conduct::Moves { after: 1 });
+    world = world.with_worker("cam1", Behavior::Moves { after: 1 });
     let record = world.run();
     assert_eq!(record.legs.len(), 2);
     assert!(record.legs.iter().all(|leg| leg.acknowledged && leg.how != LegEnd::Disconnected));
 }
 
 #[test]
-fn a_server_that_does_not_answer_is_never_taken_for_an_empty_one() {
+fn unresponsive_server_is_not_treated_as_empty() {
     let settings = DrainSettings::default();
     let deadlines = settings.total(false) - settings.balancer_deadline;
-    let mut world = World::new(settings).with_worker("cam1", Conduct::Stays);
+    let mut world = World::new(settings).with_worker("cam1", Behavior::Stays);
     world.server_up = false;
     let record = world.run();
     assert!(world.now > deadlines - Duration::from_secs(5), "took only {:?}", world.now);
@@ -313,12 +313,12 @@ fn a_server_that_does_not_answer_is_never_taken_for_an_empty_one() {
 }
 
 #[test]
-fn a_cancelled_drain_says_so_and_does_nothing_more() {
-    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Stays);
-    world.look();
+fn cancelled_drain_produces_a_record_and_no_further_actions() {
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Behavior::Stays);
+    world.poll();
     let actions = world.drain.cancel(Mono(world.now), world.wall()).expect("the drain can still be cancelled");
     assert!(matches!(&actions[..], [Action::Cancelled(record)] if record.outcome == DrainOutcome::Cancelled));
-    assert_eq!(world.look(), []);
+    assert_eq!(world.poll(), []);
     assert!(world.drain.cancel(Mono(world.now), world.wall()).is_err(), "a drain cannot be cancelled twice");
 }
 
@@ -328,42 +328,42 @@ fn cleanup_cannot_be_cancelled() {
     // An unresponsive server makes each phase last until its deadline.
     world.server_up = false;
     while world.drain.phase() != Phase::Cleanup {
-        world.look();
+        world.poll();
     }
     assert_eq!(world.drain.cancel(Mono(world.now), world.wall()), Err(Phase::Cleanup));
     world.run();
 }
 
 #[test]
-fn an_agent_killed_in_any_phase_goes_on_and_ends_as_it_would_have() {
-    for look in 0..40 {
+fn restart_in_any_phase_does_not_change_the_outcome() {
+    for poll in 0..40 {
         let mut world = World::new(DrainSettings { viewer_window: Duration::from_secs(4), ..DrainSettings::default() })
-            .with_worker("cam1", Conduct::Moves { after: 4 });
+            .with_worker("cam1", Behavior::Moves { after: 4 });
         world.pollers.insert("lb-1".into(), 3);
         world.viewers = viewers(2);
-        for _ in 0..look {
-            world.look();
+        for _ in 0..poll {
+            world.poll();
             if world.log.iter().any(|action| matches!(action, Action::Ended(_))) {
                 return;
             }
         }
         world.restart_agent(Duration::from_millis(700));
         let record = world.run();
-        assert_eq!(record.legs[0].how, LegEnd::Moved(NodeId::new("dist-2").ok()), "killed at poll {look}");
+        assert_eq!(record.legs[0].how, LegEnd::Moved(NodeId::new("dist-2").ok()), "killed at poll {poll}");
         assert_eq!(
             record.phases.iter().map(|phase| phase.phase).collect::<Vec<_>>(),
             Phase::ALL,
-            "killed at poll {look}"
+            "killed at poll {poll}"
         );
     }
 }
 
 #[test]
-fn whoever_is_left_at_the_deadline_is_disconnected_at_the_pace_and_nobody_is_left_over() {
+fn all_remaining_clients_are_disconnected_at_the_rate_limit() {
     let mut world = World::new(DrainSettings { disconnects_per_second: 5.0, ..DrainSettings::default() });
     world.readers = viewers(10);
     for _ in 0..50 {
-        world = world.with_worker("cam1", Conduct::Stays);
+        world = world.with_worker("cam1", Behavior::Stays);
     }
     let record = world.run();
     let third = &record.phases[2];
@@ -372,28 +372,28 @@ fn whoever_is_left_at_the_deadline_is_disconnected_at_the_pace_and_nobody_is_lef
 }
 
 #[test]
-fn a_pace_below_one_in_a_second_is_kept() {
+fn rate_below_one_per_second_is_respected() {
     let settings =
         DrainSettings { disconnects_per_second: 0.5, worker_deadline: Duration::ZERO, ..DrainSettings::default() };
     let mut world = World::new(settings);
     world.readers = viewers(4);
     let mut cuts = Vec::new();
     while cuts.len() < 4 {
-        let disconnects = world.look().iter().filter(|action| matches!(action, Action::Disconnect { .. })).count();
+        let disconnects = world.poll().iter().filter(|action| matches!(action, Action::Disconnect { .. })).count();
         cuts.extend(vec![world.now; disconnects]);
     }
     assert!(cuts.windows(2).all(|pair| pair[1] - pair[0] >= Duration::from_secs(2)), "{cuts:?}");
 }
 
 #[test]
-fn a_worker_that_cannot_move_is_named_asked_again_later_and_holds_up_nobody() {
+fn failed_move_is_shown_and_retried_without_delaying_others() {
     let mut world = World::new(DrainSettings::default())
-        .with_worker("cam1", Conduct::Stays)
-        .with_worker("cam1", Conduct::Moves { after: 1 });
+        .with_worker("cam1", Behavior::Stays)
+        .with_worker("cam1", Behavior::Moves { after: 1 });
     // The spare bandwidth allows one leg at a time.
     world.candidates = vec![candidate("dist-2", Some(1), &["cam1"])];
     let ordered = |actions: &[Action]| actions.iter().any(|action| matches!(action, Action::Move(_)));
-    while !ordered(&world.look()) {}
+    while !ordered(&world.poll()) {}
     let leg = world.workers[0].leg.clone();
     world.drain.worker_reported(mtxfleet_wire::WorkerReport::Failed {
         drain: world.drain.id().clone(),
@@ -401,7 +401,7 @@ fn a_worker_that_cannot_move_is_named_asked_again_later_and_holds_up_nobody() {
         leg: leg.leg,
         why: "no free decoder".into(),
     });
-    assert!(ordered(&world.look()), "the next leg is told to move");
+    assert!(ordered(&world.poll()), "the next leg is told to move");
     let waiting_for = world.drain.view(Mono(world.now)).waiting_for;
     assert!(waiting_for.contains(&"worker-0 on cam1 cannot move: no free decoder".to_owned()), "{waiting_for:?}");
     world.restart_agent(Duration::from_secs(1));
@@ -412,34 +412,34 @@ fn a_worker_that_cannot_move_is_named_asked_again_later_and_holds_up_nobody() {
 }
 
 #[test]
-fn an_agent_killed_before_it_told_a_worker_tells_it_after_its_restart() {
-    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Silent);
-    let told = |actions: &[Action]| actions.iter().any(|action| matches!(action, Action::Notify(_)));
-    assert!(told(&world.look()));
-    assert!(!told(&world.look()), "the notice is sent only once per agent run");
+fn unacknowledged_notice_is_resent_after_a_restart() {
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Behavior::Silent);
+    let notifies = |actions: &[Action]| actions.iter().any(|action| matches!(action, Action::Notify(_)));
+    assert!(notifies(&world.poll()));
+    assert!(!notifies(&world.poll()), "the notice is sent only once per agent run");
     world.restart_agent(Duration::from_secs(1));
-    assert!(told(&world.look()));
+    assert!(notifies(&world.poll()));
 }
 
 #[test]
-fn what_only_passes_is_no_reason_to_write_to_disk() {
+fn transient_changes_do_not_alter_the_persistent_state() {
     let mut world = World::new(DrainSettings::default());
     world.viewers = viewers(3);
     while world.drain.phase() != Phase::ViewerDraining {
-        world.look();
+        world.poll();
     }
-    world.look();
-    let before = world.drain.lasting();
-    world.look();
+    world.poll();
+    let before = world.drain.persistent_state();
+    world.poll();
     assert_ne!(world.drain.view(Mono(world.now)).waiting_for, Vec::<String>::new());
-    assert_eq!(world.drain.lasting(), before);
+    assert_eq!(world.drain.persistent_state(), before);
 }
 
 #[test]
-fn a_server_that_does_not_answer_is_not_taken_for_quiet() {
+fn unresponsive_server_is_not_treated_as_quiet() {
     let mut world = World::new(DrainSettings::default());
     while world.drain.phase() == Phase::PreNotification {
-        world.look();
+        world.poll();
     }
     world.server_up = false;
     let record = world.run();
@@ -448,46 +448,49 @@ fn a_server_that_does_not_answer_is_not_taken_for_quiet() {
 }
 
 #[test]
-fn a_phase_that_begins_between_two_looks_calls_nobody_silent() {
-    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
-    let (mut said, mut goes_on) = (Vec::new(), true);
-    while goes_on {
-        let mut actions = world.look();
-        let looked = Some(Mono(world.now));
-        world.now += LOOK_EVERY / 2;
-        let more = world.drain.observe(&Observation { looked, ..world.seen() });
-        more.iter().for_each(|action| world.obey(action));
-        said.extend(world.drain.view(Mono(world.now)).waiting_for);
+fn phase_change_between_polls_does_not_report_mediamtx_as_unresponsive() {
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Behavior::Moves { after: 1 });
+    let (mut blockers, mut is_running) = (Vec::new(), true);
+    while is_running {
+        let mut actions = world.poll();
+        let sampled_at = Some(Mono(world.now));
+        world.now += POLL_INTERVAL / 2;
+        let more = world.drain.observe(&Observation { sampled_at, ..world.observation() });
+        more.iter().for_each(|action| world.apply(action));
+        blockers.extend(world.drain.view(Mono(world.now)).waiting_for);
         actions.extend(more);
-        goes_on = !actions.iter().any(|action| matches!(action, Action::Ended(_)));
+        is_running = !actions.iter().any(|action| matches!(action, Action::Ended(_)));
     }
-    assert!(!said.is_empty() && !said.iter().any(|line| line.starts_with("waiting for MediaMTX to list")), "{said:?}");
+    assert!(
+        !blockers.is_empty() && !blockers.iter().any(|line| line.starts_with("waiting for MediaMTX to list")),
+        "{blockers:?}"
+    );
 }
 
 #[test]
-fn clients_that_connect_anew_all_the_time_do_not_fill_memory_or_disk() {
+fn constantly_reconnecting_clients_do_not_fill_memory_or_disk() {
     let settings = DrainSettings { worker_deadline: Duration::from_secs(3_600), ..DrainSettings::default() };
-    let mut world = World::new(settings).with_worker("cam1", Conduct::Stays);
-    let looks = 3_000;
-    for n in 0..looks {
+    let mut world = World::new(settings).with_worker("cam1", Behavior::Stays);
+    let polls = 3_000;
+    for n in 0..polls {
         // One leg stays connected. Another leg, a reader and a viewer get a new ID on every poll.
         world.workers.truncate(1);
         world.workers.push(super::world::Worker {
             leg: leg(n + 1, "cam1"),
-            conduct: Conduct::Silent,
+            behavior: Behavior::Silent,
             ordered_for: None,
         });
         world.readers = vec![Reader { session: format!("reader-{n}"), stream: "cam1".into() }];
         world.viewers = vec![Reader { session: format!("viewer-{n}"), stream: "cam1".into() }];
-        world.look();
+        world.poll();
     }
     // Readers are disconnected once the legs are gone.
     world.workers.clear();
-    for n in looks..looks + 500 {
+    for n in polls..polls + 500 {
         world.readers = vec![Reader { session: format!("reader-{n}"), stream: "cam1".into() }];
-        world.look();
+        world.poll();
     }
-    let saved = serde_json::to_string(&world.drain.lasting()).expect("the drain serializes").len();
+    let saved = serde_json::to_string(&world.drain.persistent_state()).expect("the drain serializes").len();
     assert!(saved < 1_000_000, "{saved} bytes");
     assert!(
         !world.drain.live.disconnecting.is_empty() && world.drain.live.disconnecting.len() < 50,
@@ -495,13 +498,13 @@ fn clients_that_connect_anew_all_the_time_do_not_fill_memory_or_disk() {
         world.drain.live.disconnecting.len()
     );
     let record = world.drain.record(world.wall(), mtxfleet_wire::DrainOutcome::Completed);
-    assert_eq!(record.legs.len() + record.legs_more as usize, looks + 1, "every leg is counted");
+    assert_eq!(record.legs.len() + record.legs_more as usize, polls + 1, "every leg is counted");
     assert!(record.legs.iter().any(|leg| leg.worker.as_str() == "worker-0"), "the worker that acknowledged is listed");
-    assert_eq!(record.viewers_left as usize, looks - 1);
+    assert_eq!(record.viewers_left as usize, polls - 1);
 }
 
 #[test]
-fn sessions_that_do_not_end_do_not_take_the_turn_of_the_others() {
+fn stuck_sessions_do_not_starve_other_disconnects() {
     let settings = DrainSettings { disconnects_per_second: 2.0, ..DrainSettings::default() };
     let mut world = World::new(settings);
     // These sessions ignore disconnects. The session after them must still get its turn.
@@ -512,35 +515,38 @@ fn sessions_that_do_not_end_do_not_take_the_turn_of_the_others() {
     };
     while !asked(&world) {
         world.readers = stuck.iter().cloned().chain([last.clone()]).collect();
-        world.look();
+        world.poll();
         assert!(world.now < Duration::from_secs(25), "the last session was never disconnected");
     }
 }
 
 /// Returns the result of an archive check at time `at` that found `left` recordings not yet uploaded.
 fn archived(at: Duration, left: u32) -> Option<Archived> {
-    Some(Archived { looked: Mono(at), left, why: (left > 0).then(|| "403".to_owned()) })
+    Some(Archived { sampled_at: Mono(at), left, why: (left > 0).then(|| "403".to_owned()) })
 }
 
 #[test]
-fn a_machine_outlasts_every_deadline_until_its_recordings_are_in_the_archive() {
+fn drain_waits_past_all_deadlines_until_recordings_are_archived() {
     let mut world = World::new(DrainSettings::default());
     world.archived = archived(Duration::ZERO, 0);
     // A termination scheduled in two weeks must not make the drain abandon recordings now.
-    world.drain.hurry(Mono(Duration::ZERO), Duration::from_secs(14 * 24 * 3600));
+    world.drain.limit_time(Mono(Duration::ZERO), Duration::from_secs(14 * 24 * 3600));
     let hour = Duration::from_secs(3600);
     while world.now < hour {
-        assert!(!world.look().iter().any(|action| matches!(action, Action::Ended(_))), "after {:?}", world.now);
+        assert!(!world.poll().iter().any(|action| matches!(action, Action::Ended(_))), "after {:?}", world.now);
         world.archived = archived(if world.now < hour / 2 { Duration::ZERO } else { world.now }, 2);
     }
     let waits = world.drain.view(Mono(world.now)).waiting_for;
     assert_eq!(waits, ["2 recording(s) are not archived yet, so this machine must keep running: 403"]);
     world.restart_agent(Duration::from_secs(1));
     world.archived = archived(hour, 0);
-    assert!(!world.look().iter().any(|action| matches!(action, Action::Ended(_))), "an archive check from before the restart does not count");
+    assert!(
+        !world.poll().iter().any(|action| matches!(action, Action::Ended(_))),
+        "an archive check from before the restart does not count"
+    );
     world.archived = archived(world.now, 0);
     let ended = world
-        .look()
+        .poll()
         .into_iter()
         .find_map(|action| if let Action::Ended(record) = action { Some(record) } else { None });
     let record = ended.expect("the drain ends once all recordings are archived");
@@ -548,13 +554,13 @@ fn a_machine_outlasts_every_deadline_until_its_recordings_are_in_the_archive() {
 }
 
 #[test]
-fn a_machine_that_is_taken_away_says_what_it_could_not_save() {
+fn terminated_machine_records_its_unarchived_recordings() {
     for restarts in [false, true] {
         let mut world = World::new(DrainSettings::default());
         world.archived = archived(Duration::ZERO, 3);
-        world.drain.hurry(Mono(Duration::ZERO), Duration::from_secs(60));
+        world.drain.limit_time(Mono(Duration::ZERO), Duration::from_secs(60));
         if restarts {
-            world.look();
+            world.poll();
             world.restart_agent(Duration::from_secs(1));
         }
         let record = world.run();

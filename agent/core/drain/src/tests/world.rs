@@ -8,13 +8,13 @@ use mtxfleet_wire::{
     Bitrate, DrainId, DrainRecord, LegId, Mono, NodeId, StitchCounters, StreamName, UnixMillis, WorkerId, WorkerReport,
 };
 
-use crate::{Action, Archived, Drain, DrainSettings, Observation, ObservedLeg, Order, Polls, Reader, Successor};
+use crate::{Action, Archived, Drain, DrainSettings, DrainSpec, Observation, ObservedLeg, Polls, Reader, Successor};
 
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How a worker behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Conduct {
+pub(super) enum Behavior {
     /// Acknowledges the notice and moves `after` polls after the move command.
     Moves { after: u32 },
     /// Acknowledges and stays.
@@ -26,7 +26,7 @@ pub(super) enum Conduct {
 #[derive(Debug, Clone)]
 pub(super) struct Worker {
     pub(super) leg: ObservedLeg,
-    pub(super) conduct: Conduct,
+    pub(super) behavior: Behavior,
     pub(super) ordered_for: Option<u32>,
 }
 
@@ -42,10 +42,10 @@ pub(super) struct World {
     pub(super) candidates: Vec<Successor>,
     pub(super) server_up: bool,
     pub(super) archived: Option<Archived>,
-    pub(super) newcomers_until: Option<Mono>,
+    pub(super) new_clients_until: Option<Mono>,
     pub(super) drain: Drain,
     pub(super) log: Vec<Action>,
-    pub(super) looks: u32,
+    pub(super) steps: u32,
 }
 
 pub(super) fn leg(n: usize, stream: &str) -> ObservedLeg {
@@ -70,13 +70,13 @@ pub(super) fn candidate(name: &str, spare: Option<u64>, warm: &[&str]) -> Succes
 
 impl World {
     pub(super) fn new(settings: DrainSettings) -> Self {
-        let order = Order {
+        let order = DrainSpec {
             drain: DrainId::new("d1").expect("valid"),
             node: NodeId::new("dist-1").expect("valid"),
             reason: "test".into(),
             forced: false,
             keep: false,
-            by_hand: true,
+            manual: true,
             ordered_by: None,
             plan: None,
         };
@@ -91,16 +91,16 @@ impl World {
             candidates: vec![candidate("dist-2", Some(1_000_000_000), &["cam1"])],
             server_up: true,
             archived: None,
-            newcomers_until: None,
+            new_clients_until: None,
             drain,
             log,
-            looks: 0,
+            steps: 0,
         }
     }
 
-    pub(super) fn with_worker(mut self, stream: &str, conduct: Conduct) -> Self {
+    pub(super) fn with_worker(mut self, stream: &str, behavior: Behavior) -> Self {
         let leg = leg(self.workers.len(), stream);
-        self.workers.push(Worker { leg, conduct, ordered_for: None });
+        self.workers.push(Worker { leg, behavior, ordered_for: None });
         self
     }
 
@@ -109,20 +109,20 @@ impl World {
     }
 
     /// Simulates one poll interval. The environment acts first, then the drain.
-    pub(super) fn look(&mut self) -> Vec<Action> {
-        self.now += LOOK_EVERY;
-        self.looks += 1;
+    pub(super) fn poll(&mut self) -> Vec<Action> {
+        self.now += POLL_INTERVAL;
+        self.steps += 1;
         let now = Mono(self.now);
         for (poller, every) in &self.pollers {
-            if *every > 0 && self.looks.is_multiple_of(*every) {
+            if *every > 0 && self.steps.is_multiple_of(*every) {
                 self.polls.entry(poller.clone()).or_insert(Polls { first: now, count: 0 }).count += 1;
             }
         }
         let mut moved = Vec::new();
         for worker in &mut self.workers {
-            if let (Some(looks), Conduct::Moves { after }) = (&mut worker.ordered_for, worker.conduct) {
-                *looks += 1;
-                if *looks > after {
+            if let (Some(steps), Behavior::Moves { after }) = (&mut worker.ordered_for, worker.behavior) {
+                *steps += 1;
+                if *steps > after {
                     moved.push(worker.leg.clone());
                 }
             }
@@ -139,40 +139,40 @@ impl World {
                 counters: StitchCounters::default(),
             });
         }
-        let actions = self.drain.observe(&self.seen());
+        let actions = self.drain.observe(&self.observation());
         for action in &actions {
-            self.obey(action);
+            self.apply(action);
         }
         self.log.extend(actions.iter().cloned());
         actions
     }
 
-    pub(super) fn seen(&self) -> Observation {
+    pub(super) fn observation(&self) -> Observation {
         let up = self.server_up;
         let now = Mono(self.now);
         Observation {
             now,
             wall: self.wall(),
-            looked: up.then_some(now),
+            sampled_at: up.then_some(now),
             legs: self.workers.iter().filter(|_| up).map(|worker| worker.leg.clone()).collect(),
             readers: self.readers.iter().filter(|_| up).cloned().collect(),
             viewers: self.viewers.iter().filter(|_| up).cloned().collect(),
-            polls_since_told: self.polls.clone(),
+            polls_since_drain: self.polls.clone(),
             known_pollers: self.pollers.keys().cloned().collect::<BTreeSet<_>>(),
             last_new_session: None,
-            newcomers_until: self.newcomers_until,
+            new_clients_until: self.new_clients_until,
             candidates: self.candidates.clone(),
             archived: self.archived.clone(),
             ingestion: None,
         }
     }
 
-    pub(super) fn obey(&mut self, action: &Action) {
+    pub(super) fn apply(&mut self, action: &Action) {
         match action {
             Action::Notify(legs) => {
                 for notice in legs {
-                    let told = self.workers.iter().find(|worker| worker.leg.leg == notice.leg);
-                    if told.is_some_and(|worker| worker.conduct != Conduct::Silent) {
+                    let recipient = self.workers.iter().find(|worker| worker.leg.leg == notice.leg);
+                    if recipient.is_some_and(|worker| worker.behavior != Behavior::Silent) {
                         self.drain.worker_reported(WorkerReport::Acknowledged {
                             drain: DrainId::new("d1").expect("valid"),
                             worker: notice.worker.clone(),
@@ -203,7 +203,7 @@ impl World {
         // This covers all deadlines, the disconnect grace periods of two phases, and one poll per phase.
         let longest = Duration::from_secs(600);
         while self.now < longest {
-            for action in self.look() {
+            for action in self.poll() {
                 if let Action::Ended(record) | Action::Cancelled(record) = action {
                     return record;
                 }
@@ -213,9 +213,9 @@ impl World {
     }
 
     /// Simulates an agent that is killed and resumes from its saved state after `downtime`.
-    pub(super) fn restart_agent(&mut self, away: Duration) {
+    pub(super) fn restart_agent(&mut self, downtime: Duration) {
         let saved = serde_json::to_string(&self.drain).expect("the drain serializes");
-        self.now += away;
+        self.now += downtime;
         self.drain = serde_json::from_str(&saved).expect("the drain deserializes");
         self.polls.clear();
         let actions = self.drain.resume(Mono(self.now), self.wall());

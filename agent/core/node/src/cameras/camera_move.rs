@@ -5,7 +5,7 @@
 //! this node's gossip.
 
 use mtxfleet_drain::{Action, CameraMove, IngestionSide, Observation, Successor};
-use mtxfleet_wire::{Bitrate, DrainId, DrainNotice, EventKind, MoveOrder, NodeState, Role, StreamName, WorkerReport};
+use mtxfleet_wire::{Bitrate, DrainId, DrainNotice, EventKind, MoveCommand, NodeState, Role, StreamName, WorkerReport};
 
 use super::Cameras;
 use crate::View;
@@ -13,7 +13,7 @@ use crate::outbox::Outbox;
 
 impl Cameras {
     /// Advances the handover, or starts one if there are cameras to hand over.
-    pub(super) fn lead_readers_over(&mut self, view: View<'_>, out: &mut Outbox) {
+    pub(super) fn step_handover(&mut self, view: View<'_>, out: &mut Outbox) {
         if view.state != NodeState::Active {
             // The drain migrates the remaining readers. Workers that are bridging return without further commands.
             return self.end_camera_move(view, out);
@@ -30,15 +30,15 @@ impl Cameras {
                 CameraMove::begin(id, me.clone(), view.settings.drain.clone(), view.now.mono, view.now.wall)
             }
         };
-        camera_move.take_in(leaving, view.now.mono);
-        camera_move.call_off(|stream| self.is_placed_at(stream, me));
-        for action in camera_move.observe(&self.seen_of(view, &camera_move)) {
+        camera_move.add(leaving, view.now.mono);
+        camera_move.cancel_where(|stream| self.is_placed_at(stream, me));
+        for action in camera_move.observe(&self.handover_observation(view, &camera_move)) {
             let (drain, node, deadline) = (camera_move.id().clone(), me.clone(), camera_move.deadline());
             match action {
                 Action::Notify(legs) => {
                     out.announce(EventKind::DrainNotice(DrainNotice { drain, node, deadline, legs }));
                 }
-                Action::Move(legs) => out.announce(EventKind::DrainMove(MoveOrder { drain, node, legs })),
+                Action::Move(legs) => out.announce(EventKind::DrainMove(MoveCommand { drain, node, legs })),
                 Action::Disconnect { session } => out.extend(view.server.readers.disconnect(session)),
                 // Only a full drain produces these actions.
                 Action::PhaseEntered(_) | Action::Cancelled(_) | Action::Decline(_) | Action::Ended(_) => {}
@@ -62,15 +62,15 @@ impl Cameras {
         out.announce(EventKind::CamerasHandedOver { hand_over: ended.id().clone(), record });
     }
 
-    fn seen_of(&self, view: View<'_>, camera_move: &CameraMove) -> Observation {
-        let side = self.side(view, camera_move.moving());
+    fn handover_observation(&self, view: View<'_>, camera_move: &CameraMove) -> Observation {
+        let side = self.ingestion_side(view, camera_move.moving());
         Observation {
             now: view.now.mono,
             wall: view.now.wall,
-            looked: view.server.looked,
+            sampled_at: view.server.sampled_at,
             legs: view.server.readers.legs.clone(),
             readers: view.server.readers.anonymous.clone(),
-            candidates: next_owners_in_part(view, &side),
+            candidates: next_owners_with_shared_capacity(view, &side),
             ingestion: Some(side),
             ..Observation::default()
         }
@@ -78,7 +78,7 @@ impl Cameras {
 }
 
 /// Returns the next owners, with their spare capacity divided equally among all nodes that are handing over cameras.
-fn next_owners_in_part(view: View<'_>, side: &IngestionSide) -> Vec<Successor> {
+fn next_owners_with_shared_capacity(view: View<'_>, side: &IngestionSide) -> Vec<Successor> {
     // Count this node explicitly, because it may not have gossiped its handover yet.
     let nodes =
         view.fleet.everyone_alive().filter(|member| member.peer.moves.is_some() || view.is_me(member)).count() as u64;

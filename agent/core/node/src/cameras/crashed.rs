@@ -11,16 +11,16 @@ use mtxfleet_wire::{Liveness, Mono, NodeId, StreamName};
 use super::Cameras;
 use crate::View;
 use crate::effect::{CheckList, Effect};
-use crate::memory::{is_due, is_news};
 use crate::outbox::Outbox;
+use crate::tracking::{is_due, update_if_changed};
 
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Crashed {
     suspects: BTreeMap<NodeId, Suspect>,
     /// The inputs of `placed`: the inventory hash, and the eligible nodes without the crashed ones.
-    placed_of: Option<(String, BTreeSet<NodeId>)>,
+    placement_inputs: Option<(String, BTreeSet<NodeId>)>,
     placed: BTreeMap<StreamName, NodeId>,
 }
 
@@ -32,11 +32,14 @@ struct Suspect {
 
 impl Cameras {
     /// Probes the RTSP ports of suspect nodes, and computes a placement without the nodes that do not respond.
-    pub(super) fn look_for_crashed(&mut self, view: View<'_>, out: &mut Outbox) {
-        let Self { crashed, placed_of: Some((hash, takers)), inventory: Some(inventory), .. } = self else { return };
-        let suspects: BTreeMap<&NodeId, &String> = takers
+    pub(super) fn detect_crashed_nodes(&mut self, view: View<'_>, out: &mut Outbox) {
+        let Self { crashed, placement_inputs: Some((hash, eligible_nodes)), inventory: Some(inventory), .. } = self
+        else {
+            return;
+        };
+        let suspects: BTreeMap<&NodeId, &String> = eligible_nodes
             .iter()
-            .filter_map(|taker| view.fleet.get(taker))
+            .filter_map(|eligible| view.fleet.get(eligible))
             // If this node has lost contact with all peers, the fault is probably its own.
             .filter(|member| member.liveness == Liveness::Suspect && !view.is_cut_off())
             .filter_map(|member| Some((&member.peer.node, &member.peer.facts.as_ref()?.rtsp)))
@@ -44,26 +47,26 @@ impl Cameras {
         crashed.suspects.retain(|node, _| suspects.contains_key(node));
         let mut ask = Vec::new();
         for (node, rtsp) in suspects {
-            if is_due(&mut crashed.suspects.entry(node.clone()).or_default().asked, view.now.mono, ASK_EVERY) {
+            if is_due(&mut crashed.suspects.entry(node.clone()).or_default().asked, view.now.mono, PROBE_INTERVAL) {
                 ask.push((node.clone(), rtsp.clone()));
             }
         }
         if !ask.is_empty() {
             out.push(Effect::Check(CheckList { silent: ask, ..CheckList::default() }));
         }
-        let left: BTreeSet<NodeId> = takers.iter().filter(|taker| !crashed.has(taker)).cloned().collect();
-        if left.len() == takers.len() {
-            (crashed.placed_of, crashed.placed) = Default::default();
+        let left: BTreeSet<NodeId> = eligible_nodes.iter().filter(|eligible| !crashed.has(eligible)).cloned().collect();
+        if left.len() == eligible_nodes.len() {
+            (crashed.placement_inputs, crashed.placed) = Default::default();
             return;
         }
         let of = (hash.clone(), left);
-        if is_news(&mut crashed.placed_of, &of) {
+        if update_if_changed(&mut crashed.placement_inputs, &of) {
             crashed.placed = place(inventory.names(), &of.1);
         }
     }
 
     pub fn silent_checked(&mut self, seen: &[(NodeId, bool)]) {
-        self.look_again();
+        self.mark_dirty();
         for (node, answers) in seen {
             if let Some(suspect) = self.crashed.suspects.get_mut(node) {
                 suspect.is_silent = !answers;

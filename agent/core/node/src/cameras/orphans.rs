@@ -9,17 +9,19 @@ use mtxfleet_wire::{NodeId, StreamName, rendezvous_score};
 
 use super::Cameras;
 use crate::View;
-use crate::memory::since_when;
+use crate::tracking::present_since;
 
 /// How long to wait before adopting a camera. This leaves time to copy a new inventory file to all nodes.
-const TAKEN_IN_AFTER: Duration = Duration::from_secs(15);
+const ADOPT_AFTER: Duration = Duration::from_secs(15);
 
 impl Cameras {
     /// Records the cameras that no node delivers because their assigned node has a different inventory.
-    pub(super) fn look_for_orphans(&mut self, view: View<'_>) {
+    pub(super) fn detect_orphans(&mut self, view: View<'_>) {
         let before = std::mem::take(&mut self.orphans);
-        let (Some(inventory), Some((_, takers))) = (&self.inventory, &self.placed_of) else { return };
-        let others = || takers.iter().filter(|taker| **taker != view.settings.id).filter_map(|id| view.fleet.get(id));
+        let (Some(inventory), Some((_, eligible_nodes))) = (&self.inventory, &self.placement_inputs) else { return };
+        let others = || {
+            eligible_nodes.iter().filter(|eligible| **eligible != view.settings.id).filter_map(|id| view.fleet.get(id))
+        };
         if others().all(|member| self.has_our_inventory(member)) {
             return;
         }
@@ -30,22 +32,22 @@ impl Cameras {
             streams.filter(|stream| stream.owned && stream.ready).map(|stream| &stream.name).collect();
         let is_orphan = |stream: &&StreamName| {
             let target = self.placed.get(*stream).and_then(|target| view.fleet.get(target));
-            let is_unknown = |member: &Member| !self.has_our_inventory(member) && !tries_in_vain(member, stream);
+            let is_unknown = |member: &Member| !self.has_our_inventory(member) && !reports_unreachable(member, stream);
             !delivered.contains(*stream) && target.is_some_and(is_unknown)
         };
-        self.orphans = since_when(&before, view.now.mono, inventory.cameras.keys().filter(is_orphan).cloned());
+        self.orphans = present_since(&before, view.now.mono, inventory.cameras.keys().filter(is_orphan).cloned());
     }
 
     /// Whether this node adopts the orphaned camera. Rendezvous hashing picks the same adopter on all nodes that share
     /// this inventory.
-    pub(super) fn takes_in(&self, view: View<'_>, stream: &StreamName) -> bool {
-        if self.orphans.get(stream).is_none_or(|since| view.now.mono.since(*since) < TAKEN_IN_AFTER) {
+    pub(super) fn adopts(&self, view: View<'_>, stream: &StreamName) -> bool {
+        if self.orphans.get(stream).is_none_or(|since| view.now.mono.since(*since) < ADOPT_AFTER) {
             return false;
         }
-        let Some((_, takers)) = &self.placed_of else { return false };
-        let knows = |taker: &&NodeId| view.fleet.get(taker).is_some_and(|member| self.has_our_inventory(member));
-        let score = |taker: &&NodeId| rendezvous_score(stream.as_str(), taker.as_str(), 1.0);
-        takers.iter().filter(knows).max_by(|a, b| score(a).total_cmp(&score(b))) == Some(&view.settings.id)
+        let Some((_, eligible_nodes)) = &self.placement_inputs else { return false };
+        let knows = |eligible: &&NodeId| view.fleet.get(eligible).is_some_and(|member| self.has_our_inventory(member));
+        let score = |eligible: &&NodeId| rendezvous_score(stream.as_str(), eligible.as_str(), 1.0);
+        eligible_nodes.iter().filter(knows).max_by(|a, b| score(a).total_cmp(&score(b))) == Some(&view.settings.id)
     }
 
     pub(super) fn has_our_inventory(&self, member: &Member) -> bool {
@@ -55,6 +57,6 @@ impl Cameras {
 }
 
 /// Whether `member` reports this camera as unreachable. If its list is truncated, any camera may be on it.
-fn tries_in_vain(member: &Member, stream: &StreamName) -> bool {
-    member.peer.cameras.as_ref().is_some_and(|report| report.unreachable.may_hold(stream))
+fn reports_unreachable(member: &Member, stream: &StreamName) -> bool {
+    member.peer.cameras.as_ref().is_some_and(|report| report.unreachable.may_contain(stream))
 }

@@ -12,14 +12,15 @@ use crate::View;
 impl Cameras {
     /// Describes this node's cameras for the drain state machine. `more` adds streams that may have left this node but
     /// whose readers still matter.
-    pub fn side<'a>(&self, view: View<'_>, more: impl IntoIterator<Item = &'a StreamName>) -> IngestionSide {
+    pub fn ingestion_side<'a>(&self, view: View<'_>, more: impl IntoIterator<Item = &'a StreamName>) -> IngestionSide {
         let mut cameras = view.server.cameras();
         for camera in &mut cameras {
             for pull in &mut camera.pulls {
                 // If the pulling node does not report the stream, its readers are unknown.
                 let member = view.fleet.get(&pull.node);
-                let is_told = member.is_some_and(|member| member.peer.streams.iter().any(|s| s.name == camera.stream));
-                pull.moves |= !is_told;
+                let is_reported =
+                    member.is_some_and(|member| member.peer.streams.iter().any(|s| s.name == camera.stream));
+                pull.moves |= !is_reported;
             }
         }
         let here = cameras.iter().map(|camera| camera.stream.clone());
@@ -81,7 +82,7 @@ fn pulled<'a>(view: View<'a>, cameras: &'a [ObservedCamera]) -> Vec<(&'a NodeId,
 
 fn legs_at_owners(view: View<'_>, streams: &BTreeSet<StreamName>) -> Vec<ObservedLeg> {
     let mut legs = Vec::new();
-    for member in view.fleet.others().filter(|member| member.is_of(Role::Ingestion)) {
+    for member in view.fleet.others().filter(|member| member.has_role(Role::Ingestion)) {
         let theirs = member.streams().iter().filter(|report| streams.contains(&report.name));
         legs.extend(theirs.flat_map(|report| legs_of(&member.peer.node, report)));
     }

@@ -12,10 +12,10 @@ use super::Cameras;
 use crate::View;
 
 /// How long recordings are kept (`delete_after` in the `mediamtx-config` crate).
-const REACH: Duration = Duration::from_secs(300);
+const RETENTION: Duration = Duration::from_secs(300);
 
 /// The maximum number of worker and stream pairs to track. A drain does not wait for any beyond this.
-const MOST: usize = 10_000;
+const MAX_TRACKED: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub struct RecordingUse {
@@ -24,7 +24,7 @@ pub struct RecordingUse {
     fetching: [u32; 2],
     last_read: BTreeMap<(WorkerId, StreamName), Mono>,
     /// When `last_read` was last updated.
-    looked: Mono,
+    sampled_at: Mono,
 }
 
 impl RecordingUse {
@@ -32,23 +32,23 @@ impl RecordingUse {
         self.fetching = [now, self.fetching[0]];
     }
 
-    fn see(&mut self, now: Mono, reading: impl Iterator<Item = (WorkerId, StreamName)>) {
-        for who in reading {
-            if self.last_read.len() < MOST || self.last_read.contains_key(&who) {
-                self.last_read.insert(who, now);
+    fn update(&mut self, now: Mono, reading: impl Iterator<Item = (WorkerId, StreamName)>) {
+        for reader in reading {
+            if self.last_read.len() < MAX_TRACKED || self.last_read.contains_key(&reader) {
+                self.last_read.insert(reader, now);
             }
         }
-        self.last_read.retain(|_, seen| now.since(*seen) <= REACH);
-        self.looked = now;
+        self.last_read.retain(|_, seen| now.since(*seen) <= RETENTION);
+        self.sampled_at = now;
     }
 
     /// Counts the downloads in progress plus the disconnected workers. A worker that is reconnecting counts until its
     /// new leg is seen.
     pub(super) fn wanted_by(&self) -> u32 {
-        let away = self.last_read.iter().filter(|(_, seen)| **seen < self.looked);
-        let away: BTreeSet<&WorkerId> = away.map(|((worker, _), _)| worker).collect();
+        let disconnected = self.last_read.iter().filter(|(_, seen)| **seen < self.sampled_at);
+        let disconnected: BTreeSet<&WorkerId> = disconnected.map(|((worker, _), _)| worker).collect();
         let fetching = self.fetching[0].max(self.fetching[1]);
-        fetching.saturating_add(u32::try_from(away.len()).unwrap_or(u32::MAX))
+        fetching.saturating_add(u32::try_from(disconnected.len()).unwrap_or(u32::MAX))
     }
 }
 
@@ -66,7 +66,7 @@ impl Cameras {
         let streams = view.fleet.everyone().flat_map(Member::streams);
         let read = streams.filter(|report| !report.legs.is_empty() && is_recorded(&report.name));
         let reading = read.flat_map(|report| report.legs.iter().map(|leg| (leg.worker.clone(), report.name.clone())));
-        self.recordings.see(view.now.mono, reading);
+        self.recordings.update(view.now.mono, reading);
     }
 }
 
@@ -83,24 +83,24 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_that_went_away_is_waited_for_as_long_as_the_recording_reaches_and_one_that_reads_is_not() {
+    fn only_disconnected_workers_count_until_retention_ends() {
         let mut used = RecordingUse::default();
-        used.see(at(0), [worker("a"), worker("b")].into_iter());
+        used.update(at(0), [worker("a"), worker("b")].into_iter());
         assert_eq!(used.wanted_by(), 0);
-        used.see(at(10), [worker("b")].into_iter());
+        used.update(at(10), [worker("b")].into_iter());
         assert_eq!(used.wanted_by(), 1);
         used.fetched(2);
         used.fetched(0);
         assert_eq!(used.wanted_by(), 3, "a download may be between two segments");
         used.fetched(2);
-        used.see(at(301), [worker("b")].into_iter());
+        used.update(at(301), [worker("b")].into_iter());
         assert_eq!(used.wanted_by(), 2);
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn tracked_workers_are_bounded() {
         let mut used = RecordingUse::default();
-        used.see(at(0), (0..2 * MOST).map(|number| worker(&format!("w{number}"))));
-        assert_eq!(used.last_read.len(), MOST);
+        used.update(at(0), (0..2 * MAX_TRACKED).map(|number| worker(&format!("w{number}"))));
+        assert_eq!(used.last_read.len(), MAX_TRACKED);
     }
 }

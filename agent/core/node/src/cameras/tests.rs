@@ -1,12 +1,12 @@
 //! Tests which cameras a node pulls, using a simulated MediaMTX and virtual time.
 
 mod changing_owner;
-mod logins;
+mod credentials;
 
 use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_leader::placement;
 use mtxfleet_wire::{
-    Bitrate, CameraFault, CamerasReport, DrainOrder, HealthReport, Ill, MoveReason, StreamReport, UnixMillis,
+    Bitrate, CameraFault, CamerasReport, DrainCommand, HealthFault, HealthReport, MoveReason, StreamReport, UnixMillis,
     rendezvous_score,
 };
 
@@ -50,7 +50,7 @@ struct Site {
     forbidden: BTreeSet<StreamName>,
     /// Paths that MediaMTX has with rejected credentials.
     locked_out: BTreeSet<StreamName>,
-    wrong_logins: usize,
+    failed_authentications: usize,
     peers: BTreeMap<&'static str, Peer>,
     inventory: Arc<Inventory>,
     /// The distribution nodes that pull from this node, with the stream that each pulls.
@@ -62,7 +62,7 @@ struct Site {
 impl Site {
     fn new(more: &str) -> Self {
         let settings = super::super::NodeSettings {
-            cameras: Some(CameraSettings { settle: Duration::from_secs(5), let_go_after: Duration::from_secs(3) }),
+            cameras: Some(CameraSettings { settle: Duration::from_secs(5), release_after: Duration::from_secs(3) }),
             minimum: 1,
             has_registry: false,
             ..settings(Role::Ingestion)
@@ -76,7 +76,7 @@ impl Site {
         let peers = [peer("a"), peer("b")].into();
         let (paths, silent, pulls) = Default::default();
         let fault = CameraFault::Refused;
-        let (mute, hashes, forbidden, locked_out, wrong_logins, effects) = Default::default();
+        let (mute, hashes, forbidden, locked_out, failed_authentications, effects) = Default::default();
         let (password, refusal) = (None, CameraFault::Password);
         Self {
             world,
@@ -89,7 +89,7 @@ impl Site {
             refusal,
             forbidden,
             locked_out,
-            wrong_logins,
+            failed_authentications,
             peers,
             inventory,
             pulls,
@@ -99,16 +99,16 @@ impl Site {
     }
 
     /// Creates a node that is in service and pulls its share of the cameras.
-    fn at_work(more: &str) -> Self {
+    fn in_service(more: &str) -> Self {
         let mut site = Self::new(more);
-        site.tell_inventory();
+        site.load_inventory();
         site.compare();
         site.pass(7);
         site
     }
 
-    fn tell_inventory(&mut self) {
-        let news = InventoryNews::Taken(Arc::clone(&self.inventory));
+    fn load_inventory(&mut self) {
+        let news = InventoryUpdate::Loaded(Arc::clone(&self.inventory));
         self.apply(Event::Inventory(news));
     }
 
@@ -116,34 +116,41 @@ impl Site {
         let effects = self.world.apply(event);
         for effect in effects {
             if let Effect::Pull(orders) = &effect {
-                let refused: BTreeSet<StreamName> =
-                    orders.pull.iter().filter(|camera| !self.takes(camera)).map(|camera| camera.name.clone()).collect();
-                self.wrong_logins += refused.difference(&self.locked_out).count();
+                let refused: BTreeSet<StreamName> = orders
+                    .pull
+                    .iter()
+                    .filter(|camera| !self.accepts(camera))
+                    .map(|camera| camera.name.clone())
+                    .collect();
+                self.failed_authentications += refused.difference(&self.locked_out).count();
                 self.locked_out = refused;
                 self.hashes.extend(
-                    orders.pull.iter().map(|camera| (camera.name.clone(), (camera.hash.clone(), camera.rest.clone()))),
+                    orders
+                        .pull
+                        .iter()
+                        .map(|camera| (camera.name.clone(), (camera.hash.clone(), camera.settings_hash.clone()))),
                 );
                 let wanted = orders.pull.iter().map(|camera| camera.name.clone()).chain(orders.keep.iter().cloned());
                 self.paths = wanted.collect();
                 self.compare();
             }
-            if let Effect::AskCamera { camera, .. } = &effect {
+            if let Effect::ProbeCamera { camera, .. } = &effect {
                 assert!(!self.paths.contains(&camera.name), "MediaMTX is still connected to the probed camera");
-                let answer = match self.takes(camera) {
+                let answer = match self.accepts(camera) {
                     false => Err(self.refusal),
                     true if self.silent.contains(&camera.name) => Err(self.fault),
                     true if self.forbidden.contains(&camera.name) => Err(CameraFault::Password),
                     true => Ok(()),
                 };
-                self.wrong_logins += usize::from(answer == Err(self.refusal));
+                self.failed_authentications += usize::from(answer == Err(self.refusal));
                 let (stream, hash) = (camera.name.clone(), camera.hash.clone());
-                self.apply(Event::CameraAsked { stream, hash, answer });
+                self.apply(Event::CameraProbed { stream, hash, answer });
             }
             self.effects.push(effect);
         }
     }
 
-    fn takes(&self, camera: &Camera) -> bool {
+    fn accepts(&self, camera: &Camera) -> bool {
         let password = camera.credentials().map(|credentials| credentials.password.as_str());
         self.password.is_none_or(|right| password == Some(right))
     }
@@ -175,7 +182,7 @@ impl Site {
     fn sample(&self) -> ServerSample {
         let path = |stream: &StreamName| PathSample {
             name: stream.to_string(),
-            available: ![&self.silent, &self.locked_out, &self.forbidden].iter().any(|away| away.contains(stream)),
+            available: ![&self.silent, &self.locked_out, &self.forbidden].iter().any(|down| down.contains(stream)),
             available_since: Some(UnixMillis(5)),
             source: "rtspSource".into(),
             inbound_bytes: if self.mute.contains(stream) { 0 } else { self.bytes },
@@ -230,24 +237,24 @@ impl Site {
 }
 
 #[test]
-fn a_node_pulls_its_share_once_it_has_settled_and_not_before_it_knows_what_is_there() {
+fn node_pulls_its_share_after_settling_and_comparing_paths() {
     let mut site = Site::new("");
-    site.tell_inventory();
+    site.load_inventory();
     site.pass(8);
     assert!(site.paths.is_empty(), "MediaMTX's paths have not been compared yet");
     site.compare();
     assert_eq!(site.paths, site.mine());
     assert!(!site.paths.is_empty() && site.paths.len() < NAMES.len());
     let mut young = Site::new("");
-    young.tell_inventory();
+    young.load_inventory();
     young.compare();
     young.pass(3);
     assert!(young.paths.is_empty(), "a new node does not know its peers yet");
 }
 
 #[test]
-fn cameras_of_a_node_that_dies_are_taken_over_and_named_and_those_of_a_suspect_are_not() {
-    let mut site = Site::at_work("");
+fn cameras_are_taken_over_from_dead_node_but_not_suspect() {
+    let mut site = Site::in_service("");
     let all = [id("a"), id("b"), id("me")];
     site.delivers("a", &site.share("a", all.clone().into()));
     site.pass(1);
@@ -266,7 +273,7 @@ fn cameras_of_a_node_that_dies_are_taken_over_and_named_and_those_of_a_suspect_a
 
 /// Makes a peer suspect and sets whether its RTSP port responds. Returns the site and this node's earlier paths.
 fn with_a_suspect(more: &str, server_answers: bool) -> (Site, BTreeSet<StreamName>) {
-    let mut site = Site::at_work(more);
+    let mut site = Site::in_service(more);
     site.delivers("a", &site.share("a", [id("a"), id("b"), id("me")].into()));
     site.pass(1);
     let before = site.paths.clone();
@@ -281,7 +288,7 @@ fn with_a_suspect(more: &str, server_answers: bool) -> (Site, BTreeSet<StreamNam
 }
 
 #[test]
-fn cameras_of_a_suspect_are_taken_over_once_its_rtsp_port_is_silent_too() {
+fn suspects_cameras_are_taken_over_when_its_rtsp_port_is_down() {
     let (mut site, before) = with_a_suspect("", false);
     assert_eq!(site.paths, site.share("me", [id("b"), id("me")].into()));
     assert_ne!(site.paths, before);
@@ -298,10 +305,10 @@ fn cameras_of_a_suspect_are_taken_over_once_its_rtsp_port_is_silent_too() {
 }
 
 #[test]
-fn cameras_of_a_node_that_is_ill_for_long_are_taken_over() {
-    let mut site = Site::at_work("");
+fn cameras_are_taken_over_from_persistently_unhealthy_node() {
+    let mut site = Site::in_service("");
     let before = site.paths.clone();
-    let health = HealthReport { ills: vec![Ill::Rtsp], ..HealthReport::default() };
+    let health = HealthReport { faults: vec![HealthFault::Rtsp], ..HealthReport::default() };
     site.peers.get_mut("a").expect("there").load.as_mut().expect("set").health = Some(health);
     site.pass(14);
     assert_eq!(site.paths, before, "the peer's MediaMTX may be restarting");
@@ -310,8 +317,8 @@ fn cameras_of_a_node_that_is_ill_for_long_are_taken_over() {
 }
 
 #[test]
-fn a_camera_whose_node_does_not_know_of_it_is_taken_in_by_one_that_does_and_given_back_later() {
-    let mut site = Site::at_work("");
+fn orphaned_camera_is_adopted_and_later_returned() {
+    let mut site = Site::in_service("");
     let all: BTreeSet<NodeId> = [id("a"), id("b"), id("me")].into();
     let mine = site.paths.clone();
     site.delivers("b", &site.share("b", all.clone()));
@@ -348,8 +355,8 @@ fn a_camera_whose_node_does_not_know_of_it_is_taken_in_by_one_that_does_and_give
 }
 
 #[test]
-fn cameras_of_a_node_whose_agent_starts_again_stay_there() {
-    let mut site = Site::at_work("");
+fn cameras_stay_on_node_whose_agent_restarts() {
+    let mut site = Site::in_service("");
     let before = site.paths.clone();
     let had = site.peers.get_mut("a").expect("there").cameras.replace(CamerasReport::default());
     site.pass(4);
@@ -363,12 +370,12 @@ fn cameras_of_a_node_whose_agent_starts_again_stay_there() {
 }
 
 #[test]
-fn cameras_that_a_restarted_agent_finds_in_mediamtx_are_no_news() {
+fn restarted_agent_does_not_announce_existing_cameras() {
     let mut site = Site::new("");
     site.paths = site.mine();
     site.compare();
     site.pass(1);
-    site.tell_inventory();
+    site.load_inventory();
     site.pass(7);
     let taken = |event: &EventKind| matches!(event, EventKind::CamerasTaken { .. });
     assert!(!site.events().iter().any(taken));
@@ -376,37 +383,40 @@ fn cameras_that_a_restarted_agent_finds_in_mediamtx_are_no_news() {
 }
 
 #[test]
-fn a_node_in_a_drain_is_no_taker_and_holds_each_camera_until_another_delivers_it() {
-    let mut site = Site::at_work("");
+fn draining_node_keeps_cameras_until_another_delivers_them() {
+    let mut site = Site::in_service("");
     let before = site.paths.clone();
-    site.apply(Event::DrainOrdered { ticket: Ticket(1), order: DrainOrder { force: true, ..DrainOrder::default() } });
+    site.apply(Event::DrainRequested {
+        ticket: Ticket(1),
+        order: DrainCommand { force: true, ..DrainCommand::default() },
+    });
     site.pass(5);
     assert_eq!(site.paths, before);
 }
 
 #[test]
-fn without_a_good_inventory_everything_stays_as_it_is_and_an_alarm_says_so() {
-    let mut site = Site::at_work("");
+fn invalid_inventory_is_reported_and_changes_nothing() {
+    let mut site = Site::in_service("");
     let before = site.paths.clone();
-    site.apply(Event::Inventory(InventoryNews::Refused { problems: 2, first: "cameras.toml:1: x".into() }));
+    site.apply(Event::Inventory(InventoryUpdate::Refused { problems: 2, first: "cameras.toml:1: x".into() }));
     site.pass(5);
     assert_eq!(site.paths, before);
     assert!(site.world.node.cameras.report().problem.is_some_and(|problem| problem.contains("cameras.toml:1")));
     assert!(site.events().iter().any(|event| matches!(event, EventKind::InventoryRefused { problems: 2, .. })));
-    site.tell_inventory();
+    site.load_inventory();
     assert_eq!(site.world.node.cameras.report().problem, None);
 
     let mut restarted = Site::new("");
     restarted.paths = before.clone();
     restarted.compare();
-    restarted.apply(Event::Inventory(InventoryNews::Unavailable("gone".into())));
+    restarted.apply(Event::Inventory(InventoryUpdate::Unavailable("gone".into())));
     restarted.pass(60);
     assert_eq!(restarted.paths, before, "paths from an earlier run are kept");
 }
 
 #[test]
-fn a_camera_whose_entry_is_wrong_stays_as_it_is_and_holds_up_no_other() {
-    let mut site = Site::at_work("");
+fn invalid_entry_keeps_its_path_and_does_not_block_others() {
+    let mut site = Site::in_service("");
     let before = site.paths.clone();
     let broken = before.first().expect("some").clone();
     let text: String = NAMES
@@ -418,10 +428,10 @@ fn a_camera_whose_entry_is_wrong_stays_as_it_is_and_holds_up_no_other() {
         .collect();
     site.inventory = Arc::new(Inventory::parse(&text, "cameras.toml", &KEY).expect("a list of cameras"));
     site.events();
-    site.tell_inventory();
+    site.load_inventory();
     site.pass(5);
     assert_eq!(site.paths, before, "the placement is unchanged");
-    let orders = site.world.node.cameras.orders.as_ref().expect("some");
+    let orders = site.world.node.cameras.desired_pulls.as_ref().expect("some");
     assert_eq!((orders.keep.iter().collect::<Vec<_>>(), orders.pull.len()), (vec![&broken], before.len() - 1));
     let report = site.world.node.cameras.report();
     assert_eq!((report.wrong.first.as_slice(), report.listed), ([broken.clone()].as_slice(), 11));
@@ -433,29 +443,29 @@ fn a_camera_whose_entry_is_wrong_stays_as_it_is_and_holds_up_no_other() {
     // An entry without a readable name could belong to any camera, so no camera is released.
     let nameless = text.replacen(&format!("name = \"{broken}\""), "nmae = \"x\"", 1);
     site.inventory = Arc::new(Inventory::parse(&nameless, "cameras.toml", &KEY).expect("a list of cameras"));
-    site.tell_inventory();
+    site.load_inventory();
     site.pass(5);
     assert!(site.paths.is_superset(&before), "{:?}", site.paths);
     site.inventory = inventory(&NAMES, "");
-    site.tell_inventory();
+    site.load_inventory();
     site.pass(5);
     assert!(site.paths.is_superset(&before), "{:?}", site.paths);
     assert_eq!(site.world.node.cameras.report().problem, None);
 }
 
 #[test]
-fn a_camera_taken_out_of_the_inventory_goes_at_once() {
-    let mut site = Site::at_work("");
+fn camera_removed_from_inventory_is_released_immediately() {
+    let mut site = Site::in_service("");
     let gone = site.paths.first().expect("some").clone();
     let left: Vec<&str> = NAMES.into_iter().filter(|name| *name != gone.as_str()).collect();
     site.inventory = inventory(&left, "");
-    site.tell_inventory();
+    site.load_inventory();
     assert!(!site.paths.contains(&gone));
 }
 
 #[test]
-fn paths_that_mediamtx_lost_are_asked_for_again() {
-    let mut site = Site::at_work("");
+fn paths_lost_by_mediamtx_are_restored() {
+    let mut site = Site::in_service("");
     site.effects.clear();
     let had = std::mem::take(&mut site.paths);
     site.pass(3);
@@ -463,27 +473,31 @@ fn paths_that_mediamtx_lost_are_asked_for_again() {
 }
 
 #[test]
-fn unreachable_cameras_are_named_and_hold_up_no_other() {
-    let mut site = Site::at_work("");
-    let (before, away) = (site.paths.clone(), site.paths.first().expect("some").clone());
-    site.silent.insert(away.clone());
+fn unreachable_camera_is_reported_and_does_not_block_others() {
+    let mut site = Site::in_service("");
+    let (before, down) = (site.paths.clone(), site.paths.first().expect("some").clone());
+    site.silent.insert(down.clone());
     site.events();
     site.pass(14);
     let report = site.world.node.cameras.report();
-    assert_eq!((report.unreachable.count, &report.unreachable.first), (1, &vec![away.clone()]));
-    let why = [(away.clone(), CameraFault::Refused)].into();
-    assert_eq!(site.events(), [EventKind::CamerasUnreachable { streams: vec![away.clone()], why }]);
+    assert_eq!((report.unreachable.count, &report.unreachable.first), (1, &vec![down.clone()]));
+    let why = [(down.clone(), CameraFault::Refused)].into();
+    assert_eq!(site.events(), [EventKind::CamerasUnreachable { streams: vec![down.clone()], why }]);
     let cameras = site.world.node.load(site.world.now).cameras;
-    assert_eq!(cameras, Some(before.len() as u32), "an unreachable camera still counts as load, so a power cut does not cause scale-in");
+    assert_eq!(
+        cameras,
+        Some(before.len() as u32),
+        "an unreachable camera still counts as load, so a power cut does not cause scale-in"
+    );
     site.silent.clear();
     site.pass(7);
-    assert_eq!(site.events(), [EventKind::CamerasReachable { streams: vec![away] }]);
+    assert_eq!(site.events(), [EventKind::CamerasReachable { streams: vec![down] }]);
     assert_eq!(site.paths, before);
 }
 
 #[test]
-fn a_camera_that_describes_its_pictures_and_sends_none_is_named() {
-    let mut site = Site::at_work("");
+fn connected_camera_without_data_is_reported() {
+    let mut site = Site::in_service("");
     let hung = site.paths.first().expect("some").clone();
     site.mute.insert(hung.clone());
     site.events();
@@ -495,8 +509,8 @@ fn a_camera_that_describes_its_pictures_and_sends_none_is_named() {
 }
 
 #[test]
-fn a_camera_that_hangs_up_is_asked_at_once_until_it_answers_and_connected_to_anew() {
-    let mut site = Site::at_work("");
+fn disconnected_camera_is_probed_immediately_and_reconnected() {
+    let mut site = Site::in_service("");
     site.pass(1);
     let (before, camera) = (site.paths.clone(), site.paths.first().expect("some").clone());
     site.world.after(1000);
@@ -507,32 +521,32 @@ fn a_camera_that_hangs_up_is_asked_at_once_until_it_answers_and_connected_to_ane
     assert!(!site.paths.contains(&camera), "the camera is not responding yet");
     let asked = site.world.now.mono;
     site.world.after(250);
-    assert!(site.world.node.wake().is_some_and(|wake| (asked..=site.world.now.mono).contains(&wake)));
+    assert!(site.world.node.next_wake().is_some_and(|wake| (asked..=site.world.now.mono).contains(&wake)));
     site.silent.clear();
     site.apply(Event::Tick);
-    let asks = |effect: &&Effect| matches!(effect, Effect::AskCamera { camera: of, .. } if of.name == camera);
-    let brisk = site.effects.iter().any(|effect| matches!(effect, Effect::SetPace(Pace::Brisk)));
-    assert_eq!((site.effects.iter().filter(asks).count(), brisk, &site.paths), (2, true, &before));
+    let asks = |effect: &&Effect| matches!(effect, Effect::ProbeCamera { camera: of, .. } if of.name == camera);
+    let is_fast = site.effects.iter().any(|effect| matches!(effect, Effect::SetPace(Pace::Fast)));
+    assert_eq!((site.effects.iter().filter(asks).count(), is_fast, &site.paths), (2, true, &before));
 }
 
 #[test]
-fn a_drain_lets_go_of_cameras_also_where_their_inventory_cannot_be_read() {
-    let mut site = Site::at_work("");
+fn drain_releases_cameras_without_a_readable_inventory() {
+    let mut site = Site::in_service("");
     let before = site.paths.clone();
     site.world.node.cameras.inventory = None;
     site.delivers("a", &before);
-    let order = DrainOrder { force: true, ..DrainOrder::default() };
-    site.apply(Event::DrainOrdered { ticket: Ticket(1), order });
+    let order = DrainCommand { force: true, ..DrainCommand::default() };
+    site.apply(Event::DrainRequested { ticket: Ticket(1), order });
     site.pass(40);
     assert!(site.paths.is_empty(), "{:?}", site.paths);
 }
 
 #[test]
-fn a_distribution_node_is_not_left_with_the_picture_that_mediamtx_shows_in_a_cameras_stead() {
-    let mut site = Site::at_work("");
+fn distribution_node_is_disconnected_from_placeholder_video() {
+    let mut site = Site::in_service("");
     let camera = site.paths.first().expect("some").clone();
     site.pulls.insert(("d", camera.clone()));
-    let look = |site: &mut Site| {
+    let count_disconnects = |site: &mut Site| {
         let mut sample = site.sample();
         let path = sample.paths.iter_mut().find(|path| path.name == camera.as_str()).expect("listed");
         (path.available, path.source) = (false, String::new());
@@ -540,10 +554,10 @@ fn a_distribution_node_is_not_left_with_the_picture_that_mediamtx_shows_in_a_cam
         site.apply(Event::Server(Ok(sample)));
         site.effects.iter().filter(|effect| matches!(effect, Effect::Disconnect { .. })).count()
     };
-    assert_eq!(look(&mut site), 0, "no other node has the camera");
+    assert_eq!(count_disconnects(&mut site), 0, "no other node has the camera");
     site.delivers("a", &[camera.clone()].into());
     site.apply(Event::Peers(site.peers.values().cloned().collect()));
-    assert_eq!(look(&mut site), 1);
+    assert_eq!(count_disconnects(&mut site), 1);
 }
 
 #[test]
@@ -552,7 +566,7 @@ fn nodes_without_an_inventory_get_no_cameras() {
     for peer in site.peers.values_mut() {
         peer.cameras = None;
     }
-    site.tell_inventory();
+    site.load_inventory();
     site.compare();
     site.pass(7);
     assert_eq!(site.paths, NAMES.map(name).into());

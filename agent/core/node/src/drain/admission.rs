@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use mtxfleet_drain::{Drain, Order};
-use mtxfleet_wire::{DrainId, DrainOrder, DrainRefusal, Mono, NodeState, PlanId, Token};
+use mtxfleet_drain::{Drain, DrainSpec};
+use mtxfleet_wire::{DrainCommand, DrainId, DrainRefusal, Mono, NodeState, PlanId, Token};
 
 use super::{OwnDrain, log};
 use crate::View;
@@ -13,41 +13,41 @@ use crate::event::{Admission, Ticket};
 use crate::outbox::Outbox;
 
 /// How long to wait for the registry to admit a drain.
-const ADMISSION_WITHIN: Duration = Duration::from_secs(4);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A drain request that has not been answered yet.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct PendingDrain {
     /// Identifies the caller that waits for the answer. `None` for automatic requests.
     pub(super) ticket: Option<Ticket>,
-    pub(super) order: Order,
+    pub(super) order: DrainSpec,
     asked: Mono,
 }
 
 impl OwnDrain {
-    pub(super) fn order_of(order: DrainOrder, by_hand: bool, plan: Option<PlanId>, view: View<'_>) -> Order {
+    pub(super) fn build_command(order: DrainCommand, manual: bool, plan: Option<PlanId>, view: View<'_>) -> DrainSpec {
         let node = view.settings.id.clone();
         let id = DrainId::new(format!("{node}.{}", view.now.wall.0));
         let drain = id.expect("a node ID and a number joined by a dot form a valid drain ID");
-        let DrainOrder { force: forced, keep, reason, ordered_by, .. } = order;
-        let ordered_by = by_hand.then_some(ordered_by);
-        Order { drain, node, reason, forced, keep, by_hand, ordered_by, plan }
+        let DrainCommand { force: forced, keep, reason, ordered_by, .. } = order;
+        let ordered_by = manual.then_some(ordered_by);
+        DrainSpec { drain, node, reason, forced, keep, manual, ordered_by, plan }
     }
 
     /// Requests a drain of this node. `ticket` identifies the caller that waits for the answer, and `plan` the plan
     /// that requested the drain, if any.
-    pub(super) fn leave(
+    pub(super) fn request_drain(
         &mut self,
         ticket: Option<Ticket>,
-        order: DrainOrder,
+        order: DrainCommand,
         plan: Option<(PlanId, Token)>,
         view: View<'_>,
         out: &mut Outbox,
     ) {
         let refusal = self.refuses(&order, view);
-        let order = Self::order_of(order, ticket.is_some(), plan.map(|(id, _)| id), view);
+        let order = Self::build_command(order, ticket.is_some(), plan.map(|(id, _)| id), view);
         let (drain, forced) = (order.drain.clone(), order.forced);
-        let request = Request { ticket, order, asked: view.now.mono };
+        let request = PendingDrain { ticket, order, asked: view.now.mono };
         if let Some(refusal) = refusal {
             return self.refuse(request, refusal, view.now.mono, out);
         }
@@ -69,7 +69,7 @@ impl OwnDrain {
         self.begin(ticket, request.order, view, out);
     }
 
-    pub(super) fn refuses(&self, order: &DrainOrder, view: View<'_>) -> Option<DrainRefusal> {
+    pub(super) fn refuses(&self, order: &DrainCommand, view: View<'_>) -> Option<DrainRefusal> {
         let under_way =
             self.drain.as_ref().map(Drain::id).or(self.pending.as_ref().map(|pending| &pending.order.drain));
         if let Some(drain) = under_way {
@@ -90,9 +90,9 @@ impl OwnDrain {
     }
 
     /// Sends the refusal to the caller. An automatic request has no caller, and is retried or declined instead.
-    pub(super) fn refuse(&mut self, request: Request, refusal: DrainRefusal, now: Mono, out: &mut Outbox) {
+    pub(super) fn refuse(&mut self, request: PendingDrain, refusal: DrainRefusal, now: Mono, out: &mut Outbox) {
         if self.drain.is_none() && self.pending.is_none() {
-            self.gone = None;
+            self.terminates_at = None;
         }
         let is_same = |known: &DrainRefusal| std::mem::discriminant(known) == std::mem::discriminant(&refusal);
         if request.ticket.is_some() || !self.refused.as_ref().is_some_and(is_same) {
@@ -127,8 +127,8 @@ impl OwnDrain {
     }
 
     /// Refuses the pending request if the registry has not answered in time.
-    pub(crate) fn give_up_waiting(&mut self, now: Mono, out: &mut Outbox) {
-        if let Some(pending) = self.pending.take_if(|pending| now.since(pending.asked) > ADMISSION_WITHIN) {
+    pub(crate) fn expire_admission(&mut self, now: Mono, out: &mut Outbox) {
+        if let Some(pending) = self.pending.take_if(|pending| now.since(pending.asked) > ADMISSION_TIMEOUT) {
             self.refuse(pending, DrainRefusal::NoRegistry, now, out);
         }
     }

@@ -13,11 +13,11 @@ use mtxfleet_drain::Drain;
 use mtxfleet_leader::plan::Plan;
 use mtxfleet_wire::{DrainRefusal, Mono, NodeId, PlanId};
 
-use super::Wish;
+use super::DrainRequest;
 
 /// The delay before retrying a drain that was refused for a temporary reason, such as Redis being down or another drain
 /// running.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// After being refused for this long, the node declines the plan, and the orchestrator chooses another node.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(20);
@@ -27,7 +27,7 @@ const DECLINED_FOR: Duration = Duration::from_secs(5 * 60);
 
 /// How long the node declines plans after an aborted drain. This is longer because the attempt took minutes and
 /// interrupted some cameras for a minute.
-const GIVEN_UP_FOR: Duration = Duration::from_secs(60 * 60);
+const DECLINED_AFTER_ABORT_FOR: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, Default)]
 pub struct ByPlan {
@@ -51,19 +51,26 @@ struct Declined {
 impl ByPlan {
     /// Returns what the plan requires of this node, if anything. `drain` is the current drain. `is_idle` means that the
     /// node is in service and has no pending request.
-    pub fn wish(&self, now: Mono, plan: &Plan, me: &NodeId, drain: Option<&Drain>, is_idle: bool) -> Option<Wish> {
+    pub fn request(
+        &self,
+        now: Mono,
+        plan: &Plan,
+        me: &NodeId,
+        drain: Option<&Drain>,
+        is_idle: bool,
+    ) -> Option<DrainRequest> {
         match (plan.drains.get(me), drain) {
             (Some(why), None) => {
-                let asks_again = self.refused.is_none_or(|(_, last)| now.since(last) >= ASK_AGAIN);
-                let has_had_its_word = self.done_with.is_some_and(|done| plan.id <= done);
-                let is_open = is_idle && asks_again && !has_had_its_word && self.declined.is_none();
+                let asks_again = self.refused.is_none_or(|(_, last)| now.since(last) >= RETRY_DELAY);
+                let is_handled = self.done_with.is_some_and(|done| plan.id <= done);
+                let is_open = is_idle && asks_again && !is_handled && self.declined.is_none();
                 let reason = format!("plan {}: {why}", plan.id);
-                is_open.then(|| Wish::DrainByPlan { plan: plan.id, token: plan.token(), reason })
+                is_open.then(|| DrainRequest::DrainByPlan { plan: plan.id, token: plan.token(), reason })
             }
             (Some(_), Some(_)) => None,
             (None, drain) => {
                 let began_it = |ordered: PlanId| ordered < plan.id;
-                drain?.order().plan.is_some_and(began_it).then_some(Wish::StayByPlan)
+                drain?.order().plan.is_some_and(began_it).then_some(DrainRequest::CancelByPlan)
             }
         }
     }
@@ -77,8 +84,8 @@ impl ByPlan {
         }
         let since = self.refused.map_or(now, |(since, _)| since);
         self.refused = Some((since, now));
-        let passes = matches!(refusal, DrainRefusal::NoRegistry | DrainRefusal::BelowMinimum { .. });
-        if !passes || now.since(since) >= GIVE_UP_AFTER {
+        let is_temporary = matches!(refusal, DrainRefusal::NoRegistry | DrainRefusal::BelowMinimum { .. });
+        if !is_temporary || now.since(since) >= GIVE_UP_AFTER {
             self.decline(now, &refusal.to_string());
         }
     }
@@ -90,7 +97,7 @@ impl ByPlan {
 
     /// Declines drains by plan for a longer time because a drain was aborted.
     pub fn give_up(&mut self, now: Mono, why: &str) {
-        self.decline_for(now, why, GIVEN_UP_FOR);
+        self.decline_for(now, why, DECLINED_AFTER_ABORT_FOR);
     }
 
     fn decline_for(&mut self, now: Mono, why: &str, lasts: Duration) {

@@ -1,19 +1,19 @@
 //! Log messages about this node's drain. There is one line for each phase, refusal and result, with the drain's ID and
 //! reason.
 
-use mtxfleet_drain::{Drain, Order};
+use mtxfleet_drain::{Drain, DrainSpec};
 use mtxfleet_wire::{DrainOutcome, DrainRecord, DrainRefusal, LegEnd, Phase};
 
 /// Logs the start of a phase. This is also called when a drain resumes after an agent restart.
-pub(super) fn enters(drain: &Drain, phase: Phase) {
-    let Order { drain: id, reason, forced, .. } = drain.order();
+pub(super) fn phase_entered(drain: &Drain, phase: Phase) {
+    let DrainSpec { drain: id, reason, forced, .. } = drain.order();
     let forced = if *forced { ", forced" } else { "" };
-    let (number, all, before) = (phase.number(), Phase::ALL.len(), before(drain));
+    let (number, all, before) = (phase.number(), Phase::ALL.len(), previous_timeout(drain));
     tracing::info!(drain = %id, by = by(drain.order()), reason, "phase {number} of {all}, {phase}{forced}{before}");
 }
 
 /// Describes the previous phase if it timed out. Otherwise returns an empty string.
-fn before(drain: &Drain) -> String {
+fn previous_timeout(drain: &Drain) -> String {
     let timed_out = drain.phases().last().filter(|before| before.timed_out);
     let waited = |waiting_for: &[String]| match waiting_for {
         [] => String::new(),
@@ -25,8 +25,8 @@ fn before(drain: &Drain) -> String {
     })
 }
 
-pub(super) fn refused(order: &Order, refusal: &DrainRefusal) {
-    let Order { drain, reason, .. } = order;
+pub(super) fn refused(order: &DrainSpec, refusal: &DrainRefusal) {
+    let DrainSpec { drain, reason, .. } = order;
     tracing::warn!(%drain, by = by(order), reason, "drain refused: {refusal}");
 }
 
@@ -50,10 +50,10 @@ pub(super) fn ended(record: &DrainRecord, why: &str) {
     );
 }
 
-fn by(order: &Order) -> String {
+fn by(order: &DrainSpec) -> String {
     match order.plan {
         Some(plan) => format!("plan {plan}"),
-        None if order.by_hand => "an operator".to_owned(),
+        None if order.manual => "an operator".to_owned(),
         None => "the fleet".to_owned(),
     }
 }

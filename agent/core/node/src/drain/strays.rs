@@ -31,7 +31,7 @@ impl Strays {
     }
 
     /// Returns the sessions to disconnect now.
-    pub(super) fn turn_away(&mut self, now: Mono, readers: &Readers, per_second: f64) -> Vec<String> {
+    pub(super) fn disconnect_strays(&mut self, now: Mono, readers: &Readers, per_second: f64) -> Vec<String> {
         let Readers { viewers, anonymous, publishers, .. } = readers;
         let here = || viewers.iter().chain(anonymous).chain(publishers).map(|reader| &reader.session);
         self.due.retain(|session, _| here().any(|here| here == session));
@@ -63,10 +63,10 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_is_cut_in_time_one_after_the_other_and_again_where_it_did_not_help() {
+    fn stray_clients_are_disconnected_gradually_with_retries() {
         let mut strays = Strays::default();
         let mut at = |ms: u64, here: &[&str]| {
-            strays.turn_away(Mono::default() + Duration::from_millis(ms), &readers(here), 10.0)
+            strays.disconnect_strays(Mono::default() + Duration::from_millis(ms), &readers(here), 10.0)
         };
         assert!(at(0, &["a", "b"]).is_empty());
         assert_eq!(at(2_000, &["a", "b", "c"]), ["a"]);

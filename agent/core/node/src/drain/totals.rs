@@ -35,7 +35,7 @@ pub struct PhaseTimes {
 }
 
 impl Totals {
-    pub fn take(&mut self, record: &DrainRecord) {
+    pub fn add(&mut self, record: &DrainRecord) {
         match record.outcome {
             DrainOutcome::Completed => self.completed += 1,
             DrainOutcome::Cancelled => self.cancelled += 1,
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leg_that_ends_with_its_camera_was_not_cut() {
+    fn leg_that_ends_with_its_camera_is_not_counted_as_disconnected() {
         let record = r#"{"schema":1,"drain":"d","node":"me","reason":"","forced":false,"outcome":"completed","started":1,"ended":2,
             "phases":[],"legs":[],"readers_disconnected":0,"viewers_left":0,"viewers_disconnected":0,"out_of_balancer_seconds":null}"#;
         let leg = |how| LegOutcome {
@@ -94,7 +94,7 @@ mod tests {
         let ends = [LegEnd::Here, LegEnd::Moved(None), LegEnd::Disconnected, LegEnd::CameraLeft];
         let record: DrainRecord = serde_json::from_str(record).expect("a record");
         let mut totals = Totals::default();
-        totals.take(&DrainRecord { legs: ends.map(leg).into(), ..record });
+        totals.add(&DrainRecord { legs: ends.map(leg).into(), ..record });
         assert_eq!((totals.legs_moved, totals.legs_cut, totals.legs_left), (1, 1, 1));
     }
 }

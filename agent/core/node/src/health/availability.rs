@@ -24,30 +24,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hours::Hours;
-use mtxfleet_wire::{Availability, AvailabilityLine, AvailabilityView, Mono, StreamName, Subject, UnixMillis};
+use mtxfleet_wire::{
+    Availability, AvailabilityLine, AvailabilitySubject, AvailabilityView, Mono, StreamName, UnixMillis,
+};
 use serde::{Deserialize, Serialize};
 
-use crate::memory::is_due;
+use crate::tracking::is_due;
 
 /// The interval between samples. A shorter outage may go unnoticed.
-pub const LOOK_EVERY: Duration = Duration::from_secs(5);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A longer gap between two samples does not count as monitored time.
-const WATCHED_AT_MOST: Duration = Duration::from_secs(15);
+const MAX_SAMPLE_GAP: Duration = Duration::from_secs(15);
 /// How often the availability view is recomputed.
-const RECKON_EVERY: Duration = Duration::from_secs(60);
+const RECOMPUTE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the history is written to disk. An agent that is killed loses up to this much history.
-const SAVE_EVERY: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// If the agent was down for less than this, as in a restart or an upgrade, subjects keep their `up_since` time. The
 /// value allows for a saved record that is up to [`SAVE_INTERVAL`] old.
 const SHORT_GAP: Duration = Duration::from_secs(90);
 /// For this long after startup, no samples are taken while the wall clock is earlier than the saved record. A machine
 /// without a clock battery starts years in the past until it has synchronised.
-const CLOCK_IS_SET_WITHIN: Duration = Duration::from_secs(HOUR);
+const CLOCK_SYNC_TIMEOUT: Duration = Duration::from_secs(HOUR);
 /// The minimum time, in seconds, for which a stream is reported as missing.
-const MISSED_AT_LEAST: u32 = 600;
+const MIN_MISSING_SECONDS: u32 = 600;
 /// A stream that was available for fewer seconds than this is treated as a test and never reported as missing. Some
 /// agents will not even have seen it.
-const TRIED: u32 = 15;
+const MIN_UPTIME_SECONDS: u32 = 15;
 /// The maximum number of subjects in the history. Beyond this, the least recently available ones are evicted, streams
 /// before nodes.
 const MAX_KEPT: usize = 4_000;
@@ -67,7 +69,7 @@ pub struct Record {
     /// The time of the last sample in this record.
     #[serde(default)]
     pub at: UnixMillis,
-    pub kept: Vec<(Subject, History)>,
+    pub kept: Vec<(AvailabilitySubject, History)>,
 }
 
 /// One subject's seconds available and seconds monitored, keyed by hour and by day since the Unix epoch.
@@ -81,10 +83,12 @@ pub struct History {
     published: bool,
     /// The seconds monitored since the subject was last available. `None` in records from older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    away: Option<u32>,
+    #[serde(rename = "away")]
+    down_seconds: Option<u32>,
     /// For a published stream, the hours in which it was available.
     #[serde(default, skip_serializing_if = "Hours::is_empty")]
-    there: Hours,
+    #[serde(rename = "there")]
+    usual_hours: Hours,
     /// Whether an operator has decommissioned the stream. The flag is kept for as long as other agents may remember the
     /// stream.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -93,10 +97,10 @@ pub struct History {
 
 #[derive(Debug, Default)]
 pub struct Availabilities {
-    kept: BTreeMap<Subject, History>,
-    looked: Option<Mono>,
-    looked_at: UnixMillis,
-    reckoned: Option<Mono>,
+    kept: BTreeMap<AvailabilitySubject, History>,
+    sampled_at: Option<Mono>,
+    sampled_wall: UnixMillis,
+    computed_at: Option<Mono>,
     saved: Option<Mono>,
     view: std::sync::Arc<AvailabilityView>,
 }
@@ -106,34 +110,39 @@ impl Availabilities {
     pub fn new(record: Option<Record>, wall: UnixMillis) -> Self {
         let record = record.filter(|record| record.version == VERSION).unwrap_or_default();
         // Use the absolute difference, because the clock may not be set yet.
-        let was_away = Duration::from_millis(wall.0.abs_diff(record.at.0));
-        let mut kept: BTreeMap<Subject, History> = record.kept.into_iter().take(MAX_KEPT).collect();
+        let downtime = Duration::from_millis(wall.0.abs_diff(record.at.0));
+        let mut kept: BTreeMap<AvailabilitySubject, History> = record.kept.into_iter().take(MAX_KEPT).collect();
         for history in kept.values_mut() {
             // After a longer gap, it is unknown whether the subject stayed up.
-            history.up_since = history.up_since.filter(|_| was_away < SHORT_GAP);
+            history.up_since = history.up_since.filter(|_| downtime < SHORT_GAP);
         }
-        Self { kept, looked_at: record.at, ..Self::default() }
+        Self { kept, sampled_wall: record.at, ..Self::default() }
     }
 
     /// Whether it is time to call [`Availabilities::sample`].
     pub fn is_due(&self, now: Mono) -> bool {
-        self.looked.is_none_or(|looked| now.since(looked) >= LOOK_EVERY)
+        self.sampled_at.is_none_or(|sampled_at| now.since(sampled_at) >= SAMPLE_INTERVAL)
     }
 
     /// Records which subjects are available now. A known stream that is absent from `seen` counts as unavailable.
     /// Returns true if the record should be saved.
-    pub fn look(&mut self, now: Mono, wall: UnixMillis, seen: impl IntoIterator<Item = (Subject, bool)>) -> bool {
-        if self.looked.is_none() && wall < self.looked_at && now < Mono(CLOCK_IS_SET_WITHIN) {
+    pub fn sample(
+        &mut self,
+        now: Mono,
+        wall: UnixMillis,
+        seen: impl IntoIterator<Item = (AvailabilitySubject, bool)>,
+    ) -> bool {
+        if self.sampled_at.is_none() && wall < self.sampled_wall && now < Mono(CLOCK_SYNC_TIMEOUT) {
             return false;
         }
-        let passed = self.looked.map(|looked| now.since(looked)).unwrap_or_default();
-        let passed = if passed > WATCHED_AT_MOST { Duration::ZERO } else { passed };
-        (self.looked, self.looked_at) = (Some(now), wall);
+        let passed = self.sampled_at.map(|sampled_at| now.since(sampled_at)).unwrap_or_default();
+        let passed = if passed > MAX_SAMPLE_GAP { Duration::ZERO } else { passed };
+        (self.sampled_at, self.sampled_wall) = (Some(now), wall);
         let seconds = passed.as_secs_f64().round() as u32;
-        let mut gone: BTreeSet<Subject> = self.kept.keys().cloned().collect();
+        let mut gone: BTreeSet<AvailabilitySubject> = self.kept.keys().cloned().collect();
         for (subject, available) in seen {
             gone.remove(&subject);
-            if !available && matches!(subject, Subject::Node(_)) && !self.kept.contains_key(&subject) {
+            if !available && matches!(subject, AvailabilitySubject::Node(_)) && !self.kept.contains_key(&subject) {
                 continue;
             }
             self.kept.entry(subject).or_default().add(wall, seconds, available);
@@ -141,23 +150,23 @@ impl Availabilities {
         for subject in gone {
             let Some(history) = self.kept.get_mut(&subject) else { continue };
             match subject {
-                Subject::Stream(_) => history.add(wall, seconds, false),
+                AvailabilitySubject::Stream(_) => history.add(wall, seconds, false),
                 // The node was taken out of service deliberately, so this time is not monitored.
-                Subject::Node(_) | Subject::Cluster(_) => history.up_since = None,
+                AvailabilitySubject::Node(_) | AvailabilitySubject::Cluster(_) => history.up_since = None,
             }
         }
-        if is_due(&mut self.reckoned, now, RECKON_EVERY) {
-            self.reckon(wall);
+        if is_due(&mut self.computed_at, now, RECOMPUTE_INTERVAL) {
+            self.recompute(wall);
         }
         // There is nothing to save after the first sample.
         self.saved.get_or_insert(now);
-        is_due(&mut self.saved, now, SAVE_EVERY)
+        is_due(&mut self.saved, now, SAVE_INTERVAL)
     }
 
     /// Records which streams are published by their cameras and which are pulled.
     pub fn note_sources<'a>(&mut self, sources: impl Iterator<Item = (&'a StreamName, bool)>) {
         for (stream, published) in sources {
-            if let Some(history) = self.kept.get_mut(&Subject::Stream(stream.to_string())) {
+            if let Some(history) = self.kept.get_mut(&AvailabilitySubject::Stream(stream.to_string())) {
                 history.published = published;
             }
         }
@@ -170,24 +179,24 @@ impl Availabilities {
             return;
         }
         for (subject, history) in record.kept.into_iter().take(MAX_KEPT) {
-            if matches!(subject, Subject::Stream(_)) && history.published {
+            if matches!(subject, AvailabilitySubject::Stream(_)) && history.published {
                 self.kept.entry(subject).or_default().learn(history);
             }
         }
         // Do not report any stream as missing before the next sample.
-        (self.looked, self.reckoned) = (None, None);
+        (self.sampled_at, self.computed_at) = (None, None);
     }
 
     /// Whether the stream is in the history and has not been forgotten.
     pub fn knows(&self, stream: &StreamName) -> bool {
-        self.kept.get(&Subject::Stream(stream.to_string())).is_some_and(|history| !history.forgotten)
+        self.kept.get(&AvailabilitySubject::Stream(stream.to_string())).is_some_and(|history| !history.forgotten)
     }
 
     /// Stops reporting the stream as missing. If the stream returns, it starts with an empty history.
     pub fn forget(&mut self, stream: &StreamName) {
-        if let Some(history) = self.kept.get_mut(&Subject::Stream(stream.to_string())) {
+        if let Some(history) = self.kept.get_mut(&AvailabilitySubject::Stream(stream.to_string())) {
             history.forgotten = true;
-            self.reckoned = None;
+            self.computed_at = None;
         }
     }
 
@@ -199,22 +208,22 @@ impl Availabilities {
     /// Returns the published streams that are down now but are usually up at this hour. A stream is reported for as
     /// long as it was available during the last month, subject to [`MIN_UPTIME_SECONDS`] and [`MIN_MISSING_SECONDS`]. A
     /// test stream is therefore soon dropped, while a real camera is not.
-    pub fn missed(&self) -> impl Iterator<Item = StreamName> {
+    pub fn missing_streams(&self) -> impl Iterator<Item = StreamName> {
         // Nothing is known before the first sample.
-        let (has_looked, hour) = (self.looked.is_some(), self.looked_at.0 / 1_000 / HOUR);
+        let (has_sampled, hour) = (self.sampled_at.is_some(), self.sampled_wall.0 / 1_000 / HOUR);
         let is_missed = move |history: &History| {
-            has_looked
+            has_sampled
                 && history.published
                 && !history.forgotten
                 && history.up_since.is_none()
-                && history.total().0 >= TRIED
-                && history.away() <= history.total().0.max(MISSED_AT_LEAST)
-                && history.there.expect_it(hour)
+                && history.total().0 >= MIN_UPTIME_SECONDS
+                && history.down_seconds() <= history.total().0.max(MIN_MISSING_SECONDS)
+                && history.usual_hours.is_expected_up(hour)
         };
-        let missed = self.kept.iter().filter(move |(_, history)| is_missed(history));
-        missed.filter_map(
-            |(of, _)| if let Subject::Stream(name) = of { StreamName::new(name.as_str()).ok() } else { None },
-        )
+        let missing_streams = self.kept.iter().filter(move |(_, history)| is_missed(history));
+        missing_streams.filter_map(|(of, _)| {
+            if let AvailabilitySubject::Stream(name) = of { StreamName::new(name.as_str()).ok() } else { None }
+        })
     }
 
     /// Returns the most recently computed view.
@@ -224,21 +233,23 @@ impl Availabilities {
 
     pub fn record(&self) -> Record {
         let kept = self.kept.iter().map(|(of, history)| (of.clone(), history.clone())).collect();
-        Record { version: VERSION, at: self.looked_at, kept }
+        Record { version: VERSION, at: self.sampled_wall, kept }
     }
 
-    fn reckon(&mut self, wall: UnixMillis) {
+    fn recompute(&mut self, wall: UnixMillis) {
         for history in self.kept.values_mut() {
-            history.forget(wall);
+            history.prune(wall);
         }
         // Drop streams that have been unavailable for a month, and nodes that have not been monitored for a month.
         self.kept.retain(|subject, history| match subject {
-            Subject::Stream(_) => history.days.values().any(|(available, _)| *available > 0) || history.days.len() < 2,
-            Subject::Node(_) => !history.days.is_empty(),
-            Subject::Cluster(_) => true,
+            AvailabilitySubject::Stream(_) => {
+                history.days.values().any(|(available, _)| *available > 0) || history.days.len() < 2
+            }
+            AvailabilitySubject::Node(_) => !history.days.is_empty(),
+            AvailabilitySubject::Cluster(_) => true,
         });
-        self.keep_to_bound();
-        let line = |(of, history): (&Subject, &History)| AvailabilityLine {
+        self.evict_excess();
+        let line = |(of, history): (&AvailabilitySubject, &History)| AvailabilityLine {
             of: of.clone(),
             up_since: history.up_since,
             day: sum(&history.hours, wall.0 / 1_000 / HOUR, HOURS as u64),
@@ -249,16 +260,16 @@ impl Availabilities {
         self.view = std::sync::Arc::new(AvailabilityView { at: wall, lines });
     }
 
-    fn keep_to_bound(&mut self) {
+    fn evict_excess(&mut self) {
         if self.kept.len() <= MAX_KEPT {
             return;
         }
-        let mut by_age: Vec<(bool, u64, Subject)> = self
+        let mut by_age: Vec<(bool, u64, AvailabilitySubject)> = self
             .kept
             .iter()
             .map(|(subject, history)| {
                 let last = history.hours.iter().rev().find(|(_, (up, _))| *up > 0).map_or(0, |(hour, _)| *hour);
-                (!matches!(subject, Subject::Stream(_)), last, subject.clone())
+                (!matches!(subject, AvailabilitySubject::Stream(_)), last, subject.clone())
             })
             .collect();
         by_age.sort();
@@ -283,29 +294,29 @@ impl History {
 
     /// Merges another agent's history of the same stream.
     fn learn(&mut self, other: Self) {
-        let mut there = std::mem::take(&mut self.there);
-        there.learn(&other.there);
+        let mut usual_hours = std::mem::take(&mut self.usual_hours);
+        usual_hours.learn(&other.usual_hours);
         match other.last_day().cmp(&self.last_day()) {
             // The other agent saw the stream more recently, or this agent has never seen it.
             Ordering::Greater => *self = Self { up_since: self.up_since, ..other },
             Ordering::Equal => self.forgotten |= other.forgotten,
             Ordering::Less => {}
         }
-        self.there = there;
+        self.usual_hours = usual_hours;
     }
 
     /// Returns the seconds since the subject was last available. For a record from an older release, this is an upper
     /// bound.
-    fn away(&self) -> u32 {
+    fn down_seconds(&self) -> u32 {
         let (up, watched) = self.total();
-        self.away.unwrap_or(watched.saturating_sub(up))
+        self.down_seconds.unwrap_or(watched.saturating_sub(up))
     }
 
     fn add(&mut self, wall: UnixMillis, seconds: u32, available: bool) {
         if self.forgotten && available {
             *self = Self::default();
         }
-        self.away = Some(if available { 0 } else { self.away().saturating_add(seconds) });
+        self.down_seconds = Some(if available { 0 } else { self.down_seconds().saturating_add(seconds) });
         let second = wall.0 / 1_000;
         for (buckets, number, full) in
             [(&mut self.hours, second / HOUR, HOUR as u32), (&mut self.days, second / DAY, DAY as u32)]
@@ -319,7 +330,7 @@ impl History {
     }
 
     /// Drops expired buckets, and future buckets left by a clock that was once ahead.
-    fn forget(&mut self, wall: UnixMillis) {
+    fn prune(&mut self, wall: UnixMillis) {
         let second = wall.0 / 1_000;
         let (hour, day) = (second / HOUR, second / DAY);
         self.hours.retain(|number, _| *number <= hour && *number + HOURS as u64 > hour);
@@ -327,9 +338,9 @@ impl History {
         if self.published {
             // Only completed hours are evaluated. Hours learned from other agents are kept.
             let was_there = self.hours.range(..hour).filter(|(_, (up, watched))| *up > 0 && *up >= watched / 2);
-            was_there.for_each(|(hour, _)| self.there.note(*hour));
+            was_there.for_each(|(hour, _)| self.usual_hours.note(*hour));
         }
-        self.there.forget(day);
+        self.usual_hours.forget(day);
     }
 }
 

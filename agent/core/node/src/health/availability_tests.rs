@@ -6,12 +6,12 @@ use super::*;
 /// 2026-11-23 00:00 UTC, in seconds.
 const MIDNIGHT: u64 = 1_795_392_000;
 
-fn node(name: &str) -> Subject {
-    Subject::Node(name.into())
+fn node(name: &str) -> AvailabilitySubject {
+    AvailabilitySubject::Node(name.into())
 }
 
-fn stream(name: &str) -> Subject {
-    Subject::Stream(name.into())
+fn stream(name: &str) -> AvailabilitySubject {
+    AvailabilitySubject::Stream(name.into())
 }
 
 /// An availability history on virtual time. It is sampled every 15 s, the longest gap that counts as monitored.
@@ -25,11 +25,11 @@ impl World {
         Self { kept: Availabilities::new(None, wall(0)), second: 0 }
     }
 
-    fn run(&mut self, seconds: u64, seen: &[(Subject, bool)]) {
+    fn run(&mut self, seconds: u64, seen: &[(AvailabilitySubject, bool)]) {
         let end = self.second + seconds;
         while self.second < end {
             self.second += (end - self.second).min(15);
-            self.kept.look(mono(self.second), wall(self.second), seen.iter().cloned());
+            self.kept.sample(mono(self.second), wall(self.second), seen.iter().cloned());
         }
     }
 
@@ -41,7 +41,7 @@ impl World {
             let hour = self.second / HOUR % 24;
             self.run(HOUR, if (8..18).contains(&hour) { &there } else { &[] });
             self.publishes();
-            missed.extend(self.kept.missed().map(|_| hour));
+            missed.extend(self.kept.missing_streams().map(|_| hour));
         }
         missed
     }
@@ -52,12 +52,12 @@ impl World {
     }
 
     /// Creates another agent that starts now with this record.
-    fn beside(&self, record: Option<Record>) -> Self {
+    fn another_agent(&self, record: Option<Record>) -> Self {
         Self { kept: Availabilities::new(record, wall(self.second)), second: self.second }
     }
 
-    fn line(&mut self, of: &Subject) -> Option<AvailabilityLine> {
-        self.kept.reckon(wall(self.second));
+    fn line(&mut self, of: &AvailabilitySubject) -> Option<AvailabilityLine> {
+        self.kept.recompute(wall(self.second));
         self.kept.view().lines.iter().find(|line| line.of == *of).cloned()
     }
 }
@@ -75,7 +75,7 @@ fn wall(second: u64) -> UnixMillis {
 }
 
 #[test]
-fn an_outage_of_a_quarter_of_an_hour_is_seen_in_the_day_the_week_and_the_month() {
+fn outage_appears_in_all_windows() {
     let mut world = World::new();
     let (up, down) = ([(node("a"), true)], [(node("a"), false)]);
     world.run(5, &up);
@@ -107,7 +107,7 @@ fn windows_end_and_nothing_older_than_a_month_is_kept() {
 }
 
 #[test]
-fn time_in_which_nobody_looked_is_neither_good_nor_bad() {
+fn unmonitored_time_is_not_counted() {
     let mut world = World::new();
     world.run(HOUR, &[(node("a"), true)]);
     world.second += 6 * HOUR;
@@ -118,7 +118,7 @@ fn time_in_which_nobody_looked_is_neither_good_nor_bad() {
 }
 
 #[test]
-fn a_stream_that_nobody_has_any_more_is_not_available_and_forgotten_after_a_month() {
+fn missing_stream_is_unavailable_and_dropped_after_a_month() {
     let mut world = World::new();
     world.run(HOUR, &[(stream("cam1"), true)]);
     world.run(HOUR, &[]);
@@ -129,7 +129,7 @@ fn a_stream_that_nobody_has_any_more_is_not_available_and_forgotten_after_a_mont
 }
 
 #[test]
-fn a_camera_with_daily_hours_is_missed_when_it_does_not_come_and_not_each_night() {
+fn daytime_camera_is_reported_only_in_its_usual_hours() {
     let (mut world, gate) = (World::new(), [(stream("gate"), true)]);
     // From midnight on: eight hours without it, ten with it, six without.
     let mut missed_at = |days: u64, comes: bool| {
@@ -138,70 +138,74 @@ fn a_camera_with_daily_hours_is_missed_when_it_does_not_come_and_not_each_night(
             let is_there = comes && (8..18).contains(&(hour % 24));
             world.run(HOUR, if is_there { &gate } else { &[] });
             world.kept.note_sources([(&StreamName::new("gate").expect("valid"), true)].into_iter());
-            missed.extend(world.kept.missed().map(|_| hour % 24));
+            missed.extend(world.kept.missing_streams().map(|_| hour % 24));
         }
         missed
     };
     missed_at(3, true);
     assert_eq!(missed_at(4, true), [] as [u64; 0], "the usual pattern is not reported");
     let by_day: Vec<u64> = (9..15).collect();
-    assert_eq!(missed_at(2, false), [by_day.clone(), by_day].concat(), "reported from an hour after it is due, on both days");
+    assert_eq!(
+        missed_at(2, false),
+        [by_day.clone(), by_day].concat(),
+        "reported from an hour after it is due, on both days"
+    );
     assert_eq!(missed_at(1, true), [] as [u64; 0]);
 }
 
 #[test]
-fn a_node_that_was_launched_in_the_afternoon_misses_no_camera_that_leaves_each_evening_and_one_that_died_before() {
+fn new_node_learns_schedules_and_earlier_outages() {
     let mut old = World::new();
     old.run_by_day(6 * DAY + 14 * HOUR);
-    let mut alone = old.beside(None);
+    let mut alone = old.another_agent(None);
     assert_eq!(alone.run_by_day(7 * DAY), [18, 19, 20], "without another agent's history, the camera is reported");
-    let mut young = old.beside(None);
+    let mut young = old.another_agent(None);
     young.kept.learn(old.kept.record());
-    assert_eq!(young.kept.missed().count(), 0, "no sample has been taken yet");
+    assert_eq!(young.kept.missing_streams().count(), 0, "no sample has been taken yet");
     assert_eq!(young.run_by_day(7 * DAY), [] as [u64; 0]);
 
     old.run(600, &[]);
-    let mut later = old.beside(None);
+    let mut later = old.another_agent(None);
     later.kept.learn(old.kept.record());
     later.run(60, &[]);
-    assert_eq!(later.kept.missed().collect::<Vec<_>>(), [gate()]);
+    assert_eq!(later.kept.missing_streams().collect::<Vec<_>>(), [gate()]);
 }
 
 #[test]
-fn what_another_agent_saw_meanwhile_is_learned_of_cameras_that_are_known_too() {
+fn peer_history_is_merged_for_known_cameras() {
     let mut old = World::new();
     old.run_by_day(DAY);
-    let mut away = old.beside(Some(old.kept.record()));
+    let mut restarted = old.another_agent(Some(old.kept.record()));
     old.run_by_day(4 * DAY + 20 * HOUR);
-    away.second = old.second;
-    away.run(60, &[]);
-    assert_eq!(away.kept.missed().count(), 1, "one day of history shows no pattern");
-    away.kept.learn(old.kept.record());
-    away.run(60, &[]);
-    assert_eq!(away.kept.missed().count(), 0);
+    restarted.second = old.second;
+    restarted.run(60, &[]);
+    assert_eq!(restarted.kept.missing_streams().count(), 1, "one day of history shows no pattern");
+    restarted.kept.learn(old.kept.record());
+    restarted.run(60, &[]);
+    assert_eq!(restarted.kept.missing_streams().count(), 0);
 }
 
 #[test]
-fn a_camera_that_was_removed_for_good_is_missed_by_nobody_and_learned_again_from_nobody() {
+fn forgotten_camera_is_not_reported_or_relearned() {
     let mut world = World::new();
     world.run(HOUR, &[(stream("gate"), true)]);
     world.publishes();
     let before = world.kept.record();
     world.run(60, &[]);
-    assert!(world.kept.missed().count() == 1 && world.kept.knows(&gate()) && world.kept.knows_publishers());
+    assert!(world.kept.missing_streams().count() == 1 && world.kept.knows(&gate()) && world.kept.knows_publishers());
     world.kept.forget(&gate());
     world.run(60, &[]);
-    assert!(world.kept.missed().count() == 0 && !world.kept.knows(&gate()) && !world.kept.knows_publishers());
+    assert!(world.kept.missing_streams().count() == 0 && !world.kept.knows(&gate()) && !world.kept.knows_publishers());
     assert_eq!(world.line(&stream("gate")), None);
 
-    let mut was_away = world.beside(Some(before.clone()));
-    was_away.run(60, &[]);
-    assert_eq!(was_away.kept.missed().count(), 1);
-    was_away.kept.learn(world.kept.record());
+    let mut restarted_agent = world.another_agent(Some(before.clone()));
+    restarted_agent.run(60, &[]);
+    assert_eq!(restarted_agent.kept.missing_streams().count(), 1);
+    restarted_agent.kept.learn(world.kept.record());
     world.kept.learn(before);
-    for agent in [&mut was_away, &mut world] {
+    for agent in [&mut restarted_agent, &mut world] {
         agent.run(60, &[]);
-        assert_eq!(agent.kept.missed().count(), 0);
+        assert_eq!(agent.kept.missing_streams().count(), 0);
     }
 
     // A different camera now uses the same name.
@@ -209,11 +213,11 @@ fn a_camera_that_was_removed_for_good_is_missed_by_nobody_and_learned_again_from
     world.publishes();
     assert_eq!(world.line(&stream("gate")).expect("known").day.ratio(), Some(1.0), "the history starts again");
     world.run(60, &[]);
-    assert_eq!(world.kept.missed().count(), 1);
+    assert_eq!(world.kept.missing_streams().count(), 1);
 }
 
 #[test]
-fn a_stream_that_somebody_tried_for_some_seconds_is_missed_by_no_agent() {
+fn brief_test_stream_is_never_reported() {
     for (seconds, missed) in [(3, 0), (10, 0), (60, 1)] {
         // Agents sample at different offsets.
         for first in 1..=5 {
@@ -223,32 +227,32 @@ fn a_stream_that_somebody_tried_for_some_seconds_is_missed_by_no_agent() {
                 world.second += 1;
                 if second % 5 == first % 5 {
                     let there = (second < seconds).then(|| (stream("gate"), true));
-                    world.kept.look(mono(world.second), wall(world.second), there);
+                    world.kept.sample(mono(world.second), wall(world.second), there);
                     world.publishes();
                 }
             }
-            assert_eq!(world.kept.missed().count(), missed, "available for {seconds} s");
+            assert_eq!(world.kept.missing_streams().count(), missed, "available for {seconds} s");
         }
     }
 }
 
 #[test]
-fn a_record_of_before_hours_were_kept_says_how_long_a_camera_is_away() {
+fn downtime_is_derived_from_an_old_format_record() {
     let mut world = World::new();
     world.run(HOUR, &[(stream("gate"), true)]);
     world.kept.note_sources([(&StreamName::new("gate").expect("valid"), true)].into_iter());
     world.run(HOUR / 2, &[]);
     let mut record = world.kept.record();
-    record.kept.iter_mut().for_each(|(_, history)| (history.away, history.there) = Default::default());
+    record.kept.iter_mut().for_each(|(_, history)| (history.down_seconds, history.usual_hours) = Default::default());
     world.kept = Availabilities::new(Some(record), wall(world.second));
     world.run(HOUR / 2 - 60, &[]);
-    assert_eq!(world.kept.missed().count(), 1);
+    assert_eq!(world.kept.missing_streams().count(), 1);
     world.run(120, &[]);
-    assert_eq!(world.kept.missed().count(), 0, "the camera has been down for longer than it was up");
+    assert_eq!(world.kept.missing_streams().count(), 0, "the camera has been down for longer than it was up");
 }
 
 #[test]
-fn a_node_that_is_not_looked_at_is_not_counted() {
+fn drained_node_is_not_monitored() {
     let mut world = World::new();
     world.run(HOUR, &[(node("a"), true)]);
     let before = world.line(&node("a")).expect("known").day;
@@ -256,11 +260,15 @@ fn a_node_that_is_not_looked_at_is_not_counted() {
     let line = world.line(&node("a")).expect("known");
     assert_eq!((line.day, line.up_since), (before, None), "a drained node is not monitored");
     world.run(5, &[(node("a"), true)]);
-    assert_eq!(world.line(&node("a")).expect("known").up_since, Some(wall(2 * HOUR + 5)), "the node is up since its return");
+    assert_eq!(
+        world.line(&node("a")).expect("known").up_since,
+        Some(wall(2 * HOUR + 5)),
+        "the node is up since its return"
+    );
 }
 
 #[test]
-fn a_node_that_launches_is_watched_from_its_first_service_on() {
+fn new_node_is_monitored_once_it_has_served() {
     let mut world = World::new();
     world.run(60, &[(node("a"), false)]);
     assert_eq!(world.line(&node("a")), None);
@@ -271,7 +279,7 @@ fn a_node_that_launches_is_watched_from_its_first_service_on() {
 }
 
 #[test]
-fn it_goes_on_after_a_restart_and_a_record_of_another_version_is_left_alone() {
+fn history_survives_restart_and_other_versions_are_ignored() {
     let mut world = World::new();
     world.run(HOUR, &[(node("a"), true), (stream("cam1"), false)]);
     let record = world.kept.record();
@@ -288,13 +296,13 @@ fn it_goes_on_after_a_restart_and_a_record_of_another_version_is_left_alone() {
 }
 
 #[test]
-fn what_is_up_stays_up_over_a_restart_of_the_agent_and_not_over_a_long_absence() {
+fn up_since_survives_only_a_short_restart() {
     let mut world = World::new();
     world.run(HOUR, &[(node("a"), true)]);
     let since = world.line(&node("a")).expect("known").up_since;
-    let mut restart = |away: u64, seen: bool| {
-        world.kept = Availabilities::new(Some(world.kept.record()), wall(world.second + away));
-        world.second += away;
+    let mut restart = |restarted: u64, seen: bool| {
+        world.kept = Availabilities::new(Some(world.kept.record()), wall(world.second + restarted));
+        world.second += restarted;
         world.run(60, &[(node("a"), seen)]);
         world.line(&node("a")).expect("known").up_since
     };
@@ -305,20 +313,20 @@ fn what_is_up_stays_up_over_a_restart_of_the_agent_and_not_over_a_long_absence()
 }
 
 #[test]
-fn it_is_saved_once_a_minute_and_bounded() {
+fn history_is_saved_once_a_minute_and_bounded() {
     let mut kept = Availabilities::new(None, wall(0));
     let many = |from: u64| (0..3_000).map(move |n| (stream(&format!("cam{}", from + n)), true));
-    let saves = (0..300).step_by(5).filter(|second| kept.look(mono(*second), wall(*second), many(0))).count();
+    let saves = (0..300).step_by(5).filter(|second| kept.sample(mono(*second), wall(*second), many(0))).count();
     assert_eq!(saves, 4);
-    kept.look(mono(400), wall(400), many(10_000).chain([(node("a"), true)]));
-    kept.reckon(wall(400));
+    kept.sample(mono(400), wall(400), many(10_000).chain([(node("a"), true)]));
+    kept.recompute(wall(400));
     assert_eq!(kept.kept.len(), MAX_KEPT);
     assert!(kept.kept.contains_key(&node("a")), "nodes stay");
 }
 
 proptest! {
     #[test]
-    fn whatever_the_clock_does_no_window_is_over_full(steps in prop::collection::vec((0_u64..40, any::<bool>(), -90_000_i64..90_000), 1..300)) {
+    fn clock_jumps_never_overfill_a_window(steps in prop::collection::vec((0_u64..40, any::<bool>(), -90_000_i64..90_000), 1..300)) {
         let mut kept = Availabilities::new(None, wall(0));
         let (mut second, mut offset) = (0_u64, 0_i64);
         for (passed, up, jump) in steps {
@@ -327,8 +335,8 @@ proptest! {
                 offset += jump;
             }
             let at = UnixMillis(((MIDNIGHT + 40 * DAY + second) as i64 + offset).max(0) as u64 * 1_000);
-            kept.look(mono(second), at, [(node("a"), up)]);
-            kept.reckon(at);
+            kept.sample(mono(second), at, [(node("a"), up)]);
+            kept.recompute(at);
             for line in &kept.view().lines {
                 for window in [line.day, line.week, line.month] {
                     prop_assert!(window.available_seconds <= window.watched_seconds);
@@ -345,14 +353,14 @@ proptest! {
         let record = |(days, forgotten): &(BTreeSet<u64>, bool)| {
             let mut history = History { published: true, forgotten: *forgotten, ..History::default() };
             history.days = days.iter().map(|day| (*day, (HOUR as u32, DAY as u32))).collect();
-            days.iter().for_each(|day| history.there.note(day * 24 + day));
+            days.iter().for_each(|day| history.usual_hours.note(day * 24 + day));
             Record { version: VERSION, at: wall(0), kept: vec![(stream("gate"), history)] }
         };
         let learned = |records: Vec<Record>| {
             let mut kept = Availabilities::new(None, wall(0));
             records.into_iter().for_each(|record| kept.learn(record));
             let history = &kept.kept[&stream("gate")];
-            (history.there.clone(), history.forgotten, history.last_day())
+            (history.usual_hours.clone(), history.forgotten, history.last_day())
         };
         let (once, back) = (seen.iter().map(record), seen.iter().rev().map(record));
         let twice = once.clone().chain(back.clone()).collect();
@@ -362,7 +370,7 @@ proptest! {
     }
 
     #[test]
-    fn any_record_is_survived(text in ".{0,200}") {
+    fn arbitrary_record_does_not_panic(text in ".{0,200}") {
         if let Ok(record) = serde_json::from_str::<Record>(&text) {
             let _ = Availabilities::new(Some(record), wall(0));
         }
@@ -370,20 +378,20 @@ proptest! {
 }
 
 #[test]
-fn a_clock_that_is_not_set_yet_after_a_start_costs_nothing_of_the_record() {
+fn unset_clock_at_startup_does_not_erase_history() {
     let mut world = World::new();
     world.run(3 * DAY, &[(node("a"), true)]);
     let mut kept = Availabilities::new(Some(world.kept.record()), wall(0));
     let seen = || [(node("a"), true)];
     for second in (5..300).step_by(5) {
-        assert!(!kept.look(mono(second), wall(second), seen()));
+        assert!(!kept.sample(mono(second), wall(second), seen()));
     }
-    kept.look(mono(300), wall(3 * DAY + 300), seen());
+    kept.sample(mono(300), wall(3 * DAY + 300), seen());
     let month = |kept: &Availabilities| kept.view().lines[0].month.watched_seconds;
     assert!(month(&kept) > 3 * DAY - 60, "{}", month(&kept));
     assert_eq!(kept.view().lines[0].up_since, Some(wall(3 * DAY + 300)), "the time in between is unknown");
     // If the record's own clock was ahead, the current clock is trusted after a while.
     let mut kept = Availabilities::new(Some(world.kept.record()), wall(0));
-    kept.look(mono(HOUR), wall(HOUR), seen());
+    kept.sample(mono(HOUR), wall(HOUR), seen());
     assert!(month(&kept) <= DAY, "{}", month(&kept));
 }

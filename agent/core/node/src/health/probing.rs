@@ -9,21 +9,21 @@
 use std::time::Duration;
 
 use mtxfleet_leader::{Fleet, Member};
-use mtxfleet_wire::{Finding, Mono, NodeState, Role, ServerHealth, StreamName};
+use mtxfleet_wire::{Mono, NodeState, ProblemReport, Role, ServerHealth, StreamName};
 
 use crate::View;
-use crate::verdict::kinds::OTHER_KEY;
-use crate::verdict::own::host;
+use crate::problems::kinds::OTHER_KEY;
+use crate::problems::own::host;
 
 /// How long MediaMTX waits for a source to become ready (`sourceOnDemandStartTimeout`).
-const READY_WITHIN: Duration = Duration::from_secs(10);
+const SOURCE_START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a node may be without contact to an ingestion node. This covers startup and brief interruptions.
-const HEARD_WITHIN: Duration = Duration::from_secs(15);
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The number of streams probed together. They come from as many owners as possible, so that one faulty camera or owner
 /// does not make this node unhealthy.
-const TRIED: usize = 3;
+const PROBED_STREAMS: usize = 3;
 
 #[derive(Debug, Default)]
 pub struct Probing {
@@ -32,23 +32,23 @@ pub struct Probing {
     /// The streams that this node is reading as probes.
     pub streams: Vec<StreamName>,
     /// When an ingestion node was last seen alive.
-    heard_owner: Option<Mono>,
+    owner_last_seen: Option<Mono>,
     /// Whether any peer has been seen since this agent started.
-    heard_anybody: bool,
+    has_seen_peer: bool,
     /// Whether this node has ever seen a node on another machine.
-    pub has_met: bool,
+    pub has_seen_other_host: bool,
     /// The number of peers whose gossip this node cannot decrypt.
     other_keys: usize,
     /// The highest value of `other_keys` so far. The current value drops because those peers eventually forget this
     /// node.
-    most_other_keys: usize,
+    peak_other_keys: usize,
 }
 
 impl Probing {
-    pub fn hear(&mut self, now: Mono, fleet: &Fleet) {
-        self.heard_anybody |= fleet.hears_somebody();
-        if hears_owner(fleet) {
-            self.heard_owner = Some(now);
+    pub fn update_peers(&mut self, now: Mono, fleet: &Fleet) {
+        self.has_seen_peer |= fleet.has_live_peer();
+        if has_live_owner(fleet) {
+            self.owner_last_seen = Some(now);
         }
     }
 
@@ -63,28 +63,28 @@ impl Probing {
     /// to be right.
     pub fn finds_streams(&self, view: View<'_>) -> Option<bool> {
         let now = view.now.mono;
-        match self.heard_owner {
-            _ if self.has_a_key_of_its_own(view) => Some(false),
+        match self.owner_last_seen {
+            _ if self.has_wrong_key(view) => Some(false),
             _ if view.role() == Role::Ingestion => {
-                Some(self.heard_anybody || self.other_keys < 2 || !view.settings.expected.others)
+                Some(self.has_seen_peer || self.other_keys < 2 || !view.settings.expected.others)
             }
-            _ if view.server.flows() || hears_owner(view.fleet) => Some(true),
-            Some(heard) => Some(now.since(heard) < HEARD_WITHIN),
+            _ if view.server.flows() || has_live_owner(view.fleet) => Some(true),
+            Some(last_seen) => Some(now.since(last_seen) < CONTACT_TIMEOUT),
             None if self.other_keys > 0 => Some(false),
-            None => (view.uptime() >= HEARD_WITHIN).then_some(true),
+            None => (view.uptime() >= CONTACT_TIMEOUT).then_some(true),
         }
     }
 
     /// Whether this machine appears to have the wrong cluster key. On a reinstalled machine, all nodes share the wrong
     /// key and still see each other.
-    fn has_a_key_of_its_own(&self, view: View<'_>) -> bool {
+    fn has_wrong_key(&self, view: View<'_>) -> bool {
         let serves = view.role() == Role::Distribution && view.server.flows();
-        view.settings.expected.elsewhere && !self.has_met && self.most_other_keys >= 2 && !serves
+        view.settings.expected.elsewhere && !self.has_seen_other_host && self.peak_other_keys >= 2 && !serves
     }
 
-    pub fn see_diagnostics(&mut self, findings: &[Finding]) {
-        self.other_keys = findings.iter().filter(|found| found.problem == OTHER_KEY.id).count();
-        self.most_other_keys = self.most_other_keys.max(self.other_keys);
+    pub fn update_diagnostics(&mut self, reports: &[ProblemReport]) {
+        self.other_keys = reports.iter().filter(|found| found.problem == OTHER_KEY.id).count();
+        self.peak_other_keys = self.peak_other_keys.max(self.other_keys);
     }
 
     pub fn sent_to_owner(&mut self, now: Mono) {
@@ -92,16 +92,17 @@ impl Probing {
     }
 
     /// Starts or stops probing. Called on every tick. Probing continues across a restart of MediaMTX.
-    pub fn look(&mut self, view: View<'_>) {
+    pub fn tick(&mut self, view: View<'_>) {
         let now = view.now.mono;
-        self.hear(now, view.fleet);
+        self.update_peers(now, view.fleet);
         let mut facts = view.fleet.others().filter_map(|member| member.peer.facts.as_ref());
-        self.has_met = self.has_met || facts.any(|facts| host(&facts.gossip) != host(&view.settings.facts.gossip));
-        let is_unseen = matches!(view.server.health, ServerHealth::Odd(_));
+        self.has_seen_other_host =
+            self.has_seen_other_host || facts.any(|facts| host(&facts.gossip) != host(&view.settings.facts.gossip));
+        let is_unseen = matches!(view.server.health, ServerHealth::UnexpectedResponse(_));
         if view.server.flows() || is_unseen || view.state != NodeState::Active {
             (self.sent, self.streams) = Default::default();
         }
-        if self.sent.is_some_and(|sent| now.since(sent) >= READY_WITHIN) {
+        if self.sent.is_some_and(|sent| now.since(sent) >= SOURCE_START_TIMEOUT) {
             self.streams = flowing_at_owners(view.fleet);
             if self.streams.is_empty() {
                 self.sent = None;
@@ -110,17 +111,17 @@ impl Probing {
     }
 }
 
-fn hears_owner(fleet: &Fleet) -> bool {
-    fleet.others_alive().any(|member| member.is_of(Role::Ingestion))
+fn has_live_owner(fleet: &Fleet) -> bool {
+    fleet.others_alive().any(|member| member.has_role(Role::Ingestion))
 }
 
 fn flowing_at_owners(fleet: &Fleet) -> Vec<StreamName> {
     let flowing = |member: &Member| {
         let streams = member.peer.streams.iter().filter(|stream| stream.is_delivered());
-        streams.map(|stream| stream.name.clone()).take(TRIED).enumerate().collect::<Vec<_>>()
+        streams.map(|stream| stream.name.clone()).take(PROBED_STREAMS).enumerate().collect::<Vec<_>>()
     };
     // Sort the first stream of every owner before the second stream of any.
     let mut ranked: Vec<(usize, StreamName)> = fleet.others_serving(Role::Ingestion).flat_map(flowing).collect();
     ranked.sort();
-    ranked.into_iter().map(|(_, stream)| stream).take(TRIED).collect()
+    ranked.into_iter().map(|(_, stream)| stream).take(PROBED_STREAMS).collect()
 }

@@ -18,13 +18,13 @@ fn camera(more: &str) -> String {
 }
 
 #[test]
-fn every_error_is_told_at_once_with_its_line_and_no_password() {
+fn all_errors_are_reported_with_lines_and_without_passwords() {
     let text = "[[camera]]\nname = \"cam1\"\nurl = \"rtsp://root:hunter2@10.0.0.1/s\"\n\
                 [[camera]]\nname = \"cam1\"\nurl = \"http://hunter2/\"\nuser = \"u\"\n\
                 [[camera]]\nname = \"all_others\"\nurl = \"rtsp://10.0.0.1/s\"\nurll = \"x\"\n\
                 [[camera]]\nname = \"cam4\"\n\
                 [[camera]]\nname = \"a//b\"\nurl = \"rtsp://10.0.0.1/s\"\npassword = \"hunter2\"\ntransport = \"quic\"\n";
-    let said = errors(text);
+    let message = errors(text);
     for expected in [
         "cameras.toml:3: camera.url: contains credentials",
         "cameras.toml:6: camera.url: is not a valid camera URL",
@@ -36,22 +36,22 @@ fn every_error_is_told_at_once_with_its_line_and_no_password() {
         "cameras.toml:17: camera.password: is set without user",
         "cameras.toml:18: camera.transport: \"quic\" is not known",
     ] {
-        assert!(said.contains(expected), "no {expected:?} in:\n{said}");
+        assert!(message.contains(expected), "no {expected:?} in:\n{message}");
     }
-    assert!(!said.contains("hunter2"), "{said}");
+    assert!(!message.contains("hunter2"), "{message}");
 }
 
 #[test]
-fn a_wrong_entry_is_left_out_and_the_others_are_taken() {
+fn invalid_entry_is_skipped_and_others_load() {
     let entry = |name: &str, more: &str| format!("[[camera]]\nname = \"{name}\"\nurl = \"rtsp://10.0.0.1/s\"\n{more}");
     let names = |names: &[&str]| names.iter().map(|name| name.parse().unwrap()).collect::<BTreeSet<StreamName>>();
     let taken = |inventory: &Inventory| inventory.cameras.keys().cloned().collect::<BTreeSet<_>>();
     let good = entry("a", "") + &entry("b", "");
 
     let urls = parse(&(good.clone() + "[[camera]]\nname = \"c\"\nurl = \"http://x/\"\n")).unwrap();
-    assert_eq!((taken(&urls), &urls.wrong, urls.has_nameless), (names(&["a", "b"]), &names(&["c"]), false));
+    assert_eq!((taken(&urls), &urls.invalid, urls.has_nameless), (names(&["a", "b"]), &names(&["c"]), false));
     let keys = parse(&(entry("c", "colour = \"red\"\n") + &good)).unwrap();
-    assert_eq!((taken(&keys), &keys.wrong), (names(&["a", "b"]), &names(&["c"])), "a key that is not known");
+    assert_eq!((taken(&keys), &keys.invalid), (names(&["a", "b"]), &names(&["c"])), "a key that is not known");
     assert_eq!(urls.hash, keys.hash, "only the name of a skipped entry affects the hash");
     let mixed = urls.names().collect::<BTreeSet<_>>();
     assert_eq!(mixed.len(), 3, "a skipped entry is still placed by its name");
@@ -59,24 +59,24 @@ fn a_wrong_entry_is_left_out_and_the_others_are_taken() {
 
     let nameless = parse(&(good.clone() + "[[camera]]\nurl = \"rtsp://10.0.0.1/s\"\n")).unwrap();
     assert_eq!((taken(&nameless), nameless.has_nameless), (names(&["a", "b"]), true));
-    assert!(nameless.is_unread(&"c".parse().unwrap()) && !nameless.is_unread(&"a".parse().unwrap()));
+    assert!(nameless.is_unreadable(&"c".parse().unwrap()) && !nameless.is_unreadable(&"a".parse().unwrap()));
     assert_eq!(nameless.problems.to_string().lines().count(), 1, "{}", nameless.problems);
 }
 
 #[test]
-fn of_a_name_that_stands_twice_no_entry_is_taken_whichever_is_first_or_wrong() {
-    let said = errors(&(camera("") + &camera("")));
+fn all_entries_with_a_duplicate_name_are_skipped() {
+    let message = errors(&(camera("") + &camera("")));
     let twice = "is used more than once, so all entries with this name are skipped; give each camera a unique name";
-    assert_eq!(said, format!("cameras.toml:5: camera.name: {twice}"));
+    assert_eq!(message, format!("cameras.toml:5: camera.name: {twice}"));
     let (good, bad) = (camera(""), camera("transport = \"quic\"\n"));
     for text in [good.clone() + &bad, bad + &good, good.repeat(3)] {
         let inventory = parse(&text).unwrap();
-        assert!(inventory.cameras.is_empty() && inventory.wrong.len() == 1, "{inventory:?}");
+        assert!(inventory.cameras.is_empty() && inventory.invalid.len() == 1, "{inventory:?}");
     }
 }
 
 #[test]
-fn a_text_that_is_no_list_of_cameras_is_refused_as_a_whole() {
+fn malformed_inventory_is_rejected_entirely() {
     for text in ["[[camra]]\nname = \"a\"\n", "camera = 3\n", "[camera]\nname = \"a\"\n", "camera = [3]\n"] {
         let text = camera("").replace("[[camera]]", "[[other]]") + text;
         assert!(parse(&text).is_err(), "{text}");
@@ -94,7 +94,7 @@ fn a_password_is_in_the_source_and_nowhere_else() {
 }
 
 /// Decodes the user and password of a source URL as MediaMTX does with Go's `net/url`.
-fn told(source: &str) -> (String, String) {
+fn decode_userinfo(source: &str) -> (String, String) {
     let decoded = |text: &str| {
         let text = text.replace("$MTX_QUERY", "");
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=%".contains(&byte)), "{text}");
@@ -121,7 +121,7 @@ fn with_credentials(user: &str, password: &str) -> Inventory {
 }
 
 #[test]
-fn the_camera_is_told_user_and_password_as_they_stand() {
+fn credentials_reach_the_camera_literally() {
     let of = |inventory: &Inventory| inventory.cameras.values().next().expect("taken").source();
     for text in [
         "50%off",
@@ -135,12 +135,12 @@ fn the_camera_is_told_user_and_password_as_they_stand() {
         "$MTX_QUERY",
         "",
     ] {
-        assert_eq!(told(&of(&with_credentials(text, "secret"))), (text.to_owned(), "secret".to_owned()));
-        assert_eq!(told(&of(&with_credentials("viewer", text))), ("viewer".to_owned(), text.to_owned()));
+        assert_eq!(decode_userinfo(&of(&with_credentials(text, "secret"))), (text.to_owned(), "secret".to_owned()));
+        assert_eq!(decode_userinfo(&of(&with_credentials("viewer", text))), ("viewer".to_owned(), text.to_owned()));
     }
     for character in (1..0x250).filter_map(char::from_u32) {
         let text = format!("a{character}4142");
-        assert_eq!(told(&of(&with_credentials(&text, &text))), (text.clone(), text));
+        assert_eq!(decode_userinfo(&of(&with_credentials(&text, &text))), (text.clone(), text));
     }
     assert_eq!(with_credentials("u", "p%40ss").notes().count(), 1, "it may be meant as an escape");
     assert_eq!(with_credentials("u", "50%off").notes().count(), 0);
@@ -151,12 +151,15 @@ fn a_camera_without_percent_signs_keeps_its_hash_and_so_its_connection() {
     let inventory = with_credentials("viewer", "p@ss/w$rd");
     let camera = inventory.cameras.values().next().unwrap();
     assert_eq!(camera.source(), "rtsp://viewer:p%40ss%2Fw$rd@10.0.0.1:554/s");
-    assert_eq!(inventory.hash, "69aabb4a3189df70", "the hash matches that of older agents, which did not encode percent signs");
+    assert_eq!(
+        inventory.hash, "69aabb4a3189df70",
+        "the hash matches that of older agents, which did not encode percent signs"
+    );
 }
 
 #[test]
 fn a_name_that_mediamtx_refuses_is_refused_with_the_reason() {
-    let said = |name: &str| errors(&camera("").replace("cam1", name));
+    let message = |name: &str| errors(&camera("").replace("cam1", name));
     for (name, why) in [
         ("gate~2", "contains ~"),
         ("~gate", "is a regular expression"),
@@ -168,24 +171,24 @@ fn a_name_that_mediamtx_refuses_is_refused_with_the_reason() {
         ("all", "match every path"),
         ("a b", "is not valid"),
     ] {
-        assert!(said(name).contains(why), "{name}: {}", said(name));
+        assert!(message(name).contains(why), "{name}: {}", message(name));
     }
     let tilde = parse(&camera("").replace("cam1", "gate~2")).unwrap();
-    assert_eq!((tilde.wrong.len(), tilde.has_nameless), (1, false), "the entry is still placed by its name");
+    assert_eq!((tilde.invalid.len(), tilde.has_nameless), (1, false), "the entry is still placed by its name");
 }
 
 #[test]
 fn an_address_that_mediamtx_cannot_read_is_refused() {
-    let said = errors("[[camera]]\nname = \"a\"\nurl = \"rtsp://10.0.0.1/50%off?x=%\"\n");
-    assert!(said.contains("write %25"), "{said}");
+    let message = errors("[[camera]]\nname = \"a\"\nurl = \"rtsp://10.0.0.1/50%off?x=%\"\n");
+    assert!(message.contains("write %25"), "{message}");
     assert!(parse("[[camera]]\nname = \"a\"\nurl = \"rtsp://10.0.0.1/a%20b?x=5%\"\n").unwrap().problems.is_empty());
 }
 
 #[test]
-fn an_empty_password_file_is_a_fault_and_no_empty_password() {
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("gate.password"), "").unwrap();
-    let file = folder.path().join("cameras.toml");
+fn empty_password_file_is_an_error() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("gate.password"), "").unwrap();
+    let file = directory.path().join("cameras.toml");
     let text = camera("user = \"u\"\npassword_file = \"gate.password\"\n");
     let inventory = Inventory::parse(&text, file.to_str().unwrap(), &KEY).unwrap();
     assert!(inventory.problems.to_string().contains("begins with an empty line"), "{}", inventory.problems);
@@ -194,12 +197,12 @@ fn an_empty_password_file_is_a_fault_and_no_empty_password() {
 #[test]
 fn an_address_with_a_fragment_is_refused_and_not_repeated() {
     let text = "[[camera]]\nname = \"a\"\nurl = \"rtsp://10.0.0.1/user=admin&password=p#ss\"\n";
-    let said = parse(text).unwrap().problems.to_string();
-    assert!(said.contains("%23") && !said.contains("admin"), "{said}");
+    let message = parse(text).unwrap().problems.to_string();
+    assert!(message.contains("%23") && !message.contains("admin"), "{message}");
 }
 
 #[test]
-fn the_hash_tells_inventories_apart_the_password_too_and_needs_the_key() {
+fn hash_depends_on_entries_password_and_key() {
     let with = |password: &str| camera(&format!("user = \"u\"\npassword = \"{password}\"\n"));
     let hash = |text: &str| parse(text).unwrap().hash;
     assert_eq!(hash(&with("a")), hash(&("# remark\n".to_owned() + &with("a"))));
@@ -224,34 +227,37 @@ fn what_is_not_set_is_left_to_path_defaults() {
 fn the_hash_in_redis_has_the_same_keys_and_errors() {
     let fields = |pairs: &[(&str, &str)]| {
         let fields = pairs.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();
-        Inventory::of_fields(&fields, Path::new("/etc/mtxfleet/passwords"), &KEY)
+        Inventory::from_fields(&fields, Path::new("/etc/mtxfleet/passwords"), &KEY)
     };
     let url = r#"{"url": "rtsp://10.0.0.1:554/s"}"#;
     let (here, there) = (fields(&[("cam1", url)]).unwrap(), parse(&camera("")).unwrap());
     assert_eq!((here.cameras, here.hash), (there.cameras, there.hash));
     let mixed = fields(&[("cam1", url), ("cam2", "{"), ("cam3", r#"{"url": 3, "x": 1}"#), ("a//b", url)]).unwrap();
-    assert_eq!((mixed.cameras.len(), mixed.wrong.len(), mixed.has_nameless), (1, 2, true));
-    let said = mixed.problems.to_string();
-    assert_eq!(said.lines().count(), 4, "{said}");
-    assert!(said.contains("camera \"cam2\": is not a JSON object") && said.contains("camera \"cam3\": url: is a number"));
+    assert_eq!((mixed.cameras.len(), mixed.invalid.len(), mixed.has_nameless), (1, 2, true));
+    let message = mixed.problems.to_string();
+    assert_eq!(message.lines().count(), 4, "{message}");
+    assert!(
+        message.contains("camera \"cam2\": is not a JSON object")
+            && message.contains("camera \"cam3\": url: is a number")
+    );
     assert!(fields(&[]).is_err(), "an empty hash is not accepted as an empty inventory");
 }
 
 #[test]
-fn what_is_too_much_for_a_file_is_too_much_in_redis() {
+fn size_limits_apply_to_redis() {
     let of = |count: usize, length: usize| {
         let fields = (0..count).map(|number| (format!("cam{number}"), " ".repeat(length))).collect();
-        Inventory::of_fields(&fields, Path::new("/nowhere"), &KEY).map(|inventory| inventory.wrong.len())
+        Inventory::from_fields(&fields, Path::new("/nowhere"), &KEY).map(|inventory| inventory.invalid.len())
     };
     assert_eq!(of(2, 1), Ok(2));
-    for (count, length) in [(MOST_CAMERAS + 1, 0), (2, LONGEST_INVENTORY / 2)] {
+    for (count, length) in [(MAX_CAMERAS + 1, 0), (2, MAX_INVENTORY_BYTES / 2)] {
         let errors = of(count, length).unwrap_err().to_string();
         assert!(errors.contains("the maximum is 20000 cameras and 16 MiB"), "{errors}");
     }
 }
 
 #[test]
-fn an_inventory_cut_short_or_with_a_byte_changed_is_an_answer_and_never_a_panic() {
+fn truncated_or_corrupt_inventory_does_not_panic() {
     let example = document("cameras.toml");
     for cut in (0..example.len()).step_by(5) {
         _ = parse(&example[..cut]);
@@ -275,6 +281,9 @@ fn the_example_is_valid_and_has_every_key() {
 
 #[test]
 fn a_password_without_quotes_is_not_repeated() {
-    let said = errors(&camera("user = \"u\"\npassword = 4711\n"));
-    assert!(said.contains("camera.password: is a number; write a text in quotes") && !said.contains("4711"), "{said}");
+    let message = errors(&camera("user = \"u\"\npassword = 4711\n"));
+    assert!(
+        message.contains("camera.password: is a number; write a text in quotes") && !message.contains("4711"),
+        "{message}"
+    );
 }

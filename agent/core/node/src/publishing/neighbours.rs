@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mtxfleet_leader::fleet_view::Change;
 use mtxfleet_leader::{Member, Peer};
 use mtxfleet_wire::{
-    Candidate, DrainId, DrainNotice, DrainReport, EventKind, LegId, LegNotice, Liveness, MoveOrder, MoveReason, NodeId,
-    NodeState, Role, StreamName, StreamReport,
+    Candidate, DrainId, DrainNotice, DrainReport, EventKind, LegId, LegNotice, Liveness, MoveCommand, MoveReason,
+    NodeId, NodeState, Role, StreamName, StreamReport,
 };
 
 use crate::View;
@@ -19,18 +19,18 @@ use crate::outbox::Outbox;
 /// The notices already forwarded for each peer's drain or camera handover.
 #[derive(Debug, Default)]
 pub struct Neighbours {
-    drains: BTreeMap<NodeId, Passed>,
-    camera_moves: BTreeMap<NodeId, Passed>,
+    drains: BTreeMap<NodeId, Forwarded>,
+    camera_moves: BTreeMap<NodeId, Forwarded>,
 }
 
 #[derive(Debug)]
-struct Passed {
+struct Forwarded {
     drain: DrainId,
     noticed: BTreeSet<LegId>,
     ordered: BTreeSet<LegId>,
 }
 
-impl Passed {
+impl Forwarded {
     /// Returns `known` if it belongs to this drain, and otherwise an empty state.
     fn of(report: &DrainReport, known: Option<Self>) -> Self {
         let new = || Self { drain: report.id.clone(), noticed: BTreeSet::new(), ordered: BTreeSet::new() };
@@ -38,7 +38,7 @@ impl Passed {
     }
 
     /// Forwards the notices and move commands that have not been forwarded yet.
-    fn pass_on(&mut self, report: &DrainReport, legs: Vec<LegNotice>, node: &NodeId, out: &mut Outbox) {
+    fn forward(&mut self, report: &DrainReport, legs: Vec<LegNotice>, node: &NodeId, out: &mut Outbox) {
         // A worker that is bridging a change of owner has already been notified.
         let news = legs.iter().filter(|leg| leg.reason != MoveReason::OwnerChanged);
         let fresh: Vec<LegNotice> = news.filter(|leg| self.noticed.insert(leg.leg.clone())).cloned().collect();
@@ -52,7 +52,7 @@ impl Passed {
             out.echo(node.clone(), EventKind::DrainNotice(notice));
         }
         if !moving.is_empty() {
-            let order = MoveOrder { drain: report.id.clone(), node: node.clone(), legs: moving };
+            let order = MoveCommand { drain: report.id.clone(), node: node.clone(), legs: moving };
             out.echo(node.clone(), EventKind::DrainMove(order));
         }
     }
@@ -60,25 +60,25 @@ impl Passed {
 
 impl Neighbours {
     /// Forwards all peers' drain events to this agent's subscribers.
-    pub fn pass_on_all(&mut self, view: View<'_>, out: &mut Outbox) {
-        self.pass_on_cancellations(view, out);
-        self.pass_on_drains(view, out);
-        self.pass_on_camera_moves(view, out);
+    pub fn forward_all(&mut self, view: View<'_>, out: &mut Outbox) {
+        self.forward_cancellations(view, out);
+        self.forward_drains(view, out);
+        self.forward_camera_moves(view, out);
     }
 
-    fn pass_on_drains(&mut self, view: View<'_>, out: &mut Outbox) {
+    fn forward_drains(&mut self, view: View<'_>, out: &mut Outbox) {
         let alive = view.fleet.others().filter(|member| member.liveness != Liveness::Dead);
         for Peer { node, drain, .. } in alive.map(|member| &member.peer) {
             let Some(report) = drain else { continue };
-            let mut passed = Passed::of(report, self.drains.remove(node));
-            passed.pass_on(report, legs_of(view, node, report), node, out);
-            self.drains.insert(node.clone(), passed);
+            let mut forwarded = Forwarded::of(report, self.drains.remove(node));
+            forwarded.forward(report, legs_of(view, node, report), node, out);
+            self.drains.insert(node.clone(), forwarded);
         }
     }
 
     /// Forwards the events of camera handovers by nodes that stay in service. A handover ends when its report
     /// disappears or its node dies.
-    fn pass_on_camera_moves(&mut self, view: View<'_>, out: &mut Outbox) {
+    fn forward_camera_moves(&mut self, view: View<'_>, out: &mut Outbox) {
         let alive = view.fleet.others().filter(|member| member.liveness != Liveness::Dead);
         let mut before = std::mem::take(&mut self.camera_moves);
         for Peer { node, moves, .. } in alive.map(|member| &member.peer) {
@@ -90,24 +90,24 @@ impl Neighbours {
             let mut legs = legs_of(view, node, report);
             // The node's other cameras are not moving.
             legs.retain(|leg| report.streams.contains_key(&leg.stream));
-            let mut passed = Passed::of(report, known);
-            passed.pass_on(report, legs, node, out);
-            self.camera_moves.insert(node.clone(), passed);
+            let mut forwarded = Forwarded::of(report, known);
+            forwarded.forward(report, legs, node, out);
+            self.camera_moves.insert(node.clone(), forwarded);
         }
-        for (node, passed) in before {
-            out.echo(node.clone(), EventKind::CamerasHandedOver { hand_over: passed.drain, record: None });
+        for (node, forwarded) in before {
+            out.echo(node.clone(), EventKind::CamerasHandedOver { hand_over: forwarded.drain, record: None });
         }
     }
 
     /// Announces a cancellation when a peer's drain report is gone and the peer is in service, so that workers may use
     /// it again. The report and the state are separate gossip keys, so the report may disappear first.
-    fn pass_on_cancellations(&mut self, view: View<'_>, out: &mut Outbox) {
-        self.drains.retain(|node, passed| {
+    fn forward_cancellations(&mut self, view: View<'_>, out: &mut Outbox) {
+        self.drains.retain(|node, forwarded| {
             let Some(Member { peer, .. }) = view.fleet.get(node) else { return false };
             let state = peer.load.as_ref().map(|load| load.state);
             if peer.drain.is_none() && state == Some(NodeState::Active) {
                 let why = "the node is in service".to_owned();
-                out.echo(node.clone(), EventKind::DrainCancelled { drain: passed.drain.clone(), why });
+                out.echo(node.clone(), EventKind::DrainCancelled { drain: forwarded.drain.clone(), why });
             }
             peer.drain.is_some() || matches!(state, Some(NodeState::Draining | NodeState::Offline))
         });
@@ -133,8 +133,8 @@ pub fn wanted_warm(view: View<'_>, probed: &[StreamName]) -> Vec<StreamName> {
 }
 
 /// Announces that peers have become suspect or dead. Only one node does this, so that each change is announced once.
-pub fn say_changes(view: View<'_>, changes: Vec<Change>, out: &mut Outbox) {
-    if !view.fleet.speaks_for_the_dead() {
+pub fn announce_liveness_changes(view: View<'_>, changes: Vec<Change>, out: &mut Outbox) {
+    if !view.fleet.is_first_live_node() {
         return;
     }
     for change in changes {
@@ -161,7 +161,7 @@ fn legs_of(view: View<'_>, node: &NodeId, report: &DrainReport) -> Vec<LegNotice
         false => MoveReason::NodeLeaves,
     };
     let mut legs = notices(view, member.peer.streams.iter(), report, leaves);
-    if !member.is_of(Role::Ingestion) {
+    if !member.has_role(Role::Ingestion) {
         return legs;
     }
     for other in view.fleet.everyone().filter(|other| other.peer.node != *node) {

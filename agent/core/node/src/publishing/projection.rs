@@ -20,7 +20,7 @@ pub struct Records {
 }
 
 /// Builds the projection. If `reports_dead` is set, it includes records for dead peers.
-pub fn make(view: View<'_>, said: &mut Option<Records>, speaks: bool) -> Projection {
+pub fn make(view: View<'_>, reported: &mut Option<Records>, reports_dead: bool) -> Projection {
     let me = &view.settings.id;
     let legs = view.server.readers.legs.iter().map(|leg| LegRecord {
         leg: leg.leg.clone(),
@@ -28,13 +28,13 @@ pub fn make(view: View<'_>, said: &mut Option<Records>, speaks: bool) -> Project
         stream: leg.stream.clone(),
         node: me.clone(),
     });
-    let dead = view.fleet.others().filter(|member| speaks && member.liveness == Liveness::Dead);
+    let dead = view.fleet.others().filter(|member| reports_dead && member.liveness == Liveness::Dead);
     Projection {
         // Only a peer that has not reported yet can lack facts or load.
         node: record(view.fleet.me(), view.now.wall).expect("this node's own record has facts and load"),
-        streams: streams(view, said),
+        streams: streams(view, reported),
         legs: legs.collect(),
-        offline: dead.filter_map(record_of_the_dead).collect(),
+        offline: dead.filter_map(offline_record).collect(),
     }
 }
 
@@ -44,18 +44,20 @@ fn record(member: &Member, updated: UnixMillis) -> Option<NodeRecord> {
 }
 
 /// Builds a dead peer's record. Its timestamp is fixed, so that the record is written only once.
-fn record_of_the_dead(member: &Member) -> Option<NodeRecord> {
+fn offline_record(member: &Member) -> Option<NodeRecord> {
     let record = record(member, member.peer.load.as_ref()?.sampled)?;
     let load = LoadReport { state: NodeState::Offline, ..record.load };
     Some(NodeRecord { state: NodeState::Offline, load, ..record })
 }
 
 /// Returns the records of the owned streams, rebuilding them only after a change.
-fn streams(view: View<'_>, said: &mut Option<Records>) -> Arc<[StreamRecord]> {
+fn streams(view: View<'_>, reported: &mut Option<Records>) -> Arc<[StreamRecord]> {
     // A drained node must not be listed as an owner, even if its MediaMTX still has the stream.
     let (in_service, of) = (view.state != NodeState::Offline, &view.server.streams);
-    if let Some(said) = said.as_ref().filter(|said| said.in_service == in_service && Arc::ptr_eq(&said.of, of)) {
-        return Arc::clone(&said.records);
+    if let Some(reported) =
+        reported.as_ref().filter(|reported| reported.in_service == in_service && Arc::ptr_eq(&reported.of, of))
+    {
+        return Arc::clone(&reported.records);
     }
     let record = |stream: &StreamReport| StreamRecord {
         stream: stream.name.clone(),
@@ -68,6 +70,6 @@ fn streams(view: View<'_>, said: &mut Option<Records>) -> Arc<[StreamRecord]> {
     };
     let records: Arc<[StreamRecord]> =
         of.iter().filter(|stream| in_service && stream.owned && stream.ready).map(record).collect();
-    *said = Some(Records { of: Arc::clone(of), in_service, records: Arc::clone(&records) });
+    *reported = Some(Records { of: Arc::clone(of), in_service, records: Arc::clone(&records) });
     records
 }

@@ -11,32 +11,32 @@ use crate::{Node, Now};
 impl Node {
     /// Refreshes the whole record. Called once per event, after the event is dispatched. The functions below apply
     /// later changes.
-    pub fn note_me(&mut self, now: Now) {
+    pub fn refresh_record(&mut self, now: Now) {
         let (load, tls) = (self.load(now), self.tls());
         let me = self.fleet.me_mut();
         if let Some(facts) = &mut me.peer.facts {
             facts.tls = tls;
         }
-        (me.peer.load, me.sampled_at) = (Some(load), self.server.looked.unwrap_or(now.mono));
-        self.note_streams();
-        self.note_drain(now);
-        self.note_cameras();
+        (me.peer.load, me.sampled_at) = (Some(load), self.server.sampled_at.unwrap_or(now.mono));
+        self.refresh_streams();
+        self.refresh_drain(now);
+        self.refresh_cameras();
     }
 
-    pub fn note_streams(&mut self) {
+    pub fn refresh_streams(&mut self) {
         self.fleet.me_mut().peer.streams = Arc::clone(&self.server.streams);
     }
 
-    pub fn note_drain(&mut self, now: Now) {
-        let standing = self.standing(now);
+    pub fn refresh_drain(&mut self, now: Now) {
+        let status = self.status(now);
         let me = &mut self.fleet.me_mut().peer;
         me.drain = self.drain.report();
         if let Some(load) = &mut me.load {
-            (load.state, load.protected, load.declines, load.leaves) = standing;
+            (load.state, load.protected, load.declines, load.leaves) = status;
         }
     }
 
-    pub fn note_cameras(&mut self) {
+    pub fn refresh_cameras(&mut self) {
         let carried = self.carried_cameras();
         let me = &mut self.fleet.me_mut().peer;
         me.moves = self.cameras.camera_move.as_ref().map(CameraMove::report);
@@ -48,9 +48,9 @@ impl Node {
 
     pub fn load(&self, now: Now) -> LoadReport {
         let (settings, server) = (&self.settings, &self.server);
-        let is_known = server.looked.is_some();
-        let age = server.looked.map(|looked| now.mono.since(looked)).unwrap_or_default();
-        let (state, protected, declines, leaves) = self.standing(now);
+        let is_known = server.sampled_at.is_some();
+        let age = server.sampled_at.map(|sampled_at| now.mono.since(sampled_at)).unwrap_or_default();
+        let (state, protected, declines, leaves) = self.status(now);
         // If MediaMTX delegates authentication to the agent, only `[access]` shows whether anonymous publishing is
         // allowed.
         let by_access = settings.expected.open.filter(|open| open.publish);
@@ -66,7 +66,7 @@ impl Node {
             discarded_packets: server.traffic.discarded_packets(),
             anybody_publishes: by_access.or(server.own_file.open).map(|open| open.publish),
             rtsp_tls: server.own_file.tls_only_at.is_some(),
-            suspects: self.fleet.silent().cloned().collect(),
+            suspects: self.fleet.suspects().cloned().collect(),
             health: Some(self.health.report.clone()),
             cpu: server.machine.cpu,
             memory: server.machine.memory,
@@ -80,10 +80,10 @@ impl Node {
             unarchived: self.unarchived(),
             notes: server.notes.clone(),
             waiting_settings: server.waiting_settings(),
-            findings: self.verdict.own.clone(),
-            balancers: Some(self.publishing.balancers.asking(now.mono)),
-            balancers_at: self.verdict.names.askers.clone(),
-            watch: self.verdict.names.watch(),
+            findings: self.problems.own.clone(),
+            balancers: Some(self.publishing.balancers.polling_count(now.mono)),
+            balancers_at: self.problems.names.pollers.clone(),
+            watch: self.problems.names.watch(),
             sampled: UnixMillis(now.wall.0.saturating_sub(age.as_millis() as u64)),
         }
     }
@@ -104,10 +104,10 @@ impl Node {
 
     /// Returns the node's state, whether it is protected, why it declines plans, and whether it is waiting for a
     /// replacement.
-    fn standing(&self, now: Now) -> (NodeState, bool, Option<String>, bool) {
+    fn status(&self, now: Now) -> (NodeState, bool, Option<String>, bool) {
         let drain = &self.drain;
         let is_kept = drain.state == NodeState::Offline && drain.keeps_machine();
-        let leaves = drain.state == NodeState::Active && self.machine.makes_way(now.wall).is_some();
+        let leaves = drain.state == NodeState::Active && self.machine.vacate_reason(now.wall).is_some();
         let is_protected = self.sizing.controls.is_protected() || is_kept;
         (drain.state, is_protected, drain.declines().map(str::to_owned), leaves)
     }
@@ -116,6 +116,6 @@ impl Node {
     /// there.
     fn carried_cameras(&self) -> Option<u32> {
         let server = &self.server;
-        server.looked.map(|_| server.carried.cameras + self.cameras.awaited(&self.settings.id))
+        server.sampled_at.map(|_| server.carried.cameras + self.cameras.unreachable_count(&self.settings.id))
     }
 }

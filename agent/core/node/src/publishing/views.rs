@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mtxfleet_leader::Member;
-use mtxfleet_leader::growing::LaunchTimes;
+use mtxfleet_leader::scaler::LaunchTimes;
 use mtxfleet_wire::{
     AvailabilityView, Control, DecisionView, DrainView, FleetView, HealthView, Liveness, MemberView, Mono, NodeId,
     NodeState, OrchestratorView, Role, ServerHealth, StreamName, StreamReport,
@@ -33,7 +33,7 @@ impl Node {
 
     /// Returns the fleet's health summary, with each problem and its remedy.
     pub fn health_view(&self, now: Now, cluster: &str) -> HealthView {
-        self.verdict.view(self.view(now), cluster)
+        self.problems.view(self.view(now), cluster)
     }
 
     /// Returns the streams of each member that is not dead.
@@ -103,7 +103,7 @@ impl Node {
     }
 
     /// Whether the node is drained and its instance is not being kept.
-    pub fn leaves_for_good(&self) -> bool {
+    pub fn is_leaving_permanently(&self) -> bool {
         self.is_offline() && !self.drain.keeps_machine()
     }
 
@@ -119,12 +119,12 @@ impl Node {
         match &self.server.health {
             ServerHealth::Up => {}
             ServerHealth::Unknown => reasons.push("MediaMTX has not been polled yet".to_owned()),
-            ServerHealth::Away(why) => reasons.push(format!("MediaMTX is not responding: {why}")),
-            ServerHealth::Odd(why) => reasons.push(format!("unexpected response from MediaMTX: {why}")),
+            ServerHealth::Unreachable(why) => reasons.push(format!("MediaMTX is not responding: {why}")),
+            ServerHealth::UnexpectedResponse(why) => reasons.push(format!("unexpected response from MediaMTX: {why}")),
         }
         if self.health.delivers_nothing() {
-            let ills: Vec<&str> = self.health.report.ills.iter().map(|ill| ill.as_str()).collect();
-            reasons.push(format!("failed health checks: {}", ills.join(", ")));
+            let faults: Vec<&str> = self.health.report.faults.iter().map(|fault| fault.as_str()).collect();
+            reasons.push(format!("failed health checks: {}", faults.join(", ")));
         }
         if self.health.probing.finds_streams(self.view(now)) == Some(false) {
             let alone = match self.settings.facts.role {

@@ -10,7 +10,7 @@ use mtxfleet_leader::Member;
 use mtxfleet_leader::engine::Metric;
 
 /// A zone that has overflowed counts as full until its load drops below this share of its capacity.
-const EMPTY_AGAIN: f64 = 0.8;
+const RECOVERY_SHARE: f64 = 0.8;
 
 /// Returns the zones other than `own` that have enough capacity for their own clients. `serving` lists the other nodes
 /// of this role that are in service. `full` is one node's capacity in `metric`, and `before` is the previous result.
@@ -30,7 +30,7 @@ pub fn served<'a>(
         }
     }
     let has_capacity = |(zone, (carried, nodes)): &(&String, (f64, f64))| {
-        let share = if before.contains(*zone) { 1.0 } else { EMPTY_AGAIN };
+        let share = if before.contains(*zone) { 1.0 } else { RECOVERY_SHARE };
         *carried < full * share * nodes
     };
     zones.into_iter().filter(has_capacity).map(|(zone, _)| zone.clone()).collect()
@@ -44,19 +44,19 @@ mod tests {
     use crate::tests::peer;
 
     #[test]
-    fn a_zone_sees_to_itself_until_its_nodes_are_full_and_again_when_they_have_room() {
+    fn zone_serves_itself_until_full_and_recovers_with_hysteresis() {
         let member = |zone: &str, viewers: u32| {
             let mut peer = peer("b", Role::Distribution);
             peer.facts.as_mut().expect("set").zone = zone.to_owned();
             let load = peer.load.as_mut().expect("set");
             (load.viewers, load.workers) = (Some(viewers), Some(0));
-            Member::heard(peer, Mono::default())
+            Member::alive(peer, Mono::default())
         };
-        let mut said = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         let mut served = |viewers: [u32; 2]| {
             let members = [member("a", 0), member("", 0), member("b", viewers[0]), member("b", viewers[1])];
-            said = super::served("a", members.iter(), (Metric::Readers, 100.0), &said);
-            said.iter().cloned().collect::<Vec<_>>()
+            reported = super::served("a", members.iter(), (Metric::Readers, 100.0), &reported);
+            reported.iter().cloned().collect::<Vec<_>>()
         };
         assert_eq!(served([10, 120]), ["b"]);
         assert_eq!(served([79, 120]), ["b"], "the zone still has capacity");

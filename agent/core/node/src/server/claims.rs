@@ -95,15 +95,19 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_comes_is_claimed_above_all_that_was_heard_and_keeps_its_number() {
+    fn new_stream_outranks_known_claims_and_keeps_its_number() {
         let mut claims = Claims::default();
         assert_eq!(numbered(&mut claims, cam(100, 0), &fleet(4)), 5);
         assert_eq!(numbered(&mut claims, cam(100, 0), &fleet(6)), 5, "a higher claim by another node is not contested");
-        assert_eq!(numbered(&mut claims, cam(50, 0), &fleet(6)), 7, "the camera reconnected, although the clock went back");
+        assert_eq!(
+            numbered(&mut claims, cam(50, 0), &fleet(6)),
+            7,
+            "the camera reconnected, although the clock went back"
+        );
     }
 
     #[test]
-    fn a_stream_that_was_away_is_claimed_anew_and_one_withdrawn_is_not_forgotten() {
+    fn returning_stream_is_reclaimed_and_withdrawn_stream_keeps_its_number() {
         let mut claims = Claims::default();
         assert_eq!(numbered(&mut claims, cam(100, 0), &fleet(4)), 5);
         let withdrawn = StreamReport { owned: false, ..cam(100, 0) };

@@ -10,17 +10,17 @@ use super::sample::OwnFile;
 use crate::NodeSettings;
 
 /// The oldest MediaMTX version that supports the rendered configuration and the API fields that the agent reads.
-const NEEDED: (u32, u32, u32) = (1, 20, 1);
+const MIN_VERSION: (u32, u32, u32) = (1, 20, 1);
 
 /// The maximum number of paths listed in one warning.
-const NAMED: usize = 5;
+const MAX_LISTED_PATHS: usize = 5;
 
 pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
     // `rtsp` is the address that this node advertises.
     let (role, rtsp) = (settings.facts.role, &settings.facts.rtsp);
     let mut notes = Vec::new();
-    if version(&file.version).is_some_and(|version| version < NEEDED) {
-        let (major, minor, patch) = NEEDED;
+    if version(&file.version).is_some_and(|version| version < MIN_VERSION) {
+        let (major, minor, patch) = MIN_VERSION;
         notes.push(format!(
             "MediaMTX {} is too old, and {major}.{minor}.{patch} is needed: iPhones may be unable to play, \
              and drains may disconnect viewers",
@@ -35,8 +35,8 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
         );
     }
     if role == Role::Ingestion && !file.on_demand.is_empty() {
-        let named: Vec<&str> = file.on_demand.iter().take(NAMED).map(String::as_str).collect();
-        let more = if file.on_demand.len() > NAMED { " and others" } else { "" };
+        let named: Vec<&str> = file.on_demand.iter().take(MAX_LISTED_PATHS).map(String::as_str).collect();
+        let more = if file.on_demand.len() > MAX_LISTED_PATHS { " and others" } else { "" };
         notes.push(format!(
             "on-demand paths in mediamtx.yml ({}{more}) are available to the fleet only while they have a \
              reader on this node; add the cameras to the inventory, set `sourceOnDemand: no`, or replace \
@@ -51,7 +51,8 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
         ));
     }
     // If the agent has its own message about the file, that is added below instead.
-    if settings.facts.tls.agent.is_some() && file.open.is_some() && file.rtsps.is_none() && file.word.text.is_empty() {
+    if settings.facts.tls.agent.is_some() && file.open.is_some() && file.rtsps.is_none() && file.status.text.is_empty()
+    {
         notes.push(
             "streams and credentials are sent unencrypted despite cluster.tls, because MediaMTX does not \
              serve RTSPS or the agent cannot read its certificate; run `mtxfleet render mediamtx` for a \
@@ -60,7 +61,7 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
         );
     }
     if role == Role::Ingestion && settings.records {
-        notes.extend(file.recorded.as_ref().and_then(|at| unread(at, settings.recording_dir.as_deref())));
+        notes.extend(file.recorded.as_ref().and_then(|at| recording_warning(at, settings.recording_dir.as_deref())));
     }
     if role == Role::Ingestion && file.has_local_time {
         notes.push(
@@ -69,23 +70,23 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
                 .to_owned(),
         );
     }
-    notes.extend((!file.word.text.is_empty()).then(|| file.word.text.clone()));
+    notes.extend((!file.status.text.is_empty()).then(|| file.status.text.clone()));
     notes
 }
 
 /// Returns a warning if MediaMTX records nothing, or records where workers cannot find it. `directory` is where this
 /// agent reads recordings.
-fn unread(recorded: &BTreeSet<String>, folder: Option<&Path>) -> Option<String> {
+fn recording_warning(recorded: &BTreeSet<String>, directory: Option<&Path>) -> Option<String> {
     if recorded.is_empty() {
-        let told = "MediaMTX is not recording, so workers cannot recover frames after a crash";
-        return Some(format!("{told}; set `record: yes` and `recordFormat: fmp4`, or set mediamtx.record to false"));
+        let warning = "MediaMTX is not recording, so workers cannot recover frames after a crash";
+        return Some(format!("{warning}; set `record: yes` and `recordFormat: fmp4`, or set mediamtx.record to false"));
     }
     // Without a configured directory, recordings are fetched from MediaMTX by time.
-    let folder = folder?;
+    let directory = directory?;
     let is_read = |path: &str| {
         let Some((there, file)) = path.split_once("/%path/") else { return false };
         // A relative path cannot be checked, because only MediaMTX knows its working directory.
-        (Path::new(there) == folder || !path.starts_with('/')) && !file.contains('/')
+        (Path::new(there) == directory || !path.starts_with('/')) && !file.contains('/')
     };
     let other = recorded.iter().find(|path| !is_read(path))?;
     Some(format!(
@@ -102,46 +103,47 @@ fn version(text: &str) -> Option<(u32, u32, u32)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::FileWord;
+    use super::super::sample::FileStatus;
     use super::*;
     use crate::tests::settings;
 
-    fn said(role: Role, file: OwnFile) -> String {
+    fn warnings(role: Role, file: OwnFile) -> String {
         let mut settings = settings(role);
         settings.facts.rtsp = "10.0.0.7:8554".to_owned();
         notes(&settings, &file).concat()
     }
 
     #[test]
-    fn what_a_fleet_cannot_work_with_is_named() {
+    fn incompatible_settings_are_reported() {
         let of = |version: &str| OwnFile { version: version.to_owned(), ..OwnFile::default() };
         for fine in ["v1.20.1", "v1.21.0-rc1", "v2.0.0", "v0.0.0", "", "main"] {
-            assert_eq!(said(Role::Ingestion, of(fine)), "", "{fine}");
+            assert_eq!(warnings(Role::Ingestion, of(fine)), "", "{fine}");
         }
         for old in ["v1.9.3", "v1.15.1 or older", "v1.20.0"] {
-            assert!(said(Role::Distribution, of(old)).contains("1.20.1 is needed"), "{old}");
+            assert!(warnings(Role::Distribution, of(old)).contains("1.20.1 is needed"), "{old}");
         }
         let on_demand = OwnFile { on_demand: vec!["gate".to_owned()], ..OwnFile::default() };
-        assert!(said(Role::Ingestion, on_demand.clone()).contains("gate"));
-        assert_eq!(said(Role::Distribution, on_demand), "", "on-demand paths are normal on a distribution node");
-        let strict = |port| said(Role::Ingestion, OwnFile { tls_only_at: Some(port), ..OwnFile::default() });
+        assert!(warnings(Role::Ingestion, on_demand.clone()).contains("gate"));
+        assert_eq!(warnings(Role::Distribution, on_demand), "", "on-demand paths are normal on a distribution node");
+        let strict = |port| warnings(Role::Ingestion, OwnFile { tls_only_at: Some(port), ..OwnFile::default() });
         assert!(strict(8322).contains("mediamtx.rtsp") && strict(8554).is_empty());
         let berlin = OwnFile { has_local_time: true, ..OwnFile::default() };
         assert!(
-            said(Role::Ingestion, berlin.clone()).contains("TZ=UTC") && said(Role::Distribution, berlin).is_empty()
+            warnings(Role::Ingestion, berlin.clone()).contains("TZ=UTC")
+                && warnings(Role::Distribution, berlin).is_empty()
         );
-        let word = FileWord { text: "it waits".to_owned(), waiting: vec!["hls".to_owned()] };
-        let waits = OwnFile { word, ..OwnFile::default() };
-        assert_eq!(said(Role::Distribution, waits), "it waits");
+        let state = FileStatus { text: "it waits".to_owned(), waiting: vec!["hls".to_owned()] };
+        let waits = OwnFile { status: state, ..OwnFile::default() };
+        assert_eq!(warnings(Role::Distribution, waits), "it waits");
         let passwords = OwnFile { has_passwords_in_paths: true, ..OwnFile::default() };
-        assert!(said(Role::Ingestion, passwords).contains("authInternalUsers"));
+        assert!(warnings(Role::Ingestion, passwords).contains("authInternalUsers"));
     }
 
     #[test]
-    fn recordings_that_workers_would_not_find_are_named() {
+    fn unusable_recording_paths_are_reported() {
         let records = |at: &[&str]| {
             let recorded = Some(at.iter().map(|at| (*at).to_owned()).collect());
-            said(Role::Ingestion, OwnFile { recorded, ..OwnFile::default() })
+            warnings(Role::Ingestion, OwnFile { recorded, ..OwnFile::default() })
         };
         assert!(records(&[]).contains("record: yes"));
         for fine in ["/recordings/%path/%s-%f", "/recordings//%path/%s-%f", "./recordings/%path/%s-%f"] {

@@ -8,12 +8,12 @@ use std::time::Duration;
 use mtxfleet_wire::{Mono, fnv1a};
 
 /// A new session counts only after this delay, by which time the previous node has reported one viewer fewer.
-const HEARD_AFTER: Duration = Duration::from_secs(2);
+const COUNTED_AFTER: Duration = Duration::from_secs(2);
 /// How long a new session is gossiped. A player keeps its old session for at most 40 s while it waits for video on the
 /// new one.
-const TOLD_FOR: Duration = Duration::from_secs(45);
+const REPORTED_FOR: Duration = Duration::from_secs(45);
 /// The maximum number of new sessions in one gossip report.
-const MOST_TOLD: usize = 200;
+const MAX_REPORTED: usize = 200;
 
 /// The player that opened a session, according to the session's URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,8 +26,8 @@ pub struct Player {
 
 impl Player {
     pub fn of(query: &str) -> Option<Self> {
-        let said = query.split('&').find_map(|pair| pair.strip_prefix("player="))?;
-        let (name, number) = said.split_once('.').unwrap_or((said, ""));
+        let value = query.split('&').find_map(|pair| pair.strip_prefix("player="))?;
+        let (name, number) = value.split_once('.').unwrap_or((value, ""));
         Some(Self { name: fnv1a(name.as_bytes()) as u32, number: number.parse().unwrap_or(1) })
     }
 }
@@ -55,12 +55,12 @@ pub fn count(
             continue;
         };
         let is_within = |time| number > 1 && now.since(began) < time;
-        if is_within(TOLD_FOR) && arrived.len() < MOST_TOLD {
+        if is_within(REPORTED_FOR) && arrived.len() < MAX_REPORTED {
             let newest = arrived.entry(name).or_insert(number);
             *newest = number.max(*newest);
         }
         let has_moved_on = elsewhere.range((name, number)..=(name, u32::MAX)).any(|(_, there)| *there > number);
-        if !has_moved_on && !is_within(HEARD_AFTER) {
+        if !has_moved_on && !is_within(COUNTED_AFTER) {
             named.insert(name);
         }
     }
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn gossip_carries_nothing_of_players_who_stay() {
+    fn first_and_old_sessions_are_not_gossiped() {
         assert_eq!(counted(60, &[("player=a.1", 59), ("player=b.7", 0)], &Counted::default()).arrived, []);
     }
 }

@@ -57,8 +57,8 @@ impl Readers {
                 SessionState::Idle => continue,
                 SessionState::Publish => readers.publishers.push(reader(session)),
                 // Skip sessions that only keep a stream open, including a load balancer's HLS sessions.
-                SessionState::Read if said(session, "warm").is_some() => continue,
-                SessionState::Read if is_rtsp && said(session, "pull").is_some() => {
+                SessionState::Read if query_value(session, "warm").is_some() => continue,
+                SessionState::Read if is_rtsp && query_value(session, "pull").is_some() => {
                     readers.pulls.extend(pull(session));
                     continue;
                 }
@@ -94,19 +94,20 @@ impl Readers {
 }
 
 /// Returns the value of `key` in the session's query. If the key is repeated, the last value wins.
-fn said<'a>(session: &'a SessionSample, key: &str) -> Option<&'a str> {
+fn query_value<'a>(session: &'a SessionSample, key: &str) -> Option<&'a str> {
     session.query.rsplit('&').find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='))
 }
 
 fn pull(session: &SessionSample) -> Option<MemberPull> {
-    let node = NodeId::new(said(session, "pull")?).ok()?;
-    let moves = said(session, "leg").is_some_and(|id| LegId::new(id).is_ok());
+    let node = NodeId::new(query_value(session, "pull")?).ok()?;
+    let moves = query_value(session, "leg").is_some_and(|id| LegId::new(id).is_ok());
     let (stream, protocol) = (session.path.clone(), session.protocol);
     Some(MemberPull { session: session.id.clone(), node, stream, protocol, moves })
 }
 
 fn leg(session: &SessionSample, bitrate: impl Fn(&str) -> Option<Bitrate>) -> Option<ObservedLeg> {
-    let (leg, worker) = (LegId::new(said(session, "leg")?).ok()?, WorkerId::new(said(session, "worker")?).ok()?);
+    let (leg, worker) =
+        (LegId::new(query_value(session, "leg")?).ok()?, WorkerId::new(query_value(session, "worker")?).ok()?);
     let stream = StreamName::new(session.path.as_str()).ok()?;
     Some(ObservedLeg { leg, worker, stream, at: None, session: session.id.clone(), bitrate: bitrate(&session.path) })
 }
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn who_publishes_is_disconnected_by_its_path_where_that_is_no_expression() {
+    fn publisher_disconnect_names_its_path_unless_it_is_a_regex() {
         let publisher = |path: &str| SessionSample {
             state: SessionState::Publish,
             path: path.into(),
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pull_with_a_leg_id_is_of_a_relay_and_moves_by_itself() {
+    fn pull_with_leg_id_is_a_relay_that_moves_automatically() {
         let pulls =
             vec![session("1", Protocol::Rtsp, "pull=dist-1"), session("2", Protocol::Rtsp, "pull=dist-2&leg=7f")];
         let seen = readers(pulls, AnonymousRtsp::Worker);

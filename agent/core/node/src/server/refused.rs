@@ -5,17 +5,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mtxfleet_wire::{Finding, Mono, NodeId};
+use mtxfleet_wire::{Mono, NodeId, ProblemReport};
 
 use super::sample::{ServerSample, SessionState};
-use crate::verdict::kinds;
+use crate::problems::kinds;
 
 /// Failed attempts older than this are forgotten.
-const LATELY: Duration = Duration::from_secs(300);
+const ATTEMPT_WINDOW: Duration = Duration::from_secs(300);
 /// The number of attempts that makes a problem. Fewer may be a typing error, or a client that was sampled while it was
 /// being accepted.
-const OFTEN: usize = 4;
-const KEPT: usize = 4000;
+const MIN_ATTEMPTS: usize = 4;
+const MAX_TRACKED: usize = 4000;
 
 #[derive(Debug, Default)]
 pub struct Refused {
@@ -26,11 +26,11 @@ pub struct Refused {
 }
 
 impl Refused {
-    pub(super) fn look(&mut self, sample: &ServerSample) {
-        self.tries.retain(|_, (_, at)| sample.at.since(*at) < LATELY);
+    pub(super) fn update(&mut self, sample: &ServerSample) {
+        self.tries.retain(|_, (_, at)| sample.at.since(*at) < ATTEMPT_WINDOW);
         for session in &sample.sessions {
             let from = session.remote.rsplit_once(':').map_or("", |(host, _)| host);
-            if session.path.is_empty() && self.tries.len() < KEPT {
+            if session.path.is_empty() && self.tries.len() < MAX_TRACKED {
                 self.tries.insert(session.id.clone(), (from.to_owned(), sample.at));
                 continue;
             }
@@ -40,7 +40,7 @@ impl Refused {
             {
                 // The client has authenticated successfully.
                 self.tries.retain(|_, (address, _)| address != from);
-                if self.publishers.len() >= KEPT {
+                if self.publishers.len() >= MAX_TRACKED {
                     self.publishers.pop_first();
                 }
                 self.publishers.insert(session.path.clone(), from.to_owned());
@@ -50,17 +50,18 @@ impl Refused {
 
     /// Reports addresses with repeated failures. The subject is each missing stream that the address used to publish,
     /// or the address itself if it never published.
-    pub fn findings(&self, node: &NodeId, is_there: impl Fn(&str) -> bool) -> Vec<Finding> {
+    pub fn reports(&self, node: &NodeId, is_there: impl Fn(&str) -> bool) -> Vec<ProblemReport> {
         let mut times = BTreeMap::<&str, usize>::new();
         self.tries.values().for_each(|(from, _)| *times.entry(from).or_default() += 1);
-        let found = |from: &str| -> Vec<Finding> {
-            let why = format!("{from} is trying to publish to {node} with credentials that are wrong or lack permission");
+        let found = |from: &str| -> Vec<ProblemReport> {
+            let why =
+                format!("{from} is trying to publish to {node} with credentials that are wrong or lack permission");
             let had: Vec<&String> =
                 self.publishers.iter().filter(|(_, last)| *last == from).map(|(stream, _)| stream).collect();
             let gone = had.iter().map(|stream| stream.as_str()).filter(|stream| !is_there(stream));
             gone.chain(had.is_empty().then_some(from)).map(|name| kinds::LOGIN_REFUSED.found(name, &why)).collect()
         };
-        times.into_iter().filter(|(_, times)| *times >= OFTEN).flat_map(|(from, _)| found(from)).collect()
+        times.into_iter().filter(|(_, times)| *times >= MIN_ATTEMPTS).flat_map(|(from, _)| found(from)).collect()
     }
 }
 
@@ -70,9 +71,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_again_and_again_without_a_path_is_refused_and_named_by_what_he_published() {
+    fn repeated_pathless_sessions_are_reported_by_their_last_stream() {
         let mut refused = Refused::default();
-        let mut look = |second: u64, sessions: &[(u64, &str, &str)], is_there: bool| {
+        let mut update = |second: u64, sessions: &[(u64, &str, &str)], is_there: bool| {
             let session = |(id, from, path): &(u64, &str, &str)| SessionSample {
                 protocol: Protocol::Rtsp,
                 id: id.to_string(),
@@ -85,20 +86,25 @@ mod tests {
                 discarded_packets: 0,
             };
             let (at, sessions) = (Mono(Duration::from_secs(second)), sessions.iter().map(session).collect());
-            refused.look(&ServerSample { at, paths: Vec::new(), sessions, own_file: Default::default() });
-            let found = refused.findings(&NodeId::new("i1").expect("valid"), |_| is_there);
-            found.into_iter().map(|finding| finding.concerned.name).collect::<Vec<_>>()
+            refused.update(&ServerSample { at, paths: Vec::new(), sessions, own_file: Default::default() });
+            let found = refused.reports(&NodeId::new("i1").expect("valid"), |_| is_there);
+            found.into_iter().map(|report| report.subject.name).collect::<Vec<_>>()
         };
         for id in 0..10 {
-            look(2 * id, &[(id, "10.0.0.1", "")], true);
-            assert!(look(2 * id + 1, &[(id, "10.0.0.1", "gate")], false).is_empty(), "the client was sampled while it was being accepted");
+            update(2 * id, &[(id, "10.0.0.1", "")], true);
+            assert!(
+                update(2 * id + 1, &[(id, "10.0.0.1", "gate")], false).is_empty(),
+                "the client was sampled while it was being accepted"
+            );
         }
         for id in 20..23 {
-            assert!(look(id, &[(id, "10.0.0.1", ""), (100 + id, "10.0.0.2", "")], false).is_empty());
+            assert!(update(id, &[(id, "10.0.0.1", ""), (100 + id, "10.0.0.2", "")], false).is_empty());
         }
-        assert_eq!(look(23, &[(23, "10.0.0.1", ""), (123, "10.0.0.2", "")], false), ["gate", "10.0.0.2"]);
-        assert_eq!(look(24, &[(24, "10.0.0.1", "gate")], true), ["10.0.0.2"]);
-        assert!(look(25, &[(125, "10.0.0.2", "yard")], false).iter().all(|name| name != "10.0.0.2" && name != "yard"));
-        assert!(look(400, &[], false).is_empty());
+        assert_eq!(update(23, &[(23, "10.0.0.1", ""), (123, "10.0.0.2", "")], false), ["gate", "10.0.0.2"]);
+        assert_eq!(update(24, &[(24, "10.0.0.1", "gate")], true), ["10.0.0.2"]);
+        assert!(
+            update(25, &[(125, "10.0.0.2", "yard")], false).iter().all(|name| name != "10.0.0.2" && name != "yard")
+        );
+        assert!(update(400, &[], false).is_empty());
     }
 }

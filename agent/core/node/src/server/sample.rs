@@ -28,9 +28,9 @@ pub struct OwnFile {
     /// Whether any path uses deprecated keys such as `publishPass` or `readUser`.
     pub has_passwords_in_paths: bool,
     /// Which kinds of streams the configured paths accept. `None` if unknown.
-    pub takes: Option<Takes>,
+    pub accepts: Option<AcceptedSources>,
     /// What clients may do without credentials. `None` if unknown.
-    pub open: Option<Open>,
+    pub open: Option<AnonymousAccess>,
     /// Whether the user list lacks the fleet's own user, which every rendered file contains.
     pub lacks_fleet: bool,
     /// The RTSPS port, if `rtspEncryption: strict` makes it the only RTSP port.
@@ -46,13 +46,13 @@ pub struct OwnFile {
     pub recorded: Option<BTreeSet<String>>,
     /// Whether MediaMTX runs in a time zone that differs from UTC, at least in summer.
     pub has_local_time: bool,
-    pub word: FileWord,
+    pub status: FileStatus,
 }
 
 /// The status of the configuration file that the agent writes for MediaMTX. Empty if the agent does not manage the
 /// file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FileWord {
+pub struct FileStatus {
     /// Why the file does not match the requested configuration. Empty if it does.
     pub text: String,
     /// The MediaMTX names of the settings that are pending until no client is connected.
@@ -61,16 +61,16 @@ pub struct FileWord {
 
 /// The kinds of streams that the configured paths accept.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Takes {
+pub struct AcceptedSources {
     /// Whether some path accepts publishing cameras.
     pub publishers: bool,
     /// The loopback ports from which MediaMTX requests streams of any name.
-    pub asks: BTreeSet<u16>,
+    pub resolver_ports: BTreeSet<u16>,
 }
 
 /// What a client may do without credentials.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Open {
+pub struct AnonymousAccess {
     pub publish: bool,
     pub watch: bool,
 }
@@ -157,10 +157,10 @@ pub struct SessionSample {
 pub enum ServerProblem {
     /// The connection failed or the request timed out.
     #[error("MediaMTX is not responding: {0}")]
-    Away(String),
+    Unreachable(String),
     /// The API responded with something unexpected.
     #[error("unexpected response from MediaMTX: {0}")]
-    Odd(String),
+    UnexpectedResponse(String),
 }
 
 /// The machine's resource usage, measured with `sysinfo`. `None` means unknown.

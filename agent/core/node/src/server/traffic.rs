@@ -10,21 +10,21 @@ use super::sample::{Protocol, ServerSample, SessionSample};
 
 /// A stream that receives no bytes for this long is stalled. Some cameras send one frame every 20 s, or 5 s of video in
 /// one burst. They may pause for up to [`PAUSE_FACTOR`] times their usual gap.
-const STILL_AFTER: Duration = Duration::from_secs(5);
-const PAUSES: f64 = 2.5;
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+const PAUSE_FACTOR: f64 = 2.5;
 /// An idle HLS session stops counting as load after this long. Players fetch at least once per segment, and a stalled
 /// page opens a new session immediately.
 const LEFT_AFTER: Duration = Duration::from_secs(2);
 /// A longer gap is not learned as a camera's usual gap. MediaMTX closes an idle source after 25 s (the rendered
 /// `readTimeout`).
-const LONGEST_PAUSE: Duration = Duration::from_secs(45);
+const MAX_USUAL_PAUSE: Duration = Duration::from_secs(45);
 /// The minimum period over which a rate is measured, so that fast sampling during a drain does not make it jump.
-const RATE_OVER: Duration = Duration::from_millis(900);
+const MIN_RATE_PERIOD: Duration = Duration::from_millis(900);
 /// The weight of the newest rate in a stream's moving average. Averaging hides the variation caused by keyframes.
-const NEWEST_COUNTS: f64 = 0.125;
+const SMOOTHING: f64 = 0.125;
 /// The reported bit rate changes only if the average differs from it by more than this share, because every change is
 /// gossiped to all nodes.
-const NEWS: f64 = 0.2;
+const REPORT_THRESHOLD: f64 = 0.2;
 
 #[derive(Debug, Default)]
 pub struct Traffic {
@@ -44,7 +44,7 @@ pub struct Traffic {
 
 #[derive(Debug)]
 struct Flow {
-    looked: Mono,
+    sampled_at: Mono,
     bytes: u64,
     /// When the byte counter last increased.
     grew_at: Option<Mono>,
@@ -59,25 +59,25 @@ struct Flow {
 }
 
 impl Traffic {
-    pub fn look(&mut self, sample: &ServerSample) {
+    pub fn update(&mut self, sample: &ServerSample) {
         let at = sample.at;
         for path in &sample.paths {
             match self.paths.get_mut(&path.name) {
-                Some(known) => known.look(at, path.inbound_bytes),
+                Some(known) => known.update(at, path.inbound_bytes),
                 None => {
                     self.paths.insert(path.name.clone(), Flow::new(at, path.inbound_bytes));
                 }
             }
         }
-        self.paths.retain(|_, path| path.looked == at);
-        self.look_at_players(sample);
+        self.paths.retain(|_, path| path.sampled_at == at);
+        self.update_players(sample);
         self.count_discarded(sample);
         // Sum the paths rather than the sessions. Paths count both directions, so adding sessions would count bytes
         // twice.
         let inbound: u64 = sample.paths.iter().map(|path| path.inbound_bytes).sum();
         let outbound: u64 = sample.paths.iter().map(|path| path.outbound_bytes).sum();
         match self.last {
-            Some((then, _, _)) if at.since(then) < RATE_OVER => {}
+            Some((then, _, _)) if at.since(then) < MIN_RATE_PERIOD => {}
             Some((then, inbound_then, outbound_then)) => {
                 // The sum shrinks when a path closes. Keep the previous rate in that case.
                 let rate =
@@ -90,13 +90,13 @@ impl Traffic {
         }
     }
 
-    fn look_at_players(&mut self, sample: &ServerSample) {
+    fn update_players(&mut self, sample: &ServerSample) {
         let by_hls = || sample.sessions.iter().filter(|session| session.protocol == Protocol::Hls);
         for session in by_hls() {
             let new = || Flow { grew_at: Some(sample.at), ..Flow::new(sample.at, session.outbound_bytes) };
-            self.players.entry(session.id.clone()).or_insert_with(new).look(sample.at, session.outbound_bytes);
+            self.players.entry(session.id.clone()).or_insert_with(new).update(sample.at, session.outbound_bytes);
         }
-        self.players.retain(|_, player| player.looked == sample.at);
+        self.players.retain(|_, player| player.sampled_at == sample.at);
         let gone = by_hls().filter(|session| !self.plays(session, sample.at));
         self.unplayed = gone.filter_map(|session| self.bitrate(&session.path)).map(|rate| rate.0).sum();
     }
@@ -116,7 +116,7 @@ impl Traffic {
         let mut paths = std::mem::take(&mut self.paths);
         for path in paths.values_mut() {
             // `u64::MAX` makes the next sample look like a counter reset.
-            *path = Flow { pause: path.pause, ..Flow::new(path.looked, u64::MAX) };
+            *path = Flow { pause: path.pause, ..Flow::new(path.sampled_at, u64::MAX) };
         }
         // Sessions survive a failed sample, so keep their counts to avoid adding them twice.
         let discarded = std::mem::take(&mut self.discarded);
@@ -158,27 +158,27 @@ impl Traffic {
 
 impl Flow {
     const fn new(at: Mono, bytes: u64) -> Self {
-        Self { looked: at, bytes, grew_at: None, counted: None, pause: Duration::ZERO, mean: None, bitrate: None }
+        Self { sampled_at: at, bytes, grew_at: None, counted: None, pause: Duration::ZERO, mean: None, bitrate: None }
     }
 
     fn flows(&self, now: Mono) -> bool {
-        self.flows_within(now, STILL_AFTER)
+        self.flows_within(now, STALLED_AFTER)
     }
 
     fn flows_within(&self, now: Mono, least: Duration) -> bool {
-        let patience = least.max(self.pause.mul_f64(PAUSES));
-        self.grew_at.is_some_and(|grew| now.since(grew) < patience)
+        let timeout = least.max(self.pause.mul_f64(PAUSE_FACTOR));
+        self.grew_at.is_some_and(|grew| now.since(grew) < timeout)
     }
 
-    fn look(&mut self, at: Mono, bytes: u64) {
+    fn update(&mut self, at: Mono, bytes: u64) {
         if bytes < self.bytes {
             // The counter was reset because the path was recreated.
             let Self { pause, mean, bitrate, .. } = *self;
             *self = Self { pause, mean, bitrate, ..Self::new(at, bytes) };
             return;
         }
-        let (flowed, silent) = (self.flows(at), self.grew_at.map(|grew| self.looked.since(grew)));
-        self.looked = at;
+        let (flowed, silent) = (self.flows(at), self.grew_at.map(|grew| self.sampled_at.since(grew)));
+        self.sampled_at = at;
         if bytes > self.bytes {
             (self.bytes, self.grew_at) = (bytes, Some(at));
             self.count(at, flowed, silent.unwrap_or_default());
@@ -192,26 +192,26 @@ impl Flow {
     /// burst may span two samples.
     fn count(&mut self, at: Mono, flowed: bool, silent: Duration) {
         // The stream has resumed, so its rate is unknown rather than zero.
-        self.bitrate = self.bitrate.filter(|said| said.0 > 0);
+        self.bitrate = self.bitrate.filter(|reported| reported.0 > 0);
         let Some((then, bytes)) = self.counted else {
             self.counted = Some((at, self.bytes));
             return;
         };
         let over = at.since(then);
-        if over < RATE_OVER.max(self.pause / 2) {
+        if over < MIN_RATE_PERIOD.max(self.pause / 2) {
             return;
         }
         self.counted = Some((at, self.bytes));
-        if silent <= LONGEST_PAUSE {
+        if silent <= MAX_USUAL_PAUSE {
             self.pause = silent;
         }
         if !flowed {
             return;
         }
         let rate = Bitrate::from_bytes(self.bytes - bytes, over).0 as f64;
-        let mean = self.mean.map_or(rate, |mean| mean + (rate - mean) * NEWEST_COUNTS);
+        let mean = self.mean.map_or(rate, |mean| mean + (rate - mean) * SMOOTHING);
         self.mean = Some(mean);
-        if self.bitrate.is_none_or(|said| (mean - said.0 as f64).abs() > said.0 as f64 * NEWS) {
+        if self.bitrate.is_none_or(|reported| (mean - reported.0 as f64).abs() > reported.0 as f64 * REPORT_THRESHOLD) {
             self.bitrate = Some(Bitrate(mean as u64));
         }
     }
@@ -224,14 +224,14 @@ mod tests {
     use super::*;
     use crate::server::sample::{PathSample, Protocol, SessionSample, SessionState};
 
-    fn look(traffic: &mut Traffic, ms: u64, bytes: u64) {
+    fn update(traffic: &mut Traffic, ms: u64, bytes: u64) {
         let path = PathSample {
             name: "cam1".into(),
             inbound_bytes: bytes,
             outbound_bytes: 2 * bytes,
             ..PathSample::default()
         };
-        traffic.look(&ServerSample { at: at(ms), paths: vec![path], ..ServerSample::default() });
+        traffic.update(&ServerSample { at: at(ms), paths: vec![path], ..ServerSample::default() });
     }
 
     fn at(ms: u64) -> Mono {
@@ -241,81 +241,81 @@ mod tests {
     #[test]
     fn rates_are_unknown_until_bytes_have_grown_and_then_bits_per_second() {
         let mut traffic = Traffic::default();
-        look(&mut traffic, 0, 0);
+        update(&mut traffic, 0, 0);
         assert_eq!((traffic.inbound(), traffic.bitrate("cam1")), (None, None));
-        look(&mut traffic, 1000, 125_000);
+        update(&mut traffic, 1000, 125_000);
         assert_eq!((traffic.inbound(), traffic.outbound()), (Some(Bitrate(1_000_000)), Some(Bitrate(2_000_000))));
         assert_eq!(traffic.bitrate("cam1"), None, "the first increase may be the end of a burst");
-        look(&mut traffic, 2000, 250_000);
+        update(&mut traffic, 2000, 250_000);
         assert_eq!(traffic.bitrate("cam1"), Some(Bitrate(1_000_000)));
     }
 
     /// Simulates a camera that sends `bytes` every `every` seconds. Returns the reported bit rates and the seconds
     /// until the stream flowed steadily.
-    fn by_habit(traffic: &mut Traffic, from: u64, every: u64, bytes: u64) -> (BTreeSet<Option<Bitrate>>, u64) {
-        let (mut said, mut still_at) = (BTreeSet::new(), from);
+    fn send_bursts(traffic: &mut Traffic, from: u64, every: u64, bytes: u64) -> (BTreeSet<Option<Bitrate>>, u64) {
+        let (mut reported, mut still_at) = (BTreeSet::new(), from);
         for second in from..from + 20 * every {
-            look(traffic, second * 1000, (second - from) / every * bytes);
+            update(traffic, second * 1000, (second - from) / every * bytes);
             if !traffic.flows("cam1", at(second * 1000)) {
                 still_at = second;
             }
             if second >= from + 4 * every {
-                said.insert(traffic.bitrate("cam1"));
+                reported.insert(traffic.bitrate("cam1"));
             }
         }
-        (said, still_at + 1 - from)
+        (reported, still_at + 1 - from)
     }
 
     #[test]
-    fn a_camera_that_sends_in_bursts_or_one_picture_in_20_s_flows_steadily_with_one_bit_rate() {
+    fn bursty_camera_flows_with_a_steady_bit_rate() {
         for (every, bytes, rate) in [(6, 1_200_000, 1_600_000), (20, 50_000, 20_000)] {
             let mut traffic = Traffic::default();
-            let said = by_habit(&mut traffic, 0, every, bytes);
-            assert_eq!(said, ([Some(Bitrate(rate))].into(), 2 * every), "the gap is learned at the second burst");
+            let reported = send_bursts(&mut traffic, 0, every, bytes);
+            assert_eq!(reported, ([Some(Bitrate(rate))].into(), 2 * every), "the gap is learned at the second burst");
             // The camera reconnects, and later MediaMTX restarts.
-            let again = by_habit(&mut traffic, 20 * every, every, bytes);
+            let again = send_bursts(&mut traffic, 20 * every, every, bytes);
             assert_eq!(again, ([Some(Bitrate(rate))].into(), every), "the gap is remembered");
             traffic.forget();
             assert_eq!(traffic.bitrate("cam1"), None);
-            assert_eq!(by_habit(&mut traffic, 40 * every, every, bytes).1, every);
+            assert_eq!(send_bursts(&mut traffic, 40 * every, every, bytes).1, every);
             assert!(!traffic.flows("cam1", at(63 * every * 1000)), "the camera has stopped");
         }
     }
 
     #[test]
-    fn a_streams_bit_rate_is_said_when_it_has_changed_and_not_at_each_key_frame() {
+    fn reported_bit_rate_ignores_keyframes_but_follows_real_changes() {
         let mut traffic = Traffic::default();
-        let (mut bytes, mut said) = (0, Vec::new());
+        let (mut bytes, mut reported) = (0, Vec::new());
         // The rate alternates between 1.4 and 0.6 Mbit/s for a minute, then doubles, then stops, then returns to the
         // first rate.
         for second in 0..200 {
-            look(&mut traffic, second * 1000, bytes);
-            said.push(traffic.bitrate("cam1").map_or(0, |rate| rate.0));
+            update(&mut traffic, second * 1000, bytes);
+            reported.push(traffic.bitrate("cam1").map_or(0, |rate| rate.0));
             let times = [1, 2, 0, 1][second as usize / 60];
             bytes += times * if second % 2 == 0 { 175_000 } else { 75_000 };
         }
-        let steady = said[20];
+        let steady = reported[20];
         assert!((800_000..1_200_000).contains(&steady), "{steady}");
-        assert!(said[20..=60].iter().all(|rate| *rate == steady), "{said:?}");
-        assert!(said[63] > steady, "the change is reported within three samples: {said:?}");
-        assert!((1_600_000..2_400_000).contains(&said[119]), "{said:?}");
-        assert!(said[126..=180].iter().all(|rate| *rate == 0), "{said:?}");
-        assert!(said[182] > 0, "{said:?}");
+        assert!(reported[20..=60].iter().all(|rate| *rate == steady), "{reported:?}");
+        assert!(reported[63] > steady, "the change is reported within three samples: {reported:?}");
+        assert!((1_600_000..2_400_000).contains(&reported[119]), "{reported:?}");
+        assert!(reported[126..=180].iter().all(|rate| *rate == 0), "{reported:?}");
+        assert!(reported[182] > 0, "{reported:?}");
     }
 
     #[test]
-    fn a_stream_whose_bytes_stand_still_does_not_flow() {
+    fn stream_without_new_bytes_is_stalled() {
         let mut traffic = Traffic::default();
-        look(&mut traffic, 0, 10);
+        update(&mut traffic, 0, 10);
         assert!(!traffic.flows("cam1", at(0)), "one sample is not enough");
-        look(&mut traffic, 1000, 20);
+        update(&mut traffic, 1000, 20);
         assert!(traffic.flows("cam1", at(1000)));
-        look(&mut traffic, 7000, 20);
+        update(&mut traffic, 7000, 20);
         assert!(!traffic.flows("cam1", at(7000)));
     }
 
     #[test]
-    fn a_player_of_hls_who_left_is_played_to_no_more_and_one_who_loads_every_ten_seconds_is() {
+    fn departed_hls_player_is_dropped_but_slow_one_is_kept() {
         let mut traffic = Traffic::default();
         let session = |id: &str, outbound_bytes| SessionSample {
             protocol: Protocol::Hls,
@@ -340,7 +340,7 @@ mod tests {
             let sessions =
                 vec![session("stays", second), session("left", second.min(20)), session("seldom", second / 10)];
             let sample = ServerSample { at: at(second * 1000), paths: vec![path], sessions, ..ServerSample::default() };
-            traffic.look(&sample);
+            traffic.update(&sample);
             plays.push([0, 1, 2].map(|one| traffic.plays(&sample.sessions[one], sample.at)));
             counted.push(traffic.counts("left", sample.at));
             outbound.push(traffic.outbound().map_or(0, |rate| rate.0));
@@ -367,24 +367,24 @@ mod tests {
         };
         let mut traffic = Traffic::default();
         for sessions in [vec![session("a", 3)], vec![session("a", 5), session("b", 1)], vec![session("b", 1)], vec![]] {
-            traffic.look(&ServerSample { sessions, ..ServerSample::default() });
+            traffic.update(&ServerSample { sessions, ..ServerSample::default() });
         }
         traffic.forget();
         assert_eq!(traffic.discarded_packets(), 6);
         for _ in 0..2 {
-            traffic.look(&ServerSample { sessions: vec![session("c", 4)], ..ServerSample::default() });
+            traffic.update(&ServerSample { sessions: vec![session("c", 4)], ..ServerSample::default() });
             traffic.forget();
         }
         assert_eq!(traffic.discarded_packets(), 10, "a session that survives a failed sample is counted once");
     }
 
     #[test]
-    fn counters_that_start_again_are_no_huge_rate() {
+    fn counter_reset_does_not_cause_a_rate_spike() {
         let mut traffic = Traffic::default();
-        look(&mut traffic, 0, 1_000_000);
-        look(&mut traffic, 1000, 1_125_000);
-        look(&mut traffic, 2000, 1_250_000);
-        look(&mut traffic, 3000, 5);
+        update(&mut traffic, 0, 1_000_000);
+        update(&mut traffic, 1000, 1_125_000);
+        update(&mut traffic, 2000, 1_250_000);
+        update(&mut traffic, 3000, 5);
         assert_eq!(traffic.bitrate("cam1"), Some(Bitrate(1_000_000)));
         assert_eq!(traffic.inbound(), Some(Bitrate(1_000_000)));
     }

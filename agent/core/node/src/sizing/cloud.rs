@@ -10,15 +10,15 @@
 
 use std::collections::BTreeSet;
 
-use mtxfleet_leader::calls::{Asker, Calls};
-use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError};
-use mtxfleet_leader::election::Duty;
-use mtxfleet_leader::ending::{Ending, WhenDrained};
+use mtxfleet_leader::calls::{Caller, Calls};
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse};
+use mtxfleet_leader::election::ElectionStatus;
 use mtxfleet_leader::engine::{Decision, NodeView};
-use mtxfleet_leader::growing::{Ask, Goal, Growing, Mandate, Seat};
 use mtxfleet_leader::health::replacement::ReplaceSettings;
-use mtxfleet_leader::term_check::FencedAnswer;
-use mtxfleet_leader::{Member, Note, Orchestrator, Steered};
+use mtxfleet_leader::scaler::{Goal, GroupScaler, Mandate, MemberStatus, ScalerRequest};
+use mtxfleet_leader::term_check::FencedResponse;
+use mtxfleet_leader::termination::{SelfTermination, WhenDrained};
+use mtxfleet_leader::{Evaluation, Member, Note, Orchestrator};
 use mtxfleet_wire::{InstanceId, Mono, NodeFacts, NodeState, Role, Terms};
 
 use super::fenced::FencedWrites;
@@ -27,26 +27,26 @@ use super::replacing::Replacing;
 use super::silent::SilentAgents;
 use crate::View;
 use crate::effect::Effect;
-use crate::health::OthersMachines;
+use crate::health::InstanceReports;
 use crate::outbox::Outbox;
 
-pub use mtxfleet_leader::growing::GrowthSettings as CloudSettings;
+pub use mtxfleet_leader::scaler::GrowthSettings as CloudSettings;
 
 #[derive(Debug)]
 pub struct Cloud {
     pub calls: Calls,
-    pub growing: Growing,
+    pub growing: GroupScaler,
     pub replacing: Replacing,
     pub silent: SilentAgents,
     pub leaderless: LeaderlessRole,
     /// Terminates this node's own instance after a drain. `None` if the node is not on a cloud instance.
-    own_end: Option<Ending>,
+    own_termination: Option<SelfTermination>,
 }
 
 /// What this node is currently allowed to request from the cloud.
 #[derive(Debug)]
 pub struct Permission {
-    pub duty: Duty,
+    pub duty: ElectionStatus,
     /// Whether the orchestrator is in dry-run mode.
     pub is_dry: bool,
     pub terms: Terms,
@@ -58,11 +58,11 @@ impl Cloud {
     pub fn new(settings: CloudSettings, replace: ReplaceSettings, facts: &NodeFacts) -> Self {
         Self {
             calls: Calls::default(),
-            growing: Growing::new(facts.role, settings),
+            growing: GroupScaler::new(facts.role, settings),
             replacing: Replacing::new(replace),
             silent: SilentAgents::new(facts.role, settings.boot_deadline),
             leaderless: LeaderlessRole::new(facts.role, replace),
-            own_end: facts.instance.clone().map(|instance| Ending::new(facts.role, instance)),
+            own_termination: facts.instance.clone().map(|instance| SelfTermination::new(facts.role, instance)),
         }
     }
 
@@ -75,130 +75,134 @@ impl Cloud {
     /// listing, or there is no complete listing.
     pub fn keeps(&self, now: Mono, instance: &InstanceId) -> bool {
         let is_listed = self.growing.group(now).is_some_and(|group| group.instance(instance).is_some());
-        !is_listed || self.growing.keeps(instance).is_some()
+        !is_listed || self.growing.termination_blocker(instance).is_some()
     }
 
     /// Returns the replaced and terminating instances for this node's health report, from which the next orchestrator
     /// learns about them.
-    pub fn machines(&self, now: Mono) -> OthersMachines {
+    pub fn machines(&self, now: Mono) -> InstanceReports {
         let listed = self.growing.group(now).into_iter().flat_map(|group| &group.instances);
         let ending = listed.filter(|instance| !instance.counts()).map(|instance| instance.id.clone());
-        OthersMachines { replaced: self.replacing.replacer.ordered_lately(now), ending: ending.collect() }
+        InstanceReports { replaced: self.replacing.replacer.recent_requests(now), ending: ending.collect() }
     }
 
     /// Sets the target number of serving and launching nodes after a decision. `size` is `None` during a pause or a dry
     /// run.
-    pub fn aim(&mut self, view: View<'_>, size: Option<u32>, decision: &Decision, orchestrator: &Orchestrator) {
-        let seat = |member: &Member| Seat::of(member, orchestrator.counts(&member.peer.node));
+    pub fn set_target(&mut self, view: View<'_>, size: Option<u32>, decision: &Decision, orchestrator: &Orchestrator) {
+        let seat = |member: &Member| MemberStatus::of(member, orchestrator.counts(&member.peer.node));
         let goal = size.map(|size| Goal {
             size,
             load_wants: decision.wanted,
-            seats: view.fleet.everyone_of(view.role()).map(seat).collect(),
-            agrees_in: decision.agrees_in,
+            members: view.fleet.everyone_of(view.role()).map(seat).collect(),
+            grows_in: decision.grows_in,
             decided: view.now.mono,
             listing: self.growing.listing(),
         });
-        self.growing.aim(goal);
+        self.growing.set_goal(goal);
     }
 
     /// Returns notes about failed cloud requests and about instances that are kept or replaced.
-    pub fn notes(&self, view: View<'_>, steered: &Steered) -> Vec<Note> {
+    pub fn notes(&self, view: View<'_>, steered: &Evaluation) -> Vec<Note> {
         let mut notes = self.growing.notes(view.now.mono);
-        if steered.none_may_go {
+        if steered.no_eligible_victim {
             let mut kept = known_instances(view)
                 .into_iter()
-                .filter_map(|instance| Some((self.growing.keeps(&instance)?, instance)));
+                .filter_map(|instance| Some((self.growing.termination_blocker(&instance)?, instance)));
             notes.extend(kept.next().map(|(why, instance)| Note::KeptByCloud { instance, why }));
         }
-        notes.extend(self.replacing.verdict.notes(None));
+        notes.extend(self.replacing.replacements.notes(None));
         notes.extend(self.leaderless.notes.iter().cloned());
         notes.extend(self.silent.notes(view.now.mono, view.fleet));
         notes
     }
 
     /// Issues all cloud requests that are currently needed and permitted.
-    pub fn turn(&mut self, view: View<'_>, may: &Permission, paused: impl Fn(Role) -> bool, out: &mut Outbox) {
+    pub fn issue_requests(
+        &mut self,
+        view: View<'_>,
+        may: &Permission,
+        paused: impl Fn(Role) -> bool,
+        out: &mut Outbox,
+    ) {
         let now = view.now.mono;
         while let Some((by, call)) = self.calls.overdue(now) {
-            self.hear(now, by, call, Err(CloudError::TimedOut));
+            self.dispatch_answer(now, by, call, Err(CloudError::TimedOut));
         }
         self.replace(view, may, &paused, out);
-        for ask in self.growing.pass_time(now, mandate(now, &may.duty), &mut self.calls) {
+        for ask in self.growing.tick(now, mandate(now, &may.duty), &mut self.calls) {
             out.push(match ask {
-                Ask::Cloud(ask) => Effect::Cloud(ask),
-                Ask::CheckTerm { number, token } => {
+                ScalerRequest::Cloud(ask) => Effect::Cloud(ask),
+                ScalerRequest::CheckTerm { number, token } => {
                     let (number, role) = (Some(number), view.role());
                     Effect::WriteFenced(FencedWrites { number, role, token, decision: None })
                 }
             });
         }
         let drained = view.state == NodeState::Offline;
-        let end = self.own_end.as_mut();
-        out.extend(
-            end.and_then(|end| end.pass_time(now, drained, may.when_drained, &mut self.calls)).map(Effect::Cloud),
-        );
+        let end = self.own_termination.as_mut();
+        out.extend(end.and_then(|end| end.tick(now, drained, may.when_drained, &mut self.calls)).map(Effect::Cloud));
     }
 
     fn replace(&mut self, view: View<'_>, may: &Permission, paused: impl Fn(Role) -> bool, out: &mut Outbox) {
         let Self { calls, growing, replacing, silent, leaderless, .. } = self;
-        let (now, acts) = (view.now.mono, matches!(may.duty, Duty::Acting { .. }) && !may.is_dry);
-        let seen = || view.fleet.everyone().map(|member| silent.judge(now, member)).collect();
-        replacing.heed(now, view.role(), view.fleet);
+        let (now, acts) = (view.now.mono, matches!(may.duty, ElectionStatus::Acting { .. }) && !may.is_dry);
+        let seen = || view.fleet.everyone().map(|member| silent.assess(now, member)).collect();
+        replacing.update_from_peers(now, view.role(), view.fleet);
         if acts && !paused(view.role()) {
-            if let Some(instances) = replacing.judge(view, seen, growing.group(now), out) {
+            if let Some(instances) = replacing.evaluate(view, seen, growing.group(now), out) {
                 growing.replace(instances);
             }
-        } else if replacing.rest() {
+        } else if replacing.stop() {
             growing.replace(BTreeSet::new());
         }
-        leaderless.turn(view, acts && !paused(leaderless.role), may.terms, seen, calls, out);
+        leaderless.issue_requests(view, acts && !paused(leaderless.role), may.terms, seen, calls, out);
     }
 
     /// Handles the result of a cloud call. Returns the reason if the cloud refused to terminate this node's own
     /// instance.
-    pub fn answered(&mut self, now: Mono, number: u64, answer: Result<CloudAnswer, CloudError>) -> Option<String> {
+    pub fn answered(&mut self, now: Mono, number: u64, answer: Result<CloudResponse, CloudError>) -> Option<String> {
         let (by, call) = self.calls.answered(number)?;
-        self.hear(now, by, call, answer)
+        self.dispatch_answer(now, by, call, answer)
     }
 
-    fn hear(
+    fn dispatch_answer(
         &mut self,
         now: Mono,
-        by: Asker,
+        by: Caller,
         call: CloudCall,
-        answer: Result<CloudAnswer, CloudError>,
+        answer: Result<CloudResponse, CloudError>,
     ) -> Option<String> {
         match by {
-            Asker::Growing | Asker::Replacing => self.growing.answered(now, call, answer),
-            Asker::OtherRole => self.leaderless.answered(now, answer),
-            Asker::OwnEnd => return self.own_end.as_mut()?.answered(now, answer),
+            Caller::ScaleUp | Caller::Replacing => self.growing.answered(now, call, answer),
+            Caller::OtherRole => self.leaderless.answered(now, answer),
+            Caller::SelfTermination => return self.own_termination.as_mut()?.answered(now, answer),
         }
         None
     }
 
-    pub fn term_checked(&mut self, now: Mono, number: u64, answer: FencedAnswer) {
+    pub fn term_checked(&mut self, now: Mono, number: u64, answer: FencedResponse) {
         // Only the component that sent this request acts on the answer.
         self.leaderless.term_checked(now, number, &answer);
         self.growing.term_checked(now, number, answer);
     }
 
     /// Whether this node has asked the cloud to terminate its instance and has not been refused.
-    pub fn ends_now(&self) -> bool {
-        self.own_end.as_ref().is_some_and(|end| end.is_under_way(&self.calls))
+    pub fn is_terminating(&self) -> bool {
+        self.own_termination.as_ref().is_some_and(|end| end.is_in_progress(&self.calls))
     }
 
     /// Whether this node terminates its own instance after a drain.
-    pub const fn ends_drained(&self) -> bool {
-        self.own_end.is_some()
+    pub const fn terminates_when_drained(&self) -> bool {
+        self.own_termination.is_some()
     }
 }
 
 /// Returns the authority under which this node may resize the group, if any.
-fn mandate(now: Mono, duty: &Duty) -> Option<Mandate> {
+fn mandate(now: Mono, duty: &ElectionStatus) -> Option<Mandate> {
     match duty {
-        Duty::Acting { token, valid_for } => Some(Mandate::Term { token: *token, until: now + *valid_for }),
-        Duty::GrowOnly { .. } => Some(Mandate::GrowOnly),
-        Duty::Following { .. } | Duty::Idle(_) => None,
+        ElectionStatus::Acting { token, valid_for } => Some(Mandate::Term { token: *token, until: now + *valid_for }),
+        ElectionStatus::GrowOnly { .. } => Some(Mandate::GrowOnly),
+        ElectionStatus::Following { .. } | ElectionStatus::Idle(_) => None,
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::{Fleet, Member};
-use mtxfleet_wire::{Control, ControlOrder, Mono, NodeId, Renewal, RenewalOrder, RenewalStep, Role};
+use mtxfleet_wire::{Control, ControlCommand, Mono, NodeId, Renewal, RenewalCommand, RenewalStep, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::Now;
@@ -17,7 +17,7 @@ use crate::effect::Effect;
 use crate::outbox::Outbox;
 
 /// The maximum length of an operator's reason, which is gossiped and saved. Longer text is truncated.
-const WHY_BYTES: usize = 500;
+const MAX_REASON_BYTES: usize = 500;
 
 /// The maximum number of old images carried over from earlier replacement commands, which limits the size of the
 /// gossip.
@@ -33,7 +33,7 @@ pub struct Controls {
     protected: bool,
     /// The version of the last replacement command when this node joined. `None` until the node has joined.
     joined_after: Option<u64>,
-    hears_since: Option<Mono>,
+    in_contact_since: Option<Mono>,
     changed: bool,
 }
 
@@ -54,7 +54,7 @@ impl Controls {
         // `joined_after` is not saved until there has been a replacement command.
         let joined_after = joined_after.or(was_here.then_some(0));
         let mut controls = Self { protected, joined_after, ..Self::default() };
-        saved.controls.iter().for_each(|control| controls.hear(control));
+        saved.controls.iter().for_each(|control| controls.merge(control));
         controls
     }
 
@@ -89,18 +89,18 @@ impl Controls {
 
     /// Merges a control. Pause and replacement are merged separately, because older agents forward a pause without the
     /// replacement.
-    fn hear(&mut self, control: &Control) {
+    fn merge(&mut self, control: &Control) {
         let Some(known) = self.registers.get_mut(&control.role) else {
             self.registers.insert(control.role, control.clone());
             self.changed = true;
             return;
         };
-        if control.beats(known) {
+        if control.supersedes(known) {
             *known = Control { renewal: known.renewal.take(), ..control.clone() };
             self.changed = true;
         }
         if let Some(renewal) = &control.renewal
-            && known.renewal.as_ref().is_none_or(|known| renewal.beats(known))
+            && known.renewal.as_ref().is_none_or(|known| renewal.supersedes(known))
         {
             known.renewal = Some(renewal.clone());
             self.changed = true;
@@ -113,15 +113,15 @@ impl Controls {
     }
 
     /// Pauses or resumes a role in response to a request to this agent.
-    pub fn order(&mut self, now: Now, me: &NodeId, order: ControlOrder, paused: bool) {
-        let version = self.of(order.role).map_or(0, |known| known.version).saturating_add(1);
-        let (by, why) = (me.clone(), cut(order.why));
-        self.hear(&Control { role: order.role, paused, version, by, why, at: now.wall, renewal: None });
+    pub fn set_paused(&mut self, now: Now, me: &NodeId, set_paused: ControlCommand, paused: bool) {
+        let version = self.of(set_paused.role).map_or(0, |known| known.version).saturating_add(1);
+        let (by, why) = (me.clone(), truncate_reason(set_paused.why));
+        self.merge(&Control { role: set_paused.role, paused, version, by, why, at: now.wall, renewal: None });
     }
 
     /// Starts, stops or continues the replacement of all instances of a role. `own` is this node's role.
-    pub fn renew(&mut self, now: Now, me: &NodeId, own: Role, order: RenewalOrder, fleet: &Fleet) {
-        let RenewalOrder { role, step, image, why } = order;
+    pub fn renew(&mut self, now: Now, me: &NodeId, own: Role, order: RenewalCommand, fleet: &Fleet) {
+        let RenewalCommand { role, step, image, why } = order;
         // The node that receives the command predates it.
         let last = self.last_renewal(own);
         self.joined_after.get_or_insert(last);
@@ -138,13 +138,13 @@ impl Controls {
                 known.map_or((0, None), |known| (known.since, known.old_images.clone()))
             }
         };
-        let (by, at, why) = (me.clone(), now.wall, cut(why));
+        let (by, at, why) = (me.clone(), now.wall, truncate_reason(why));
         let stopped = step == RenewalStep::Stop;
         let renewal = Some(Renewal { version, since, stopped, old_images, by: by.clone(), why, at });
         let known = self.of(role).cloned();
         let register =
             known.unwrap_or(Control { role, paused: false, version: 0, by, why: String::new(), at, renewal: None });
-        self.hear(&Control { renewal, ..register });
+        self.merge(&Control { renewal, ..register });
     }
 
     pub fn protect(&mut self, protected: bool) {
@@ -153,12 +153,12 @@ impl Controls {
     }
 
     /// Merges the controls that peers gossip. `own` is this node's role.
-    pub fn hear_all(&mut self, now: Mono, own: Role, fleet: &Fleet) {
+    pub fn merge_from_peers(&mut self, now: Mono, own: Role, fleet: &Fleet) {
         for control in fleet.others().flat_map(|member| member.peer.controls.iter()) {
-            self.hear(control);
+            self.merge(control);
         }
-        if self.joined_after.is_none() && fleet.hears_somebody() {
-            let since = *self.hears_since.get_or_insert(now);
+        if self.joined_after.is_none() && fleet.has_live_peer() {
+            let since = *self.in_contact_since.get_or_insert(now);
             if now.since(since) >= JOINED_WITHIN {
                 let last = self.last_renewal(own);
                 self.joined_after = Some(last);
@@ -177,8 +177,8 @@ impl Controls {
     }
 }
 
-fn cut(mut why: String) -> String {
-    why.truncate(why.floor_char_boundary(WHY_BYTES));
+fn truncate_reason(mut why: String) -> String {
+    why.truncate(why.floor_char_boundary(MAX_REASON_BYTES));
     why
 }
 
@@ -190,7 +190,7 @@ mod tests {
     use crate::tests::{id, peer};
 
     #[test]
-    fn machines_of_all_images_before_the_one_ordered_go_whether_anybody_sees_them_or_not() {
+    fn all_earlier_images_are_replaced_even_if_no_longer_visible() {
         let (me, role) = (id("me"), Role::Distribution);
         let mut fleet = Fleet::new(me.clone(), Duration::from_secs(5));
         let mut controls = Controls::default();
@@ -199,7 +199,7 @@ mod tests {
             let mut peer = peer("b", role);
             peer.facts.as_mut().expect("set").image = Some(image(there));
             fleet.update(Mono::default(), vec![peer]);
-            let order = RenewalOrder { role, step: RenewalStep::Begin, image: Some(image(new)), why: String::new() };
+            let order = RenewalCommand { role, step: RenewalStep::Begin, image: Some(image(new)), why: String::new() };
             controls.renew(Now::default(), &me, role, order, &fleet);
             controls.renewal(role).and_then(|renewal| renewal.old_images.clone()).expect("an image was named")
         };

@@ -9,21 +9,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_leader::engine::{Decision, MetricRule, Reason, Rule};
-use mtxfleet_leader::{Note, Steered};
+use mtxfleet_leader::{Evaluation, Note};
 use mtxfleet_wire::{
     DecisionEffect, DecisionView, DecisionsReport, InputsView, MetricView, Mono, NodeId, OutcomeView, PlannedDrain,
     Role, Token, UnixMillis,
 };
 
 /// The maximum number of entries, which typically covers several hours.
-const KEPT: usize = 200;
+const MAX_ENTRIES: usize = 200;
 
 /// The maximum number of entries in the gossiped report. A typical report is about 8 kB.
-const REPORTED: usize = 10;
-const REPORTED_BYTES: usize = 24_000;
+const MAX_REPORTED_ENTRIES: usize = 10;
+const MAX_REPORT_BYTES: usize = 24_000;
 
 /// How often the report is gossiped while the last decision only repeats.
-const REPORT_EVERY: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The circumstances in which a decision was made.
 #[derive(Debug)]
@@ -80,52 +80,52 @@ struct Kind {
 
 impl DecisionLog {
     /// Records a decision. Returns the new entry, or `None` if the decision repeats the previous one.
-    pub fn take(&mut self, made: &DecisionContext<'_>, steered: &Steered) -> Option<&DecisionView> {
+    pub fn record(&mut self, context: &DecisionContext<'_>, steered: &Evaluation) -> Option<&DecisionView> {
         let decision = &steered.decision;
         let outcome = decision.outcome;
         *self.totals.entry((decision.rule.to_string(), outcome.name())).or_default() += 1;
         let seen = &decision.inputs;
         let kind = Kind {
-            epoch: made.epoch(),
-            effect: made.effect,
+            epoch: context.epoch(),
+            effect: context.effect,
             outcome: decision.outcome,
             rule: decision.rule,
             reasons: decision.reasons.iter().map(std::mem::discriminant).collect(),
-            notes: made.notes.iter().map(Note::about).collect(),
+            notes: context.notes.iter().map(Note::key).collect(),
             counted: [seen.serving, seen.launching, seen.draining, seen.unhealthy],
             victims: steered.victims.iter().map(|(node, _)| node.clone()).collect(),
         };
         if let Some(last) = self.entries.back_mut().filter(|last| last.kind == kind) {
             let view = Arc::make_mut(&mut last.view);
-            view.last = made.at;
+            view.last = context.at;
             view.count += 1;
             view.wanted = decision.wanted;
-            view.inputs = inputs_view(decision, made.metrics);
-            view.reasons = made.reasons(decision);
+            view.inputs = inputs_view(decision, context.metrics);
+            view.reasons = context.reasons(decision);
             return None;
         }
         self.number += 1;
         let view = DecisionView {
-            role: made.role,
-            by: made.by.clone(),
-            epoch: made.epoch(),
+            role: context.role,
+            by: context.by.clone(),
+            epoch: context.epoch(),
             number: self.number,
-            first: made.at,
-            last: made.at,
+            first: context.at,
+            last: context.at,
             count: 1,
-            effect: made.effect,
+            effect: context.effect,
             outcome,
             rule: decision.rule.to_string(),
             wanted: decision.wanted,
-            inputs: inputs_view(decision, made.metrics),
-            reasons: made.reasons(decision),
+            inputs: inputs_view(decision, context.metrics),
+            reasons: context.reasons(decision),
             victims: steered
                 .victims
                 .iter()
                 .map(|(node, why)| PlannedDrain { node: node.clone(), why: why.to_string() })
                 .collect(),
         };
-        if self.entries.len() == KEPT {
+        if self.entries.len() == MAX_ENTRIES {
             self.entries.pop_front();
         }
         self.entries.push_back(Entry { view: Arc::new(view), kind });
@@ -144,23 +144,23 @@ impl DecisionLog {
     }
 
     /// Returns the report to gossip, if one is due.
-    pub fn report(&mut self, now: Mono, made: &DecisionContext<'_>) -> Option<DecisionsReport> {
-        let due = self.fresh || self.reported.is_none_or(|at| now.since(at) >= REPORT_EVERY);
+    pub fn report(&mut self, now: Mono, context: &DecisionContext<'_>) -> Option<DecisionsReport> {
+        let due = self.fresh || self.reported.is_none_or(|at| now.since(at) >= REPORT_INTERVAL);
         if !due || self.entries.is_empty() {
             return None;
         }
         self.fresh = false;
         self.reported = Some(now);
         let mut bytes = 0;
-        let newest = self.entries.iter().rev().take(REPORTED);
+        let newest = self.entries.iter().rev().take(MAX_REPORTED_ENTRIES);
         let fits = newest.take_while(|entry| {
-            bytes += serde_json::to_string(&*entry.view).map_or(REPORTED_BYTES, |text| text.len());
-            bytes <= REPORTED_BYTES
+            bytes += serde_json::to_string(&*entry.view).map_or(MAX_REPORT_BYTES, |text| text.len());
+            bytes <= MAX_REPORT_BYTES
         });
         let mut decisions: Vec<DecisionView> = fits.map(|entry| (*entry.view).clone()).collect();
         decisions.reverse();
-        let dry_run = made.effect == DecisionEffect::DryRun;
-        Some(DecisionsReport { role: made.role, epoch: made.epoch(), dry_run, decisions })
+        let dry_run = context.effect == DecisionEffect::DryRun;
+        Some(DecisionsReport { role: context.role, epoch: context.epoch(), dry_run, decisions })
     }
 }
 

@@ -9,25 +9,25 @@
 
 use std::time::Duration;
 
-use mtxfleet_leader::calls::{Asker, Calls};
-use mtxfleet_leader::cloud::{CALL_WITHIN, CloudAnswer, CloudCall, CloudError, Group};
-use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk, LeaseOrder};
+use mtxfleet_leader::calls::{Caller, Calls};
+use mtxfleet_leader::cloud::{CALL_TIMEOUT, CloudCall, CloudError, CloudResponse, Group};
+use mtxfleet_leader::election::{LeaseOperation, LeaseRequest, LeaseResponse};
 use mtxfleet_leader::health::replacement::{ReplaceSettings, Replacer};
-use mtxfleet_leader::term_check::{Clearance, FencedAnswer, TermCheck};
-use mtxfleet_leader::{Assessed, Fleet, Member, Note};
+use mtxfleet_leader::term_check::{Clearance, FencedResponse, TermCheck};
+use mtxfleet_leader::{AssessedMember, Fleet, Member, Note};
 use mtxfleet_wire::{Liveness, Mono, NodeState, Role, Terms, Token};
 
 use super::fenced::FencedWrites;
 use super::leadership::LeadershipSettings;
-use super::replacing::say_replaced;
+use super::replacing::announce_replacement;
 use crate::View;
 use crate::effect::Effect;
 use crate::outbox::Outbox;
 
-const LIST_EVERY: Duration = Duration::from_secs(5);
+const LIST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The minimum interval between termination requests, because the cloud takes a while to show their effect.
-const END_EVERY: Duration = Duration::from_secs(60);
+const TERMINATE_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub struct LeaderlessRole {
@@ -44,7 +44,7 @@ pub struct LeaderlessRole {
     term: TermCheck,
     group: Option<Group>,
     next_listing: Mono,
-    next_end: Mono,
+    next_termination: Mono,
     pub notes: Vec<Note>,
 }
 
@@ -73,7 +73,7 @@ impl LeaderlessRole {
             term: TermCheck::default(),
             group: None,
             next_listing: Mono::default(),
-            next_end: Mono::default(),
+            next_termination: Mono::default(),
             notes: Vec::new(),
         }
     }
@@ -84,11 +84,11 @@ impl LeaderlessRole {
         (holds && !self.is_split).then_some(self.role)
     }
 
-    pub fn lease_answered(&mut self, number: u64, answer: &LeaseAnswer, settings: &LeadershipSettings) {
+    pub fn lease_answered(&mut self, number: u64, answer: &LeaseResponse, settings: &LeadershipSettings) {
         let Some((_, asked)) = self.lease_asked.filter(|(asked, _)| *asked == number) else { return };
         let ttl = settings.lease_ttl;
         self.lease = match answer {
-            LeaseAnswer::Granted { epoch, wait } => Some(Lease {
+            LeaseResponse::Granted { epoch, wait } => Some(Lease {
                 token: Token { epoch: *epoch, run: settings.run },
                 from: asked + *wait,
                 // Allow for a clock that runs 2 % slow, as the election does.
@@ -99,49 +99,49 @@ impl LeaderlessRole {
     }
 
     /// Handles the result of a term check. Results of other components' checks are ignored.
-    pub fn term_checked(&mut self, now: Mono, number: u64, answer: &FencedAnswer) {
-        if self.term.answered(now, number, answer) && matches!(answer, FencedAnswer::Superseded { .. }) {
+    pub fn term_checked(&mut self, now: Mono, number: u64, answer: &FencedResponse) {
+        if self.term.answered(now, number, answer) && matches!(answer, FencedResponse::Superseded { .. }) {
             self.lease = None;
         }
     }
 
     /// Handles the result of a cloud call. After a termination request, the group is always listed again.
-    pub fn answered(&mut self, now: Mono, answer: Result<CloudAnswer, CloudError>) {
+    pub fn answered(&mut self, now: Mono, answer: Result<CloudResponse, CloudError>) {
         self.group = match answer {
-            Ok(CloudAnswer::Group(group)) => Some(group),
+            Ok(CloudResponse::Group(group)) => Some(group),
             _ => None,
         };
-        self.next_listing = now + LIST_EVERY;
+        self.next_listing = now + LIST_INTERVAL;
     }
 
     /// Issues the next lease or cloud request for the other role. `may` means that this node orchestrates its own role,
     /// is not in dry-run mode, and the other role is not paused. `seen` returns the orchestrator's assessment of all
     /// members.
-    pub fn turn<'a>(
+    pub fn issue_requests<'a>(
         &mut self,
         view: View<'a>,
         may: bool,
         terms: Terms,
-        seen: impl FnOnce() -> Vec<Assessed<'a>>,
+        seen: impl FnOnce() -> Vec<AssessedMember<'a>>,
         calls: &mut Calls,
         out: &mut Outbox,
     ) {
-        if !may || !self.has_nobody(view.fleet) {
-            calls.forget(Asker::OtherRole);
+        if !may || !self.is_leaderless(view.fleet) {
+            calls.forget(Caller::OtherRole);
             (self.lease, self.group) = (None, None);
             return self.notes.clear();
         }
         let (now, settings) = (view.now.mono, &view.settings.leadership);
         self.hold_lease(view, settings, terms, out);
-        let allows = |lease: &Lease| now >= lease.from && now + CALL_WITHIN < lease.until;
+        let allows = |lease: &Lease| now >= lease.from && now + CALL_TIMEOUT < lease.until;
         let Some(Lease { token, until, .. }) = self.lease.filter(allows) else { return };
-        if calls.lists(Asker::OtherRole) || calls.acts(Asker::OtherRole) {
+        if calls.is_listing(Caller::OtherRole) || calls.is_modifying(Caller::OtherRole) {
             return;
         }
         self.replacer.trusts_network = !self.is_split;
-        let verdict = self.replacer.judge(now, self.role, &seen(), self.group.as_ref());
-        self.notes = verdict.notes(Some(self.role));
-        let call = match verdict.to_end().into_iter().next().filter(|_| now >= self.next_end) {
+        let replacements = self.replacer.evaluate(now, self.role, &seen(), self.group.as_ref());
+        self.notes = replacements.notes(Some(self.role));
+        let call = match replacements.to_terminate().into_iter().next().filter(|_| now >= self.next_termination) {
             Some(instance) => {
                 match self.term.clear(now, calls) {
                     Clearance::Given => {}
@@ -151,24 +151,24 @@ impl LeaderlessRole {
                     }
                     Clearance::NotYet => return,
                 }
-                self.next_end = now + END_EVERY;
-                if let Some(why) = verdict.replace.get(&instance) {
-                    say_replaced(view, &instance, why, out);
+                self.next_termination = now + TERMINATE_INTERVAL;
+                if let Some(why) = replacements.replace.get(&instance) {
+                    announce_replacement(view, &instance, why, out);
                 }
                 CloudCall::End { instance, decrement: false }
             }
             None if now >= self.next_listing => CloudCall::Describe,
             None => return,
         };
-        out.push(Effect::Cloud(calls.make(now, Asker::OtherRole, self.role, call, Some(until))));
+        out.push(Effect::Cloud(calls.make(now, Caller::OtherRole, self.role, call, Some(until))));
     }
 
     /// Whether the role has no live node that could orchestrate it, and had an orchestrator that was not in dry-run
     /// mode.
-    fn has_nobody(&mut self, fleet: &Fleet) -> bool {
-        let of_role = || fleet.others().filter(|member| member.is_of(self.role));
+    fn is_leaderless(&mut self, fleet: &Fleet) -> bool {
+        let of_role = || fleet.others().filter(|member| member.has_role(self.role));
         // A node without peers cannot get deaths confirmed, and relies on the lease instead.
-        let is_alone = !fleet.hears_somebody();
+        let is_alone = !fleet.has_live_peer();
         let is_gone = |member: &Member| member.liveness == Liveness::Dead || is_alone;
         let leads = |member: &Member| {
             let active = member.peer.load.as_ref().is_none_or(|load| load.state == NodeState::Active);
@@ -178,7 +178,7 @@ impl LeaderlessRole {
         let is_missed = |member: &Member| is_gone(member) && !member.is_in(NodeState::Offline);
         let is_lost = self.is_lost || of_role().any(|member| is_missed(member) && led(member));
         self.is_lost = is_lost && !of_role().any(leads);
-        let own = || fleet.everyone().filter(|member| !member.is_of(self.role) && !member.has_left());
+        let own = || fleet.everyone().filter(|member| !member.has_role(self.role) && !member.has_left());
         let silent = own().filter(|member| !member.is_alive()).count();
         let is_split = silent > 0 && silent * 2 >= own().count();
         self.is_split = self.is_lost && (self.is_split || is_split);
@@ -194,13 +194,13 @@ impl LeaderlessRole {
         }
         let number = self.lease_asked.map_or(1, |(last, _)| last + 1);
         self.lease_asked = Some((number, now));
-        out.push(Effect::Lease(LeaseOrder {
+        out.push(Effect::Lease(LeaseRequest {
             number,
             role: self.role,
             node: view.settings.id.clone(),
             run: settings.run,
             ttl: settings.lease_ttl,
-            ask: LeaseAsk::Take { floor: terms.of(self.role).map_or(0, |token| token.epoch) },
+            operation: LeaseOperation::Take { floor: terms.of(self.role).map_or(0, |token| token.epoch) },
         }));
     }
 }

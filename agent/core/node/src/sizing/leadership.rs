@@ -9,8 +9,8 @@ use mtxfleet_wire::{Mono, NodeId, NodeState, Role, RunId, Terms};
 
 use super::Sizing;
 use crate::effect::Effect;
-use crate::memory::is_news;
 use crate::outbox::Outbox;
+use crate::tracking::update_if_changed;
 
 #[derive(Debug, Clone, Copy)]
 pub struct LeadershipSettings {
@@ -32,9 +32,9 @@ impl LeadershipSettings {
 }
 
 impl Sizing {
-    pub fn hear_terms(&mut self, now: Mono, fleet: &Fleet) {
+    pub fn update_terms(&mut self, now: Mono, fleet: &Fleet) {
         let neighbours: Vec<Neighbour<'_>> = fleet.others().map(Neighbour::from).collect();
-        self.election.hear(now, &neighbours);
+        self.election.observe(now, &neighbours);
     }
 
     /// Advances the election, and emits its lease requests, terms to save and gossip report. `state` is this node's
@@ -43,7 +43,7 @@ impl Sizing {
         out.extend(self.election.tick(now, state).into_iter().map(Effect::Lease));
         out.extend(self.election.to_save(now).map(Effect::SaveTerms));
         let report = self.election.report(now);
-        if is_news(&mut self.said_terms, &report) {
+        if update_if_changed(&mut self.reported_terms, &report) {
             out.push(Effect::Publish(OwnReport::Terms(report)));
         }
     }

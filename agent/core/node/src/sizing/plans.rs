@@ -26,7 +26,7 @@ impl Plans {
         self.0.insert(plan.role, Arc::new(plan));
     }
 
-    pub fn hear(&mut self, fleet: &Fleet, election: &mut Election) {
+    pub fn update(&mut self, fleet: &Fleet, election: &mut Election) {
         for member in fleet.others() {
             let Some(plan) = &member.peer.plan else { continue };
             let known = self.of(plan.role);
@@ -34,7 +34,7 @@ impl Plans {
                 continue;
             }
             let is_first = known.is_none();
-            election.hear_token(plan.role, plan.token());
+            election.observe_token(plan.role, plan.token());
             // A plan from a new term is accepted once that term has been saved to disk, a few events later.
             let is_obeyed = election.accepts(plan.role, plan.token());
             // A draining node gossips the plan that started its drain, even from a past term. A restarted orchestrator

@@ -13,14 +13,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mtxfleet_leader::{Assessed, Fleet, Member, Note};
+use mtxfleet_leader::{AssessedMember, Fleet, Member, Note};
 use mtxfleet_wire::{Liveness, Mono, NodeId, Role};
 
 use crate::effect::{CheckList, Effect};
 use crate::outbox::Outbox;
 
 /// The interval between probes of one server.
-const ASK_EVERY: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A server without a probe result after this long counts as down. A probe takes up to 2 s, and may start a second
 /// late.
@@ -31,7 +31,7 @@ pub struct SilentAgents {
     role: Role,
     /// How long an instance of this role may run without contact from its agent.
     boot_deadline: Duration,
-    asked: Option<Mono>,
+    probed: Option<Mono>,
     dead: BTreeMap<NodeId, DeadMember>,
 }
 
@@ -44,16 +44,16 @@ struct DeadMember {
 
 impl SilentAgents {
     pub const fn new(role: Role, boot_deadline: Duration) -> Self {
-        Self { role, boot_deadline, asked: None, dead: BTreeMap::new() }
+        Self { role, boot_deadline, probed: None, dead: BTreeMap::new() }
     }
 
     /// Stops probing and discards the results, because this node is not the orchestrator.
-    pub fn rest(&mut self) {
-        (self.asked, self.dead) = (None, BTreeMap::new());
+    pub fn stop(&mut self) {
+        (self.probed, self.dead) = (None, BTreeMap::new());
     }
 
     /// Probes the servers of dead members when due. Called on every tick.
-    pub fn ask(&mut self, now: Mono, fleet: &Fleet, out: &mut Outbox) {
+    pub fn probe(&mut self, now: Mono, fleet: &Fleet, out: &mut Outbox) {
         let server = |member: &Member| {
             let facts = member.peer.facts.as_ref()?;
             member.is_missed().then(|| (member.peer.node.clone(), facts.rtsp.clone()))
@@ -64,13 +64,13 @@ impl SilentAgents {
             fleet.others().any(|member| member.liveness != Liveness::Dead && has(member))
         };
         let mut servers: BTreeMap<NodeId, String> = fleet.others().filter_map(server).collect();
-        let Self { asked, dead, .. } = self;
+        let Self { probed, dead, .. } = self;
         dead.retain(|node, _| servers.contains_key(node));
         let news = servers.keys().any(|node| !dead.contains_key(node));
-        if servers.is_empty() || !news && asked.is_some_and(|asked| now.since(asked) < ASK_EVERY) {
+        if servers.is_empty() || !news && probed.is_some_and(|probed| now.since(probed) < PROBE_INTERVAL) {
             return;
         }
-        *asked = Some(now);
+        *probed = Some(now);
         servers.retain(|node, rtsp| {
             let silent = dead.entry(node.clone()).or_insert(DeadMember { since: now, server_answers: None });
             let is_taken = lives_at(rtsp);
@@ -84,17 +84,17 @@ impl SilentAgents {
         }
     }
 
-    pub fn asked(&mut self, node: &NodeId, answers: bool) {
+    pub fn probed(&mut self, node: &NodeId, answers: bool) {
         if let Some(silent) = self.dead.get_mut(node) {
             silent.server_answers = Some(answers);
         }
     }
 
     /// Assesses a member for the orchestrator. A dead member whose server may still be running counts as suspect.
-    pub fn judge<'a>(&self, now: Mono, member: &'a Member) -> Assessed<'a> {
-        let seen = Assessed::new(member, now);
+    pub fn assess<'a>(&self, now: Mono, member: &'a Member) -> AssessedMember<'a> {
+        let seen = AssessedMember::new(member, now);
         if member.is_missed() && self.may_serve(now, member) {
-            return Assessed { liveness: Liveness::Suspect, ..seen };
+            return AssessedMember { liveness: Liveness::Suspect, ..seen };
         }
         seen
     }
@@ -104,7 +104,7 @@ impl SilentAgents {
         let waits = |member: &&Member| answers(&member.peer.node) && self.may_serve(now, member);
         let note = |member: &Member| {
             let records = member.peer.load.as_ref().is_some_and(|load| load.unarchived > 0);
-            Note::AgentAway { node: member.peer.node.clone(), records }
+            Note::AgentDown { node: member.peer.node.clone(), records }
         };
         fleet.others().filter(waits).map(note).collect()
     }
@@ -113,8 +113,8 @@ impl SilentAgents {
     /// silent for too long.
     fn may_serve(&self, now: Mono, member: &Member) -> bool {
         let Some(silent) = self.dead.get(&member.peer.node) else { return true };
-        let patience = if member.is_of(self.role) { self.boot_deadline } else { Duration::MAX };
+        let timeout = if member.has_role(self.role) { self.boot_deadline } else { Duration::MAX };
         let silent_for = now.since(silent.since);
-        silent.server_answers.unwrap_or(silent_for < UNKNOWN_FOR) && silent_for < patience
+        silent.server_answers.unwrap_or(silent_for < UNKNOWN_FOR) && silent_for < timeout
     }
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use mtxfleet_leader::election::Duty;
+use mtxfleet_leader::election::ElectionStatus;
 use mtxfleet_leader::plan::Plan;
 use mtxfleet_leader::{Fleet, Member};
-use mtxfleet_wire::{DecisionView, NodeId, OrchestratorView, PlanView, PlannedDrain, Role, StandingView};
+use mtxfleet_wire::{DecisionView, ElectionStatusView, NodeId, OrchestratorView, PlanView, PlannedDrain, Role};
 
 use super::Sizing;
 use crate::View;
-use crate::verdict::stands;
+use crate::problems::is_candidate;
 
 /// The number of recent decisions shown for each orchestrator.
 const SHOWN: usize = 10;
@@ -22,11 +22,11 @@ impl Sizing {
         let (standing, why, leader) = if role == view.role() {
             self.own_standing(view)
         } else {
-            (StandingView::Idle, String::new(), heard_leader(view, role))
+            (ElectionStatusView::Idle, String::new(), reported_leader(view, role))
         };
         let (leader, epoch) = leader.map_or((None, None), |(node, epoch)| (Some(node), epoch));
         let is_dry = match &leader {
-            Some(leader) if *leader == view.settings.id => self.is_dry(),
+            Some(leader) if *leader == view.settings.id => self.is_dry_run(),
             Some(leader) => {
                 let report = view.fleet.get(leader).and_then(|member| member.peer.decisions.as_ref());
                 report.is_some_and(|report| report.dry_run)
@@ -35,7 +35,7 @@ impl Sizing {
         };
         let decisions = self.decision_views(view.fleet, role);
         let shown = &decisions[decisions.len().saturating_sub(SHOWN)..];
-        let may_lead = |member: &Member| member.is_of(role) && stands(view, member);
+        let may_lead = |member: &Member| member.has_role(role) && is_candidate(view, member);
         OrchestratorView {
             off: leader.is_none() && !view.fleet.everyone().any(may_lead),
             role,
@@ -52,24 +52,26 @@ impl Sizing {
     }
 
     /// Whether `role` is known to have an orchestrator.
-    pub fn is_led(&self, view: View<'_>, role: Role) -> bool {
-        let leader = if role == view.role() { self.own_standing(view).2 } else { heard_leader(view, role) };
+    pub fn has_orchestrator(&self, view: View<'_>, role: Role) -> bool {
+        let leader = if role == view.role() { self.own_standing(view).2 } else { reported_leader(view, role) };
         leader.is_some()
     }
 
-    fn own_standing(&self, view: View<'_>) -> (StandingView, String, Leader) {
+    fn own_standing(&self, view: View<'_>) -> (ElectionStatusView, String, Leader) {
         let me = |epoch| Some((view.settings.id.clone(), epoch));
-        let heard = || heard_leader(view, view.role());
-        match self.election.duty(view.now.mono) {
-            Duty::Acting { token, .. } => (StandingView::Acting, String::new(), me(Some(token.epoch))),
-            Duty::GrowOnly { token } => {
-                (StandingView::GrowOnly, "Redis is unreachable".to_owned(), me(token.map(|token| token.epoch)))
+        let reported = || reported_leader(view, view.role());
+        match self.election.status(view.now.mono) {
+            ElectionStatus::Acting { token, .. } => (ElectionStatusView::Acting, String::new(), me(Some(token.epoch))),
+            ElectionStatus::GrowOnly { token } => {
+                (ElectionStatusView::GrowOnly, "Redis is unreachable".to_owned(), me(token.map(|token| token.epoch)))
             }
-            Duty::Following { leader: Some(leader) } => {
-                (StandingView::Following, String::new(), Some((leader.node, Some(leader.token.epoch))))
+            ElectionStatus::Following { leader: Some(leader) } => {
+                (ElectionStatusView::Following, String::new(), Some((leader.node, Some(leader.token.epoch))))
             }
-            Duty::Following { leader: None } => (StandingView::Following, "no node holds the lease".to_owned(), heard()),
-            Duty::Idle(why) => (StandingView::Idle, why.to_string(), heard()),
+            ElectionStatus::Following { leader: None } => {
+                (ElectionStatusView::Following, "no node holds the lease".to_owned(), reported())
+            }
+            ElectionStatus::Idle(why) => (ElectionStatusView::Idle, why.to_string(), reported()),
         }
     }
 
@@ -86,8 +88,8 @@ impl Sizing {
 }
 
 /// Returns the lease holder of `role` according to that role's live nodes.
-fn heard_leader(view: View<'_>, role: Role) -> Leader {
-    let of_role = |member: &&Member| member.is_of(role) && member.is_alive();
+fn reported_leader(view: View<'_>, role: Role) -> Leader {
+    let of_role = |member: &&Member| member.has_role(role) && member.is_alive();
     let leases = view.fleet.others().filter(of_role).filter_map(|member| member.peer.terms.as_ref()?.lease.as_ref());
     let latest = leases.max_by_key(|lease| lease.token.epoch)?;
     Some((latest.node.clone(), Some(latest.token.epoch)))

@@ -3,49 +3,52 @@
 use super::*;
 
 #[test]
-fn the_drain_is_on_disk_before_anything_of_it_is_done() {
+fn drain_is_persisted_before_it_takes_effect() {
     let mut world = World::serving(Role::Distribution);
-    let effects = world.order(false);
+    let effects = world.request_drain(false);
     let Some(Effect::Admit { drain, serving, minimum, .. }) = effects.first() else { panic!("{effects:?}") };
     assert_eq!((serving.len(), *minimum), (3, 2));
     let drain = drain.clone();
     let effects = world.apply(Event::Admission { drain, answer: Admission::Admitted });
     assert!(matches!(effects[0], Effect::Persist(Some(Saved::Draining(_)))), "{effects:?}");
     assert_eq!(announced(&effects), ["node.state", "drain.phase"]);
-    assert_eq!(word(&effects), Some(BalancerWord::Drain));
+    assert_eq!(backend_state(&effects), Some(BackendState::Drain));
     assert!(matches!(answer(&effects), Some(Ok(_))));
 }
 
 #[test]
-fn orders_are_refused_with_the_reason() {
+fn drain_requests_are_refused_with_a_reason() {
     let (mut alone, _) = World::new(Role::Distribution);
     alone.apply(Event::Registry { reachable: true });
     assert!(matches!(
-        answer(&alone.order(false)),
+        answer(&alone.request_drain(false)),
         Some(Err(DrainRefusal::BelowMinimum { serving: 0, minimum: 2, .. }))
     ));
 
     let mut no_redis = World::serving(Role::Distribution);
     no_redis.apply(Event::Registry { reachable: false });
-    assert_eq!(answer(&no_redis.order(false)), Some(&Err(DrainRefusal::NoRegistry)));
-    assert!(matches!(answer(&no_redis.order(true)), Some(Ok(_))), "a forced drain does not need Redis");
+    assert_eq!(answer(&no_redis.request_drain(false)), Some(&Err(DrainRefusal::NoRegistry)));
+    assert!(matches!(answer(&no_redis.request_drain(true)), Some(Ok(_))), "a forced drain does not need Redis");
 
     let mut twice = World::draining(Role::Distribution);
-    assert!(matches!(answer(&twice.order(true)), Some(Err(DrainRefusal::AlreadyDraining { .. }))));
+    assert!(matches!(answer(&twice.request_drain(true)), Some(Err(DrainRefusal::AlreadyDraining { .. }))));
 
     let mut last = World::with(NodeSettings { minimum: 1, ..settings(Role::Ingestion) }, None).0;
-    last.look(&[]);
+    last.sample(&[]);
     last.apply(Event::Registry { reachable: true });
-    assert!(matches!(answer(&last.order(false)), Some(Err(DrainRefusal::BelowMinimum { .. }))), "the last serving node cannot drain");
+    assert!(
+        matches!(answer(&last.request_drain(false)), Some(Err(DrainRefusal::BelowMinimum { .. }))),
+        "the last serving node cannot drain"
+    );
 
     let mut idle = World::serving(Role::Distribution);
-    assert_eq!(answer(&idle.apply(Event::UndrainOrdered { ticket: TICKET })), Some(&Err(DrainRefusal::NotDraining)));
+    assert_eq!(answer(&idle.apply(Event::UndrainRequested { ticket: TICKET })), Some(&Err(DrainRefusal::NotDraining)));
 }
 
 #[test]
-fn an_admission_that_does_not_come_is_a_refusal_and_one_that_comes_late_begins_nothing() {
+fn admission_times_out_and_a_late_answer_starts_nothing() {
     let mut world = World::serving(Role::Distribution);
-    let effects = world.order(false);
+    let effects = world.request_drain(false);
     let Some(Effect::Admit { drain, .. }) = effects.first() else { panic!("{effects:?}") };
     let drain = drain.clone();
     assert_eq!(answer(&world.after(5_000).apply(Event::Tick)), Some(&Err(DrainRefusal::NoRegistry)));
@@ -55,12 +58,12 @@ fn an_admission_that_does_not_come_is_a_refusal_and_one_that_comes_late_begins_n
 }
 
 #[test]
-fn an_order_that_waits_for_admission_is_withdrawn_by_undrain() {
+fn undrain_withdraws_a_pending_request() {
     let mut world = World::serving(Role::Distribution);
-    let effects = world.order(false);
+    let effects = world.request_drain(false);
     let Some(Effect::Admit { drain, .. }) = effects.first() else { panic!("{effects:?}") };
     let drain = drain.clone();
-    let effects = world.apply(Event::UndrainOrdered { ticket: Ticket(2) });
+    let effects = world.apply(Event::UndrainRequested { ticket: Ticket(2) });
     let answers = effects.iter().filter_map(|effect| match effect {
         Effect::Answer { ticket, answer } => Some((*ticket, answer.is_ok())),
         _ => None,
@@ -73,11 +76,11 @@ fn an_order_that_waits_for_admission_is_withdrawn_by_undrain() {
 }
 
 #[test]
-fn a_drain_fits_the_time_that_its_machine_has_as_the_order_says_also_one_under_way() {
+fn requested_deadline_shortens_new_and_running_drains() {
     let deadline = |world: &World| world.node.drain.report().expect("the node is draining").deadline.0;
     let within = |world: &mut World, force| {
-        let order = DrainOrder { force, within_seconds: Some(30), ..DrainOrder::default() };
-        (world.now.wall.0 + 30_000, world.apply(Event::DrainOrdered { ticket: TICKET, order }))
+        let order = DrainCommand { force, within_seconds: Some(30), ..DrainCommand::default() };
+        (world.now.wall.0 + 30_000, world.apply(Event::DrainRequested { ticket: TICKET, order }))
     };
     for role in [Role::Ingestion, Role::Distribution] {
         let mut world = World::draining(role);
@@ -98,20 +101,20 @@ fn a_drain_fits_the_time_that_its_machine_has_as_the_order_says_also_one_under_w
     world.apply(Event::Peers(vec![peer("b", Role::Distribution)]));
     let (gone, effects) = within(&mut world, false);
     assert!(matches!(answer(&effects), Some(Err(DrainRefusal::BelowMinimum { .. }))), "{effects:?}");
-    world.order(true);
+    world.request_drain(true);
     assert!(deadline(&world) > gone);
 }
 
 #[test]
 fn without_a_registry_in_the_configuration_gossip_admits() {
     let (mut world, _) = World::with(NodeSettings { has_registry: false, ..settings(Role::Distribution) }, None);
-    world.look(&[]);
+    world.sample(&[]);
     world.apply(Event::Peers(vec![peer("b", Role::Distribution), peer("c", Role::Distribution)]));
-    assert!(matches!(answer(&world.order(false)), Some(Ok(_))));
+    assert!(matches!(answer(&world.request_drain(false)), Some(Ok(_))));
 }
 
 #[test]
-fn of_two_drains_that_gossip_alone_admitted_the_later_one_gives_way() {
+fn later_of_two_concurrent_drains_yields_without_a_registry() {
     let draining = |started: u64| {
         let mut b = peer("b", Role::Distribution);
         b.load.as_mut().expect("set").state = NodeState::Draining;
@@ -120,21 +123,21 @@ fn of_two_drains_that_gossip_alone_admitted_the_later_one_gives_way() {
     };
     for (other_began, expected) in [(1, NodeState::Active), (u64::MAX, NodeState::Draining)] {
         let (mut world, _) = World::with(NodeSettings { has_registry: false, ..settings(Role::Distribution) }, None);
-        world.look(&[]);
+        world.sample(&[]);
         world.apply(Event::Peers(vec![peer("b", Role::Distribution), peer("c", Role::Distribution)]));
-        world.order(false);
+        world.request_drain(false);
         world.after(100).apply(draining(other_began));
         assert_eq!(world.node.drain.state, expected, "the other drain started at {other_began}");
     }
 }
 
 #[test]
-fn a_worker_is_told_and_ordered_and_the_drain_ends_when_it_is_gone() {
+fn drain_notifies_and_moves_a_worker_then_ends() {
     let mut world = World::draining(Role::Distribution);
     let mut warm = peer("b", Role::Distribution);
     warm.streams = [stream("cam1", false, &[])].into();
     world.apply(Event::Peers(vec![warm, peer("c", Role::Distribution)]));
-    let effects = world.after(200).look(&[worker_session("a")]);
+    let effects = world.after(200).sample(&[worker_session("a")]);
     assert_eq!(announced(&effects), ["drain.notice"]);
     let drain = world.node.drain.drain.as_ref().expect("draining").id().clone();
     let worker = WorkerId::new("w-a").expect("valid");
@@ -142,9 +145,9 @@ fn a_worker_is_told_and_ordered_and_the_drain_ends_when_it_is_gone() {
     let report = WorkerReport::Acknowledged { drain, worker, leg, counters: None };
     let effects = world.after(10).apply(Event::WorkerReport { report, via: Via::Registry });
     assert_eq!(announced(&effects), ["drain.phase"], "phase 2");
-    let effects = world.after(1_500).look(&[worker_session("a")]);
+    let effects = world.after(1_500).sample(&[worker_session("a")]);
     assert_eq!(announced(&effects), ["drain.phase", "drain.move"], "phase 3");
-    let effects = world.after(200).look(&[]);
+    let effects = world.after(200).sample(&[]);
     assert!(announced(&effects).contains(&"drain.ended"), "{effects:?}");
     assert_eq!(world.node.drain.state, NodeState::Offline);
     assert!(matches!(effects[0], Effect::Persist(Some(Saved::Offline(_)))));
@@ -153,9 +156,9 @@ fn a_worker_is_told_and_ordered_and_the_drain_ends_when_it_is_gone() {
 
 /// The event loop can then combine the writes for all reports that arrive between two ticks.
 #[test]
-fn a_report_while_others_are_awaited_changes_what_is_written_and_gossiped_of_the_drain_and_nothing_else() {
+fn partial_acknowledgement_only_persists_and_gossips_the_drain() {
     let mut world = World::draining(Role::Distribution);
-    world.after(200).look(&[worker_session("a"), worker_session("b")]);
+    world.after(200).sample(&[worker_session("a"), worker_session("b")]);
     let drain = world.node.drain.drain.as_ref().expect("draining").id().clone();
     let (worker, leg) = (WorkerId::new("w-a").expect("valid"), LegId::new("a").expect("valid"));
     let report = WorkerReport::Acknowledged { drain, worker, leg, counters: None };
@@ -167,15 +170,15 @@ fn a_report_while_others_are_awaited_changes_what_is_written_and_gossiped_of_the
 }
 
 #[test]
-fn whoever_a_balancer_that_seldom_asks_still_sends_to_a_drained_node_is_led_over_or_cut() {
+fn late_clients_of_a_drained_node_are_migrated_or_disconnected() {
     let mut world = World::draining(Role::Distribution);
     // This load balancer polls only every 30 s.
-    world.apply(Event::BalancerPolled { who: "seldom".into(), word: BalancerWord::Drain });
-    (0..100).for_each(|_| drop(world.after(200).look(&[])));
+    world.apply(Event::BalancerPolled { poller: "seldom".into(), state: BackendState::Drain });
+    (0..100).for_each(|_| drop(world.after(200).sample(&[])));
     assert_eq!(world.node.drain.state, NodeState::Offline);
     let viewer = SessionSample { protocol: Protocol::WebRtc, id: "viewer".into(), ..worker_session("") };
     let sent = [worker_session("a"), viewer];
-    let effects: Vec<Effect> = (0..20).flat_map(|_| world.after(200).look(&sent)).collect();
+    let effects: Vec<Effect> = (0..20).flat_map(|_| world.after(200).sample(&sent)).collect();
     let is_cut = |effect: &Effect| matches!(effect, Effect::Disconnect { session, .. } if session == "viewer");
     assert!(effects.iter().any(is_cut) && announced(&effects).contains(&"drain.notice"), "{effects:?}");
 }
@@ -183,62 +186,62 @@ fn whoever_a_balancer_that_seldom_asks_still_sends_to_a_drained_node_is_led_over
 #[test]
 fn a_cancelled_drain_and_an_undrained_node_come_back() {
     let mut world = World::draining(Role::Distribution);
-    let effects = world.after(100).apply(Event::UndrainOrdered { ticket: TICKET });
+    let effects = world.after(100).apply(Event::UndrainRequested { ticket: TICKET });
     assert_eq!(announced(&effects), ["node.state", "drain.cancelled"]);
-    assert_eq!(word(&effects), Some(UP));
+    assert_eq!(backend_state(&effects), Some(UP));
     assert!(matches!(effects[0], Effect::Persist(None)));
 
     let mut world = World::draining(Role::Distribution);
     for _ in 0..20 {
-        world.after(200).look(&[]);
+        world.after(200).sample(&[]);
     }
     assert_eq!(world.node.drain.state, NodeState::Offline);
-    let effects = world.apply(Event::UndrainOrdered { ticket: TICKET });
+    let effects = world.apply(Event::UndrainRequested { ticket: TICKET });
     assert!(matches!(answer(&effects), Some(Ok(_))));
-    assert_eq!(word(&effects), Some(UP));
+    assert_eq!(backend_state(&effects), Some(UP));
     assert_eq!(world.node.drain.state, NodeState::Active);
 }
 
 #[test]
-fn a_drain_goes_on_after_a_restart_and_a_drained_node_stays_out() {
+fn drain_state_survives_a_restart() {
     let mut world = World::draining(Role::Distribution);
-    world.after(200).look(&[worker_session("a")]);
+    world.after(200).sample(&[worker_session("a")]);
     let saved = world.node.drain.saved().expect("saved");
     let saved: Saved = serde_json::from_str(&serde_json::to_string(&saved).expect("JSON")).expect("and back");
     let (mut again, effects) = World::with(settings(Role::Distribution), Some(saved));
-    assert_eq!(word(&effects), Some(BalancerWord::Drain));
+    assert_eq!(backend_state(&effects), Some(BackendState::Drain));
     assert_eq!(again.node.drain.drain.as_ref().map(mtxfleet_drain::Drain::phase), Some(Phase::PreNotification));
     for _ in 0..60 {
-        again.after(200).look(&[]);
+        again.after(200).sample(&[]);
     }
     assert_eq!(again.node.drain.state, NodeState::Offline);
     let saved = again.node.drain.saved();
     let (out, effects) = World::with(settings(Role::Distribution), saved);
-    assert_eq!((out.node.drain.state, word(&effects)), (NodeState::Offline, Some(BalancerWord::Drain)));
+    assert_eq!((out.node.drain.state, backend_state(&effects)), (NodeState::Offline, Some(BackendState::Drain)));
 }
 
 #[test]
-fn a_path_that_is_there_again_after_it_was_let_go_of_is_looked_after_once_more() {
+fn released_path_that_reappears_is_removed_again() {
     let record = r#"{"schema":1,"drain":"d","node":"me","reason":"","forced":false,"outcome":"completed","started":1,
         "ended":2,"phases":[],"legs":[],"readers_disconnected":0,"viewers_left":0,"viewers_disconnected":0,
         "cameras":[{"stream":"cam1","source":"pulled","how":{"at":"b"}}],"out_of_balancer_seconds":null}"#;
     let saved = Saved::Offline(Box::new(serde_json::from_str(record).expect("a record")));
     let (mut world, _) = World::with(settings(Role::Ingestion), Some(saved));
-    let said = |effects: &[Effect]| {
+    let path_effect = |effects: &[Effect]| {
         let about = |effect: &&Effect| matches!(effect, Effect::RemovePaths(_) | Effect::CheckRemovedPaths);
         effects.iter().find(about).cloned()
     };
     let cam1 = StreamName::new("cam1").expect("valid");
-    let first = said(&world.apply(Event::Tick));
+    let first = path_effect(&world.apply(Event::Tick));
     assert!(first.is_none_or(|effect| effect == Effect::RemovePaths(vec![cam1])));
     // The path is back, as after a MediaMTX restart with its own configuration file.
-    assert_eq!(said(&world.after(3_000).look(&[])), Some(Effect::CheckRemovedPaths));
-    assert_eq!(said(&world.after(1_000).look(&[])), None, "the check is rate-limited");
-    assert_eq!(said(&world.after(1_500).look(&[])), Some(Effect::CheckRemovedPaths));
+    assert_eq!(path_effect(&world.after(3_000).sample(&[])), Some(Effect::CheckRemovedPaths));
+    assert_eq!(path_effect(&world.after(1_000).sample(&[])), None, "the check is rate-limited");
+    assert_eq!(path_effect(&world.after(1_500).sample(&[])), Some(Effect::CheckRemovedPaths));
 }
 
 #[test]
-fn a_rehearsal_names_those_who_watch_a_camera_of_this_node_at_others() {
+fn dry_run_counts_readers_on_other_nodes() {
     let mut world = World::serving(Role::Ingestion);
     let watched = |name: &str| {
         let cam1 = StreamReport { readers: 3, ..stream("cam1", false, &[]) };
@@ -248,9 +251,9 @@ fn a_rehearsal_names_those_who_watch_a_camera_of_this_node_at_others() {
     world.apply(Event::Peers([others.as_slice(), &[peer("b", Role::Ingestion), peer("c", Role::Ingestion)]].concat()));
     let pull = |query: &str| SessionSample { query: query.to_owned(), ..worker_session(query) };
     // Node d2 relays, and d3 reads the stream from another owner.
-    world.look(&[pull("pull=d1"), pull("pull=d2&leg=7f")]);
-    let order = DrainOrder { dry_run: true, ..DrainOrder::default() };
-    let effects = world.apply(Event::DrainOrdered { ticket: TICKET, order });
+    world.sample(&[pull("pull=d1"), pull("pull=d2&leg=7f")]);
+    let order = DrainCommand { dry_run: true, ..DrainCommand::default() };
+    let effects = world.apply(Event::DrainRequested { ticket: TICKET, order });
     let Some(Ok(view)) = answer(&effects) else { panic!("{effects:?}") };
     assert_eq!(view.outlook.as_ref().map(|outlook| outlook.readers_elsewhere), Some(3));
 }
@@ -270,7 +273,7 @@ fn after_the_next_owner_died_under_a_bridge() -> World {
                 (load.sampled, load.suspects) = (world.now.wall, silent.clone());
             }
             world.after(1_000).apply(Event::Peers(peers.clone()));
-            world.look(sessions);
+            world.sample(sessions);
         }
         world.node.drain_view(world.now.mono).expect("the node is draining").waiting_for
     };
@@ -291,7 +294,7 @@ fn a_drain_does_not_wait_for_a_leg_at_a_dead_node() {
 }
 
 #[test]
-fn a_worker_that_read_at_a_dead_node_is_away_and_may_need_the_recordings() {
+fn worker_of_a_dead_node_may_need_the_recordings() {
     let world = after_the_next_owner_died_under_a_bridge();
     assert_eq!(world.node.observation(world.now).ingestion.map(|side| side.recording_readers), Some(1));
 }

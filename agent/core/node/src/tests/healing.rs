@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_distribution_node_that_gets_no_stream_from_any_owner_is_ill_until_one_flows() {
+fn node_that_gets_no_stream_is_unhealthy_until_one_flows() {
     let mut world = World::serving(Role::Distribution);
     let owner = |name: &str, streams: &[&str]| {
         let streams = streams.iter().map(|name| stream(name, true, &[])).collect();
@@ -24,7 +24,7 @@ fn a_distribution_node_that_gets_no_stream_from_any_owner_is_ill_until_one_flows
                 }
             }
         }
-        (warm, world.node.load(world.now).health.expect("the node has a health report").ills)
+        (warm, world.node.load(world.now).health.expect("the node has a health report").faults)
     };
     let warm = |streams: &[&str]| streams.iter().map(|&streams| streams.to_owned()).collect::<Vec<_>>();
     assert_eq!(run(&mut world, 60, false), (vec![], vec![]), "an idle node is healthy");
@@ -38,7 +38,11 @@ fn a_distribution_node_that_gets_no_stream_from_any_owner_is_ill_until_one_flows
 
     world.apply(Event::SentToOwner);
     assert_eq!(run(&mut world, 39, false), (warm(&["a b x"]), vec![]));
-    assert_eq!(run(&mut world, 60, false), (vec![], vec![mtxfleet_wire::Ill::Streams]), "the node is unhealthy rather than idle");
+    assert_eq!(
+        run(&mut world, 60, false),
+        (vec![], vec![mtxfleet_wire::HealthFault::Streams]),
+        "the node is unhealthy rather than idle"
+    );
     assert_eq!(run(&mut world, 5, true), (warm(&[""]), vec![]), "the owners are reachable again");
 
     world.apply(Event::SentToOwner);
@@ -48,14 +52,14 @@ fn a_distribution_node_that_gets_no_stream_from_any_owner_is_ill_until_one_flows
 }
 
 #[test]
-fn an_api_that_answers_oddly_is_an_ill_of_its_own_and_restarts_nothing() {
+fn unexpected_api_response_is_a_fault_without_restart() {
     let mut world = World::serving(Role::Distribution);
     let mut all = Vec::new();
     for _ in 0..600 {
-        all.extend(world.after(1_000).apply(Event::Server(Err(ServerProblem::Odd("401".into())))));
+        all.extend(world.after(1_000).apply(Event::Server(Err(ServerProblem::UnexpectedResponse("401".into())))));
         all.extend(world.apply(Event::Tick));
     }
-    assert_eq!(ills(&all), Some(vec![mtxfleet_wire::Ill::Api]));
+    assert_eq!(faults(&all), Some(vec![mtxfleet_wire::HealthFault::Api]));
     assert!(!all.contains(&Effect::RestartServer));
-    assert!(!world.node.load(world.now).health.expect("the node has a health report").hopeless);
+    assert!(!world.node.load(world.now).health.expect("the node has a health report").needs_replacement);
 }

@@ -3,30 +3,30 @@
 use super::*;
 
 #[test]
-fn a_server_that_stays_away_is_an_ill_that_is_said_and_treated_and_over_when_it_is_back() {
+fn down_server_is_announced_restarted_and_cleared_on_recovery() {
     let mut world = World::serving(Role::Distribution);
     world.apply(Event::Tick);
-    world.after(1_000).apply(Event::Server(Err(ServerProblem::Away("refused".into()))));
+    world.after(1_000).apply(Event::Server(Err(ServerProblem::Unreachable("refused".into()))));
     world.apply(Event::Tick);
     let effects = world.after(10_000).apply(Event::Tick);
     assert!(effects.contains(&Effect::RestartServer), "{effects:?}");
-    assert_eq!(ills(&effects), Some(vec![mtxfleet_wire::Ill::Server]));
-    assert_eq!(ills(&world.after(1_000).apply(Event::Tick)), None, "the fault is announced once");
-    assert!(world.node.load(world.now).is_broken(), "the node is broken rather than idle");
-    world.look(&[]);
-    assert_eq!(ills(&world.after(1_000).apply(Event::Tick)), Some(vec![]));
-    assert!(!world.node.load(world.now).is_broken());
+    assert_eq!(faults(&effects), Some(vec![mtxfleet_wire::HealthFault::Server]));
+    assert_eq!(faults(&world.after(1_000).apply(Event::Tick)), None, "the fault is announced once");
+    assert!(world.node.load(world.now).has_faults(), "the node is broken rather than idle");
+    world.sample(&[]);
+    assert_eq!(faults(&world.after(1_000).apply(Event::Tick)), Some(vec![]));
+    assert!(!world.node.load(world.now).has_faults());
 }
 
 #[test]
-fn a_server_whose_new_port_waits_until_nobody_is_connected_is_not_started_again() {
+fn server_with_a_pending_port_change_is_not_restarted() {
     for waits in ["rtspAddress", "runOnReady"] {
         let mut world = World::serving(Role::Distribution);
         let mut restarts = 0;
         for _ in 0..60 {
             let at = world.after(1_000).now.mono;
-            let word = FileWord { waiting: vec![waits.to_owned()], ..FileWord::default() };
-            let own_file = Arc::new(OwnFile { word, ..OwnFile::default() });
+            let state = FileStatus { waiting: vec![waits.to_owned()], ..FileStatus::default() };
+            let own_file = Arc::new(OwnFile { status: state, ..OwnFile::default() });
             let mut effects = world.apply(Event::Server(Ok(ServerSample { at, own_file, ..ServerSample::default() })));
             effects.extend(world.apply(Event::Checked(event::Checked { own: Some(false), ..Default::default() })));
             effects.extend(world.apply(Event::Tick));
@@ -37,11 +37,11 @@ fn a_server_whose_new_port_waits_until_nobody_is_connected_is_not_started_again(
 }
 
 #[test]
-fn a_stream_that_is_read_here_and_still_while_its_owner_has_it_flowing_is_an_ill() {
+fn stream_stalled_here_but_flowing_at_its_owner_is_a_fault() {
     let mut world = World::serving(Role::Distribution);
     let mut owner = peer("i1", Role::Ingestion);
     owner.streams = [stream("cam1", true, &[])].into();
-    let still = |world: &mut World, owner: Peer| {
+    let run_stalled = |world: &mut World, owner: Peer| {
         world.apply(Event::Peers(vec![owner]));
         for _ in 0..40 {
             let at = world.after(1_000).now.mono;
@@ -50,19 +50,19 @@ fn a_stream_that_is_read_here_and_still_while_its_owner_has_it_flowing_is_an_ill
             world.apply(Event::Server(Ok(ServerSample { at, paths: vec![path], sessions, ..ServerSample::default() })));
             world.apply(Event::Tick);
         }
-        world.node.load(world.now).health.expect("the node has a health report").ills
+        world.node.load(world.now).health.expect("the node has a health report").faults
     };
-    assert_eq!(still(&mut world, owner.clone()), [mtxfleet_wire::Ill::Streams]);
+    assert_eq!(run_stalled(&mut world, owner.clone()), [mtxfleet_wire::HealthFault::Streams]);
     assert_eq!(world.node.readiness(world.now).map_err(|reasons| reasons.len()), Err(1));
     let dead = Peer { alive: false, ..owner.clone() };
-    assert_eq!(still(&mut world, dead), [], "a dead owner's last report is ignored");
+    assert_eq!(run_stalled(&mut world, dead), [], "a dead owner's last report is ignored");
     let mut nowhere = owner;
     nowhere.streams = [StreamReport { flowing: false, ..stream("cam1", true, &[]) }].into();
-    assert_eq!(still(&mut world, nowhere), [], "a stalled camera is not this node's fault");
+    assert_eq!(run_stalled(&mut world, nowhere), [], "a stalled camera is not this node's fault");
 }
 
 #[test]
-fn checks_are_asked_for_in_turn_and_a_peer_whose_rtsp_port_is_shut_is_told() {
+fn checks_run_on_schedule_and_report_unreachable_peers() {
     let mut world = World::serving(Role::Distribution);
     let check = |effects: &[Effect]| {
         effects.iter().find_map(|effect| if let Effect::Check(list) = effect { Some(list.clone()) } else { None })
@@ -79,15 +79,15 @@ fn checks_are_asked_for_in_turn_and_a_peer_whose_rtsp_port_is_shut_is_told() {
 }
 
 #[test]
-fn availability_is_watched_once_settled_and_not_while_this_node_is_cut_off() {
+fn availability_is_recorded_only_when_settled_and_connected() {
     let mut world = World::serving(Role::Distribution);
     let run = |world: &mut World, seconds: u64| {
         for _ in 0..seconds {
-            world.after(1_000).look(&[]);
+            world.after(1_000).sample(&[]);
             world.apply(Event::Tick);
         }
         let record = world.node.availability_record();
-        let line = record.kept.iter().find(|(of, _)| *of == mtxfleet_wire::Subject::Node("b".into()));
+        let line = record.kept.iter().find(|(of, _)| *of == mtxfleet_wire::AvailabilitySubject::Node("b".into()));
         serde_json::to_value(line).expect("JSON")
     };
     assert_eq!(run(&mut world, 10), serde_json::Value::Null, "not settled");
@@ -99,35 +99,35 @@ fn availability_is_watched_once_settled_and_not_while_this_node_is_cut_off() {
 }
 
 #[test]
-fn a_node_that_the_fleet_launched_and_ended_was_available_as_long_as_it_was_watched() {
+fn launch_and_termination_do_not_count_as_downtime() {
     let mut world = World::serving(Role::Distribution);
-    let mut told = peer("d", Role::Distribution);
-    let mut run = |told: &Peer, seconds: u64| {
+    let mut launched = peer("d", Role::Distribution);
+    let mut run = |launched: &Peer, seconds: u64| {
         for _ in 0..seconds {
-            world.after(1_000).look(&[]);
+            world.after(1_000).sample(&[]);
             let others = ["b", "c"].map(|name| peer(name, Role::Distribution));
-            world.apply(Event::Peers(others.into_iter().chain([told.clone()]).collect()));
+            world.apply(Event::Peers(others.into_iter().chain([launched.clone()]).collect()));
             world.apply(Event::Tick);
         }
         let record = world.node.availability_record();
         record
             .kept
             .into_iter()
-            .find(|(of, _)| *of == mtxfleet_wire::Subject::Node("d".into()))
+            .find(|(of, _)| *of == mtxfleet_wire::AvailabilitySubject::Node("d".into()))
             .map(|(_, kept)| kept.total())
     };
-    let says = |told: &mut Peer, state, server| {
-        let load = told.load.as_mut().expect("set");
+    let set_status = |launched: &mut Peer, state, server| {
+        let load = launched.load.as_mut().expect("set");
         (load.state, load.server) = (state, server);
     };
-    says(&mut told, NodeState::Active, ServerHealth::Unknown);
-    assert_eq!(run(&told, 30), None, "the node is still booting");
-    says(&mut told, NodeState::Active, ServerHealth::Up);
-    run(&told, 60);
-    says(&mut told, NodeState::Draining, ServerHealth::Up);
-    let (available, watched) = run(&told, 20).expect("watched");
+    set_status(&mut launched, NodeState::Active, ServerHealth::Unknown);
+    assert_eq!(run(&launched, 30), None, "the node is still booting");
+    set_status(&mut launched, NodeState::Active, ServerHealth::Up);
+    run(&launched, 60);
+    set_status(&mut launched, NodeState::Draining, ServerHealth::Up);
+    let (available, watched) = run(&launched, 20).expect("watched");
     assert_eq!(available, watched);
     // The instance is terminated before it reports being drained, and stays silent until gossip forgets it.
-    told.alive = false;
-    assert_eq!(run(&told, 60), Some((available, watched)));
+    launched.alive = false;
+    assert_eq!(run(&launched, 60), Some((available, watched)));
 }

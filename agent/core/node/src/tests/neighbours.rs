@@ -8,7 +8,7 @@ fn echoes(effects: &[Effect]) -> Vec<&'static str> {
 }
 
 #[test]
-fn a_neighbours_drain_warms_its_streams_here_and_is_told_to_workers_once() {
+fn peers_drain_warms_streams_and_is_forwarded_once() {
     let mut world = World::serving(Role::Distribution);
     let mut b = peer("b", Role::Distribution);
     b.streams = [stream("cam1", false, &[("w1", "leg1")]), stream("cam2", false, &[("w2", "leg2")])].into();
@@ -37,7 +37,7 @@ fn a_neighbours_drain_warms_its_streams_here_and_is_told_to_workers_once() {
 }
 
 #[test]
-fn cameras_that_a_neighbour_hands_over_are_told_to_their_workers_until_it_is_over_or_dies() {
+fn peers_handover_is_forwarded_until_it_ends_or_the_peer_dies() {
     let mut world = World::serving(Role::Distribution);
     let reader = |legs: &[(&str, &str)]| {
         let streams = [stream("cam1", false, legs), stream("cam2", false, &[("w2", "leg2")])].into();
@@ -67,12 +67,12 @@ fn cameras_that_a_neighbour_hands_over_are_told_to_their_workers_until_it_is_ove
     b.alive = false;
     let mut other = reader(&[]);
     other.load.as_mut().expect("set").suspects = vec![id("b")];
-    let mut said = Vec::new();
+    let mut echoed = Vec::new();
     for second in 0..6 {
         other.load.as_mut().expect("set").sampled.0 += 1_000 * second;
-        said.extend(echoes(&world.after(1_000).apply(Event::Peers(vec![b.clone(), other.clone()]))));
+        echoed.extend(echoes(&world.after(1_000).apply(Event::Peers(vec![b.clone(), other.clone()]))));
     }
-    assert_eq!(said, ["camera.handed_over"]);
+    assert_eq!(echoed, ["camera.handed_over"]);
 }
 
 #[test]
@@ -88,19 +88,19 @@ fn streams_of_a_neighbour_that_died_in_its_drain_are_not_kept_warm() {
 }
 
 #[test]
-fn workers_that_come_later_hear_nothing_of_a_drain_whose_node_died_in_it() {
+fn dead_nodes_drain_is_not_forwarded_to_new_workers() {
     let mut world = World::serving(Role::Distribution);
     let mut owner = Peer { drain: Some(drain_report(&[("cam1", &[])], &[])), ..peer("i1", Role::Ingestion) };
     world.apply(Event::Peers(vec![owner.clone()]));
     owner.alive = false;
     world.apply(Event::Peers(vec![owner.clone()]));
     (0..6).for_each(|_| _ = world.after(1_000).apply(Event::Tick));
-    world.look(&[worker_session("a")]);
+    world.sample(&[worker_session("a")]);
     assert_eq!(echoes(&world.apply(Event::Peers(vec![owner]))), [""; 0]);
 }
 
 #[test]
-fn a_neighbours_report_that_points_past_its_nodes_is_survived() {
+fn out_of_range_node_index_in_a_report_is_ignored() {
     let mut world = World::serving(Role::Distribution);
     let mut b = peer("b", Role::Distribution);
     b.streams = [stream("cam1", false, &[("w1", "leg1")])].into();
@@ -110,7 +110,7 @@ fn a_neighbours_report_that_points_past_its_nodes_is_survived() {
 }
 
 #[test]
-fn a_report_on_a_neighbours_drain_that_came_by_http_is_passed_on() {
+fn http_report_about_a_peers_drain_is_forwarded() {
     let mut world = World::serving(Role::Distribution);
     let mut b = peer("b", Role::Distribution);
     b.drain = Some(drain_report(&[], &[]));
@@ -154,7 +154,7 @@ fn the_resolver_learns_owners_from_gossip_and_never_this_node() {
 }
 
 #[test]
-fn the_first_live_node_says_that_another_died_and_marks_it_offline() {
+fn lowest_live_node_announces_a_death_and_marks_it_offline() {
     let mut world = World::serving(Role::Distribution);
     let silent = || Peer { alive: false, ..peer("z", Role::Distribution) };
     world.apply(Event::Peers(vec![peer("z", Role::Distribution)]));
@@ -167,7 +167,7 @@ fn the_first_live_node_says_that_another_died_and_marks_it_offline() {
     };
     let marked = offline(&effects);
     assert_eq!(marked.as_ref().map(Vec::len), Some(1));
-    assert_eq!(offline(&world.after(2_000).look(&[])), marked, "written once");
+    assert_eq!(offline(&world.after(2_000).sample(&[])), marked, "written once");
     // A live node with a lower ID makes the announcement instead.
     let mut second = World::serving(Role::Distribution);
     second.apply(Event::Peers(vec![peer("a", Role::Distribution), peer("z", Role::Distribution)]));
@@ -178,12 +178,12 @@ fn the_first_live_node_says_that_another_died_and_marks_it_offline() {
 }
 
 #[test]
-fn time_passes_for_a_silent_node_also_when_an_operator_orders_something() {
+fn liveness_is_updated_on_operator_requests_too() {
     let mut world = World::serving(Role::Distribution);
     world.apply(Event::Peers(vec![peer("z", Role::Distribution)]));
     world.apply(Event::Peers(vec![Peer { alive: false, ..peer("z", Role::Distribution) }]));
     for _ in 0..4 {
         assert_eq!(announced(&world.after(1_000).apply(Event::Tick)), Vec::<&str>::new());
     }
-    assert_eq!(announced(&world.after(1_000).apply(Event::UndrainOrdered { ticket: TICKET })), ["node.state"]);
+    assert_eq!(announced(&world.after(1_000).apply(Event::UndrainRequested { ticket: TICKET })), ["node.state"]);
 }

@@ -2,11 +2,11 @@
 
 mod obeying;
 
-use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk};
+use mtxfleet_leader::election::{LeaseOperation, LeaseResponse};
 use mtxfleet_leader::engine::{Lead, Metric, MetricRule, Policy, Rule};
 use mtxfleet_leader::plan::Plan;
 use mtxfleet_leader::{Orchestrator, distribution_orchestrator};
-use mtxfleet_wire::{ControlOrder, DecisionEffect, DecisionView, OutcomeView, StandingView};
+use mtxfleet_wire::{ControlCommand, DecisionEffect, DecisionView, ElectionStatusView, OutcomeView};
 
 use super::*;
 
@@ -70,13 +70,13 @@ impl Fleet {
         for effect in effects {
             match effect {
                 Effect::Lease(order) => {
-                    if let LeaseAsk::Take { .. } = order.ask {
+                    if let LeaseOperation::Take { .. } = order.operation {
                         self.epoch += 1;
                     }
-                    let answer = match order.ask {
-                        _ if !self.redis => LeaseAnswer::Unreachable("refused".into()),
-                        LeaseAsk::Release { .. } => LeaseAnswer::Released,
-                        _ => LeaseAnswer::Granted { epoch: self.epoch, wait: Duration::ZERO },
+                    let answer = match order.operation {
+                        _ if !self.redis => LeaseResponse::Unreachable("refused".into()),
+                        LeaseOperation::Release { .. } => LeaseResponse::Released,
+                        _ => LeaseResponse::Granted { epoch: self.epoch, wait: Duration::ZERO },
                     };
                     self.apply(Event::LeaseAnswered { role: order.role, number: order.number, answer });
                 }
@@ -100,7 +100,7 @@ impl Fleet {
     fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.world.after(1_000);
-            let effects = self.world.look(&self.sessions);
+            let effects = self.world.sample(&self.sessions);
             self.settle(effects);
             for load in self.others.iter_mut().filter_map(|peer| peer.load.as_mut()) {
                 load.sampled.0 += 1_000;
@@ -164,7 +164,7 @@ fn the_elected_node_shrinks_the_cluster_and_records_why() {
     assert_eq!((shrink.effect, shrink.victims[0].node.as_str()), (DecisionEffect::Live, "b"));
     assert!(decisions.iter().any(|view| view.rule == Rule::Window.to_string() && view.count > 2), "{decisions:#?}");
     let views = fleet.world.node.orchestrator_views(fleet.world.now);
-    assert_eq!((views[1].standing, views[1].leader.as_ref()), (StandingView::Acting, Some(&id("me"))));
+    assert_eq!((views[1].standing, views[1].leader.as_ref()), (ElectionStatusView::Acting, Some(&id("me"))));
     assert_eq!(views[1].plan.as_ref().map(|plan| plan.size), Some(3));
 }
 
@@ -184,7 +184,7 @@ fn load_that_returns_cancels_the_drain_before_anything_is_launched() {
 }
 
 #[test]
-fn a_node_that_drains_on_though_it_was_put_back_is_made_up_for() {
+fn node_that_keeps_draining_after_cancellation_is_replaced() {
     let mut fleet = Fleet::elected(quick(), 5);
     fleet.pass(5);
     for peer in &mut fleet.others {
@@ -204,7 +204,7 @@ fn a_decision_to_grow_is_a_plan_of_that_size() {
 }
 
 #[test]
-fn without_redis_a_drain_that_no_plan_can_cancel_is_made_up_for() {
+fn without_redis_a_draining_node_is_replaced_by_a_launch() {
     let others = ["x", "y", "z"].map(|name| with_readers(name, 5)).into();
     let mut fleet = Fleet::with(orchestrating(quick()), others);
     fleet.apply(Event::Registered(["x", "y", "z"].map(id).into()));
@@ -235,24 +235,24 @@ fn a_dry_run_records_what_it_would_do_and_does_nothing() {
 #[test]
 fn a_pause_holds_the_plan_until_the_role_is_resumed() {
     let mut fleet = Fleet::elected(quick(), 5);
-    let order = || ControlOrder { role: Role::Distribution, why: "load test".into() };
-    fleet.apply(Event::ControlOrdered { order: order(), paused: true });
+    let order = || ControlCommand { role: Role::Distribution, why: "load test".into() };
+    fleet.apply(Event::ControlRequested { order: order(), paused: true });
     assert!(fleet.seen.iter().any(|effect| matches!(effect, Effect::PersistControls(_))));
     fleet.plans();
     fleet.pass(8);
     assert_eq!(fleet.plans(), []);
     assert_eq!((fleet.last().effect, fleet.last().outcome), (DecisionEffect::Paused, OutcomeView::Shrink { drain: 1 }));
-    fleet.apply(Event::ControlOrdered { order: order(), paused: false });
+    fleet.apply(Event::ControlRequested { order: order(), paused: false });
     fleet.pass(2);
     assert_eq!(drained(&fleet.plans()[0]), ["b"]);
 }
 
 #[test]
-fn reports_that_stop_changing_are_unknown_and_nothing_shrinks_on_them() {
+fn stale_reports_prevent_scale_in() {
     let mut fleet = Fleet::elected(Policy { down_window: Duration::from_secs(30), ..quick() }, 5);
     for _ in 0..60 {
         fleet.world.after(1_000);
-        let effects = fleet.world.look(&[]);
+        let effects = fleet.world.sample(&[]);
         fleet.settle(effects);
         // Gossip continues, but the reports' timestamps do not advance.
         fleet.apply(Event::Peers(fleet.others.clone()));
@@ -283,7 +283,7 @@ fn when_half_of_the_cluster_looks_dead_nothing_shrinks() {
 }
 
 #[test]
-fn one_of_two_nodes_that_is_dead_is_made_up_for_as_it_is_replaced() {
+fn dead_node_of_two_triggers_a_launch() {
     let mut fleet = Fleet::with(orchestrating(quick()), vec![with_readers("b", 5)]);
     fleet.others[0].alive = false;
     fleet.pass(10);

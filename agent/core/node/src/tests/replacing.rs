@@ -1,15 +1,15 @@
 //! Tests how an orchestrator replaces dead and unhealthy machines. One real node runs against scripted peers, and the
 //! harness mocks Redis and the cloud.
 
-use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError, Group, Instance, InstanceState};
-use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk};
-use mtxfleet_leader::term_check::FencedAnswer;
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse, Group, Instance, InstanceState};
+use mtxfleet_leader::election::{LeaseOperation, LeaseResponse};
+use mtxfleet_leader::term_check::FencedResponse;
 use mtxfleet_wire::{DecisionsReport, InstanceId, LeaseHolder, RunId, Terms, TermsReport, Token};
 
 use super::super::sizing::cloud::CloudSettings;
 use super::*;
 
-struct Played {
+struct Harness {
     world: World,
     peers: Vec<Peer>,
     group: Vec<&'static str>,
@@ -17,17 +17,17 @@ struct Played {
     age: u64,
     desired: Vec<u32>,
     /// Whether the cloud reports that its instance listing is incomplete.
-    lists_half: bool,
+    listing_incomplete: bool,
     /// Whether MediaMTX still responds on peers that gossip reports as dead, meaning that only their agents are down.
-    servers_go_on: bool,
+    servers_respond: bool,
     /// A role whose lease is held by another node.
-    held: Option<Role>,
+    lease_held_elsewhere: Option<Role>,
     /// A role for which the registry knows a later term, so that fenced writes are rejected.
-    overtaken: Option<Role>,
+    superseded: Option<Role>,
     /// For each request to acquire a lease, the role and the epoch that the new term must exceed.
     floors: Vec<(Role, u64)>,
     drained: Vec<String>,
-    ended: Vec<(String, bool)>,
+    terminated: Vec<(String, bool)>,
     announced: Vec<(String, String)>,
 }
 
@@ -41,7 +41,7 @@ fn on_instance(name: &str) -> Peer {
     peer
 }
 
-impl Played {
+impl Harness {
     /// Creates a cluster of the node `me` and `others`, in which `me` is the orchestrator.
     fn acting(others: &[&'static str]) -> Self {
         Self::with(settings(Role::Distribution), others)
@@ -51,9 +51,9 @@ impl Played {
         settings.facts.instance = Some(instance_of("me"));
         settings.leadership.candidate = true;
         let second = Duration::from_secs(1);
-        settings.cloud = Some(CloudSettings { poll_every: second, boot_deadline: second * 300 });
+        settings.cloud = Some(CloudSettings { poll_interval: second, boot_deadline: second * 300 });
         let (mut world, effects) = World::with(settings, None);
-        world.look(&[]);
+        world.sample(&[]);
         let peers = others.iter().map(|name| on_instance(name)).collect();
         let group = others.iter().copied().chain(["me"]).collect();
         let mut played = Self {
@@ -62,16 +62,16 @@ impl Played {
             group,
             age: 100,
             desired: Vec::new(),
-            lists_half: false,
-            servers_go_on: false,
-            held: None,
-            overtaken: None,
+            listing_incomplete: false,
+            servers_respond: false,
+            lease_held_elsewhere: None,
+            superseded: None,
             floors: Vec::new(),
             drained: Vec::new(),
-            ended: Vec::new(),
+            terminated: Vec::new(),
             announced: Vec::new(),
         };
-        played.play(effects);
+        played.respond_to(effects);
         played.event(Event::Registry { reachable: true });
         played.run(20);
         played
@@ -93,57 +93,60 @@ impl Played {
 
     fn event(&mut self, event: Event) {
         let effects = self.world.apply(event);
-        self.play(effects);
+        self.respond_to(effects);
     }
 
-    fn play(&mut self, effects: Vec<Effect>) {
+    fn respond_to(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Lease(order) if self.held == Some(order.role) => {
+                Effect::Lease(order) if self.lease_held_elsewhere == Some(order.role) => {
                     let by = LeaseHolder { node: id("in"), token: Token { epoch: 1, run: RunId(7) } };
-                    let answer = LeaseAnswer::Held { by, left: order.ttl };
+                    let answer = LeaseResponse::Held { by, left: order.ttl };
                     self.event(Event::LeaseAnswered { role: order.role, number: order.number, answer });
                 }
                 Effect::Lease(order) => {
-                    if let LeaseAsk::Take { floor } = order.ask {
+                    if let LeaseOperation::Take { floor } = order.operation {
                         self.floors.push((order.role, floor));
                     }
-                    let answer = match order.ask {
-                        LeaseAsk::Take { floor } => LeaseAnswer::Granted { epoch: floor + 1, wait: Duration::ZERO },
-                        LeaseAsk::Renew { epoch } => LeaseAnswer::Granted { epoch, wait: Duration::ZERO },
-                        LeaseAsk::Release { .. } => LeaseAnswer::Released,
+                    let answer = match order.operation {
+                        LeaseOperation::Take { floor } => {
+                            LeaseResponse::Granted { epoch: floor + 1, wait: Duration::ZERO }
+                        }
+                        LeaseOperation::Renew { epoch } => LeaseResponse::Granted { epoch, wait: Duration::ZERO },
+                        LeaseOperation::Release { .. } => LeaseResponse::Released,
                     };
                     self.event(Event::LeaseAnswered { role: order.role, number: order.number, answer });
                 }
                 Effect::SaveTerms(terms) => self.event(Event::TermsSaved { terms, done: true }),
                 Effect::WriteFenced(writes) => {
-                    let is_over = self.overtaken == Some(writes.role);
-                    let answer = if is_over { FencedAnswer::Superseded { epoch: 99 } } else { FencedAnswer::Written };
+                    let is_over = self.superseded == Some(writes.role);
+                    let answer =
+                        if is_over { FencedResponse::Superseded { epoch: 99 } } else { FencedResponse::Written };
                     self.event(Event::FencedWritten { number: writes.number, answer });
                 }
                 Effect::Publish(OwnReport::Plan(plan)) => {
                     self.drained = plan.drains.keys().map(ToString::to_string).collect()
                 }
-                Effect::Cloud(ask) if self.lists_half && ask.call == CloudCall::Describe => {
+                Effect::Cloud(ask) if self.listing_incomplete && ask.call == CloudCall::Describe => {
                     let answer = Err(CloudError::Incomplete("2 instance(s)".into()));
                     self.event(Event::CloudAnswered { number: ask.number, answer });
                 }
                 Effect::Cloud(ask) => {
                     let answer = match ask.call {
-                        CloudCall::Describe => CloudAnswer::Group(self.listing()),
+                        CloudCall::Describe => CloudResponse::Group(self.listing()),
                         CloudCall::End { instance, decrement } => {
-                            self.ended.push((instance.to_string(), decrement));
-                            CloudAnswer::Done
+                            self.terminated.push((instance.to_string(), decrement));
+                            CloudResponse::Done
                         }
                         CloudCall::SetDesired { desired } => {
                             self.desired.push(desired);
-                            CloudAnswer::Done
+                            CloudResponse::Done
                         }
                     };
                     self.event(Event::CloudAnswered { number: ask.number, answer: Ok(answer) });
                 }
                 Effect::Check(list) if !list.silent.is_empty() => {
-                    let silent = list.silent.into_iter().map(|(node, _)| (node, self.servers_go_on)).collect();
+                    let silent = list.silent.into_iter().map(|(node, _)| (node, self.servers_respond)).collect();
                     self.event(Event::Checked(event::Checked { silent, ..event::Checked::default() }));
                 }
                 Effect::Announce(FleetEvent { node, what: EventKind::NodeReplaced { why, .. }, .. }) => {
@@ -164,7 +167,14 @@ impl Played {
             protected: false,
         };
         let instances: Vec<Instance> = self.group.iter().map(instance).collect();
-        Group { role: Role::Distribution, desired: instances.len() as u32, min: 1, max: 20, instances, keeps: None }
+        Group {
+            role: Role::Distribution,
+            desired: instances.len() as u32,
+            min: 1,
+            max: 20,
+            instances,
+            termination_blocker: None,
+        }
     }
 
     fn silence(&mut self, name: &str) {
@@ -179,48 +189,56 @@ impl Played {
 }
 
 #[test]
-fn an_orchestrator_replaces_a_dead_machine_without_decrement_and_says_so_once() {
-    let mut played = Played::acting(&["b", "c", "d"]);
+fn dead_machine_is_replaced_without_decrement_and_announced_once() {
+    let mut played = Harness::acting(&["b", "c", "d"]);
     played.run(10);
-    assert_eq!(played.ended, []);
+    assert_eq!(played.terminated, []);
     played.silence("d");
     played.run(20);
-    assert_eq!(played.ended, [("i-d".to_owned(), false)]);
+    assert_eq!(played.terminated, [("i-d".to_owned(), false)]);
     assert_eq!(played.announced, [("d".to_owned(), "d is dead".to_owned())]);
 }
 
 #[test]
-fn a_machine_whose_agent_alone_is_away_is_replaced_only_when_that_lasts() {
-    let mut played = Played::acting(&["b", "c", "d"]);
-    played.servers_go_on = true;
+fn machine_with_only_its_agent_down_is_replaced_after_the_boot_deadline() {
+    let mut played = Harness::acting(&["b", "c", "d"]);
+    played.servers_respond = true;
     played.peers[2].load.as_mut().expect("the peer has a load report").unarchived = 3;
     played.silence("d");
     played.run(290);
-    assert_eq!(played.ended, []);
+    assert_eq!(played.terminated, []);
     let World { node, now } = &played.world;
     let notes = node.sizing.cloud.as_ref().expect("set").silent.notes(now.mono, &node.fleet);
     let note = notes[0].to_string();
     assert!(note.starts_with("d is not replaced yet: its agent alone is away"), "{note}");
     assert!(note.contains("nobody uploads what it records"), "{note}");
     played.run(30);
-    assert_eq!(played.ended, [("i-d".to_owned(), false)], "the boot deadline applies, as for an agent that never started");
+    assert_eq!(
+        played.terminated,
+        [("i-d".to_owned(), false)],
+        "the boot deadline applies, as for an agent that never started"
+    );
 
-    let mut played = Played::acting(&["b", "c", "d"]);
-    played.servers_go_on = true;
+    let mut played = Harness::acting(&["b", "c", "d"]);
+    played.servers_respond = true;
     played.silence("d");
     played.run(60);
-    played.servers_go_on = false;
+    played.servers_respond = false;
     played.run(10);
-    assert_eq!(played.ended, [("i-d".to_owned(), false)], "MediaMTX is down too, so the machine is replaced immediately");
+    assert_eq!(
+        played.terminated,
+        [("i-d".to_owned(), false)],
+        "MediaMTX is down too, so the machine is replaced immediately"
+    );
 }
 
 /// Creates a cluster of `me` and `b`, plus the named ingestion nodes. The first ingestion node is the orchestrator of
 /// its role and has published a decisions report.
-fn beside_ingestion(names: &[&'static str], dry_run: bool) -> Played {
-    joined_by_ingestion(Played::acting(&["b"]), names, dry_run)
+fn cluster_with_ingestion(names: &[&'static str], dry_run: bool) -> Harness {
+    add_ingestion_nodes(Harness::acting(&["b"]), names, dry_run)
 }
 
-fn joined_by_ingestion(mut played: Played, names: &[&'static str], dry_run: bool) -> Played {
+fn add_ingestion_nodes(mut played: Harness, names: &[&'static str], dry_run: bool) -> Harness {
     for name in names {
         let mut ingestion = on_instance(name);
         ingestion.facts.as_mut().expect("set").role = Role::Ingestion;
@@ -235,55 +253,64 @@ fn joined_by_ingestion(mut played: Played, names: &[&'static str], dry_run: bool
 }
 
 #[test]
-fn the_last_machine_of_the_other_role_is_replaced_where_none_of_its_own_is_left_to_lead() {
-    let mut played = beside_ingestion(&["in"], false);
+fn last_machine_of_the_other_role_is_replaced_when_that_role_has_no_leader() {
+    let mut played = cluster_with_ingestion(&["in"], false);
     let known = Terms { ingestion: Some(Token { epoch: 40, run: RunId(7) }), ..Terms::default() };
     played.peers[1].terms = Some(TermsReport { known, ..TermsReport::default() });
     played.run(5);
     played.silence("in");
     played.run(30);
-    assert_eq!(played.ended, [("i-in".to_owned(), false)]);
+    assert_eq!(played.terminated, [("i-in".to_owned(), false)]);
     let floors: BTreeSet<u64> =
         played.floors.iter().filter(|(role, _)| *role == Role::Ingestion).map(|f| f.1).collect();
     assert_eq!(floors, [40].into(), "an epoch must not be reused");
     assert_eq!(played.announced, [("in".to_owned(), "in is dead".to_owned())]);
 
-    let mut drained = beside_ingestion(&["in", "kept"], false);
+    let mut drained = cluster_with_ingestion(&["in", "kept"], false);
     drained.peers[2].load.as_mut().expect("the peer has a load report").state = NodeState::Offline;
     drained.silence("in");
     drained.run(30);
-    assert_eq!(drained.ended, [("i-in".to_owned(), false)], "a drained node cannot lead its role");
+    assert_eq!(drained.terminated, [("i-in".to_owned(), false)], "a drained node cannot lead its role");
 }
 
 #[test]
-fn on_trial_nobody_stands_in_for_the_other_role() {
+fn dry_run_orchestrator_does_not_act_for_the_other_role() {
     let mut settings = settings(Role::Distribution);
     let policy = mtxfleet_leader::distribution_orchestrator::policy();
     let policy = mtxfleet_leader::engine::Policy { dry_run: true, ..policy };
     settings.orchestrator = Some(mtxfleet_leader::Orchestrator::new(Role::Distribution, policy).expect("good"));
-    let mut played = joined_by_ingestion(Played::with(settings, &["b"]), &["in"], false);
+    let mut played = add_ingestion_nodes(Harness::with(settings, &["b"]), &["in"], false);
     played.silence("in");
     played.run(60);
-    assert_eq!((played.ended, played.announced), (vec![], vec![]));
+    assert_eq!((played.terminated, played.announced), (vec![], vec![]));
 }
 
 #[test]
-fn the_other_roles_machines_are_left_alone_where_somebody_leads_it_or_they_serve() {
-    let quiet = |mut played: Played, why: &str| {
+fn machines_of_the_other_role_are_not_replaced_while_it_has_a_leader_or_they_serve() {
+    let assert_not_replaced = |mut played: Harness, why: &str| {
         played.silence("in");
         played.run(400);
-        assert_eq!((played.ended, played.announced), (vec![], vec![]), "{why}");
+        assert_eq!((played.terminated, played.announced), (vec![], vec![]), "{why}");
     };
-    quiet(beside_ingestion(&["in", "on"], false), "the role's own orchestrator is responsible");
-    quiet(beside_ingestion(&["in"], true), "the role's orchestrator was in dry-run mode");
-    quiet(Played { servers_go_on: true, ..beside_ingestion(&["in"], false) }, "only the agent is down");
-    quiet(Played { held: Some(Role::Ingestion), ..beside_ingestion(&["in"], false) }, "the node still holds its lease");
-    quiet(Played { overtaken: Some(Role::Ingestion), ..beside_ingestion(&["in"], false) }, "another node has a later term");
+    assert_not_replaced(cluster_with_ingestion(&["in", "on"], false), "the role's own orchestrator is responsible");
+    assert_not_replaced(cluster_with_ingestion(&["in"], true), "the role's orchestrator was in dry-run mode");
+    assert_not_replaced(
+        Harness { servers_respond: true, ..cluster_with_ingestion(&["in"], false) },
+        "only the agent is down",
+    );
+    assert_not_replaced(
+        Harness { lease_held_elsewhere: Some(Role::Ingestion), ..cluster_with_ingestion(&["in"], false) },
+        "the node still holds its lease",
+    );
+    assert_not_replaced(
+        Harness { superseded: Some(Role::Ingestion), ..cluster_with_ingestion(&["in"], false) },
+        "another node has a later term",
+    );
 }
 
 #[test]
 fn a_machine_that_stalls_for_a_second_is_never_replaced() {
-    let mut played = Played::acting(&["b", "c", "d"]);
+    let mut played = Harness::acting(&["b", "c", "d"]);
     for _ in 0..30 {
         let before = played.peers.clone();
         played.silence("d");
@@ -291,56 +318,61 @@ fn a_machine_that_stalls_for_a_second_is_never_replaced() {
         played.peers = before;
         played.run(2);
     }
-    assert_eq!((played.ended, played.announced), (vec![], vec![]));
+    assert_eq!((played.terminated, played.announced), (vec![], vec![]));
 }
 
-fn hopeless(ill: mtxfleet_wire::Ill) -> mtxfleet_wire::HealthReport {
-    mtxfleet_wire::HealthReport { ills: vec![ill], hopeless: true, ..mtxfleet_wire::HealthReport::default() }
+fn needs_replacement(fault: mtxfleet_wire::HealthFault) -> mtxfleet_wire::HealthReport {
+    mtxfleet_wire::HealthReport {
+        faults: vec![fault],
+        needs_replacement: true,
+        ..mtxfleet_wire::HealthReport::default()
+    }
 }
 
 #[test]
-fn a_machine_that_asks_for_it_is_replaced() {
-    let mut played = Played::acting(&["b", "c", "d"]);
-    played.peers[0].load.as_mut().expect("the peer has a load report").health = Some(hopeless(mtxfleet_wire::Ill::Server));
+fn machine_that_requests_replacement_is_replaced() {
+    let mut played = Harness::acting(&["b", "c", "d"]);
+    played.peers[0].load.as_mut().expect("the peer has a load report").health =
+        Some(needs_replacement(mtxfleet_wire::HealthFault::Server));
     played.run(20);
-    assert_eq!(played.ended, [("i-b".to_owned(), false)]);
+    assert_eq!(played.terminated, [("i-b".to_owned(), false)]);
     assert_eq!(played.announced[0].1, "b asks to be replaced (server)");
 }
 
 #[test]
-fn one_whose_disk_is_full_is_ended_once_it_has_drained_and_never_while_an_operator_protects_it() {
-    let mut played = Played::acting(&["b", "c", "d"]);
+fn machine_with_a_full_disk_is_terminated_after_draining_unless_protected() {
+    let mut played = Harness::acting(&["b", "c", "d"]);
     let load = played.peers[0].load.as_mut().expect("the peer has a load report");
-    (load.health, load.protected) = (Some(hopeless(mtxfleet_wire::Ill::Disk)), true);
+    (load.health, load.protected) = (Some(needs_replacement(mtxfleet_wire::HealthFault::Disk)), true);
     played.run(60);
     assert_eq!(played.world.node.health.report.replaced, [], "a protected node must not be asked to drain");
     let cloud = played.world.node.sizing.cloud.as_ref().expect("set");
-    let notes: Vec<String> = cloud.replacing.verdict.notes(None).iter().map(ToString::to_string).collect();
+    let notes: Vec<String> = cloud.replacing.replacements.notes(None).iter().map(ToString::to_string).collect();
     assert!(notes.iter().any(|note| note.contains("b is not replaced") && note.contains("unprotect")), "{notes:?}");
     played.peers[0].load.as_mut().expect("the peer has a load report").protected = false;
     played.run(60);
     assert_eq!(played.world.node.health.report.replaced[0].instance, instance_of("b"));
-    assert_eq!(played.ended, [], "the node is still serving");
+    assert_eq!(played.terminated, [], "the node is still serving");
     played.peers[0].load.as_mut().expect("the peer has a load report").state = NodeState::Offline;
     played.run(20);
-    assert_eq!(played.ended, [("i-b".to_owned(), false)]);
+    assert_eq!(played.terminated, [("i-b".to_owned(), false)]);
 }
 
 #[test]
-fn a_node_with_a_full_disk_drains_itself_when_an_orchestrator_replaces_it_and_leaves_its_end_to_that() {
+fn node_with_a_full_disk_drains_when_replaced_and_leaves_termination_to_the_orchestrator() {
     let mut settings = settings(Role::Distribution);
     settings.facts.instance = Some(instance_of("me"));
     let second = Duration::from_secs(1);
-    settings.cloud = Some(CloudSettings { poll_every: second, boot_deadline: second * 300 });
+    settings.cloud = Some(CloudSettings { poll_interval: second, boot_deadline: second * 300 });
     let (mut world, _) = World::with(settings, None);
-    world.look(&[]);
+    world.sample(&[]);
     world.apply(Event::Registry { reachable: true });
     let mut peers = vec![peer("b", Role::Distribution), peer("c", Role::Distribution)];
     let run = |world: &mut World, peers: &[Peer], seconds: u64| {
         let mut all = Vec::new();
         for _ in 0..seconds {
             world.after(1_000).apply(Event::Machine(MachineSample { disk_free: Some(0), ..MachineSample::default() }));
-            all.extend(world.look(&[]));
+            all.extend(world.sample(&[]));
             all.extend(world.apply(Event::Peers(peers.to_vec())));
             all.extend(world.apply(Event::Tick));
         }
@@ -352,18 +384,18 @@ fn a_node_with_a_full_disk_drains_itself_when_an_orchestrator_replaces_it_and_le
             .find_map(|effect| if let Effect::Admit { drain, .. } = effect { Some(drain.clone()) } else { None })
     };
     assert_eq!(admission(&run(&mut world, &peers, 700)), None, "no replacement has been requested from the cloud yet");
-    assert!(world.node.health.report.hopeless);
+    assert!(world.node.health.report.needs_replacement);
     let replaced = vec![mtxfleet_wire::Replaced { instance: instance_of("me"), seconds_ago: 1 }];
     let report = mtxfleet_wire::HealthReport { replaced, ..mtxfleet_wire::HealthReport::default() };
     peers[0].load.as_mut().expect("the peer has a load report").health = Some(report);
-    world.apply(Event::ProtectOrdered { protected: true });
+    world.apply(Event::ProtectRequested { protected: true });
     assert_eq!(admission(&run(&mut world, &peers, 10)), None, "an operator has protected the node in the meantime");
-    let pause = |paused| Event::ControlOrdered {
-        order: mtxfleet_wire::ControlOrder { role: Role::Distribution, why: String::new() },
+    let pause = |paused| Event::ControlRequested {
+        order: mtxfleet_wire::ControlCommand { role: Role::Distribution, why: String::new() },
         paused,
     };
     world.apply(pause(true));
-    world.apply(Event::ProtectOrdered { protected: false });
+    world.apply(Event::ProtectRequested { protected: false });
     assert_eq!(admission(&run(&mut world, &peers, 10)), None, "the node's role is paused");
     let drain = admission(&world.apply(pause(false))).expect("the node requests admission for its drain");
     world.apply(Event::Admission { drain, answer: Admission::Admitted });
@@ -373,42 +405,45 @@ fn a_node_with_a_full_disk_drains_itself_when_an_orchestrator_replaces_it_and_le
     assert!(!all.iter().any(|effect| matches!(effect, Effect::Cloud(_))), "the orchestrator terminates the instance");
     world.apply(Event::Machine(MachineSample { disk_free: Some(1 << 40), ..MachineSample::default() }));
     let ends = world.after(1_000).apply(Event::Tick);
-    assert!(ends.iter().any(|effect| matches!(effect, Effect::Cloud(_))), "once healthy, it terminates like any drained node");
+    assert!(
+        ends.iter().any(|effect| matches!(effect, Effect::Cloud(_))),
+        "once healthy, it terminates like any drained node"
+    );
 }
 
 #[test]
-fn half_of_the_cluster_silent_is_a_network_to_be_doubted() {
-    let mut played = Played::acting(&["b", "c", "d"]);
+fn nothing_is_replaced_when_half_of_the_cluster_is_unreachable() {
+    let mut played = Harness::acting(&["b", "c", "d"]);
     played.silence("c");
     played.silence("d");
     played.run(30);
-    assert_eq!((played.ended, played.announced), (vec![], vec![]));
+    assert_eq!((played.terminated, played.announced), (vec![], vec![]));
 }
 
 #[test]
 fn a_successor_counts_what_its_predecessor_replaced() {
     let others = ["b", "c", "d", "e", "f", "g", "h", "i", "j"];
-    let ill = || hopeless(mtxfleet_wire::Ill::Server);
-    let mut first = Played::acting(&others);
-    first.peers[0].load.as_mut().expect("the peer has a load report").health = Some(ill());
+    let server_fault = || needs_replacement(mtxfleet_wire::HealthFault::Server);
+    let mut first = Harness::acting(&others);
+    first.peers[0].load.as_mut().expect("the peer has a load report").health = Some(server_fault());
     first.run(10);
-    assert_eq!(first.ended, [("i-b".to_owned(), false)]);
-    let said = first.world.node.health.report.replaced.clone();
-    assert_eq!(said.len(), 1, "the orchestrator lists the replacement in its health report");
+    assert_eq!(first.terminated, [("i-b".to_owned(), false)]);
+    let reported = first.world.node.health.report.replaced.clone();
+    assert_eq!(reported.len(), 1, "the orchestrator lists the replacement in its health report");
 
-    let mut second = Played::acting(&others);
-    let mut lately = vec![said[0].clone()];
-    lately.extend(["x", "y"].map(|name| mtxfleet_wire::Replaced { instance: instance_of(name), seconds_ago: 60 }));
-    let report = mtxfleet_wire::HealthReport { replaced: lately, ..mtxfleet_wire::HealthReport::default() };
+    let mut second = Harness::acting(&others);
+    let mut recent = vec![reported[0].clone()];
+    recent.extend(["x", "y"].map(|name| mtxfleet_wire::Replaced { instance: instance_of(name), seconds_ago: 60 }));
+    let report = mtxfleet_wire::HealthReport { replaced: recent, ..mtxfleet_wire::HealthReport::default() };
     second.peers[0].load.as_mut().expect("the peer has a load report").health = Some(report);
     second.run(1);
-    second.peers[1].load.as_mut().expect("the peer has a load report").health = Some(ill());
+    second.peers[1].load.as_mut().expect("the peer has a load report").health = Some(server_fault());
     second.run(20);
-    assert_eq!(second.ended, [], "three recent replacements count, whichever orchestrator made them");
+    assert_eq!(second.terminated, [], "three recent replacements count, whichever orchestrator made them");
 }
 
 #[test]
-fn an_instance_whose_agent_never_speaks_is_replaced_once_it_is_overdue_and_nothing_is_launched_beside() {
+fn instance_whose_agent_never_joins_is_replaced_after_the_boot_deadline_without_extra_launches() {
     let mut settings = settings(Role::Distribution);
     let policy = mtxfleet_leader::engine::Policy {
         min: 4,
@@ -416,7 +451,7 @@ fn an_instance_whose_agent_never_speaks_is_replaced_once_it_is_overdue_and_nothi
         ..mtxfleet_leader::distribution_orchestrator::policy()
     };
     settings.orchestrator = Some(mtxfleet_leader::Orchestrator::new(Role::Distribution, policy).expect("good"));
-    let mut played = Played::with(settings, &["b", "c"]);
+    let mut played = Harness::with(settings, &["b", "c"]);
     // The cloud launches the instance needed to reach the minimum, but its agent never joins.
     played.group.push("mute");
     played.age = 0;
@@ -427,17 +462,17 @@ fn an_instance_whose_agent_never_speaks_is_replaced_once_it_is_overdue_and_nothi
         played.age = second;
         played.run(1);
     }
-    assert_eq!((played.ended.len(), played.desired.len()), (0, 0), "the instance may still be booting");
+    assert_eq!((played.terminated.len(), played.desired.len()), (0, 0), "the instance may still be booting");
     for second in 290..340 {
         played.age = second;
         played.run(1);
     }
-    assert_eq!(played.ended, [("i-mute".to_owned(), false)]);
+    assert_eq!(played.terminated, [("i-mute".to_owned(), false)]);
     assert!(played.desired.is_empty(), "the group launches the replacement, so the desired size must not change");
 }
 
 #[test]
-fn on_half_a_listing_nothing_shrinks_and_the_decision_says_why() {
+fn incomplete_listing_prevents_scale_in_and_the_decision_says_why() {
     let mut settings = settings(Role::Distribution);
     let window = Duration::from_secs(40);
     let policy = mtxfleet_leader::engine::Policy {
@@ -447,44 +482,44 @@ fn on_half_a_listing_nothing_shrinks_and_the_decision_says_why() {
         ..mtxfleet_leader::distribution_orchestrator::policy()
     };
     settings.orchestrator = Some(mtxfleet_leader::Orchestrator::new(Role::Distribution, policy).expect("good"));
-    let mut played = Played::with(settings, &["b", "c", "d"]);
-    played.lists_half = true;
+    let mut played = Harness::with(settings, &["b", "c", "d"]);
+    played.listing_incomplete = true;
     played.run(100);
     let last = played.world.node.decision_views(Role::Distribution).pop().expect("decided");
     assert!(played.drained.is_empty(), "{last:#?}");
     assert!(last.reasons.iter().any(|reason| reason.contains("not complete: 2 instance(s)")), "{last:#?}");
-    played.lists_half = false;
+    played.listing_incomplete = false;
     // The orchestrator retries the listing after a back-off of up to one minute.
     played.run(90);
     assert!(!played.drained.is_empty(), "{:#?}", played.world.node.decision_views(Role::Distribution).pop());
 }
 
 #[test]
-fn a_network_that_is_broken_between_nodes_is_told_in_the_decisions() {
+fn network_failure_between_nodes_is_reported_in_the_decisions() {
     let mut settings = settings(Role::Distribution);
     let policy = mtxfleet_leader::distribution_orchestrator::policy();
     settings.orchestrator = Some(mtxfleet_leader::Orchestrator::new(Role::Distribution, policy).expect("good"));
-    let mut played = Played::with(settings, &["b", "c", "d"]);
+    let mut played = Harness::with(settings, &["b", "c", "d"]);
     let unreachable = vec![id("d")];
     let report = mtxfleet_wire::HealthReport { unreachable, ..mtxfleet_wire::HealthReport::default() };
     played.peers[0].load.as_mut().expect("the peer has a load report").health = Some(report);
     played.run(5);
     let last = played.world.node.decision_views(Role::Distribution).pop().expect("decided");
-    let told = "d is well, and 1 node(s) do not reach its RTSP port (b): the network is broken, not it";
-    assert!(last.reasons.iter().any(|reason| reason == told), "{last:#?}");
+    let expected = "d is well, and 1 node(s) do not reach its RTSP port (b): the network is broken, not it";
+    assert!(last.reasons.iter().any(|reason| reason == expected), "{last:#?}");
 }
 
 #[test]
-fn a_cloud_that_does_not_do_as_it_is_asked_is_in_the_verdict_until_it_does() {
-    let mut played = Played::acting(&["b", "c"]);
-    let mut told = |lists_half, seconds| {
-        played.lists_half = lists_half;
+fn failing_cloud_is_reported_as_a_problem_until_it_recovers() {
+    let mut played = Harness::acting(&["b", "c"]);
+    let mut problems_after = |lists_half, seconds| {
+        played.listing_incomplete = lists_half;
         played.run(seconds);
         let problems = played.world.node.health_view(played.world.now, "main").problems.into_iter();
         let of_cloud = problems.filter(|problem| problem.problem == "cloud_fails").flat_map(|problem| problem.concerns);
         of_cloud.map(|concerned| concerned.to_string()).collect::<Vec<_>>()
     };
-    assert_eq!(told(false, 45), [] as [&str; 0]);
-    assert_eq!(told(true, 45), ["distribution (the cloud's listing is not complete: 2 instance(s))"]);
-    assert_eq!(told(false, 75), [] as [&str; 0]);
+    assert_eq!(problems_after(false, 45), [] as [&str; 0]);
+    assert_eq!(problems_after(true, 45), ["distribution (the cloud's listing is not complete: 2 instance(s))"]);
+    assert_eq!(problems_after(false, 75), [] as [&str; 0]);
 }

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_rtsp::{Call, Errand, Successor, adopt};
+use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Successor, adopt};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
@@ -38,7 +38,7 @@ const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Movable {
     pub successor: Successor,
-    pub errand: Errand,
+    pub errand: HandoverKind,
     pub socket: OwnedFd,
 }
 
@@ -52,9 +52,9 @@ pub(super) struct Seat {
 
 impl Movable {
     /// Until a successor has the frames that the reader gets now.
-    pub(super) async fn call(&self, seat: Seat, tries: u32) -> io::Result<(Call, BorrowedFd<'_>)> {
-        let mut call = self.successor.call(&self.errand, tries).await;
-        call.say(&seat, &[]).await?;
+    pub(super) async fn call(&self, seat: Seat, tries: u32) -> io::Result<(HandoverConnection, BorrowedFd<'_>)> {
+        let mut call = self.successor.connect(&self.errand, tries).await;
+        call.send_json(&seat, &[]).await?;
         call.receive().await?;
         tokio::time::sleep(SIDE_BY_SIDE).await;
         Ok((call, self.socket.as_fd()))
@@ -69,7 +69,7 @@ impl Session {
     /// `read` has come of his next message. His writer is still for as long as the answer is kept.
     pub(super) async fn give(
         &self,
-        (mut call, socket): (Call, BorrowedFd<'_>),
+        (mut call, socket): (HandoverConnection, BorrowedFd<'_>),
         read: &[u8],
     ) -> io::Result<oneshot::Sender<()>> {
         let (pause, paused) = oneshot::channel();
@@ -78,16 +78,16 @@ impl Session {
         written.resize(self.reader.channels.len(), Written::default());
         let ssrc = |track| self.lease.as_ref().and_then(|lease| lease.channel.ssrc(track)).unwrap_or_default();
         let positions: Vec<_> = written.iter().enumerate().map(|(track, of)| of.position(ssrc(track))).collect();
-        call.say(&(positions, read), &[socket]).await?;
+        call.send_json(&(positions, read), &[socket]).await?;
         call.give().await.map(|()| pause)
     }
 }
 
 impl Opened {
     /// Becomes the session that the caller has had. Gives the reader's socket, and what was read of it.
-    pub(crate) async fn take_over(&mut self, mut call: Call) -> io::Result<(TcpStream, BytesMut)> {
+    pub(crate) async fn take_over(&mut self, mut call: HandoverConnection) -> io::Result<(TcpStream, BytesMut)> {
         let session = &mut self.session;
-        let (Seat { id, channels, wants_fillers }, _) = call.hear().await?;
+        let (Seat { id, channels, wants_fillers }, _) = call.receive_json().await?;
         let channel = session.lease.as_ref().map(|lease| Arc::clone(&lease.channel));
         let channel = channel.filter(|channel| channel.tracks.len() == channels.len());
         let channel = channel.ok_or_else(|| io::Error::other("the stream has other tracks by now"))?;
@@ -101,9 +101,9 @@ impl Opened {
                 _ = call.wait() => return Err(io::ErrorKind::UnexpectedEof.into()),
             }
         }
-        call.say(&(), &[]).await?;
+        call.send_json(&(), &[]).await?;
         call.wait().await?;
-        let ((positions, read), files) = call.hear::<(Vec<Position>, Vec<u8>)>().await?;
+        let ((positions, read), files) = call.receive_json::<(Vec<Position>, Vec<u8>)>().await?;
         let [socket] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
         let (told, mut is_patient) = (Instant::now(), true);
         let written = loop {

@@ -11,9 +11,9 @@ const STEP: Duration = Duration::from_millis(100);
 const SETTLES_WITHIN: Duration = Duration::from_secs(12);
 
 /// A SplitMix64 random number generator.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -24,14 +24,14 @@ impl Dice {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Server {
-    Well,
+    Healthy,
     Frozen,
     Dead,
 }
 
 /// The simulated nodes, the true state of their servers, and the connections that the plan has opened.
 struct World {
-    dice: Dice,
+    rng: Rng,
     now: Mono,
     plan: Plan,
     nodes: Vec<(Node, Server)>,
@@ -48,10 +48,10 @@ fn node(number: usize) -> Node {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let nodes: Vec<_> = (0..3).map(|number| (node(number), Server::Well)).collect();
+        let nodes: Vec<_> = (0..3).map(|number| (node(number), Server::Healthy)).collect();
         let plan = Plan::new(nodes[0].0.id.clone(), Mono::default());
         Self {
-            dice: Dice(seed),
+            rng: Rng(seed),
             now: Mono::default(),
             plan,
             frozen_since: vec![Mono::default(); nodes.len()],
@@ -62,18 +62,18 @@ impl World {
         }
     }
 
-    fn happen(&mut self) {
-        let at = self.dice.below(self.nodes.len() as u64) as usize;
-        let what = self.dice.below(5);
+    fn inject_event(&mut self) {
+        let at = self.rng.below(self.nodes.len() as u64) as usize;
+        let what = self.rng.below(5);
         let (node, server) = &mut self.nodes[at];
         match what {
             0 => node.is_open = !node.is_open,
             1 => *server = Server::Dead,
-            2 if *server == Server::Well => {
+            2 if *server == Server::Healthy => {
                 *server = Server::Frozen;
                 self.frozen_since[at] = self.now;
             }
-            _ => *server = Server::Well,
+            _ => *server = Server::Healthy,
         }
         self.log.push(format!("{:?} {} {server:?} open: {}", self.now.0, node.id, node.is_open));
         if *server == Server::Dead {
@@ -88,7 +88,7 @@ impl World {
         let now = self.now;
         for (id, at, _) in self.opening.extract_if(.., |(_, _, until)| *until <= now) {
             match self.nodes[at].1 {
-                Server::Well => {
+                Server::Healthy => {
                     self.plan.opened(id, now);
                     self.legs.push((id, at));
                 }
@@ -98,16 +98,16 @@ impl World {
         let known: Vec<Node> = self.nodes.iter().map(|(node, _)| node.clone()).collect();
         let ranked = || known.iter().filter(|node| node.is_open).cloned().collect();
         let stuck: BTreeSet<LegId> = self.legs.iter().filter(|(_, at)| self.is_stuck(*at)).map(|(id, _)| *id).collect();
-        for order in self.plan.step(now, &known, ranked, |id| stuck.contains(&id)) {
-            self.log.push(format!("{:?} {order:?}", now.0));
-            match order {
-                Order::Open(id, node) => {
+        for command in self.plan.step(now, &known, ranked, |id| stuck.contains(&id)) {
+            self.log.push(format!("{:?} {command:?}", now.0));
+            match command {
+                Command::Open(id, node) => {
                     let at = self.nodes.iter().position(|(known, _)| known.id == node.id).unwrap();
-                    let takes = if self.nodes[at].1 == Server::Frozen { OPENS_WITHIN } else { STEP };
+                    let takes = if self.nodes[at].1 == Server::Frozen { OPEN_TIMEOUT } else { STEP };
                     self.opening.push((id, at, now + takes));
                 }
-                Order::Close(id) => self.legs.retain(|(leg, _)| *leg != id),
-                Order::End(why) => panic!("the camera was disconnected unexpectedly: {why}"),
+                Command::Close(id) => self.legs.retain(|(leg, _)| *leg != id),
+                Command::End(why) => panic!("the camera was disconnected unexpectedly: {why}"),
             }
         }
     }
@@ -118,23 +118,23 @@ impl World {
 
     fn is_served(&self) -> bool {
         let owner = self.plan.owner();
-        self.legs.iter().any(|(id, at)| owner == Some(*id) && self.nodes[*at].1 == Server::Well)
+        self.legs.iter().any(|(id, at)| owner == Some(*id) && self.nodes[*at].1 == Server::Healthy)
     }
 }
 
 #[test]
-fn a_camera_is_with_a_node_that_works_whatever_happens_to_the_others() {
+fn camera_always_reaches_a_healthy_node() {
     for seed in 0..200 {
         let mut world = World::new(seed);
         for _ in 0..20 {
-            world.happen();
+            world.inject_event();
             let since = world.now;
-            let quiet = Duration::from_millis(world.dice.below(30_000));
+            let quiet = Duration::from_millis(world.rng.below(30_000));
             while world.now.since(since) < quiet {
                 world.step();
                 let log = || world.log.join("\n");
                 assert!(world.legs.len() <= 3, "seed {seed}: more than one leg per node\n{}", log());
-                let can_be_served = world.nodes.iter().any(|(node, server)| node.is_open && *server == Server::Well);
+                let can_be_served = world.nodes.iter().any(|(node, server)| node.is_open && *server == Server::Healthy);
                 if can_be_served && world.now.since(since) >= SETTLES_WITHIN {
                     assert!(world.is_served(), "seed {seed}, {:?}\n{}", world.now.0, log());
                 }
@@ -146,7 +146,7 @@ fn a_camera_is_with_a_node_that_works_whatever_happens_to_the_others() {
 impl Plan {
     /// Returns the nodes to which the camera is being published.
     fn nodes(&self) -> impl Iterator<Item = &NodeId> {
-        self.legs.iter().filter(|leg| leg.records).map(|leg| &leg.node)
+        self.legs.iter().filter(|leg| leg.is_recording).map(|leg| &leg.node)
     }
 }
 
@@ -159,14 +159,14 @@ const fn at(ms: u64) -> Mono {
 }
 
 #[test]
-fn a_node_that_drains_keeps_the_camera_until_it_closes_it() {
+fn draining_node_keeps_its_leg_until_it_closes_it() {
     let (mut plan, mut nodes) = (Plan::new(node(0).id, at(0)), three());
     let step = |plan: &mut Plan, now, nodes: &[Node]| {
         plan.step(at(now), nodes, || nodes.iter().filter(|node| node.is_open).cloned().collect(), |_| false)
     };
     assert_eq!(step(&mut plan, 100, &nodes), []);
     nodes[0].is_open = false;
-    assert_eq!(step(&mut plan, 200, &nodes), [Order::Open(1, nodes[1].clone())]);
+    assert_eq!(step(&mut plan, 200, &nodes), [Command::Open(1, nodes[1].clone())]);
     assert_eq!(step(&mut plan, 300, &nodes), [], "only one leg is opened at a time");
     plan.opened(1, at(400));
     assert_eq!((plan.owner(), plan.nodes().count()), (Some(1), 2));
@@ -177,26 +177,26 @@ fn a_node_that_drains_keeps_the_camera_until_it_closes_it() {
 }
 
 #[test]
-fn a_node_that_is_in_service_again_gives_the_camera_up_to_the_newer_one() {
+fn superseded_leg_on_an_active_node_is_closed() {
     let (mut plan, nodes) = (Plan::new(node(0).id, at(0)), three());
-    plan.legs.push(PlannedLeg { id: 1, node: node(1).id, since: at(1000), records: true });
+    plan.legs.push(PlannedLeg { id: 1, node: node(1).id, since: at(1000), is_recording: true });
     plan.next = 2;
     assert_eq!(plan.step(at(10_900), &nodes, Vec::new, |_| false), []);
-    assert_eq!(plan.step(at(11_000), &nodes, Vec::new, |_| false), [Order::Close(0)]);
+    assert_eq!(plan.step(at(11_000), &nodes, Vec::new, |_| false), [Command::Close(0)]);
 }
 
 #[test]
-fn a_camera_ends_where_another_one_publishes_and_where_all_refuse_it() {
+fn camera_is_disconnected_when_replaced_or_rejected_everywhere() {
     let nodes = three();
     let mut plan = Plan::new(node(0).id, at(0));
     plan.closed(0, PathState::Taken, at(100));
     assert_eq!(plan.step(at(200), &nodes, three, |_| false), [], "the node may be about to drain");
-    assert_eq!(plan.step(at(1100), &nodes, three, |_| false), [Order::End(EndReason::Disconnected)]);
+    assert_eq!(plan.step(at(1100), &nodes, three, |_| false), [Command::End(EndReason::Disconnected)]);
     let mut plan = Plan::new(node(0).id, at(0));
     plan.closed(0, PathState::Free, at(100));
     for id in 1..=3 {
-        assert!(matches!(plan.step(at(100 * id), &nodes, three, |_| false)[..], [Order::Open(..)]));
+        assert!(matches!(plan.step(at(100 * id), &nodes, three, |_| false)[..], [Command::Open(..)]));
         plan.failed(id, &OpenError::Refused(401), at(100 * id));
     }
-    assert_eq!(plan.step(at(400), &nodes, three, |_| false), [Order::End(EndReason::Refused)]);
+    assert_eq!(plan.step(at(400), &nodes, three, |_| false), [Command::End(EndReason::Refused)]);
 }

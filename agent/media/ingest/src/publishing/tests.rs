@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
-use crate::handshake::next;
+use crate::handshake::read_message;
 
 const ACCEPTS: &str = "200 OK\r\nSession: 1\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
 /// Like `ACCEPTS`, but the mock node never answers probes.
@@ -29,7 +29,7 @@ pub(crate) fn example_node(number: usize, rtsp: SocketAddr) -> Node {
         weight: 100.0,
         is_open: true,
         is_alive: true,
-        answers: true,
+        is_responding: true,
         agent: None,
     }
 }
@@ -41,7 +41,7 @@ async fn node(answer: &'static str) -> Node {
         while let Ok((mut camera, _)) = listener.accept().await {
             tokio::spawn(async move {
                 let mut read = BytesMut::new();
-                while let Ok(Some((message, bytes))) = next(&mut camera, &mut read).await {
+                while let Ok(Some((message, bytes))) = read_message(&mut camera, &mut read).await {
                     let Message::Request(request) = message else {
                         _ = camera.write_all(&bytes).await;
                         continue;
@@ -72,7 +72,7 @@ fn connect_among(nodes: watch::Receiver<Arc<Vec<Node>>>) -> (Arc<Publishing>, Du
         nodes,
         send_proxy: false,
         successor: Successor::default(),
-        logins: Logins::default(),
+        logins: AuthFailures::default(),
     });
     let (camera, socket) = duplex(64 * 1024);
     let client = ([192, 0, 2, 1], 5000).into();
@@ -96,7 +96,7 @@ async fn ask(camera: &mut DuplexStream, method: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_camera_is_refused_as_by_its_node_and_may_try_again_until_that_leaves() {
+async fn rejected_camera_can_retry_until_the_node_disconnects() {
     let (publishing, mut camera, _served) = connect(REFUSES).await;
     for method in ["ANNOUNCE", "ANNOUNCE", "TEARDOWN"] {
         assert_eq!(ask(&mut camera, method).await, format!("RTSP/1.0 {REFUSES}\r\n\r\n"));
@@ -107,7 +107,7 @@ async fn a_camera_is_refused_as_by_its_node_and_may_try_again_until_that_leaves(
 }
 
 #[tokio::test]
-async fn a_camera_that_went_without_a_word_is_let_go() {
+async fn idle_camera_is_disconnected() {
     let (publishing, mut camera, served) = connect(ACCEPTS).await;
     for method in ["ANNOUNCE", "SETUP", "RECORD"] {
         ask(&mut camera, method).await;
@@ -122,7 +122,7 @@ async fn a_camera_that_went_without_a_word_is_let_go() {
 }
 
 #[tokio::test]
-async fn a_packet_behind_stray_bytes_reaches_the_node() {
+async fn packet_after_stray_bytes_reaches_the_node() {
     let (_publishing, mut camera, _served) = connect(ACCEPTS).await;
     for method in ["ANNOUNCE", "SETUP", "RECORD"] {
         ask(&mut camera, method).await;
@@ -136,7 +136,7 @@ async fn a_packet_behind_stray_bytes_reaches_the_node() {
 }
 
 #[tokio::test]
-async fn a_camera_may_pause_and_record_again() {
+async fn camera_can_pause_and_record_again() {
     let (_publishing, mut camera, _served) = connect(ACCEPTS).await;
     for method in ["ANNOUNCE", "SETUP", "RECORD", "PAUSE", "RECORD"] {
         assert!(ask(&mut camera, method).await.starts_with("RTSP/1.0 200 "), "{method}");
@@ -144,7 +144,7 @@ async fn a_camera_may_pause_and_record_again() {
 }
 
 #[tokio::test]
-async fn the_first_half_of_rtsp_in_http_does_not_drive_the_second_to_another_node() {
+async fn http_tunnel_connection_does_not_change_node_ranking() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let nodes = (1..=3).map(|number| example_node(number, listener.local_addr().unwrap()));
     let (publishing, mut camera, _served) = connect_among(watch::channel(Arc::new(nodes.collect())).1);
@@ -156,7 +156,7 @@ async fn the_first_half_of_rtsp_in_http_does_not_drive_the_second_to_another_nod
 }
 
 #[tokio::test]
-async fn the_later_camera_of_a_path_supersedes_the_earlier_one_and_outlasts_it() {
+async fn later_camera_supersedes_the_earlier_one_on_a_path() {
     let (publishing, ..) = connect(ACCEPTS).await;
     let (earlier, later) = (publishing.claim("cam1"), publishing.claim("cam1"));
     assert!(earlier.superseded.is_cancelled());
@@ -167,7 +167,7 @@ async fn the_later_camera_of_a_path_supersedes_the_earlier_one_and_outlasts_it()
 }
 
 #[tokio::test]
-async fn a_camera_goes_on_at_the_next_node_when_its_own_drains_and_ends_with_its_teardown() {
+async fn camera_moves_when_its_node_drains_and_ends_on_teardown() {
     let (first, next) = (node(ACCEPTS).await, Node { id: NodeId::new("ingest-2").unwrap(), ..node(ACCEPTS).await });
     let (nodes, known) = watch::channel(Arc::new(vec![first.clone()]));
     let (publishing, mut camera, served) = connect_among(known);
@@ -183,7 +183,10 @@ async fn a_camera_goes_on_at_the_next_node_when_its_own_drains_and_ends_with_its
         let mut back = [0; 5];
         camera.read_exact(&mut back).await.unwrap();
         assert_eq!((&back, publishing.load.of(&next.id)), (b"$\0\0\x01a", 1));
-        assert!(ask(&mut camera, "TEARDOWN").await.starts_with("RTSP/1.0 200 "), "data from the old node must not be forwarded");
+        assert!(
+            ask(&mut camera, "TEARDOWN").await.starts_with("RTSP/1.0 200 "),
+            "data from the old node must not be forwarded"
+        );
         served.await.unwrap();
     };
     timeout(Duration::from_secs(10), all).await.expect("test timed out");
@@ -191,7 +194,7 @@ async fn a_camera_goes_on_at_the_next_node_when_its_own_drains_and_ends_with_its
 }
 
 #[tokio::test]
-async fn the_next_node_gets_what_a_frozen_one_has_not_read_however_soon_that_is_closed() {
+async fn next_node_receives_packets_that_a_frozen_node_did_not_read() {
     let (first, next) = (node(FREEZES).await, Node { id: NodeId::new("ingest-2").unwrap(), ..node(ACCEPTS).await });
     let (nodes, known) = watch::channel(Arc::new(vec![first.clone()]));
     let (publishing, mut camera, _served) = connect_among(known);

@@ -1,23 +1,23 @@
 use super::*;
 
 /// Builds units with the given content hashes, 3,600 ticks and 40 ms apart. `first` is the index of the first unit.
-fn marks(first: i64, contents: &[u64]) -> Vec<Mark> {
+fn marks(first: i64, contents: &[u64]) -> Vec<UnitSummary> {
     (first..)
         .zip(contents)
-        .map(|(number, content)| Mark {
+        .map(|(number, content)| UnitSummary {
             time: number * 3_600,
             first_seq: number * 10,
             last_seq: number * 10 + 9,
             len: 500,
             hash: Some(*content),
-            joined: true,
+            contiguous: true,
             received: Duration::from_millis(40 * number.unsigned_abs()),
         })
         .collect()
 }
 
 /// Shifts units to a different numbering without changing their arrival times.
-fn elsewhere(mut marks: Vec<Mark>) -> Vec<Mark> {
+fn renumbered(mut marks: Vec<UnitSummary>) -> Vec<UnitSummary> {
     for mark in &mut marks {
         mark.time -= 1_000_000;
         mark.first_seq -= 777;
@@ -26,14 +26,14 @@ fn elsewhere(mut marks: Vec<Mark>) -> Vec<Mark> {
     marks
 }
 
-const THERE: Offsets = Offsets { time: 1_000_000, seq: 777, seq_steady: true };
+const SHIFT: Offsets = Offsets { time: 1_000_000, seq: 777, seq_steady: true };
 
-fn find(output: &[Mark], leg: &[Mark]) -> Search {
+fn find(output: &[UnitSummary], leg: &[UnitSummary]) -> Search {
     search(output, leg, Duration::from_secs(10), 3)
 }
 
 #[test]
-fn one_unit_with_equal_numbers_time_and_content_is_proof() {
+fn one_identical_unit_proves_alignment() {
     let output = marks(100, &[1, 2, 3, 4]);
     assert_eq!(find(&output, &output[3..]), Search::Proven(Offsets::SAME));
     let mut without_content = output.clone();
@@ -45,32 +45,32 @@ fn one_unit_with_equal_numbers_time_and_content_is_proof() {
 }
 
 #[test]
-fn a_run_of_content_in_another_space_is_proof_when_long_enough() {
+fn long_content_run_proves_alignment_of_renumbered_leg() {
     let output = marks(100, &[1, 2, 3, 4, 5, 6]);
-    assert_eq!(find(&output, &elsewhere(marks(102, &[3, 4, 5]))), Search::Proven(THERE));
-    assert_eq!(find(&output, &elsewhere(marks(104, &[5, 6, 7]))), Search::Likely(THERE));
-    assert_eq!(find(&output, &elsewhere(marks(105, &[6, 7, 8]))), Search::Open);
-    assert_eq!(find(&output, &elsewhere(marks(106, &[7, 8, 9]))), Search::Nothing);
+    assert_eq!(find(&output, &renumbered(marks(102, &[3, 4, 5]))), Search::Proven(SHIFT));
+    assert_eq!(find(&output, &renumbered(marks(104, &[5, 6, 7]))), Search::Likely(SHIFT));
+    assert_eq!(find(&output, &renumbered(marks(105, &[6, 7, 8]))), Search::Ambiguous);
+    assert_eq!(find(&output, &renumbered(marks(106, &[7, 8, 9]))), Search::Nothing);
 }
 
 #[test]
-fn a_contradiction_anywhere_in_the_run_refutes_it() {
+fn any_mismatch_refutes_a_run() {
     let output = marks(100, &[1, 2, 3, 4, 5, 6]);
-    assert_eq!(find(&output, &elsewhere(marks(101, &[2, 3, 4, 9]))), Search::Nothing);
-    assert_eq!(find(&output, &elsewhere(marks(101, &[9, 3, 4, 5]))), Search::Nothing);
-    let mut uneven = elsewhere(marks(101, &[2, 3, 4]));
+    assert_eq!(find(&output, &renumbered(marks(101, &[2, 3, 4, 9]))), Search::Nothing);
+    assert_eq!(find(&output, &renumbered(marks(101, &[9, 3, 4, 5]))), Search::Nothing);
+    let mut uneven = renumbered(marks(101, &[2, 3, 4]));
     uneven[2].time += 1;
     assert_eq!(find(&output, &uneven), Search::Nothing);
 }
 
 #[test]
-fn a_still_scene_proves_nothing_until_something_moves() {
+fn still_scene_is_ambiguous_until_content_changes() {
     let output = marks(100, &[1, 7, 7, 7, 7, 7]);
-    assert_eq!(find(&output, &elsewhere(marks(103, &[7, 7, 7]))), Search::Open);
+    assert_eq!(find(&output, &renumbered(marks(103, &[7, 7, 7]))), Search::Ambiguous);
     let output = marks(100, &[1, 7, 7, 7, 7, 7, 2, 3, 4]);
-    assert_eq!(find(&output, &elsewhere(marks(103, &[7, 7, 7, 2, 3, 4]))), Search::Proven(THERE));
+    assert_eq!(find(&output, &renumbered(marks(103, &[7, 7, 7, 2, 3, 4]))), Search::Proven(SHIFT));
     // Relays preserve timestamps, so offset 0 is accepted even for a still scene.
-    let split = |mut marks: Vec<Mark>| {
+    let split = |mut marks: Vec<UnitSummary>| {
         marks.iter_mut().for_each(|mark| mark.last_seq += mark.first_seq);
         marks
     };
@@ -80,37 +80,37 @@ fn a_still_scene_proves_nothing_until_something_moves() {
 }
 
 #[test]
-fn repeats_before_a_hole_do_not_outweigh_what_moves_after_it() {
+fn repeats_before_a_gap_do_not_outweigh_unique_content() {
     let mut output = marks(100, &[1, 7, 7, 7, 7, 2, 3, 4]);
-    let mut leg = elsewhere(marks(102, &[7, 7, 7, 2, 3, 4]));
+    let mut leg = renumbered(marks(102, &[7, 7, 7, 2, 3, 4]));
     // Both lists have a gap before content 2, so no shift among the repeated sevens is refuted.
-    output[5].joined = false;
-    leg[3].joined = false;
-    assert_eq!(find(&output, &leg), Search::Proven(THERE));
+    output[5].contiguous = false;
+    leg[3].contiguous = false;
+    assert_eq!(find(&output, &leg), Search::Proven(SHIFT));
 }
 
 #[test]
-fn a_cycle_of_pictures_does_not_place_a_leg_that_is_ahead() {
+fn cyclic_content_does_not_align_a_leg_that_is_ahead() {
     // The leg starts at unit 8, but the cycle also matches at unit 4.
     let output = marks(100, &[1, 2, 3, 4, 1, 2, 3, 4]);
-    assert_eq!(find(&output, &elsewhere(marks(108, &[1, 2, 3, 4]))), Search::Open);
+    assert_eq!(find(&output, &renumbered(marks(108, &[1, 2, 3, 4]))), Search::Ambiguous);
 }
 
 #[test]
-fn a_gap_on_either_side_is_no_contradiction() {
+fn gap_on_either_side_does_not_refute_alignment() {
     let mut output = marks(100, &[1, 2, 3, 4, 5, 6]);
-    let mut leg = elsewhere(marks(100, &[1, 2, 3, 4, 5, 6]));
+    let mut leg = renumbered(marks(100, &[1, 2, 3, 4, 5, 6]));
     output.remove(1);
-    output[1].joined = false;
+    output[1].contiguous = false;
     leg.remove(3);
-    leg[3].joined = false;
-    assert_eq!(find(&output, &leg), Search::Proven(THERE));
+    leg[3].contiguous = false;
+    assert_eq!(find(&output, &leg), Search::Proven(SHIFT));
 }
 
 #[test]
-fn units_too_far_apart_in_time_are_never_the_same() {
+fn units_beyond_max_skew_never_match() {
     let output = marks(100, &[1, 2, 3, 4]);
-    let mut leg = elsewhere(output.clone());
+    let mut leg = renumbered(output.clone());
     leg.iter_mut().for_each(|mark| mark.received += Duration::from_secs(11));
     assert_eq!(find(&output, &leg), Search::Nothing);
 }

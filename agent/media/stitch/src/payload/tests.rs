@@ -14,7 +14,7 @@ fn byte_stream(nals: &[&[u8]]) -> Vec<u8> {
 }
 
 #[test]
-fn h264_aggregates_fragments_and_single_nal_units_come_out_as_they_were() {
+fn h264_depacketizes_to_annex_b() {
     let unit = packets(&[
         &[24, 0, 2, 0x67, 1, 0, 3, 0x68, 2, 3],
         &[0x06, 5, 0x80],
@@ -27,7 +27,7 @@ fn h264_aggregates_fragments_and_single_nal_units_come_out_as_they_were() {
 }
 
 #[test]
-fn h265_aggregates_fragments_and_single_nal_units_come_out_as_they_were() {
+fn h265_depacketizes_to_annex_b() {
     let (vps, sps, idr) = (32 << 1, 33 << 1, 19);
     let unit = packets(&[
         &[48 << 1, 1, 0, 3, vps, 1, 7, 0, 3, sps, 1, 8],
@@ -39,7 +39,7 @@ fn h265_aggregates_fragments_and_single_nal_units_come_out_as_they_were() {
 }
 
 #[test]
-fn the_hash_is_of_the_pictures_however_packetised() {
+fn content_hash_ignores_packetization() {
     let whole = packets(&[&[0x67, 1], &[0x65, 0xaa, 0xbb, 0xcc]]);
     let fragmented = packets(&[&[0x06, 9], &[0x7c, 0x85, 0xaa], &[0x7c, 0x45, 0xbb, 0xcc]]);
     let other = packets(&[&[0x67, 1], &[0x65, 0xaa, 0xbb, 0xcd]]);
@@ -54,7 +54,7 @@ fn the_hash_is_of_the_pictures_however_packetised() {
 }
 
 #[test]
-fn unit_starts_are_told_from_first_bytes() {
+fn unit_start_is_detected_from_first_bytes() {
     let h264 = |payload: &[u8]| unit_start(Codec::H264, payload);
     assert_eq!(h264(&[9, 0xf0]), UnitStart::Sure);
     assert_eq!(h264(&[0x67, 1]), UnitStart::Likely);
@@ -74,7 +74,7 @@ fn unit_starts_are_told_from_first_bytes() {
 }
 
 #[test]
-fn keyframes_are_told_in_every_packetisation() {
+fn keyframes_are_detected_in_every_packetization() {
     let h264 = |payload: &[u8]| is_keyframe(Codec::H264, payload);
     assert!(h264(&[0x65]) && h264(&[0x7c, 0x45]) && h264(&[24, 0, 1, 0x67, 0, 1, 0x65]));
     assert!(!h264(&[0x41]) && !h264(&[0x7c, 0x41]) && !h264(&[24, 0, 1, 0x67]) && !h264(&[]));
@@ -84,7 +84,7 @@ fn keyframes_are_told_in_every_packetisation() {
 }
 
 #[test]
-fn truncated_payloads_give_what_is_whole_and_no_panic() {
+fn truncated_payloads_do_not_panic() {
     for codec in [Codec::H264, Codec::H265, Codec::Other] {
         for first in 0..=255_u8 {
             for rest in [&[][..], &[0], &[0, 9], &[1, 0, 0xff, 0xff, 1], &[0x80], &[0x81, 1, 0, 0]] {
@@ -105,7 +105,7 @@ fn truncated_payloads_give_what_is_whole_and_no_panic() {
 }
 
 #[test]
-fn a_camera_without_keyframes_says_where_decoding_can_begin() {
+fn recovery_point_sei_is_detected() {
     let slice = [0x41, 0x9a, 1, 2];
     let h264 = |payloads: &[&[u8]]| is_recovery_point(Codec::H264, &packets(payloads));
     // x264 with `intra-refresh` writes this message, with recovery_frame_cnt 9.

@@ -32,7 +32,7 @@ fn crash(until: u64, from: u64, end: u64) -> Vec<Output> {
 }
 
 #[test]
-fn a_crash_costs_a_camera_that_sends_in_bursts_what_was_missed_and_shifts_no_time() {
+fn crash_with_bursty_camera_reports_exact_loss_and_keeps_timestamps() {
     // The crash happens between two bursts, within a burst, and with part of the next burst missed.
     for (until, from) in [(2 * BURST, 2 * BURST), (290, 3 * BURST), (2 * BURST, 400)] {
         let (mut times, mut gaps, end) = (Vec::new(), Vec::new(), from + 2 * BURST);

@@ -92,7 +92,7 @@ impl Call {
 }
 
 #[test]
-fn a_leg_in_the_bridges_numbers_is_placed_by_them_also_where_content_says_nothing() {
+fn leg_with_bridge_numbering_aligns_during_silence() {
     let mut call = Call::bridged_into_silence(NEW);
     assert_eq!(call.covered, [true, true]);
     call.close_oldest(600);
@@ -103,7 +103,7 @@ fn a_leg_in_the_bridges_numbers_is_placed_by_them_also_where_content_says_nothin
 }
 
 #[test]
-fn a_leg_in_numbers_of_its_own_is_not_said_to_be_placed_in_silence() {
+fn leg_with_own_numbering_is_unproven_during_silence() {
     let call = Call::bridged_into_silence(FOREIGN);
     assert_eq!(call.covered, [true, false]);
 }

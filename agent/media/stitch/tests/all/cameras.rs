@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::model::source::{CAMERA_MTU, packetise};
 use crate::model::worker::TICK;
-use crate::model::{Kind, Leg, Source, SourceConfig, Spaces, cases, check, expected_content, run};
+use crate::model::{Kind, Leg, Numbering, Source, SourceConfig, cases, check, expected_content, run};
 use bytes::Bytes;
 use mtxfleet_stitch::{Codec, DiscontinuityKind, LegKey, Output, RtpPacket, Stitch, StitchConfig, TrackId};
 use proptest::prelude::*;
@@ -28,7 +28,7 @@ fn camera(tracks: &[Kind], seed: u64) -> Source {
 }
 
 fn leg(opened: u64, delay: u64) -> Leg {
-    Leg { opened: ms(opened), delay: ms(delay), spaces: Spaces::Same, dies: None }
+    Leg { opened: ms(opened), delay: ms(delay), spaces: Numbering::Same, dies: None }
 }
 
 /// Runs a handover between two legs on one video track and returns all output. The second leg opens at `times.0` and
@@ -39,13 +39,13 @@ fn two_legs(
     times: (Duration, Duration),
     sends: impl FnMut(usize, &RtpPacket) -> Vec<RtpPacket>,
 ) -> (Vec<Output>, Stitch) {
-    two_relays(source, Spaces::Same, times, sends)
+    two_relays(source, Numbering::Same, times, sends)
 }
 
 /// Like `two_legs`, but the second leg's relay transforms packets according to `spaces`.
 fn two_relays(
     source: &Source,
-    spaces: Spaces,
+    spaces: Numbering,
     (opened, behind): (Duration, Duration),
     mut sends: impl FnMut(usize, &RtpPacket) -> Vec<RtpPacket>,
 ) -> (Vec<Output>, Stitch) {
@@ -54,12 +54,12 @@ fn two_relays(
     for (index, unit) in source.tracks[0].units.iter().enumerate() {
         let split = packetise(source.tracks[0].kind, &unit.nals, split_seq, unit.time, CAMERA_MTU / 2);
         split_seq += split.len() as i64;
-        let relayed = if spaces == Spaces::Split { &split } else { &unit.packets };
+        let relayed = if spaces == Numbering::Split { &split } else { &unit.packets };
         for packet in unit.packets.iter().flat_map(|packet| sends(index, packet)) {
             packets.push((unit.sent, false, packet));
         }
         for mut packet in relayed.iter().flat_map(|packet| sends(index, packet)) {
-            if let Spaces::Other { sequence, timestamp } = spaces {
+            if let Numbering::Other { sequence, timestamp } = spaces {
                 packet.sequence = packet.sequence.wrapping_add(sequence);
                 packet.timestamp = packet.timestamp.wrapping_add(timestamp);
             }
@@ -100,22 +100,25 @@ fn two_relays(
 
 /// Checks that the camera's units appear once and in order, and that every gap is reported. Returns the number of
 /// missing units.
-fn missing_and_told(source: &Source, outputs: &[Output]) -> usize {
+fn count_reported_missing(source: &Source, outputs: &[Output]) -> usize {
     let codec = source.tracks[0].kind.codec();
     let sent: Vec<Bytes> = source.tracks[0].units.iter().map(|unit| expected_content(codec, unit)).collect();
-    let (mut before, mut told, mut missing): (Option<usize>, bool, usize) = (None, false, 0);
+    let (mut before, mut reported, mut missing): (Option<usize>, bool, usize) = (None, false, 0);
     for output in outputs {
         match output {
-            Output::Discontinuity(_) => told = true,
+            Output::Discontinuity(_) => reported = true,
             Output::Covered { .. } => {}
             Output::Unit(unit) => {
                 let got = unit.annex_b(codec);
                 let index = sent.iter().position(|sent| *sent == got).expect("the unit matches a complete camera unit");
                 let expected = before.map_or(index, |before| before + 1);
                 assert!(index >= expected, "unit {index} after {before:?}");
-                assert!(index == expected || told, "units {expected} to {index} are missing without a discontinuity");
+                assert!(
+                    index == expected || reported,
+                    "units {expected} to {index} are missing without a discontinuity"
+                );
                 missing += index - expected;
-                (before, told) = (Some(index), false);
+                (before, reported) = (Some(index), false);
             }
         }
     }
@@ -142,14 +145,14 @@ proptest! {
         by in prop_oneof![(-20..20_i64).prop_map(|pictures| pictures * 3_600), any::<i32>().prop_map(i64::from)],
         behind in 0..450_u64,
         spaces in prop_oneof![
-            2 => Just(Spaces::Same),
-            1 => Just(Spaces::Split),
-            1 => Just(Spaces::Other { sequence: 9_000, timestamp: 1 << 29 }),
+            2 => Just(Numbering::Same),
+            1 => Just(Numbering::Split),
+            1 => Just(Numbering::Other { sequence: 9_000, timestamp: 1 << 29 }),
         ],
     ) {
         let source = camera(&[Kind::H264], seed);
         let (outputs, _) = two_relays(&source, spaces, (ms(4_000), ms(behind)), clock_jumps(at, by));
-        prop_assert_eq!(missing_and_told(&source, &outputs), 0);
+        prop_assert_eq!(count_reported_missing(&source, &outputs), 0);
     }
 
     #[test]
@@ -159,7 +162,7 @@ proptest! {
         close_after in 0..300_u64,
     ) {
         let source = camera(&[Kind::Opaque, Kind::UnmarkedAudio], seed);
-        let spaces = |foreign| if foreign { Spaces::Other { sequence: 9_000, timestamp: 1 << 29 } } else { Spaces::Same };
+        let spaces = |foreign| if foreign { Numbering::Other { sequence: 9_000, timestamp: 1 << 29 } } else { Numbering::Same };
         let leg = |(n, (delay, foreign)): (usize, (u64, bool))| {
             Leg { spaces: spaces(foreign && n > 0), ..leg(n as u64 * 2_503, delay) }
         };
@@ -173,12 +176,12 @@ proptest! {
 
 /// Two adjacent frames share a timestamp, and the old leg delivers only the first of them.
 #[test]
-fn a_clock_that_goes_back_by_a_picture_beside_a_handover_loses_nothing() {
+fn clock_going_back_near_a_handover_loses_nothing() {
     for (at, back) in (98..108).flat_map(|at| [(at, -3_600), (at, -7_200)]) {
-        for spaces in [Spaces::Same, Spaces::Split, Spaces::Other { sequence: 9_000, timestamp: 1 << 29 }] {
+        for spaces in [Numbering::Same, Numbering::Split, Numbering::Other { sequence: 9_000, timestamp: 1 << 29 }] {
             let source = camera(&[Kind::H264], 0);
             let (outputs, _) = two_relays(&source, spaces, (ms(4_000), ms(41)), clock_jumps(at, back));
-            assert_eq!(missing_and_told(&source, &outputs), 0, "at {at}, {back}, {spaces:?}");
+            assert_eq!(count_reported_missing(&source, &outputs), 0, "at {at}, {back}, {spaces:?}");
             let units = outputs.iter().filter(|output| matches!(output, Output::Unit(_))).count();
             assert_eq!(units, source.tracks[0].units.len(), "marker bits still end frames");
         }
@@ -186,33 +189,33 @@ fn a_clock_that_goes_back_by_a_picture_beside_a_handover_loses_nothing() {
 }
 
 #[test]
-fn numbers_that_go_on_by_chance_after_a_crash_hide_no_loss() {
+fn coincidental_sequence_numbers_do_not_hide_a_loss() {
     let source = camera(&[Kind::H264], 1);
     for behind in 0..40_u16 {
         let dying = Leg { dies: Some(ms(3_020)), ..leg(0, 0) };
-        let next = Leg { spaces: Spaces::Other { sequence: behind.wrapping_neg(), timestamp: 0 }, ..leg(3_140, 0) };
+        let next = Leg { spaces: Numbering::Other { sequence: behind.wrapping_neg(), timestamp: 0 }, ..leg(3_140, 0) };
         let run = run(&source, &[dying, next], &[], StitchConfig::default(), ms(0));
-        let is_told = run.outputs.iter().any(|(_, output)| matches!(output, Output::Discontinuity(_)));
-        assert!(is_told, "no loss reported with sequence numbers {behind} behind");
+        let is_reported = run.outputs.iter().any(|(_, output)| matches!(output, Output::Discontinuity(_)));
+        assert!(is_reported, "no loss reported with sequence numbers {behind} behind");
     }
 }
 
 #[test]
-fn a_picture_joined_in_its_middle_after_a_crash_does_not_come_out_torn() {
+fn partial_frame_after_a_crash_is_not_emitted() {
     for seed in 0..20 {
         let source = camera(&[Kind::Opaque], seed);
         let dying = Leg { dies: Some(ms(3_000)), ..leg(0, 0) };
         // The new leg opens a few milliseconds into a frame of up to five packets.
         let run = run(&source, &[dying, leg(3_083 + seed % 4, 0)], &[], StitchConfig::default(), ms(0));
         let outputs: Vec<Output> = run.outputs.into_iter().map(|(_, output)| output).collect();
-        let missing = missing_and_told(&source, &outputs);
+        let missing = count_reported_missing(&source, &outputs);
         assert!((2..=5).contains(&missing), "seed {seed}: {missing}");
     }
 }
 
 /// No metadata arrives during the handover, so the stitch must infer that the new leg's first document is complete.
 #[test]
-fn a_document_of_several_packets_that_comes_long_after_a_handover_is_whole() {
+fn multi_packet_metadata_long_after_a_handover_is_complete() {
     let mut source = camera(&[Kind::H264, Kind::Opaque], 5);
     source.tracks[1].units.retain(|unit| unit.sent.as_millis().is_multiple_of(3_000));
     let (documents, mut sequence) = (source.tracks[1].units.len(), 65_000);
@@ -224,22 +227,22 @@ fn a_document_of_several_packets_that_comes_long_after_a_handover_is_whole() {
         }
     }
     assert!(source.tracks[1].units[2].packets.len() > 1, "the test needs a document of several packets");
-    let foreign = Spaces::Other { sequence: 77, timestamp: 1 << 20 };
-    for spaces in [Spaces::Same, foreign] {
+    let foreign = Numbering::Other { sequence: 77, timestamp: 1 << 20 };
+    for spaces in [Numbering::Same, foreign] {
         let legs = [leg(0, 0), Leg { spaces, ..leg(3_500, 100) }];
         let run = run(&source, &legs, &[], StitchConfig::default(), ms(0));
         // The first document is dropped. It arrives as the leg opens, so the stitch cannot know that it is complete.
         assert_eq!(run.units(1).count(), documents - 1, "{spaces:?}");
         let sent = source.tracks[1].units.iter().skip(1);
         assert!(run.units(1).zip(sent).all(|((_, got), sent)| got.annex_b(Codec::Other) == sent.nals[0]));
-        if matches!(spaces, Spaces::Same) {
+        if matches!(spaces, Numbering::Same) {
             assert_eq!(run.discontinuities().count(), 0);
         }
     }
 }
 
 #[test]
-fn a_document_that_a_busy_machine_brings_late_after_a_handover_follows_without_a_gap() {
+fn late_metadata_after_a_handover_causes_no_gap() {
     let mut source = camera(&[Kind::H264, Kind::Opaque], 9);
     let documents = &mut source.tracks[1].units;
     documents.retain(|unit| unit.sent.as_millis().is_multiple_of(3_000));
@@ -249,17 +252,17 @@ fn a_document_that_a_busy_machine_brings_late_after_a_handover_follows_without_a
     }
     documents[2].sent += ms(2_300);
     let run = run(&source, &[leg(0, 0), leg(3_500, 100)], &[], StitchConfig::default(), ms(0));
-    let told: Vec<_> = run.discontinuities().collect();
-    assert!(told.is_empty(), "{told:?}");
+    let reported: Vec<_> = run.discontinuities().collect();
+    assert!(reported.is_empty(), "{reported:?}");
 }
 
 #[test]
-fn pictures_without_any_marker_are_told_apart_by_their_timestamps() {
+fn frames_without_markers_are_split_by_timestamp() {
     for kind in [Kind::H264, Kind::H264Slices, Kind::H265] {
         let source = camera(&[kind], 11);
         let unmarked = |_, packet: &RtpPacket| vec![RtpPacket { marker: false, ..packet.clone() }];
         let (outputs, stitch) = two_legs(&source, (ms(4_000), ms(130)), unmarked);
-        assert_eq!(missing_and_told(&source, &outputs), 0, "{kind:?}");
+        assert_eq!(count_reported_missing(&source, &outputs), 0, "{kind:?}");
         // The last frame is never emitted, because no later timestamp ends it.
         assert_eq!(stitch.counters().frames as usize, source.tracks[0].units.len() - 1, "{kind:?}");
         assert_eq!(stitch.counters().unproven_handovers, 0, "{kind:?}");
@@ -267,18 +270,18 @@ fn pictures_without_any_marker_are_told_apart_by_their_timestamps() {
 }
 
 #[test]
-fn packets_that_come_twice_come_out_once() {
+fn duplicate_packets_are_emitted_once() {
     let source = camera(&[Kind::H264], 12);
     let twice = |_, packet: &RtpPacket| vec![packet.clone(), packet.clone()];
     let (outputs, stitch) = two_legs(&source, (ms(4_000), ms(130)), twice);
-    assert_eq!(missing_and_told(&source, &outputs), 0);
+    assert_eq!(count_reported_missing(&source, &outputs), 0);
     assert_eq!(stitch.counters().frames as usize, source.tracks[0].units.len());
     assert!(!outputs.iter().any(|output| matches!(output, Output::Discontinuity(_))));
 }
 
 /// A keyframe brings new parameter sets and a new slice size. From then on, frames start with different NAL units.
 #[test]
-fn a_camera_that_changes_its_resolution_is_handed_over_before_during_and_after() {
+fn handover_survives_a_resolution_change() {
     let (before, after) = (camera(&[Kind::H264], 13), camera(&[Kind::H264Slices], 14));
     for changes_at in [50, 100, 105, 150] {
         let mut source = camera(&[Kind::H264], 13);
@@ -302,18 +305,18 @@ fn a_camera_that_changes_its_resolution_is_handed_over_before_during_and_after()
 
 /// Sequence numbers and timestamps restart on one leg, and a second leg sees the same restart slightly later.
 #[test]
-fn a_camera_that_starts_to_count_anew_in_mid_handover_loses_nothing_untold() {
+fn numbering_restart_during_handover_reports_every_loss() {
     for (restart, behind) in (80..130).step_by(3).flat_map(|at| [(at, 20), (at, 300)]) {
         for shift in [21_111_u16, 0_u16.wrapping_sub(20_000)] {
             let source = camera(&[Kind::H264], 15);
-            let anew = |index: usize, packet: &RtpPacket| {
+            let restarted = |index: usize, packet: &RtpPacket| {
                 let shift = if index < restart { 0 } else { shift };
                 let sequence = packet.sequence.wrapping_add(shift);
                 let timestamp = packet.timestamp.wrapping_add(u32::from(shift) * 90_001);
                 vec![RtpPacket { sequence, timestamp, ..packet.clone() }]
             };
-            let (outputs, _) = two_legs(&source, (ms(4_000), ms(behind)), anew);
-            let missing = missing_and_told(&source, &outputs);
+            let (outputs, _) = two_legs(&source, (ms(4_000), ms(behind)), restarted);
+            let missing = count_reported_missing(&source, &outputs);
             // Without proof, the switch waits for a keyframe. The camera sends one per second.
             assert!(missing <= 25 * 5, "{missing} at {restart}, {behind} ms behind");
             let unproven = |output: &&Output| matches!(output, Output::Discontinuity(found) if found.kind == DiscontinuityKind::UnprovenSwitch);
@@ -324,7 +327,7 @@ fn a_camera_that_starts_to_count_anew_in_mid_handover_loses_nothing_untold() {
 
 /// Cameras that use intra refresh send no keyframes, so a reader that waited for one would never start.
 #[test]
-fn a_camera_that_sends_no_keyframes_is_one_to_begin_with_where_it_says_so() {
+fn recovery_points_count_as_keyframes() {
     let mut stitch = Stitch::new(camera(&[Kind::H264], 0).track_configs(), StitchConfig::default());
     let leg = stitch.open_leg(ms(0));
     let (mut sequence, mut begins) = (0, Vec::new());

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::model::worker::TICK;
-use crate::model::{Kind, Leg, Loss, Run, Source, SourceConfig, Spaces, cases, check, expected_content, run};
+use crate::model::{Kind, Leg, Loss, Numbering, Run, Source, SourceConfig, cases, check, expected_content, run};
 use bytes::Bytes;
 use mtxfleet_stitch::{
     Codec, DiscontinuityKind, LegKey, Output, RtpPacket, Stitch, StitchConfig, TrackConfig, TrackId,
@@ -32,7 +32,7 @@ fn camera(tracks: &[Kind], seed: u64) -> Source {
 }
 
 fn leg(opened: u64, delay: u64) -> Leg {
-    Leg { opened: ms(opened), delay: ms(delay), spaces: Spaces::Same, dies: None }
+    Leg { opened: ms(opened), delay: ms(delay), spaces: Numbering::Same, dies: None }
 }
 
 const VIDEO_AND_AUDIO: &[Kind] = &[Kind::H264Slices, Kind::Audio];
@@ -62,7 +62,7 @@ fn naive(source: &Source, legs: &[Leg]) -> (usize, usize) {
 }
 
 #[test]
-fn without_a_stitch_the_same_handovers_lose_frames_and_repeat_others() {
+fn handovers_without_a_stitch_lose_and_repeat_frames() {
     let source = camera(VIDEO_AND_AUDIO, 1);
     let legs = [leg(0, 300), leg(3_000, 0), leg(6_000, 450), leg(9_000, 20)];
     let (lost, twice) = naive(&source, &legs);
@@ -186,7 +186,7 @@ fn any_action() -> impl Strategy<Value = Action> {
 }
 
 #[test]
-fn a_leg_that_cannot_be_placed_is_switched_to_at_a_keyframe_and_said_to_be_unproven() {
+fn unalignable_leg_causes_an_unproven_switch_at_a_keyframe() {
     // Simulates two encodings of one camera, which share neither content nor numbering.
     let (ours, theirs) = (camera(VIDEO_AND_AUDIO, 1), camera(VIDEO_AND_AUDIO, 2));
     let mut stitch = Stitch::new(ours.track_configs(), StitchConfig::default());
@@ -246,11 +246,11 @@ fn a_leg_that_cannot_be_placed_is_switched_to_at_a_keyframe_and_said_to_be_unpro
 }
 
 #[test]
-fn a_leg_in_another_space_after_a_death_is_joined_by_what_was_emitted_before() {
+fn renumbered_leg_aligns_with_retained_output_after_a_crash() {
     let source = camera(VIDEO_AND_AUDIO, 3);
     let dying = Leg { dies: Some(ms(3_000)), ..leg(0, 0) };
     // The new leg lags by 400 ms, so it starts with frames that the dead leg already delivered.
-    let spaces = Spaces::Other { sequence: 30_000, timestamp: 1 << 30 };
+    let spaces = Numbering::Other { sequence: 30_000, timestamp: 1 << 30 };
     let late = Leg { spaces, ..leg(3_050, 400) };
     let config = StitchConfig { retained: ms(500), ..StitchConfig::default() };
     let run = run(&source, &[dying, late], &[], config, ms(0));
@@ -260,19 +260,23 @@ fn a_leg_in_another_space_after_a_death_is_joined_by_what_was_emitted_before() {
 }
 
 #[test]
-fn of_two_legs_that_were_opened_anew_either_may_bring_the_first_keyframe_and_the_younger_die_without_a_loss() {
+fn two_reopened_legs_survive_the_death_of_the_newer() {
     let source = camera(&[Kind::H264Slices], 9);
     let units = &source.tracks[0].units;
-    let (anew, otherwise) =
-        (Spaces::Other { sequence: 9_000, timestamp: 1 << 30 }, Spaces::Other { sequence: 30_000, timestamp: 1 << 29 });
+    let (renumbered, otherwise) = (
+        Numbering::Other { sequence: 9_000, timestamp: 1 << 30 },
+        Numbering::Other { sequence: 30_000, timestamp: 1 << 29 },
+    );
     // The short wait lets the older leg's search expire before the newer leg's keyframe arrives.
     let config = StitchConfig { alignment_wait: ms(700), ..StitchConfig::default() };
-    for (older, younger, spaces) in [(200, 0, anew), (0, 200, anew), (200, 0, otherwise), (0, 200, otherwise)] {
+    for (older, younger, spaces) in
+        [(200, 0, renumbered), (0, 200, renumbered), (200, 0, otherwise), (0, 200, otherwise)]
+    {
         let dying = Leg { dies: Some(ms(2_500)), ..leg(0, 0) };
         let legs = [
             dying.clone(),
             dying,
-            Leg { spaces: anew, ..leg(3_250, older) },
+            Leg { spaces: renumbered, ..leg(3_250, older) },
             Leg { spaces, dies: Some(ms(7_000)), ..leg(3_260, younger) },
         ];
         let run = run(&source, &legs, &[], config, NEVER);
@@ -285,7 +289,7 @@ fn of_two_legs_that_were_opened_anew_either_may_bring_the_first_keyframe_and_the
 }
 
 #[test]
-fn a_silent_track_is_covered_by_time() {
+fn idle_track_is_covered_after_a_timeout() {
     let mut source = camera(VIDEO_AND_AUDIO, 4);
     source.tracks[1].units.retain(|unit| unit.sent < ms(500));
     let run = run(&source, &[leg(0, 0), leg(4_000, 100)], &[], StitchConfig::default(), ms(0));
@@ -297,7 +301,7 @@ fn a_silent_track_is_covered_by_time() {
 }
 
 #[test]
-fn a_track_that_wakes_after_the_handover_goes_on_without_a_gap() {
+fn track_that_resumes_after_handover_has_no_gap() {
     let mut source = camera(VIDEO_AND_AUDIO, 5);
     source.tracks[1].units.retain(|unit| unit.sent < ms(500) || unit.sent >= ms(9_000));
     // Renumber the remaining packets consecutively, as a source that paused would.
@@ -316,7 +320,7 @@ fn a_track_that_wakes_after_the_handover_goes_on_without_a_gap() {
 }
 
 #[test]
-fn a_leg_that_hangs_delays_a_loss_no_longer_than_its_bound() {
+fn stalled_leg_delays_output_by_at_most_straggler_wait() {
     let source = camera(&[Kind::H264], 6);
     let loss = Loss { leg: 0, track: 0, unit: 100, packet: 0, count: 1 };
     let mut stitch = Stitch::new(source.track_configs(), StitchConfig::default());
@@ -346,7 +350,7 @@ fn a_leg_that_hangs_delays_a_loss_no_longer_than_its_bound() {
 }
 
 #[test]
-fn markers_in_mid_unit_cost_one_unit_in_two_parts_and_no_more() {
+fn early_markers_split_only_one_unit() {
     let mut source = camera(&[Kind::H264Slices], 7);
     for unit in &mut source.tracks[0].units {
         unit.packets.iter_mut().for_each(|packet| packet.marker = true);
@@ -362,7 +366,7 @@ fn markers_in_mid_unit_cost_one_unit_in_two_parts_and_no_more() {
 }
 
 #[test]
-fn a_source_that_restarts_on_its_connection_goes_on_after_a_loss_of_unknown_size() {
+fn source_restart_is_reported_as_a_loss_of_unknown_size() {
     let source = camera(&[Kind::H264], 8);
     let mut stitch = Stitch::new(source.track_configs(), StitchConfig::default());
     let leg = stitch.open_leg(ms(0));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::{Kind, Leg, Loss, Source, SourceConfig, Spaces, cases, check, run};
+use crate::model::{Kind, Leg, Loss, Numbering, Source, SourceConfig, cases, check, run};
 use mtxfleet_stitch::StitchConfig;
 use proptest::prelude::*;
 
@@ -40,28 +40,28 @@ prop_compose! {
 }
 
 /// Generates legs that open 1.5 to 3 s apart, each lagging the camera by up to 450 ms.
-fn legs(count: std::ops::RangeInclusive<usize>, spaces: BoxedStrategy<Spaces>) -> impl Strategy<Value = Vec<Leg>> {
+fn legs(count: std::ops::RangeInclusive<usize>, spaces: BoxedStrategy<Numbering>) -> impl Strategy<Value = Vec<Leg>> {
     prop::collection::vec((0..=MAX_SKEW_MS, 1_500..3_000_u64, spaces), count).prop_map(|legs| {
         let mut opened = 0;
-        let leg = |(delay, after, spaces): (u64, u64, Spaces)| {
+        let leg = |(delay, after, spaces): (u64, u64, Numbering)| {
             let leg = Leg { opened: ms(opened), delay: ms(delay), spaces, dies: None };
             opened += after;
             leg
         };
         let mut legs: Vec<Leg> = legs.into_iter().map(leg).collect();
         // The first leg defines the output's numbering, which the checks expect to be the camera's.
-        if let Spaces::Other { .. } = legs[0].spaces {
-            legs[0].spaces = Spaces::Same;
+        if let Numbering::Other { .. } = legs[0].spaces {
+            legs[0].spaces = Numbering::Same;
         }
         legs
     })
 }
 
-fn other_spaces() -> BoxedStrategy<Spaces> {
+fn other_spaces() -> BoxedStrategy<Numbering> {
     prop_oneof![
-        Just(Spaces::Same),
-        Just(Spaces::Split),
-        any::<(u16, u32)>().prop_map(|(sequence, timestamp)| Spaces::Other { sequence, timestamp }),
+        Just(Numbering::Same),
+        Just(Numbering::Split),
+        any::<(u16, u32)>().prop_map(|(sequence, timestamp)| Numbering::Other { sequence, timestamp }),
     ]
     .boxed()
 }
@@ -89,7 +89,7 @@ proptest! {
     #[test]
     fn handovers_lose_nothing_and_pause_for_at_most_the_skew(
         config in source_config(Duration::from_secs(14)),
-        legs in legs(2..=6, Just(Spaces::Same).boxed()),
+        legs in legs(2..=6, Just(Numbering::Same).boxed()),
         close_after in 0..300_u64,
     ) {
         let source = Source::new(config);
@@ -111,7 +111,7 @@ proptest! {
     #[test]
     fn delivered_units_are_emitted_and_losses_are_counted_exactly(
         config in source_config(Duration::from_secs(14)),
-        legs in legs(2..=5, Just(Spaces::Same).boxed()),
+        legs in legs(2..=5, Just(Numbering::Same).boxed()),
         losses in losses(5),
         close_after in 0..600_u64,
     ) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::{Kind, Leg, Loss, Source, SourceConfig, Spaces, check, run};
+use crate::model::{Kind, Leg, Loss, Numbering, Source, SourceConfig, check, run};
 use mtxfleet_stitch::{LegKey, Output, Stitch, StitchConfig, TrackId};
 
 fn ms(ms: u64) -> Duration {
@@ -24,7 +24,7 @@ fn camera(seed: u64, tracks: &[Kind], max_nal: usize) -> Source {
 }
 
 #[test]
-fn a_leg_with_a_hole_after_the_last_unit_covers_nothing() {
+fn leg_with_a_pending_gap_does_not_cover() {
     let source = camera(1, &[Kind::H264, Kind::Audio], 3_000);
     let (video, audio) = (&source.tracks[0].units, &source.tracks[1].units);
     let torn = (12..40).find(|unit| video[*unit].packets.len() > 2).expect("a unit of three packets");
@@ -59,14 +59,14 @@ fn a_leg_with_a_hole_after_the_last_unit_covers_nothing() {
 /// The splitting relay numbers packets differently. Comparing its numbers with the old leg's would wrongly suggest that
 /// unit 173 was already emitted.
 #[test]
-fn numbers_of_a_relay_that_splits_packets_hide_no_loss_on_another_leg() {
+fn splitting_relay_does_not_hide_a_loss_on_another_leg() {
     let source = camera(8_501_063_580_097_518_481, &[Kind::H265], 300);
     let leg = |opened, delay, spaces| Leg { opened: ms(opened), delay: ms(delay), spaces, dies: None };
     let legs = [
-        leg(0, 0, Spaces::Same),
-        leg(2_526, 0, Spaces::Same),
-        leg(4_427, 0, Spaces::Same),
-        leg(6_448, 40, Spaces::Split),
+        leg(0, 0, Numbering::Same),
+        leg(2_526, 0, Numbering::Same),
+        leg(4_427, 0, Numbering::Same),
+        leg(6_448, 40, Numbering::Split),
     ];
     let loss = Loss { leg: 2, track: 0, unit: 171, packet: 1, count: 1 };
     let run = run(&source, &legs, &[loss], StitchConfig::default(), ms(397));
@@ -75,7 +75,7 @@ fn numbers_of_a_relay_that_splits_packets_hide_no_loss_on_another_leg() {
 }
 
 #[test]
-fn a_leg_that_closes_before_it_said_anything_leaves_no_trace() {
+fn leg_closed_without_packets_has_no_effect() {
     let source = camera(2, &[Kind::H264], 500);
     let mut stitch = Stitch::new(source.track_configs(), StitchConfig::default());
     let old = stitch.open_leg(ms(0));
@@ -91,14 +91,14 @@ fn a_leg_that_closes_before_it_said_anything_leaves_no_trace() {
 
 /// The newest leg starts inside the previous leg's gap and aligns against the units queued after that gap.
 #[test]
-fn a_leg_that_begins_where_another_has_a_hole_fills_it() {
+fn new_leg_fills_the_gap_of_another_leg() {
     let source = camera(69_549_821_235_792_994, &[Kind::H264], 300);
     let leg = |opened, delay, spaces| Leg { opened: ms(opened), delay: ms(delay), spaces, dies: None };
-    let other = Spaces::Other { sequence: 0, timestamp: 0 };
+    let other = Numbering::Other { sequence: 0, timestamp: 0 };
     let legs = [
-        leg(0, 0, Spaces::Same),
-        leg(2_463, 0, Spaces::Same),
-        leg(4_366, 395, Spaces::Split),
+        leg(0, 0, Numbering::Same),
+        leg(2_463, 0, Numbering::Same),
+        leg(4_366, 395, Numbering::Split),
         leg(6_271, 111, other),
         leg(8_176, 176, other),
     ];

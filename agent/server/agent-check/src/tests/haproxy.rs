@@ -4,30 +4,30 @@ use std::collections::{HashMap, HashSet};
 
 use mediamtx_config::{DistributionFrontends, Frontend, Server};
 use mtxfleet_state_dir::state_dir::{StateDir, Writer};
-use mtxfleet_test_support::real_server::{Process, SOON, find, free_address, wait_for};
+use mtxfleet_test_support::real_server::{Process, WAIT_TIMEOUT, find, free_address, wait_for};
 use tokio::net::UnixStream;
 
 use super::*;
 
-const DRAIN: BalancerWord = BalancerWord::Drain;
+const DRAIN: BackendState = BackendState::Drain;
 
 fn settings() -> AgentCheckSettings {
-    AgentCheckSettings { listen: "127.0.0.1:0".parse().unwrap(), ready_heard: BTreeSet::new() }
+    AgentCheckSettings { listen: "127.0.0.1:0".parse().unwrap(), ready_reported: BTreeSet::new() }
 }
 
-async fn start(word: BalancerWord) -> (AgentCheck, mpsc::Receiver<Poll>) {
-    start_with(settings(), word).await
+async fn start(state: BackendState) -> (AgentCheck, mpsc::Receiver<Poll>) {
+    start_with(settings(), state).await
 }
 
-async fn start_with(settings: AgentCheckSettings, word: BalancerWord) -> (AgentCheck, mpsc::Receiver<Poll>) {
+async fn start_with(settings: AgentCheckSettings, state: BackendState) -> (AgentCheck, mpsc::Receiver<Poll>) {
     let (sender, polls) = mpsc::channel(128);
     let check = AgentCheck::start(settings, sender).await.unwrap();
-    check.set_word(word);
+    check.set_state(state);
     (check, polls)
 }
 
 async fn next(polls: &mut mpsc::Receiver<Poll>) -> Poll {
-    tokio::time::timeout(SOON, polls.recv()).await.expect("a poll in time").expect("the responder is running")
+    tokio::time::timeout(WAIT_TIMEOUT, polls.recv()).await.expect("a poll in time").expect("the responder is running")
 }
 
 /// Sends `sent` as a poller would, and returns the response.
@@ -41,34 +41,34 @@ async fn poll(check: &AgentCheck, sent: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn a_balancer_of_a_zone_that_sees_to_itself_hears_of_a_small_share_and_any_other_of_all() {
-    let (check, _polls) = start(BalancerWord::Up { weight: 100 }).await;
-    let hears =
-        async |who: &str| poll(&check, format!("{who}/distribution_rtsp/dist-1\nweight 100\n").as_bytes()).await;
-    assert_eq!(hears("lb-1.zone-b").await, "ready up 100%\n");
+async fn balancer_in_a_self_sufficient_zone_gets_a_low_weight() {
+    let (check, _polls) = start(BackendState::Up { weight: 100 }).await;
+    let response_for =
+        async |name: &str| poll(&check, format!("{name}/distribution_rtsp/dist-1\nweight 100\n").as_bytes()).await;
+    assert_eq!(response_for("lb-1.zone-b").await, "ready up 100%\n");
     check.set_served(["zone-b".to_owned()].into());
-    assert_eq!(hears("lb-1.zone-b").await, "ready up 1%\n");
+    assert_eq!(response_for("lb-1.zone-b").await, "ready up 1%\n");
     for other in ["lb-1", "lb-1.zone-a", "zone-b", "lb-zone-b"] {
-        assert_eq!(hears(other).await, "ready up 100%\n", "{other}");
+        assert_eq!(response_for(other).await, "ready up 100%\n", "{other}");
     }
-    check.set_word(DRAIN);
-    assert_eq!(hears("lb-1.zone-b").await, "drain\n");
+    check.set_state(DRAIN);
+    assert_eq!(response_for("lb-1.zone-b").await, "drain\n");
 }
 
 #[tokio::test]
-async fn each_word_is_said_as_haproxy_knows_it() {
+async fn states_use_haproxy_syntax() {
     let (check, _polls) = start(DRAIN).await;
-    let up = BalancerWord::Up { weight: 70 };
+    let up = BackendState::Up { weight: 70 };
     // A poller receives `ready` for a while when it is new or after it received `drain`.
-    for (word, expected) in [
+    for (state, expected) in [
         (up, "ready up 70%\n"),
         (up, "up 70%\n"),
-        (BalancerWord::Down, "down\n"),
+        (BackendState::Down, "down\n"),
         (up, "up 70%\n"),
-        (BalancerWord::Drain, "drain\n"),
+        (BackendState::Drain, "drain\n"),
         (up, "ready up 70%\n"),
     ] {
-        check.set_word(word);
+        check.set_state(state);
         if expected.starts_with("up") {
             for _ in 0..24 {
                 poll(&check, b"lb1\n").await;
@@ -76,14 +76,18 @@ async fn each_word_is_said_as_haproxy_knows_it() {
         }
         assert_eq!(poll(&check, b"lb1\nweight 100\n").await, expected);
         assert_eq!(poll(&check, b"lb1 weight 100").await, expected, "a server added at runtime");
-        assert_eq!(poll(&check, b"lb1\n").await, expected.replace("70%", "100%"), "a server with the default weight of 1");
+        assert_eq!(
+            poll(&check, b"lb1\n").await,
+            expected.replace("70%", "100%"),
+            "a server with the default weight of 1"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_poll_is_reported_with_who_asked_and_what_it_was_told() {
+async fn poll_is_reported_with_poller_and_state() {
     let (check, mut polls) = start(DRAIN).await;
-    for (sent, who) in [
+    for (sent, poller) in [
         (&b"lb1/rtsp\n"[..], "lb1/rtsp"),
         (b"  lb1 rtsp \r\nmore\n", "lb1 rtsp"),
         (b"without an end", "without an end"),
@@ -94,25 +98,25 @@ async fn a_poll_is_reported_with_who_asked_and_what_it_was_told() {
     ] {
         assert_eq!(poll(&check, sent).await, "drain\n");
         let from = [127, 0, 0, 1].into();
-        assert_eq!(next(&mut polls).await, Poll { who: who.to_owned(), said: DRAIN, from });
+        assert_eq!(next(&mut polls).await, Poll { poller: poller.to_owned(), state: DRAIN, from });
     }
     assert_eq!(poll(&check, &[b'x'; 10_000]).await, "drain\n");
-    assert_eq!(next(&mut polls).await.who, "x".repeat(MAX_LINE));
+    assert_eq!(next(&mut polls).await.poller, "x".repeat(MAX_LINE));
     assert_eq!(check.counters(), AgentCheckCounters { answered: 8, ..Default::default() });
 }
 
 #[tokio::test]
-async fn players_are_told_whether_the_node_leaves_and_are_no_balancer() {
-    let (check, mut polls) = start(BalancerWord::Up { weight: 100 }).await;
+async fn players_learn_of_a_drain_and_do_not_count_as_balancers() {
+    let (check, mut polls) = start(BackendState::Up { weight: 100 }).await;
     // Make the request longer than the first read, as HAProxy's requests are.
     let ask = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: live\r\nCookie: {}\r\n\r\n", "x".repeat(MAX_LINE));
-    for (word, leaves) in [
-        (BalancerWord::Up { weight: 100 }, "false"),
-        (BalancerWord::Drain, "true"),
-        (BalancerWord::Down, "true"),
-        (BalancerWord::Ready { weight: 100 }, "false"),
+    for (state, leaves) in [
+        (BackendState::Up { weight: 100 }, "false"),
+        (BackendState::Drain, "true"),
+        (BackendState::Down, "true"),
+        (BackendState::Ready { weight: 100 }, "false"),
     ] {
-        check.set_word(word);
+        check.set_state(state);
         let answer = poll(&check, ask("/mtxfleet/leaving?mtxfleet=dist-1").as_bytes()).await;
         assert!(
             answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with(&format!("\r\n\r\n{leaves}")),
@@ -123,7 +127,7 @@ async fn players_are_told_whether_the_node_leaves_and_are_no_balancer() {
         [("https://0.0.0.0:9888", Some(9888)), ("javascript://0.0.0.0:1", Some(9888)), ("http://[::]:1", Some(1))]
     {
         poll(&check, ask(&format!("/mtxfleet/leaving?page={page}")).as_bytes()).await;
-        assert_eq!(check.shown().borrow().map(|(_, page)| page.at.port()), shown, "{page}");
+        assert_eq!(check.player_page().borrow().map(|(_, page)| page.at.port()), shown, "{page}");
     }
     assert!(poll(&check, ask("/mtxfleet/player.js").as_bytes()).await.contains("window.mtxfleet"));
     assert!(poll(&check, ask("/v1/drain").as_bytes()).await.starts_with("HTTP/1.1 404 "));
@@ -131,42 +135,42 @@ async fn players_are_told_whether_the_node_leaves_and_are_no_balancer() {
 }
 
 #[tokio::test]
-async fn a_poll_before_there_is_a_word_waits_for_it() {
+async fn early_poll_waits_for_the_first_state() {
     let (sender, mut polls) = mpsc::channel(1);
     let check = AgentCheck::start(settings(), sender).await.unwrap();
-    let say = async {
-        tokio::time::sleep(LINE * 2).await;
-        check.set_word(DRAIN);
+    let set_later = async {
+        tokio::time::sleep(GREETING_TIMEOUT * 2).await;
+        check.set_state(DRAIN);
     };
-    assert_eq!(tokio::join!(poll(&check, b"lb1\n"), say).0, "drain\n");
-    assert_eq!(next(&mut polls).await.said, DRAIN);
+    assert_eq!(tokio::join!(poll(&check, b"lb1\n"), set_later).0, "drain\n");
+    assert_eq!(next(&mut polls).await.state, DRAIN);
 }
 
 #[tokio::test]
-async fn a_poll_under_way_when_the_word_changes_gets_the_new_one() {
-    let (check, mut polls) = start(BalancerWord::Up { weight: 100 }).await;
+async fn poll_in_progress_gets_the_new_state() {
+    let (check, mut polls) = start(BackendState::Up { weight: 100 }).await;
     let mut stream = TcpStream::connect(check.local_addr()).await.unwrap();
     stream.write_all(b"lb1").await.unwrap();
-    check.set_word(DRAIN);
+    check.set_state(DRAIN);
     stream.write_all(b"\n").await.unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
-    assert_eq!((answer.as_str(), next(&mut polls).await.said), ("drain\n", DRAIN));
+    assert_eq!((answer.as_str(), next(&mut polls).await.state), ("drain\n", DRAIN));
 }
 
 #[tokio::test]
-async fn pollers_that_never_read_or_leave_at_once_do_not_stop_it() {
+async fn idle_or_aborted_pollers_do_not_block_the_responder() {
     let (check, mut polls) = start(DRAIN).await;
     for _ in 0..20 {
         drop(TcpStream::connect(check.local_addr()).await.unwrap());
     }
-    let _silent: Vec<_> = futures::future::join_all((0..20).map(|_| TcpStream::connect(check.local_addr()))).await;
+    let _idle: Vec<_> = futures::future::join_all((0..20).map(|_| TcpStream::connect(check.local_addr()))).await;
     assert_eq!(poll(&check, b"lb1\n").await, "drain\n");
-    while next(&mut polls).await.who != "lb1" {}
+    while next(&mut polls).await.poller != "lb1" {}
 }
 
 #[tokio::test]
-async fn connections_are_bounded_and_there_is_room_again() {
+async fn connections_are_limited_and_the_limit_recovers() {
     let (check, _polls) = start(DRAIN).await;
     let many = futures::future::join_all((0..300).map(|_| TcpStream::connect(check.local_addr()))).await;
     wait_for("refusals", async || check.counters().refused > 0).await;
@@ -175,10 +179,10 @@ async fn connections_are_bounded_and_there_is_room_again() {
 }
 
 #[tokio::test]
-async fn a_report_that_nobody_takes_is_counted_and_the_poller_answered_all_the_same() {
+async fn dropped_report_is_counted_and_the_poller_still_answered() {
     let (sender, _polls) = mpsc::channel(1);
     let check = AgentCheck::start(settings(), sender).await.unwrap();
-    check.set_word(DRAIN);
+    check.set_state(DRAIN);
     for _ in 0..3 {
         assert_eq!(poll(&check, b"lb1\n").await, "drain\n");
     }
@@ -284,54 +288,59 @@ async fn healthy_server() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn haproxy_obeys_each_word_and_every_backend_polls_under_its_own_name() {
-    let (check, mut polls) = start(BalancerWord::Up { weight: 100 }).await;
+async fn haproxy_applies_each_state_and_backends_poll_under_their_own_names() {
+    let (check, mut polls) = start(BackendState::Up { weight: 100 }).await;
     let Some(haproxy) = Haproxy::start(&check).await else { return };
     let mut seen = HashSet::new();
     for _ in 0..30 {
         let poll = next(&mut polls).await;
-        let is_first = seen.insert(poll.who);
-        assert!(!is_first || poll.said == BalancerWord::Ready { weight: 100 }, "{:?}", poll.said);
+        let is_first = seen.insert(poll.poller);
+        assert!(!is_first || poll.state == BackendState::Ready { weight: 100 }, "{:?}", poll.state);
     }
     let names = ["lb1/ingestion/d1", "lb1/distribution_rtsp/d1", "lb1/earlier", "127.0.0.1"];
     assert_eq!(seen, HashSet::from(names.map(str::to_owned)));
 
     haproxy.becomes("UP", "100").await;
-    check.set_word(BalancerWord::Up { weight: 10 });
+    check.set_state(BackendState::Up { weight: 10 });
     haproxy.becomes("UP", "10").await;
-    check.set_word(BalancerWord::Drain);
+    check.set_state(BackendState::Drain);
     haproxy.becomes("DRAIN (agent)", "10").await;
 
     // `ready` ends the agent's drain. A plain `up` leaves an operator's manual drain in place, even after the agent
     // restarts.
     let file = state_file(haproxy.dir.path());
-    check.keep_in(state_file(haproxy.dir.path()));
-    let up = BalancerWord::Up { weight: 60 };
-    check.set_word(up);
+    check.persist_to(state_file(haproxy.dir.path()));
+    let up = BackendState::Up { weight: 60 };
+    check.set_state(up);
     haproxy.becomes("UP", "60").await;
-    wait_for("all pollers to receive ready", async || file.load().unwrap().is_some_and(|known: BTreeSet<_>| known.len() == 4)).await;
+    wait_for("all pollers to receive ready", async || {
+        file.load().unwrap().is_some_and(|known: BTreeSet<_>| known.len() == 4)
+    })
+    .await;
     for backend in RENDERED.into_iter().chain(EARLIER) {
         haproxy.command(&format!("set server {backend}/d1 state drain")).await;
     }
-    let again = AgentCheckSettings { listen: check.local_addr(), ready_heard: file.load().unwrap().unwrap() };
+    let again = AgentCheckSettings { listen: check.local_addr(), ready_reported: file.load().unwrap().unwrap() };
     drop((check, polls));
     wait_for("its port", async || TcpListener::bind(again.listen).await.is_ok()).await;
-    let up = BalancerWord::Up { weight: 70 };
+    let up = BackendState::Up { weight: 70 };
     let (check, mut polls) = start_with(again, up).await;
-    tokio::time::timeout(SOON, all_told_twice(&mut polls, up)).await.expect("every backend keeps polling");
+    tokio::time::timeout(WAIT_TIMEOUT, wait_for_two_polls(&mut polls, up)).await.expect("every backend keeps polling");
     haproxy.becomes("DRAIN (agent)", "70").await;
-    check.set_word(BalancerWord::Drain);
-    tokio::time::timeout(SOON, all_told_twice(&mut polls, DRAIN)).await.expect("every backend keeps polling");
-    check.set_word(up);
+    check.set_state(BackendState::Drain);
+    tokio::time::timeout(WAIT_TIMEOUT, wait_for_two_polls(&mut polls, DRAIN))
+        .await
+        .expect("every backend keeps polling");
+    check.set_state(up);
     haproxy.becomes("UP", "70").await;
 
-    check.set_word(BalancerWord::Down);
+    check.set_state(BackendState::Down);
     haproxy.becomes("DOWN (agent)", "70").await;
-    check.set_word(BalancerWord::Up { weight: 80 });
+    check.set_state(BackendState::Up { weight: 80 });
     haproxy.becomes("UP", "80").await;
 
     // When the agent stops, HAProxy keeps the last state.
-    check.set_word(BalancerWord::Drain);
+    check.set_state(BackendState::Drain);
     haproxy.becomes("DRAIN (agent)", "80").await;
     drop(check);
     for backend in RENDERED.into_iter().chain(EARLIER) {
@@ -347,12 +356,12 @@ fn state_file(dir: &std::path::Path) -> StateFile<BTreeSet<String>> {
 
 /// Waits until every backend has received the state twice. The second poll proves that HAProxy has acted on the first
 /// response.
-async fn all_told_twice(polls: &mut mpsc::Receiver<Poll>, word: BalancerWord) {
-    let mut told = HashMap::<String, u32>::new();
-    while told.len() < 4 || told.values().any(|times| *times < 2) {
+async fn wait_for_two_polls(polls: &mut mpsc::Receiver<Poll>, state: BackendState) {
+    let mut counts = HashMap::<String, u32>::new();
+    while counts.len() < 4 || counts.values().any(|times| *times < 2) {
         let poll = next(polls).await;
-        if poll.said == word {
-            *told.entry(poll.who).or_default() += 1;
+        if poll.state == state {
+            *counts.entry(poll.poller).or_default() += 1;
         }
     }
 }

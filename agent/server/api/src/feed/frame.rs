@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// An event with more legs than this is split into several. Workers disconnect if an event reaches 1 MiB, and a leg
 /// with maximum-length names takes 2.3 KiB.
-const LEGS_AT_ONCE: usize = 400;
+const MAX_LEGS_PER_EVENT: usize = 400;
 
 /// A serialized event, shared by all clients.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ impl Frame {
     pub(super) fn of(event: &FleetEvent) -> Vec<Self> {
         let mut event = event.clone();
         let legs = event.what.legs_mut().map(std::mem::take).unwrap_or_default();
-        let mut parts: Vec<&[LegNotice]> = legs.chunks(LEGS_AT_ONCE).collect();
+        let mut parts: Vec<&[LegNotice]> = legs.chunks(MAX_LEGS_PER_EVENT).collect();
         if parts.is_empty() {
             parts.push(&[]);
         }
@@ -44,8 +44,8 @@ impl Frame {
     }
 
     fn new(mut event: FleetEvent, legs: &[LegNotice]) -> Option<Self> {
-        let whole = naming(&event, legs.to_vec())?;
-        let is_told = match &mut event.what {
+        let whole = with_legs(&event, legs.to_vec())?;
+        let goes_to_all_workers = match &mut event.what {
             // Workers without a leg on the node need these events too, so that they never move to a draining node.
             EventKind::DrainNotice(_)
             | EventKind::DrainCancelled { .. }
@@ -57,7 +57,7 @@ impl Frame {
             }
             _ => false,
         };
-        let bare = if is_told { Some(text(&event)?) } else { None };
+        let bare = if goes_to_all_workers { Some(text(&event)?) } else { None };
         let mut by_worker: HashMap<WorkerId, Vec<LegNotice>> = HashMap::new();
         for leg in legs {
             by_worker.entry(leg.worker.clone()).or_default().push(leg.clone());
@@ -71,14 +71,14 @@ impl Frame {
     }
 
     /// Returns the message for a process with these workers, or `None` if the event does not concern it.
-    pub(super) fn share(&self, workers: &BTreeSet<WorkerId>) -> Option<Bytes> {
+    pub(super) fn for_workers(&self, workers: &BTreeSet<WorkerId>) -> Option<Bytes> {
         let theirs = workers.iter().filter_map(|worker| self.legs.get(worker));
         let legs: Vec<LegNotice> = theirs.flatten().cloned().collect();
-        if legs.is_empty() { self.bare.clone() } else { naming(&self.event, legs) }
+        if legs.is_empty() { self.bare.clone() } else { with_legs(&self.event, legs) }
     }
 }
 
-fn naming(event: &FleetEvent, legs: Vec<LegNotice>) -> Option<Bytes> {
+fn with_legs(event: &FleetEvent, legs: Vec<LegNotice>) -> Option<Bytes> {
     let mut event = event.clone();
     if let Some(named) = event.what.legs_mut() {
         *named = legs;

@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_fleet_settings::{History, Version};
 use mtxfleet_gossip_cipher::{Cipher, NONCE, TAG};
-use mtxfleet_sys::agent_login::AgentLogin;
+use mtxfleet_sys::agent_credentials::AgentCredentials;
 use mtxfleet_wire::SettingsId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -19,9 +19,9 @@ use crate::recordings::fetch;
 pub const ADDRESS: &str = "/v1/settings/versions";
 
 /// The amount of settings text per response. A single larger version is still sent.
-const AT_ONCE: usize = 1 << 20;
-const LONGEST: usize = 8 << 20;
-const WITHIN: Duration = Duration::from_secs(10);
+const BATCH_BYTES: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request for missing versions of the fleet settings.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -34,8 +34,8 @@ pub struct KnownVersions {
 ///
 /// # Errors
 /// Fails if the operating system cannot provide random bytes.
-pub fn answer(history: &History, known: &KnownVersions, key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
-    let lacking = history.lacking(&known.has, AT_ONCE);
+pub fn encrypt_missing(history: &History, known: &KnownVersions, key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
+    let lacking = history.missing_from(&known.has, BATCH_BYTES);
     seal(&serde_json::to_vec(&lacking.iter().map(Arc::as_ref).collect::<Vec<&Version>>())?, key)
 }
 
@@ -55,23 +55,23 @@ fn open(sealed: &[u8], keys: &[ClusterKey]) -> anyhow::Result<Vec<u8>> {
         Cipher::new(&key.settings_key()).open(nonce, &[], &mut packed, tag).then_some(packed)
     };
     let packed = keys.iter().find_map(with).context("the settings were encrypted with a different cluster.key")?;
-    Ok(zstd::bulk::decompress(&packed, LONGEST)?)
+    Ok(zstd::bulk::decompress(&packed, MAX_RESPONSE_BYTES)?)
 }
 
 /// Fetches the versions that this agent lacks from the agent at `http`. One call may return only some of them.
 ///
 /// # Errors
 /// Fails if the request fails or the response cannot be decrypted with any of `keys`.
-pub async fn ask(
+pub async fn fetch_missing(
     client: &reqwest::Client,
-    agent_login: &AgentLogin,
+    agent_login: &AgentCredentials,
     keys: &[ClusterKey],
     http: &str,
     has: BTreeSet<SettingsId>,
 ) -> anyhow::Result<Vec<Arc<Version>>> {
     let url = format!("{}{ADDRESS}", http.trim_end_matches('/'));
-    let request = agent_login.sign(client.post(url).json(&KnownVersions { has }).timeout(WITHIN), true);
-    let sealed = fetch(request, LONGEST).await.map_err(anyhow::Error::msg)?;
+    let request = agent_login.sign(client.post(url).json(&KnownVersions { has }).timeout(REQUEST_TIMEOUT), true);
+    let sealed = fetch(request, MAX_RESPONSE_BYTES).await.map_err(anyhow::Error::msg)?;
     let versions: Vec<Version> = serde_json::from_slice(&open(&sealed, keys)?)?;
     Ok(versions.into_iter().map(Arc::new).collect())
 }
@@ -84,12 +84,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_opened_with_the_key_or_the_next_one_and_tell_nobody_else_anything() {
+    fn versions_decrypt_only_with_a_matching_key() {
         let [old, new] = [0x0f, 0xab].map(|byte| ClusterKey::new([byte; 32]));
         let mut history = History::default();
         let text = "token = \"s3cret-s3cret-s3cret\"\n".repeat(4);
         history.change(Change { text, ..Change::default() }, 1, UnixMillis(1)).expect("create the first version");
-        let sealed = answer(&history, &KnownVersions { has: BTreeSet::new() }, &old).expect("sealed");
+        let sealed = encrypt_missing(&history, &KnownVersions { has: BTreeSet::new() }, &old).expect("sealed");
         assert!(!sealed.windows(6).any(|part| part == b"s3cret"));
         for keys in [&[old][..], &[new, old]] {
             let opened = open(&sealed, keys).expect("one of the keys matches");

@@ -30,26 +30,27 @@ use lines::Line;
 use moves::Moves;
 
 /// Matches the interval at which workers publish their records.
-const WORKERS_EVERY: Duration = Duration::from_secs(3);
+const WORKERS_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-const WORKERS_OLD: Duration = Duration::from_secs(10);
+const WORKERS_MAX_AGE: Duration = Duration::from_secs(10);
 
 /// The maximum wait for changes. An empty response then tells the page that the agent is still up.
-const NEWS_WITHIN: Duration = Duration::from_secs(3);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The minimum time between rebuilds of the lines. During a drain, the snapshot changes about twenty times per second.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const MIN_REBUILD_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The number of line removals that are remembered. A client that has missed more gets a full response.
-const GONE: usize = 10_000;
+const MAX_TOMBSTONES: usize = 10_000;
 
 /// The number of responses cached per version. Most clients ask for the changes since the previous version.
-const ANSWERS: usize = 8;
+const MAX_CACHED_RESPONSES: usize = 8;
 
 /// The query string, as in `?since=RUN.VERSION&all=1`.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default)]
-pub(crate) struct NewsQuery {
+#[schemars(rename = "NewsQuery")]
+pub(crate) struct UpdateQuery {
     since: String,
     /// Set to 1 to include all healthy streams and workers, however many there are.
     all: Option<u64>,
@@ -68,12 +69,12 @@ pub(crate) struct Live {
 #[derive(Debug, Default)]
 struct VersionedLines {
     /// The snapshot and worker records from which the lines were built.
-    of: Option<(Arc<Snapshot>, Found)>,
-    looked: Option<Instant>,
+    of: Option<(Arc<Snapshot>, WorkersResult)>,
+    built_at: Option<Instant>,
     version: u64,
     /// The latest version in which a line was changed or removed.
     changed: u64,
-    lines: BTreeMap<String, Kept>,
+    lines: BTreeMap<String, StoredLine>,
     moves: Moves,
     gone: VecDeque<(u64, String)>,
     /// The version of the newest removal that has been evicted from `gone`.
@@ -83,17 +84,17 @@ struct VersionedLines {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct StoredLine {
     line: Line,
     changed: u64,
 }
 
 /// The result of reading the worker records, or `None` before the first read.
-type Found = Option<Result<Arc<FoundWorkers>, String>>;
+type WorkersResult = Option<Result<Arc<FoundWorkers>, String>>;
 
 #[derive(Debug, Default)]
 struct Workers {
-    found: Found,
+    found: WorkersResult,
     asked: Option<Instant>,
 }
 
@@ -101,13 +102,13 @@ struct Workers {
 struct Current {
     answer: Result<Bytes, ApiError>,
     /// Whether the response contains changes.
-    has_news: bool,
+    has_changes: bool,
     /// Set if the response does not yet reflect the latest snapshot. The lines can be rebuilt at this time.
-    look_again: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 #[derive(Debug, Serialize)]
-struct News<'a> {
+struct Update<'a> {
     since: String,
     /// The agent's time in Unix milliseconds.
     at: u64,
@@ -130,15 +131,15 @@ impl Live {
         self: &Arc<Self>,
         mut snapshot: watch::Receiver<Arc<Snapshot>>,
         records: Option<&WorkerRecords>,
-        asked: &NewsQuery,
+        asked: &UpdateQuery,
     ) -> Result<Bytes, ApiError> {
-        let deadline = Instant::now() + NEWS_WITHIN;
+        let deadline = Instant::now() + LONG_POLL_TIMEOUT;
         loop {
             let newest = Arc::clone(&snapshot.borrow_and_update());
-            let Current { answer, has_news, look_again } = self.look(Instant::now(), &newest, records, asked);
+            let Current { answer, has_changes, retry_at } = self.poll(Instant::now(), &newest, records, asked);
             let waits = async {
-                match look_again {
-                    _ if has_news => true,
+                match retry_at {
+                    _ if has_changes => true,
                     Some(at) => {
                         tokio::time::sleep_until(at).await;
                         false
@@ -154,39 +155,39 @@ impl Live {
 
     /// Builds the current response without waiting. It uses the last worker records that were read, and may start a new
     /// read in the background.
-    fn look(
+    fn poll(
         self: &Arc<Self>,
         now: Instant,
         newest: &Arc<Snapshot>,
         records: Option<&WorkerRecords>,
-        asked: &NewsQuery,
+        asked: &UpdateQuery,
     ) -> Current {
         if let Some(records) = records {
             self.read_workers(now, records);
         }
         let found = self.workers.lock().unwrap_or_else(PoisonError::into_inner).found.clone();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_newest = |(of, with): &(Arc<Snapshot>, Found)| Arc::ptr_eq(of, newest) && is_same(with, &found);
-        let mut look_again = None;
+        let is_newest = |(of, with): &(Arc<Snapshot>, WorkersResult)| Arc::ptr_eq(of, newest) && is_same(with, &found);
+        let mut retry_at = None;
         if !state.of.as_ref().is_some_and(is_newest) {
-            look_again = state.looked.map(|looked| looked + LOOK_EVERY).filter(|next| now < *next);
-            if look_again.is_none() {
-                let lines = lines::of(newest, &found, &self.days, &mut state.moves);
-                state.take_in(lines);
-                (state.of, state.looked) = (Some((Arc::clone(newest), found)), Some(now));
+            retry_at = state.built_at.map(|built_at| built_at + MIN_REBUILD_INTERVAL).filter(|next| now < *next);
+            if retry_at.is_none() {
+                let lines = lines::build(newest, &found, &self.days, &mut state.moves);
+                state.apply(lines);
+                (state.of, state.built_at) = (Some((Arc::clone(newest), found)), Some(now));
             }
         }
-        let (answer, has_news) = state.answer(self.run, asked, &self.budget);
-        Current { answer, has_news, look_again }
+        let (answer, has_changes) = state.answer(self.run, asked, &self.budget);
+        Current { answer, has_changes, retry_at }
     }
 
     fn read_workers(self: &Arc<Self>, now: Instant, records: &WorkerRecords) {
         let mut workers = self.workers.lock().unwrap_or_else(PoisonError::into_inner);
-        if workers.asked.is_some_and(|asked| now < asked + WORKERS_EVERY) {
+        if workers.asked.is_some_and(|asked| now < asked + WORKERS_POLL_INTERVAL) {
             return;
         }
         // The page has not been open for a while, so discard the stale records.
-        if workers.asked.is_some_and(|asked| now > asked + WORKERS_OLD) {
+        if workers.asked.is_some_and(|asked| now > asked + WORKERS_MAX_AGE) {
             workers.found = None;
         }
         workers.asked = Some(now);
@@ -198,7 +199,7 @@ impl Live {
     }
 }
 
-fn is_same(one: &Found, other: &Found) -> bool {
+fn is_same(one: &WorkersResult, other: &WorkersResult) -> bool {
     match (one, other) {
         (Some(Ok(one)), Some(Ok(other))) => Arc::ptr_eq(one, other),
         (one, other) => one == other,
@@ -206,14 +207,14 @@ fn is_same(one: &Found, other: &Found) -> bool {
 }
 
 impl VersionedLines {
-    fn take_in(&mut self, new: BTreeMap<String, Line>) {
+    fn apply(&mut self, new: BTreeMap<String, Line>) {
         self.version += 1;
         self.answers.clear();
         let mut before = std::mem::take(&mut self.lines);
         for (key, line) in new {
             let is_same =
-                |kept: &Kept| kept.line.json.get() == line.json.get() && kept.line.is_detail == line.is_detail;
-            let kept = before.remove(&key).filter(is_same).unwrap_or(Kept { line, changed: self.version });
+                |kept: &StoredLine| kept.line.json.get() == line.json.get() && kept.line.is_detail == line.is_detail;
+            let kept = before.remove(&key).filter(is_same).unwrap_or(StoredLine { line, changed: self.version });
             self.changed = self.changed.max(kept.changed);
             self.lines.insert(key, kept);
         }
@@ -221,36 +222,37 @@ impl VersionedLines {
             self.changed = self.version;
         }
         self.gone.extend(before.into_keys().map(|key| (self.version, key)));
-        while self.gone.len() > GONE {
+        while self.gone.len() > MAX_TOMBSTONES {
             self.forgotten = self.gone.pop_front().map_or(self.forgotten, |(version, _)| version);
         }
     }
 
     /// Returns the response, and whether it contains changes.
-    fn answer(&mut self, run: u64, asked: &NewsQuery, budget: &Budget) -> (Result<Bytes, ApiError>, bool) {
+    fn answer(&mut self, run: u64, asked: &UpdateQuery, budget: &Budget) -> (Result<Bytes, ApiError>, bool) {
         let since =
             asked.since.split_once('.').and_then(|(of, version)| Some((of.parse().ok()?, version.parse().ok()?)));
         let is_known = |(of, version): &(u64, u64)| *of == run && (self.forgotten..=self.version).contains(version);
         let since = since.filter(is_known).map(|(_, version)| version).filter(|version| *version > 0);
         let wants_all = since.is_none() && asked.all.is_some_and(|all| all > 0);
-        let has_news = since.is_none_or(|since| since < self.changed);
+        let has_changes = since.is_none_or(|since| since < self.changed);
         let about = (since.unwrap_or_default(), wants_all);
         if let Some(answer) = self.answers.get(&about) {
-            return (Ok(answer.clone()), has_news);
+            return (Ok(answer.clone()), has_changes);
         }
         let at = self.of.as_ref().map_or(0, |(of, _)| of.fleet.at.0);
-        let is_news = |kept: &Kept| since.map_or(wants_all || !kept.line.is_detail, |since| kept.changed > since);
+        let is_changed =
+            |kept: &StoredLine| since.map_or(wants_all || !kept.line.is_detail, |since| kept.changed > since);
         let lines =
-            self.lines.iter().filter(|(_, kept)| is_news(kept)).map(|(key, kept)| (key, &*kept.line.json)).collect();
-        let went = self.gone.iter().filter(|(version, _)| since.is_some_and(|since| *version > since));
-        let gone = went.map(|(_, key)| key).filter(|key| !self.lines.contains_key(*key)).collect();
+            self.lines.iter().filter(|(_, kept)| is_changed(kept)).map(|(key, kept)| (key, &*kept.line.json)).collect();
+        let removed = self.gone.iter().filter(|(version, _)| since.is_some_and(|since| *version > since));
+        let gone = removed.map(|(_, key)| key).filter(|key| !self.lines.contains_key(*key)).collect();
         let answer =
-            budget.write(&News { since: format!("{run}.{}", self.version), at, whole: since.is_none(), lines, gone });
-        if self.answers.len() == ANSWERS {
+            budget.write(&Update { since: format!("{run}.{}", self.version), at, whole: since.is_none(), lines, gone });
+        if self.answers.len() == MAX_CACHED_RESPONSES {
             self.answers.clear();
         }
         self.answers.extend(answer.iter().map(|answer| (about, answer.clone())));
-        (answer, has_news)
+        (answer, has_changes)
     }
 }
 

@@ -9,7 +9,7 @@ use mtxfleet_archive::Archive;
 use mtxfleet_wire::{NodeId, RecordedSpan, StreamName, UnansweredNode, UnixMillis};
 use tokio::time::timeout;
 
-use super::{ListQuery, Recordings, SOON, Wanted, busy, gateway, mp4, rfc3339};
+use super::{ListQuery, PlaybackRange, Recordings, WORKER_LIST_TIMEOUT, busy, gateway, mp4, rfc3339};
 use crate::error::ApiError;
 
 impl Recordings {
@@ -24,13 +24,17 @@ impl Recordings {
         let (from, to) = query.times();
         let listed = archive.spans(stream, from, to);
         let listed = match query.ago {
-            Some(_) => timeout(SOON, listed).await.unwrap_or_else(|_| Err("the archive did not respond in time".to_owned())),
+            Some(_) => timeout(WORKER_LIST_TIMEOUT, listed)
+                .await
+                .unwrap_or_else(|_| Err("the archive did not respond in time".to_owned())),
             None => listed.await,
         };
         let (spans, why) = match listed {
-            Ok((spans, goes_on)) => {
-                let more = |next: UnixMillis| format!("the list is truncated, request the rest with start={}", next.to_rfc3339());
-                (spans, goes_on.map(more))
+            Ok((spans, next_start)) => {
+                let more = |next: UnixMillis| {
+                    format!("the list is truncated, request the rest with start={}", next.to_rfc3339())
+                };
+                (spans, next_start.map(more))
             }
             Err(why) => (Vec::new(), Some(why)),
         };
@@ -44,15 +48,17 @@ impl Recordings {
     pub(super) async fn archived(
         &self,
         stream: &StreamName,
-        wanted: &Wanted,
+        wanted: &PlaybackRange,
         since: UnixMillis,
     ) -> Result<Option<Response>, ApiError> {
-        let (Some(archive), Wanted::Time { start, duration }) = (&self.settings.archive, wanted) else {
+        let (Some(archive), PlaybackRange::Time { start, duration }) = (&self.settings.archive, wanted) else {
             return Ok(None);
         };
         let Some(start) = rfc3339::parse(start).filter(|start| *start < since) else { return Ok(None) };
-        let permit = Arc::clone(&self.free).try_acquire_owned().map_err(|_| busy())?;
+        let permit = Arc::clone(&self.playback_slots).try_acquire_owned().map_err(|_| busy())?;
         let playing = archive.play(stream, start, Duration::from_secs_f64(*duration), since).await;
-        Ok(playing.map_err(|why| gateway(&format!("cannot read from the archive: {why}")))?.map(|playing| mp4(playing, permit)))
+        Ok(playing
+            .map_err(|why| gateway(&format!("cannot read from the archive: {why}")))?
+            .map(|playing| mp4(playing, permit)))
     }
 }

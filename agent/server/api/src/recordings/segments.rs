@@ -16,12 +16,12 @@ use mtxfleet_wire::{NodeId, RecordedSegment, StreamName, UnixMillis};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::folders::{Folders, Selection};
-use super::{Recordings, UnderWay, mp4};
+use super::directories::{Directories, Selection};
+use super::{InFlightGuard, Recordings, mp4};
 use crate::budget::json;
 
 /// The number of bytes read from disk at a time.
-const PIECE: u64 = 256 << 10;
+const READ_SIZE: u64 = 256 << 10;
 
 /// A position within a run of segments.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(super) struct Position {
 
 /// The data after a position: the remainder of that segment, or else the next segment.
 #[derive(Debug)]
-struct Rest {
+struct Remainder {
     /// The MP4 initialization data that must precede the fragments.
     head: Vec<u8>,
     file: File,
@@ -48,42 +48,43 @@ struct Rest {
 
 impl Recordings {
     /// Returns the stream's directory. Rendered configurations record each path to its own directory.
-    fn folder(&self, stream: &StreamName) -> Option<PathBuf> {
-        self.settings.folder.as_ref().map(|folder| folder.join(stream.as_str()))
+    fn directory(&self, stream: &StreamName) -> Option<PathBuf> {
+        self.settings.directory.as_ref().map(|directory| directory.join(stream.as_str()))
     }
 
     pub(super) async fn own_segments(
         &self,
         stream: &StreamName,
         own: &NodeId,
-        asked: Selection,
+        selection: Selection,
     ) -> Vec<RecordedSegment> {
-        let Some(folder) = self.folder(stream) else { return Vec::new() };
-        let folders = Arc::clone(&self.folders);
-        let found = tokio::task::spawn_blocking(move || folders.segments(&folder, asked)).await.unwrap_or_default();
-        let told = |Head { run, number, start, .. }| RecordedSegment { node: own.clone(), run, number, start };
-        found.into_iter().map(told).collect()
+        let Some(directory) = self.directory(stream) else { return Vec::new() };
+        let directories = Arc::clone(&self.directories);
+        let found =
+            tokio::task::spawn_blocking(move || directories.segments(&directory, selection)).await.unwrap_or_default();
+        let to_view = |Head { run, number, start, .. }| RecordedSegment { node: own.clone(), run, number, start };
+        found.into_iter().map(to_view).collect()
     }
 
     /// Serves a segment. Returns `None` if neither this segment nor a later one of its run exists.
     pub(super) async fn own_segment(
         &self,
         stream: &StreamName,
-        place: &Position,
-        held: (OwnedSemaphorePermit, UnderWay),
+        position: &Position,
+        held: (OwnedSemaphorePermit, InFlightGuard),
     ) -> io::Result<Option<Response>> {
-        let Some(folder) = self.folder(stream) else { return Ok(None) };
-        let (folders, place) = (Arc::clone(&self.folders), place.clone());
-        if place.index {
-            let index = tokio::task::spawn_blocking(move || index(&folders, &folder, &place)).await??;
+        let Some(directory) = self.directory(stream) else { return Ok(None) };
+        let (directories, position) = (Arc::clone(&self.directories), position.clone());
+        if position.index {
+            let index = tokio::task::spawn_blocking(move || index(&directories, &directory, &position)).await??;
             return Ok(index.map(|index| self.budget.write(&index).map(json).into_response()));
         }
-        let rest = tokio::task::spawn_blocking(move || rest(&folders, &folder, &place)).await??;
-        let Some(Rest { head, file, from, to }) = rest else { return Ok(None) };
+        let rest = tokio::task::spawn_blocking(move || rest(&directories, &directory, &position)).await??;
+        let Some(Remainder { head, file, from, to }) = rest else { return Ok(None) };
         let mut file = tokio::fs::File::from_std(file);
         file.seek(io::SeekFrom::Start(from)).await?;
         let fragments = futures::stream::try_unfold((file, to - from), |(mut file, left)| async move {
-            let mut piece = vec![0; left.min(PIECE) as usize];
+            let mut piece = vec![0; left.min(READ_SIZE) as usize];
             file.read_exact(&mut piece).await?;
             let left = left - piece.len() as u64;
             Ok::<_, io::Error>((!piece.is_empty()).then(|| (Bytes::from(piece), (file, left))))
@@ -92,11 +93,11 @@ impl Recordings {
     }
 }
 
-fn index(folders: &Folders, folder: &Path, place: &Position) -> io::Result<Option<Index>> {
-    let Some(path) = folders.segment(folder, &place.run, place.segment) else { return Ok(None) };
-    let Some(mut file) = there(File::open(&path))? else { return Ok(None) };
-    let head = there(head(&path))?.flatten();
-    let index = match place.near.zip(head) {
+fn index(directories: &Directories, directory: &Path, position: &Position) -> io::Result<Option<Index>> {
+    let Some(path) = directories.segment(directory, &position.run, position.segment) else { return Ok(None) };
+    let Some(mut file) = if_exists(File::open(&path))? else { return Ok(None) };
+    let head = if_exists(head(&path))?.flatten();
+    let index = match position.near.zip(head) {
         Some((time, (_, head))) => {
             let written = file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
             Index::near(&mut file, &head, time, UnixMillis(written.as_millis() as u64))
@@ -106,20 +107,21 @@ fn index(folders: &Folders, folder: &Path, place: &Position) -> io::Result<Optio
     index.map(Some)
 }
 
-fn rest(folders: &Folders, folder: &Path, place: &Position) -> io::Result<Option<Rest>> {
-    let (mut found, mut number) = (None, place.segment);
+fn rest(directories: &Directories, directory: &Path, position: &Position) -> io::Result<Option<Remainder>> {
+    let (mut found, mut number) = (None, position.segment);
     loop {
         // Look for later segments before finding the end of this one. MediaMTX finishes a segment before starting the
         // next, so this order misses no data.
-        let of_run = folders.of_run(folder, &place.run, number);
+        let of_run = directories.of_run(directory, &position.run, number);
         let last = of_run.last().map_or(number, |(_, head)| head.number);
         for (path, of) in of_run {
-            let (Some(mut file), Some(Some((_, head)))) = (there(File::open(&path))?, there(head(&path))?) else {
+            let (Some(mut file), Some(Some((_, head)))) = (if_exists(File::open(&path))?, if_exists(head(&path))?)
+            else {
                 continue;
             };
-            let from = if of.number == place.segment { place.from.max(of.length) } else { of.length };
+            let from = if of.number == position.segment { position.from.max(of.length) } else { of.length };
             let to = segment::whole(&mut file, from)?;
-            found = Some(Rest { head, file, from, to });
+            found = Some(Remainder { head, file, from, to });
             if to > from {
                 return Ok(found);
             }
@@ -132,7 +134,7 @@ fn rest(folders: &Folders, folder: &Path, place: &Position) -> io::Result<Option
 }
 
 /// Maps "not found" to `None`, because MediaMTX may delete old files at any time.
-fn there<T>(opened: io::Result<T>) -> io::Result<Option<T>> {
+fn if_exists<T>(opened: io::Result<T>) -> io::Result<Option<T>> {
     match opened {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         opened => opened.map(Some),

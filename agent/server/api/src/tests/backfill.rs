@@ -8,12 +8,12 @@ use super::*;
 use crate::backfill::from_others;
 
 #[tokio::test]
-async fn the_oldest_that_have_a_record_are_asked_for_it_and_no_more_than_needed() {
-    let folder = tempfile::tempdir().expect("create a temporary directory");
+async fn history_is_fetched_from_the_three_oldest_agents_that_have_it() {
+    let temp_dir = tempfile::tempdir().expect("create a temporary directory");
     let mut snapshot = full_snapshot();
     let mut agents = Vec::new();
     for started in 1..=6 {
-        let dir = folder.path().join(started.to_string());
+        let dir = temp_dir.path().join(started.to_string());
         let writer = Writer { node: node(), instance: None };
         let mut file = AvailabilityFile::new(&StateDir::open(&dir, writer).expect("created"));
         // The second agent has not saved its history yet.

@@ -30,15 +30,15 @@ impl Document {
         };
         let object = value.as_object();
         let fields = |name: &str| keywords.get(name).and_then(Value::as_object).into_iter().flatten();
-        for (keyword, said) in keywords {
-            let all = || said.as_array().into_iter().flatten();
+        for (keyword, spec) in keywords {
+            let all = || spec.as_array().into_iter().flatten();
             let fitting = || all().filter(|one| self.check(value, one).is_ok()).count();
             let length = value.as_str().map(|text| text.chars().count() as u64);
             let fits = match keyword.as_str() {
                 "$ref" => self.check(value, self.resolved(schema)).map(|()| true)?,
-                "type" => is_of(value, said) || all().any(|kind| is_of(value, kind)),
+                "type" => has_type(value, spec) || all().any(|kind| has_type(value, kind)),
                 "enum" => all().any(|one| one == value),
-                "const" => value == said,
+                "const" => value == spec,
                 "oneOf" => fitting() == 1,
                 "anyOf" => fitting() > 0,
                 "allOf" => all().try_for_each(|one| self.check(value, one)).map(|()| true)?,
@@ -53,7 +53,7 @@ impl Document {
                 }
                 "patternProperties" => {
                     for (pattern, schema) in fields("patternProperties") {
-                        let named = object.into_iter().flatten().filter(|(name, _)| is_like(name, pattern));
+                        let named = object.into_iter().flatten().filter(|(name, _)| matches_pattern(name, pattern));
                         for (name, value) in named {
                             self.check(value, schema).map_err(|why| format!("{name}: {why}"))?;
                         }
@@ -63,67 +63,67 @@ impl Document {
                 "additionalProperties" => {
                     let is_named = |name: &String| {
                         fields("properties").any(|(known, _)| known == name)
-                            || fields("patternProperties").any(|(pattern, _)| is_like(name, pattern))
+                            || fields("patternProperties").any(|(pattern, _)| matches_pattern(name, pattern))
                     };
                     let mut others = object.into_iter().flatten().filter(|(name, _)| !is_named(name));
-                    others.try_for_each(|(_, value)| self.check(value, said))?;
+                    others.try_for_each(|(_, value)| self.check(value, spec))?;
                     true
                 }
                 "items" => {
-                    value.as_array().into_iter().flatten().try_for_each(|item| self.check(item, said))?;
+                    value.as_array().into_iter().flatten().try_for_each(|item| self.check(item, spec))?;
                     true
                 }
                 "uniqueItems" => {
                     let items: Vec<String> = value.as_array().into_iter().flatten().map(Value::to_string).collect();
                     items.iter().collect::<BTreeSet<_>>().len() == items.len()
                 }
-                "minimum" => value.as_f64().is_none_or(|number| number >= said.as_f64().expect("a number")),
-                "maximum" => value.as_f64().is_none_or(|number| number <= said.as_f64().expect("a number")),
-                "exclusiveMinimum" => value.as_f64().is_none_or(|number| number > said.as_f64().expect("a number")),
-                "minLength" => length.is_none_or(|length| Some(length) >= said.as_u64()),
-                "maxLength" => length.is_none_or(|length| Some(length) <= said.as_u64()),
-                "pattern" => value.as_str().is_none_or(|text| is_like(text, said.as_str().expect("text"))),
+                "minimum" => value.as_f64().is_none_or(|number| number >= spec.as_f64().expect("a number")),
+                "maximum" => value.as_f64().is_none_or(|number| number <= spec.as_f64().expect("a number")),
+                "exclusiveMinimum" => value.as_f64().is_none_or(|number| number > spec.as_f64().expect("a number")),
+                "minLength" => length.is_none_or(|length| Some(length) >= spec.as_u64()),
+                "maxLength" => length.is_none_or(|length| Some(length) <= spec.as_u64()),
+                "pattern" => value.as_str().is_none_or(|text| matches_pattern(text, spec.as_str().expect("text"))),
                 "description" | "title" | "default" | "format" => true,
                 other => panic!("unsupported schema keyword {other:?}"),
             };
             if !fits {
-                return Err(format!("{value} violates {keyword} {said}"));
+                return Err(format!("{value} violates {keyword} {spec}"));
             }
         }
         Ok(())
     }
 
     /// Generates a random value that approximately matches the schema.
-    fn draw(&self, schema: &Value, dice: &mut Random) -> Value {
+    fn generate(&self, schema: &Value, rng: &mut Random) -> Value {
         let schema = self.resolved(schema);
         for either in ["oneOf", "anyOf", "enum"] {
             if let Some(all) = schema[either].as_array() {
-                let one = one_of(all, dice);
-                return if either == "enum" { one.clone() } else { self.draw(one, dice) };
+                let one = one_of(all, rng);
+                return if either == "enum" { one.clone() } else { self.generate(one, rng) };
             }
         }
         if let Some(only) = schema.get("const") {
             return only.clone();
         }
         let kind = match &schema["type"] {
-            Value::Array(kinds) => one_of(kinds, dice),
+            Value::Array(kinds) => one_of(kinds, rng),
             kind => kind,
         };
         match kind.as_str().unwrap_or_default() {
-            "boolean" => dice.one_in(2).into(),
-            "integer" => dice.below(1000).into(),
-            "number" => (dice.below(1000) as f64 / 8.0).into(),
+            "boolean" => rng.one_in(2).into(),
+            "integer" => rng.below(1000).into(),
+            "number" => (rng.below(1000) as f64 / 8.0).into(),
             "null" => Value::Null,
             "string" if schema["format"] == "date-time" => "2026-01-31T12:00:00.5Z".into(),
-            "string" => format!("w{}", dice.below(1000)).into(),
-            "array" => (0..dice.below(3)).map(|_| self.draw(&schema["items"], dice)).collect(),
+            "string" => format!("w{}", rng.below(1000)).into(),
+            "array" => (0..rng.below(3)).map(|_| self.generate(&schema["items"], rng)).collect(),
             "object" => {
                 let is_required =
                     |name: &String| schema["required"].as_array().is_some_and(|all| all.contains(&json!(name)));
                 let mut drawn = serde_json::Map::new();
                 for (name, schema) in schema["properties"].as_object().into_iter().flatten() {
-                    if is_required(name) || dice.one_in(2) {
-                        drawn.insert(name.clone(), self.draw(schema, dice));
+                    if is_required(name) || rng.one_in(2) {
+                        drawn.insert(name.clone(), self.generate(schema, rng));
                     }
                 }
                 Value::Object(drawn)
@@ -133,24 +133,24 @@ impl Document {
     }
 
     /// Randomly replaces, removes or adds a part of `value`.
-    fn damage(value: &mut Value, dice: &mut Random) {
+    fn mutate(value: &mut Value, rng: &mut Random) {
         let odd = [json!(null), json!(-1), json!([]), json!("?"), json!({ "x": 1 }), json!(true)];
         let fields = value.as_object().map_or(0, serde_json::Map::len);
-        match (value, dice.below(fields as u64 + 2) as usize) {
+        match (value, rng.below(fields as u64 + 2) as usize) {
             (Value::Object(map), at) if at < fields => {
                 let name = map.keys().nth(at).expect("present").clone();
-                match dice.one_in(2) {
+                match rng.one_in(2) {
                     true => drop(map.remove(&name)),
-                    false => drop(map.insert(name, one_of(&odd, dice).clone())),
+                    false => drop(map.insert(name, one_of(&odd, rng).clone())),
                 }
             }
             (Value::Object(map), at) if at == fields => drop(map.insert("unknown".to_owned(), json!(1))),
-            (value, _) => *value = one_of(&odd, dice).clone(),
+            (value, _) => *value = one_of(&odd, rng).clone(),
         }
     }
 }
 
-fn is_of(value: &Value, kind: &Value) -> bool {
+fn has_type(value: &Value, kind: &Value) -> bool {
     match kind.as_str().unwrap_or_default() {
         "null" => value.is_null(),
         "boolean" => value.is_boolean(),
@@ -163,18 +163,18 @@ fn is_of(value: &Value, kind: &Value) -> bool {
     }
 }
 
-fn is_like(text: &str, pattern: &str) -> bool {
+fn matches_pattern(text: &str, pattern: &str) -> bool {
     regex_lite::Regex::new(pattern).expect("a pattern").is_match(text)
 }
 
-fn one_of<'a>(values: &'a [Value], dice: &mut Random) -> &'a Value {
-    &values[dice.below(values.len() as u64) as usize]
+fn one_of<'a>(values: &'a [Value], rng: &mut Random) -> &'a Value {
+    &values[rng.below(values.len() as u64) as usize]
 }
 
 /// A mock event loop that replies to every command and refuses every other one.
-async fn node_that_answers(mut orders: mpsc::Receiver<HttpRequest>) {
+async fn mock_event_loop(mut commands: mpsc::Receiver<HttpRequest>) {
     let mut refuses = false;
-    while let Some(order) = orders.recv().await {
+    while let Some(order) = commands.recv().await {
         refuses = !refuses;
         let control = |role, renewal| mtxfleet_wire::Control {
             role,
@@ -205,86 +205,92 @@ async fn node_that_answers(mut orders: mpsc::Receiver<HttpRequest>) {
     }
 }
 
-async fn reader_that_answers(mut orders: mpsc::Receiver<ReloadOrder>) {
+async fn mock_config_loader(mut commands: mpsc::Receiver<ReloadRequest>) {
     let mut refuses = false;
-    while let Some(order) = orders.recv().await {
+    while let Some(order) = commands.recv().await {
         refuses = !refuses;
         let view = ReloadView {
             node: node(),
-            taken: vec!["drain.notice".to_owned()],
+            applied: vec!["drain.notice".to_owned()],
             needs_restart: Vec::new(),
-            starts_anew: Vec::new(),
+            triggers_restart: Vec::new(),
         };
         drop(order.send(if refuses { Err("agent.toml:7: wrong".to_owned()) } else { Ok(view) }));
     }
 }
 
 /// A generated request, and whether it is valid according to the document.
-struct Asked {
+struct GeneratedRequest {
     request: Request<Body>,
     body: String,
-    shows_login: bool,
-    is_good: bool,
+    is_authorized: bool,
+    is_valid: bool,
 }
 
-fn ask(document: &Document, path: &str, method: &str, said: &Value, dice: &mut Random) -> Asked {
-    let mut is_good = true;
-    let address = path.replace("{stream}", dice.one_of(&["cam1", "site%2Fcam1"]));
+fn generate_request(document: &Document, path: &str, method: &str, spec: &Value, rng: &mut Random) -> GeneratedRequest {
+    let mut is_valid = true;
+    let address = path.replace("{stream}", rng.one_of(&["cam1", "site%2Fcam1"]));
     let mut query = Vec::new();
-    for parameter in said["parameters"].as_array().expect("a list").iter().filter(|one| one["in"] == "query") {
-        if parameter["required"] != true && dice.one_in(2) {
+    for parameter in spec["parameters"].as_array().expect("a list").iter().filter(|one| one["in"] == "query") {
+        if parameter["required"] != true && rng.one_in(2) {
             continue;
         }
-        let mut value = document.draw(&parameter["schema"], dice);
-        if dice.below(8) == 0 && parameter["schema"]["type"] != "string" {
-            (value, is_good) = ("odd".into(), false);
+        let mut value = document.generate(&parameter["schema"], rng);
+        if rng.below(8) == 0 && parameter["schema"]["type"] != "string" {
+            (value, is_valid) = ("odd".into(), false);
         }
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         query.push(format!("{}={text}", parameter["name"].as_str().expect("a name")));
     }
     let target = if query.is_empty() { address } else { format!("{address}?{}", query.join("&")) };
     let mut request = Request::builder().method(method.to_ascii_uppercase().as_str()).uri(target);
-    let needs_login = !said["security"].as_array().expect("a list").is_empty();
-    let shows_login = !needs_login || dice.below(4) != 0;
-    if needs_login && shows_login {
-        let is_of_agents = said["security"][0].get("agent").is_some();
+    let needs_login = !spec["security"].as_array().expect("a list").is_empty();
+    let is_authorized = !needs_login || rng.below(4) != 0;
+    if needs_login && is_authorized {
+        let is_of_agents = spec["security"][0].get("agent").is_some();
         request = request.header(header::AUTHORIZATION, if is_of_agents { "Bearer agent" } else { "Bearer secret" });
     }
     let mut body = String::new();
-    if let Some(wanted) = said.get("requestBody") {
+    if let Some(wanted) = spec.get("requestBody") {
         let schema = &wanted["content"]["application/json"]["schema"];
-        let mut value = document.draw(schema, dice);
-        if dice.one_in(2) {
-            Document::damage(&mut value, dice);
+        let mut value = document.generate(schema, rng);
+        if rng.one_in(2) {
+            Document::mutate(&mut value, rng);
         }
-        is_good &= document.check(&value, schema).is_ok();
+        is_valid &= document.check(&value, schema).is_ok();
         body = value.to_string();
     }
-    Asked { request: request.body(Body::from(body.clone())).expect("a request"), body, shows_login, is_good }
+    GeneratedRequest {
+        request: request.body(Body::from(body.clone())).expect("a request"),
+        body,
+        is_authorized,
+        is_valid,
+    }
 }
 
 /// Sends one random request to every operation.
 async fn try_all(document: &Document, seed: u64) -> Result<(), TestCaseError> {
     let drain = seed.is_multiple_of(2).then(drain_view);
     let (_snapshot, shown) = watch::channel(Arc::new(Snapshot { drain, ..full_snapshot() }));
-    let (orders, requests) = mpsc::channel(8);
+    let (commands, requests) = mpsc::channel(8);
     let (reloads, reload_orders) = mpsc::channel(8);
-    let answering = [tokio::spawn(node_that_answers(requests)), tokio::spawn(reader_that_answers(reload_orders))];
-    let router = TowerToHyperService::new(routes::router(routes::App { reloads, ..app(shown, orders) }));
-    let mut dice = Random::new(seed);
+    let answering = [tokio::spawn(mock_event_loop(requests)), tokio::spawn(mock_config_loader(reload_orders))];
+    let router = TowerToHyperService::new(routes::router(routes::App { reloads, ..app(shown, commands) }));
+    let mut rng = Random::new(seed);
     for (path, methods) in document.0["paths"].as_object().expect("addresses") {
-        for (method, said) in methods.as_object().expect("methods") {
-            let Asked { request, body, shows_login, is_good } = ask(document, path, method, said, &mut dice);
+        for (method, spec) in methods.as_object().expect("methods") {
+            let GeneratedRequest { request, body, is_authorized, is_valid } =
+                generate_request(document, path, method, spec, &mut rng);
             let address = request.uri().path().to_owned();
             let asked = format!("{method} {} with {body:?}", request.uri());
             let response = router.call(request).await.expect("a response");
             let status = response.status().as_u16();
-            let described = &said["responses"][response.status().as_str()];
+            let described = &spec["responses"][response.status().as_str()];
             prop_assert!(described.is_object(), "{asked}: {status} is not described");
-            prop_assert_eq!(status == 401, !shows_login, "{}: {}", asked, status);
+            prop_assert_eq!(status == 401, !is_authorized, "{}: {}", asked, status);
             // The playback parameters depend on each other in ways that OpenAPI cannot express.
-            if shows_login && !path.starts_with("/v1/playback") {
-                prop_assert_eq!(status == 400, !is_good, "{}: {}", asked, status);
+            if is_authorized && !path.starts_with("/v1/playback") {
+                prop_assert_eq!(status == 400, !is_valid, "{}: {}", asked, status);
             }
             let kind = response.headers()[header::CONTENT_TYPE].to_str().expect("text").to_owned();
             let content = &described["content"];
@@ -310,7 +316,7 @@ async fn try_all(document: &Document, seed: u64) -> Result<(), TestCaseError> {
 }
 
 #[test]
-fn every_address_answers_as_the_document_says() {
+fn every_route_responds_as_documented() {
     install_crypto();
     let document = Document(crate::document());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -318,9 +324,9 @@ fn every_address_answers_as_the_document_says() {
 }
 
 #[test]
-fn streams_are_named_in_addresses_as_the_document_says() {
+fn documented_stream_name_pattern_matches_validation() {
     proptest!(|(name in "[a.~/]{1,8}")| {
-        let fits = is_like(&name, crate::openapi::PATH_NAME);
+        let fits = matches_pattern(&name, crate::openapi::PATH_NAME);
         prop_assert_eq!(fits, mtxfleet_node::inventory::path_name(&name).is_ok(), "{}", name);
     });
 }
@@ -328,7 +334,7 @@ fn streams_are_named_in_addresses_as_the_document_says() {
 /// The router and the document come from the same declaration, so comparing them cannot detect a forgotten `needs`.
 /// This test lists the public routes explicitly.
 #[test]
-fn without_a_login_nothing_is_changed_and_only_these_are_shown() {
+fn only_listed_read_routes_are_public() {
     let shown = "availability availability/record decisions drain events fleet health node openapi.json orchestrators \
         streams worker-records workers";
     for open in routes::api().operations.iter().filter(|operation| operation.needs.is_none()) {
@@ -339,16 +345,16 @@ fn without_a_login_nothing_is_changed_and_only_these_are_shown() {
 }
 
 #[test]
-fn the_document_has_every_address() {
+fn document_describes_every_route() {
     let Routes { operations, .. } = routes::api();
     assert!(operations.len() > 25, "{}", operations.len());
     let document = Document(crate::document());
     let mut ids = BTreeSet::new();
     for operation in operations {
         let path = operation.path.replace("{*", "{");
-        let said = &document.0["paths"][&path][operation.method.as_str().to_ascii_lowercase()];
-        assert!(said["summary"].as_str().is_some_and(|text| text.ends_with('.')), "{path}: {said}");
-        assert!(ids.insert(said["operationId"].as_str().expect("an id").to_owned()), "{path}: {said}");
+        let spec = &document.0["paths"][&path][operation.method.as_str().to_ascii_lowercase()];
+        assert!(spec["summary"].as_str().is_some_and(|text| text.ends_with('.')), "{path}: {spec}");
+        assert!(ids.insert(spec["operationId"].as_str().expect("an id").to_owned()), "{path}: {spec}");
     }
     // Every `$ref` must resolve.
     let mut waiting = vec![&document.0];
@@ -362,9 +368,9 @@ fn the_document_has_every_address() {
 /// Every route declared through `Routes` is documented, so a route could be undocumented only if it bypassed that
 /// builder.
 #[test]
-fn addresses_are_declared_in_one_way_only() {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    for entry in std::fs::read_dir(folder).expect("present") {
+fn routes_are_added_only_through_the_builder() {
+    let source_dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    for entry in std::fs::read_dir(source_dir).expect("present") {
         let path = entry.expect("readable").path();
         let is_source = path.extension().is_some_and(|kind| kind == "rs") && !path.ends_with("tests.rs");
         let text = if is_source { std::fs::read_to_string(&path).expect("text") } else { String::new() };
@@ -373,7 +379,7 @@ fn addresses_are_declared_in_one_way_only() {
 }
 
 #[tokio::test]
-async fn what_no_handler_sees_is_a_problem_too() {
+async fn router_errors_use_the_problem_format() {
     let api = api().await;
     for (method, path, wanted) in [
         (reqwest::Method::GET, "/v2/node", 404),
@@ -385,8 +391,8 @@ async fn what_no_handler_sees_is_a_problem_too() {
         assert_eq!(response.headers()["content-type"], "application/problem+json");
         assert_eq!(response.headers().contains_key("allow"), wanted == 405);
         let body: Value = response.json().await.expect("JSON");
-        let said = (&body["type"], &body["status"], &body["instance"]);
-        assert_eq!(said, (&json!("about:blank"), &json!(wanted), &json!(path)), "{body}");
+        let spec = (&body["type"], &body["status"], &body["instance"]);
+        assert_eq!(spec, (&json!("about:blank"), &json!(wanted), &json!(path)), "{body}");
         assert!(body["error"].as_str().is_some_and(|text| !text.is_empty()), "{body}");
     }
 }

@@ -1,10 +1,10 @@
 //! Tests of the events that worker processes receive from `/v1/events`.
 
-use mtxfleet_node::verdict::kinds;
-use mtxfleet_wire::{DrainNotice, LegNotice, MoveOrder, MoveReason};
+use mtxfleet_node::problems::kinds;
+use mtxfleet_wire::{DrainNotice, LegNotice, MoveCommand, MoveReason};
 
 use super::*;
-use crate::events::hears_nobody;
+use crate::events::wait_until_isolated;
 
 fn leg(worker: &str) -> LegNotice {
     LegNotice {
@@ -27,11 +27,11 @@ fn notice(number: usize, workers: &[&str]) -> FleetEvent {
 
 fn order(number: usize, workers: &[&str]) -> FleetEvent {
     let (drain, legs) = (DrainId::new("drain-1").expect("id"), workers.iter().map(|worker| leg(worker)).collect());
-    of_drain(number, EventKind::DrainMove(MoveOrder { drain, node: node(), legs }))
+    of_drain(number, EventKind::DrainMove(MoveCommand { drain, node: node(), legs }))
 }
 
 #[tokio::test]
-async fn a_worker_process_hears_of_its_own_legs_and_of_who_drains() {
+async fn worker_receives_its_own_legs_and_all_drain_notices() {
     let api = api().await;
     api.feed.publish(&notice(0, &["w1", "w2", "w3"]));
     api.feed.publish(&event(1));
@@ -44,45 +44,45 @@ async fn a_worker_process_hears_of_its_own_legs_and_of_who_drains() {
     };
     assert_eq!(ids(ask("w1,w2").await, 3).await, ["e0", "e3", "e4"]);
     assert_eq!(ids(ask("w1").await, 2).await, ["e0", "e4"]);
-    let names: Vec<String> = (0..=mtxfleet_wire::MOST_NAMED).map(|number| format!("w{number}")).collect();
+    let names: Vec<String> = (0..=mtxfleet_wire::MAX_WORKER_FILTERS).map(|number| format!("w{number}")).collect();
     for wrong in ["", "w 1", "w1,,w2", &names.join(",")] {
         assert_eq!(ask(wrong).await.status().as_u16(), 400, "{wrong:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_the_past_a_worker_process_hears_the_last_minute() {
+async fn worker_replay_covers_the_last_minute() {
     let feed = EventFeed::default();
     feed.publish(&notice(0, &["w1"]));
     tokio::time::advance(Duration::from_secs(61)).await;
     feed.publish(&notice(1, &["w1"]));
-    let listener = Listener { workers: Some([leg("w1").worker].into()), ..here(Replay::Last(256)) };
-    let told = Box::pin(feed.subscribe(listener).expect("a client slot")).skip(1).next().await;
-    let told = told.expect("the stream continues").expect("no error");
-    assert!(told.starts_with(b"id: e1\n"), "{told:?}");
+    let listener = Subscription { workers: Some([leg("w1").worker].into()), ..local_subscription(Replay::Last(256)) };
+    let received = Box::pin(feed.subscribe(listener).expect("a client slot")).skip(1).next().await;
+    let received = received.expect("the stream continues").expect("no error");
+    assert!(received.starts_with(b"id: e1\n"), "{received:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_that_hears_no_other_node_leaves_its_workers_to_others() {
+async fn isolated_agent_ends_worker_streams() {
     let mut snapshot = full_snapshot();
     let (shown, shows) = watch::channel(Arc::new(snapshot.clone()));
-    let ends = async || tokio::time::timeout(Duration::from_secs(60), hears_nobody(shows.clone())).await;
+    let ends = async || tokio::time::timeout(Duration::from_secs(60), wait_until_isolated(shows.clone())).await;
     assert!(ends().await.is_err(), "the stream should stay open while the agent is not isolated");
-    let finding = kinds::HEARS_NOBODY.found(&snapshot.node.node, "");
-    snapshot.node.load.as_mut().expect("the fixture has a load report").findings.push(finding);
+    let problem = kinds::HEARS_NOBODY.found(&snapshot.node.node, "");
+    snapshot.node.load.as_mut().expect("the fixture has a load report").findings.push(problem);
     shown.send_replace(Arc::new(snapshot));
     assert!(ends().await.is_ok());
 }
 
 #[tokio::test]
-async fn a_worker_is_told_of_its_own_drain_though_a_larger_one_came_after_it() {
+async fn workers_drain_is_replayed_despite_a_larger_later_drain() {
     let feed = EventFeed::default();
     feed.publish(&notice(0, &["w1"]));
     for number in 1..200 {
         feed.publish(&order(number, &["w2"]));
     }
-    let listener = Listener { workers: Some([leg("w1").worker].into()), ..here(Replay::Last(64)) };
-    let told = Box::pin(feed.subscribe(listener).expect("a client slot")).skip(1).next().await;
-    let told = told.expect("the stream continues").expect("no error");
-    assert!(told.starts_with(b"id: e0\n"), "{told:?}");
+    let listener = Subscription { workers: Some([leg("w1").worker].into()), ..local_subscription(Replay::Last(64)) };
+    let received = Box::pin(feed.subscribe(listener).expect("a client slot")).skip(1).next().await;
+    let received = received.expect("the stream continues").expect("no error");
+    assert!(received.starts_with(b"id: e0\n"), "{received:?}");
 }

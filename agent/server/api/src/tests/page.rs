@@ -5,7 +5,7 @@ use mtxfleet_wire::Phase;
 use super::{LIMIT, api};
 
 #[tokio::test]
-async fn the_page_is_served_whole_and_lets_nothing_in_from_elsewhere() {
+async fn page_is_self_contained_and_has_a_strict_policy() {
     let api = api().await;
     let (status, html) = api.get("/").await;
     assert_eq!(status, 200);
@@ -23,16 +23,16 @@ async fn the_page_is_served_whole_and_lets_nothing_in_from_elsewhere() {
 }
 
 #[tokio::test]
-async fn the_page_knows_every_phase_by_the_name_that_the_api_gives_it() {
+async fn page_uses_the_api_names_of_all_phases() {
     let (_, script) = api().await.get("/page.js").await;
     let phases: Vec<String> = Phase::ALL.iter().map(|phase| serde_json::to_string(phase).expect("a name")).collect();
     assert!(script.contains(&format!("[{}]", phases.join(", "))), "{phases:?}");
 }
 
 #[tokio::test]
-async fn the_page_writes_what_other_machines_say_as_text_only() {
+async fn page_never_renders_data_as_html() {
     let (_, script) = api().await.get("/page.js").await;
-    for way_in in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {
-        assert!(!script.contains(way_in), "{way_in}");
+    for sink in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {
+        assert!(!script.contains(sink), "{sink}");
     }
 }

@@ -63,7 +63,7 @@ async fn two_agents() -> (Api, Api) {
     let ingestion = api_with(with_server, Limits::default()).await;
     let without = tokens();
     // This agent has no worker token, so it must authenticate with the agent token.
-    without.playback.agent_login.before.send_replace(None);
+    without.playback.agent_login.legacy_token.send_replace(None);
     let distribution = api_with(without, Limits::default()).await;
     let mut snapshot = full_snapshot();
     let member = |node: &str, http: String| {
@@ -84,7 +84,7 @@ async fn two_agents() -> (Api, Api) {
     (ingestion, distribution)
 }
 
-async fn got(api: &Api, path: &str, token: Option<&str>) -> (u16, Vec<u8>) {
+async fn fetch(api: &Api, path: &str, token: Option<&str>) -> (u16, Vec<u8>) {
     let mut request = api.client.get(api.url(path));
     if let Some(token) = token {
         request = request.bearer_auth(token);
@@ -94,40 +94,40 @@ async fn got(api: &Api, path: &str, token: Option<&str>) -> (u16, Vec<u8>) {
 }
 
 #[tokio::test]
-async fn any_agent_lists_and_gives_the_recordings_of_the_ingestion_nodes() {
+async fn any_agent_lists_and_plays_recordings_of_ingestion_nodes() {
     let (ingestion, distribution) = two_agents().await;
     let wanted = "/v1/playback/site/cam1?start=2026-11-23T15:22:34Z&duration=2.5&node=i1";
     for api in [&ingestion, &distribution] {
-        let (status, body) = got(api, "/v1/recordings/site/cam1", Some("worker")).await;
+        let (status, body) = fetch(api, "/v1/recordings/site/cam1", Some("worker")).await;
         assert_eq!(status, 200);
         let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
         let [span] = &view.spans[..] else { panic!("{view:?}") };
         assert_eq!((span.node.as_str(), span.start, span.seconds), ("i1", UnixMillis(1_795_447_353_818), 12.5));
-        assert_eq!(got(api, wanted, Some("worker")).await, (200, MP4.to_vec()));
+        assert_eq!(fetch(api, wanted, Some("worker")).await, (200, MP4.to_vec()));
         // The stream has no current owner, but the node that recorded it is still found.
-        let of_anybody = wanted.trim_end_matches("&node=i1");
-        assert_eq!(got(api, of_anybody, Some("worker")).await, (200, MP4.to_vec()));
+        let without_node = wanted.trim_end_matches("&node=i1");
+        assert_eq!(fetch(api, without_node, Some("worker")).await, (200, MP4.to_vec()));
     }
-    let (_, body) = got(&distribution, "/v1/recordings/site/cam1", Some("secret")).await;
+    let (_, body) = fetch(&distribution, "/v1/recordings/site/cam1", Some("secret")).await;
     let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
     let unanswered: Vec<&str> = view.unanswered.iter().map(|node| node.node.as_str()).collect();
     assert_eq!(unanswered, ["i2", "i4"], "unreachable and dead nodes should be listed: {view:?}");
 }
 
 #[tokio::test]
-async fn recordings_are_for_who_has_a_token() {
+async fn recordings_require_a_token() {
     let (ingestion, distribution) = two_agents().await;
     for api in [&ingestion, &distribution] {
         for path in ["/v1/recordings/site/cam1", "/v1/playback/site/cam1?start=2026-11-23T15:22:34Z&duration=2.5"] {
             for token in [None, Some("wrong")] {
-                assert_eq!(got(api, path, token).await.0, 401, "{path} with {token:?}");
+                assert_eq!(fetch(api, path, token).await.0, 401, "{path} with {token:?}");
             }
         }
     }
 }
 
 #[tokio::test]
-async fn only_an_agent_of_before_is_shown_a_workers_token() {
+async fn worker_token_is_sent_only_to_older_agents() {
     let (_ingestion, distribution) = two_agents().await;
     let mut before = tokens();
     before.keys.agents.clear();
@@ -141,18 +141,18 @@ async fn only_an_agent_of_before_is_shown_a_workers_token() {
         let facts = snapshot.fleet.members[0].facts.as_mut().expect("set");
         (facts.http, facts.knows_agents) = (before.url(""), knows_agents);
         seen.snapshot.send_replace(Arc::new(snapshot));
-        let (_, body) = got(&seen, "/v1/recordings/site/cam1", Some("worker")).await;
+        let (_, body) = fetch(&seen, "/v1/recordings/site/cam1", Some("worker")).await;
         let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
         assert_eq!(view.spans.len(), spans, "{view:?}");
     }
 }
 
 #[tokio::test]
-async fn a_user_plays_what_it_may_and_a_browser_is_asked_for_a_login() {
+async fn user_plays_permitted_streams_and_browser_is_challenged() {
     let hashed = mtxfleet_auth::password::hash("anna's").expect("hashed");
     let anna = format!("[[access.user]]\nname = \"anna\"\npassword = \"{hashed}\"\nrecordings = [\"site/*\"]\n");
     let mut settings = tokens();
-    settings.keys.doorman = Some(doorman(&anna));
+    settings.keys.authenticator = Some(authenticator(&anna));
     settings.playback.server = Some(playback_server().await);
     let api = api_with(settings, Limits::default()).await;
     let ask = async |path: &str, password: &str| {
@@ -175,7 +175,7 @@ async fn a_user_plays_what_it_may_and_a_browser_is_asked_for_a_login() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_had_is_an_error_that_says_so() {
+async fn invalid_or_missing_recordings_return_the_right_status() {
     let (ingestion, distribution) = two_agents().await;
     let time = "start=2026-11-23T15:22:34Z";
     for (path, status) in [
@@ -192,7 +192,7 @@ async fn what_cannot_be_had_is_an_error_that_says_so() {
         ("/v1/playback/site/cam1".to_owned(), 400),
     ] {
         for api in [&ingestion, &distribution] {
-            let (found, body) = got(api, &path, Some("worker")).await;
+            let (found, body) = fetch(api, &path, Some("worker")).await;
             assert_eq!(found, status, "{path}: {}", String::from_utf8_lossy(&body));
         }
     }
@@ -203,32 +203,40 @@ async fn what_cannot_be_had_is_an_error_that_says_so() {
         (format!("/v1/playback/site/cam2?{time}&duration=2.5"), 404),
         (format!("/v1/playback/site/cam1?{time}&duration=2&here=true"), 404),
     ] {
-        assert_eq!(got(&distribution, &path, Some("worker")).await.0, status, "{path}");
+        assert_eq!(fetch(&distribution, &path, Some("worker")).await.0, status, "{path}");
     }
-    let (_, body) = got(&ingestion, "/v1/recordings/never", Some("worker")).await;
+    let (_, body) = fetch(&ingestion, "/v1/recordings/never", Some("worker")).await;
     let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
-    assert_eq!((view.spans.len(), view.unanswered.len()), (0, 0), "a stream that was never recorded is not an error: {view:?}");
+    assert_eq!(
+        (view.spans.len(), view.unanswered.len()),
+        (0, 0),
+        "a stream that was never recorded is not an error: {view:?}"
+    );
     for stream in ["broken", "odd", "refused"] {
-        let (_, body) = got(&ingestion, &format!("/v1/recordings/{stream}"), Some("worker")).await;
+        let (_, body) = fetch(&ingestion, &format!("/v1/recordings/{stream}"), Some("worker")).await;
         let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
-        assert_eq!((view.spans.len(), view.unanswered.len()), (0, 1), "a failed list must not look like an empty one: {view:?}");
+        assert_eq!(
+            (view.spans.len(), view.unanswered.len()),
+            (0, 1),
+            "a failed list must not look like an empty one: {view:?}"
+        );
     }
 }
 
 #[tokio::test]
-async fn who_comes_while_as_many_recordings_as_may_be_are_handed_out_is_told_when_to_come_again() {
+async fn playback_over_the_limit_gets_503_with_retry_after() {
     let (ingestion, distribution) = two_agents().await;
     let wanted = "/v1/playback/long?start=2026-11-23T15:22:34Z&duration=2&node=i1";
     let ask = async |api: &Api| api.client.get(api.url(wanted)).bearer_auth("worker").send().await.expect("a response");
     // Open them concurrently, because each is aborted after 10 s without data.
-    let under_way = (0..crate::recordings::AT_A_TIME).map(|_| ask(&ingestion));
-    let under_way = futures::future::join_all(under_way).await;
+    let in_flight = (0..crate::recordings::MAX_CONCURRENT_PLAYBACKS).map(|_| ask(&ingestion));
+    let in_flight = futures::future::join_all(in_flight).await;
     for api in [&ingestion, &distribution] {
         let answer = ask(api).await;
         let again = answer.headers().get("retry-after").and_then(|seconds| seconds.to_str().ok());
         assert_eq!((answer.status().as_u16(), again), (503, Some("1")));
     }
-    assert!(under_way.iter().all(|answer| answer.status() == 200));
+    assert!(in_flight.iter().all(|answer| answer.status() == 200));
 }
 
 /// Builds a segment file in MediaMTX's format, with two fragments of 25 frames each.
@@ -244,10 +252,10 @@ pub(super) fn segment(number: u64, begin: i64) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn files_of_a_recording_are_read_in_order_whatever_their_names_and_broken_ones_cost_only_themselves() {
-    let folder = tempfile::tempdir().expect("create a temporary directory");
-    let of_path = folder.path().join("site/cam1");
-    std::fs::create_dir_all(&of_path).expect("create a temporary directory");
+async fn segments_are_read_in_order_despite_misleading_names_and_corrupt_files() {
+    let temp_dir = tempfile::tempdir().expect("create a temporary directory");
+    let stream_dir = temp_dir.path().join("site/cam1");
+    std::fs::create_dir_all(&stream_dir).expect("create a temporary directory");
     let files = [
         // When clocks are set back, a later file gets an earlier name.
         ("2026-10-25_02-59-30-000000.mp4", segment(0, 1_000)),
@@ -257,13 +265,13 @@ async fn files_of_a_recording_are_read_in_order_whatever_their_names_and_broken_
         ("2026-10-25_02-00-03-000000.mp4", segment(3, 1_006)),
     ];
     for (name, bytes) in &files {
-        std::fs::write(of_path.join(name), bytes).expect("a file");
+        std::fs::write(stream_dir.join(name), bytes).expect("a file");
     }
     let settings = tokens();
-    let playback = PlaybackSettings { folder: Some(folder.path().to_owned()), ..settings.playback.clone() };
+    let playback = PlaybackSettings { directory: Some(temp_dir.path().to_owned()), ..settings.playback.clone() };
     let api = api_with(HttpSettings { playback, ..settings }, Limits::default()).await;
 
-    let (_, body) = got(&api, "/v1/recordings/site/cam1", Some("worker")).await;
+    let (_, body) = fetch(&api, "/v1/recordings/site/cam1", Some("worker")).await;
     let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
     let numbers: Vec<u64> = view.segments.iter().map(|segment| segment.number).collect();
     assert_eq!((numbers, view.unanswered.len()), (vec![0, 1, 3], 0), "{view:?}");
@@ -271,7 +279,7 @@ async fn files_of_a_recording_are_read_in_order_whatever_their_names_and_broken_
     // ignored.
     let start = "start=1970-01-01T00:16:45Z";
     for (query, expected) in [(start, &[1, 3][..]), (&format!("{start}&ago=60"), &[0, 1, 3])] {
-        let (_, body) = got(&api, &format!("/v1/recordings/site/cam1?{query}"), Some("worker")).await;
+        let (_, body) = fetch(&api, &format!("/v1/recordings/site/cam1?{query}"), Some("worker")).await;
         let some: RecordingsView = serde_json::from_slice(&body).expect("a view");
         let numbers: Vec<u64> = some.segments.iter().map(|segment| segment.number).collect();
         assert_eq!((&numbers[..], some.clocks.len()), (expected, 1), "{some:?}");
@@ -280,21 +288,24 @@ async fn files_of_a_recording_are_read_in_order_whatever_their_names_and_broken_
     let run = &view.segments[0].run;
     let read = async |number: u64, from: usize| {
         let path = format!("/v1/playback/site/cam1?here=true&run={run}&segment={number}&from={from}");
-        got(&api, &path, Some("worker")).await
+        fetch(&api, &path, Some("worker")).await
     };
     let (status, first) = read(0, 0).await;
     assert_eq!(status, 200);
-    assert!(files[0].1.starts_with(&first) && first.len() > files[0].1.len() / 2, "the data should extend to the last complete fragment");
+    assert!(
+        files[0].1.starts_with(&first) && first.len() > files[0].1.len() / 2,
+        "the data should extend to the last complete fragment"
+    );
     // Reading past the end returns the next non-empty segment, with its own initialization data.
     let (_, next) = read(0, first.len()).await;
     let whole = next.len();
     assert!(whole > 0 && (files[1].1.starts_with(&next) || files[4].1.starts_with(&next)), "{whole} bytes");
     assert_eq!(read(9, 0).await.0, 404);
     let index = format!("/v1/playback/site/cam1?here=true&run={run}&segment=3&index=true");
-    let (_, body) = got(&api, &index, Some("worker")).await;
+    let (_, body) = fetch(&api, &index, Some("worker")).await;
     let index: mtxfleet_ai_client::segment::Index = serde_json::from_slice(&body).expect("an index");
     assert_eq!(index.frames.len(), 50);
     for path in ["/v1/playback/site/../site/cam1?run=x&segment=0", "/v1/recordings/.."] {
-        assert_ne!(got(&api, path, Some("worker")).await.0, 500, "{path}");
+        assert_ne!(fetch(&api, path, Some("worker")).await.0, 500, "{path}");
     }
 }

@@ -2,20 +2,20 @@
 
 use axum::Router;
 use axum::routing::get;
-use mtxfleet_test_support::memory::{alone, most_memory};
+use mtxfleet_test_support::memory::{alone, peak_memory};
 
 use super::recordings::segment;
 use super::*;
-use crate::feed::REPLAYED;
+use crate::feed::REPLAY_CAPACITY;
 
 const CLIENTS: usize = 24;
 
 /// Larger than the kernel's socket buffers for a client that does not read.
-const LONG: usize = 8 << 20;
+const LARGE_BYTES: usize = 8 << 20;
 
 #[test]
 fn slow_clients_share_one_response_body() {
-    alone(module_path!(), "slow_clients_share_one_response_body", hold_answers());
+    alone(module_path!(), "slow_clients_share_one_response_body", hold_responses());
 }
 
 #[test]
@@ -28,16 +28,16 @@ fn oversized_request_bodies_are_not_buffered() {
     alone(module_path!(), "oversized_request_bodies_are_not_buffered", send_bodies());
 }
 
-async fn hold_answers() {
+async fn hold_responses() {
     let api = api().await;
-    let (mut snapshot, long) = (full_snapshot(), || "x".repeat(LONG));
+    let (mut snapshot, long) = (full_snapshot(), || "x".repeat(LARGE_BYTES));
     snapshot.health.summary = long();
     snapshot.node.load.as_mut().expect("present").notes = vec![long()];
     snapshot.orchestrators[0].why = long();
-    Arc::make_mut(&mut snapshot.availability).lines[0].of = mtxfleet_wire::Subject::Stream(long());
+    Arc::make_mut(&mut snapshot.availability).lines[0].of = mtxfleet_wire::AvailabilitySubject::Stream(long());
     api.snapshot.send_replace(Arc::new(snapshot));
 
-    let before = most_memory();
+    let before = peak_memory();
     let mut clients = Vec::new();
     for route in ["health", "node", "orchestrators", "availability"].into_iter().cycle().take(CLIENTS) {
         let mut client = TcpStream::connect(api.server.address()).await.expect("connects");
@@ -47,8 +47,11 @@ async fn hold_answers() {
         assert_eq!(&begins, b"HTTP/1.1 200");
         clients.push(client);
     }
-    let taken = most_memory() - before;
-    assert!(taken < CLIENTS * LONG / 2, "{CLIENTS} clients used {taken} bytes for four responses of {LONG} bytes");
+    let taken = peak_memory() - before;
+    assert!(
+        taken < CLIENTS * LARGE_BYTES / 2,
+        "{CLIENTS} clients used {taken} bytes for four responses of {LARGE_BYTES} bytes"
+    );
 }
 
 /// Starts a mock playback server whose list has the given number of spans.
@@ -62,24 +65,24 @@ async fn recorded(spans: usize) -> url::Url {
 }
 
 #[tokio::test]
-async fn every_long_answer_takes_room_from_the_others() {
-    let folder = tempfile::tempdir().expect("create a temporary directory");
-    let (record, of_path) = (folder.path().join("record.json"), folder.path().join("cam1"));
+async fn every_large_response_counts_against_the_budget() {
+    let temp_dir = tempfile::tempdir().expect("create a temporary directory");
+    let (record, stream_dir) = (temp_dir.path().join("record.json"), temp_dir.path().join("cam1"));
     std::fs::write(&record, vec![b'x'; 100_000]).expect("written");
-    std::fs::create_dir(&of_path).expect("created");
+    std::fs::create_dir(&stream_dir).expect("created");
     let file = segment(0, 1_000);
     let box_at = |kind: &[u8]| file.windows(4).position(|bytes| bytes == kind).expect("the file has this box") - 4;
     // Repeat the file's two seconds forty times.
     let (begin, end) = (box_at(b"moof"), box_at(b"mfra"));
     let long = [&file[..begin], &file[begin..end].repeat(40)].concat();
-    std::fs::write(of_path.join("2026-11-23_15-22-33-000000.mp4"), long).expect("written");
+    std::fs::write(stream_dir.join("2026-11-23_15-22-33-000000.mp4"), long).expect("written");
     let mut settings = HttpSettings { record, ..tokens() };
-    settings.playback.folder = Some(folder.path().to_owned());
+    settings.playback.directory = Some(temp_dir.path().to_owned());
     settings.playback.server = Some(recorded(2_000).await);
 
     let run = "07".repeat(16);
     for (answers, expected) in [(usize::MAX, 200), (1, 503)] {
-        let api = api_with(settings.clone(), Limits { answers, ..Limits::default() }).await;
+        let api = api_with(settings.clone(), Limits { response_budget: answers, ..Limits::default() }).await;
         let mut snapshot = full_snapshot();
         snapshot.health.summary = "x".repeat(100_000);
         api.snapshot.send_replace(Arc::new(snapshot));
@@ -100,35 +103,35 @@ async fn every_long_answer_takes_room_from_the_others() {
 
 async fn send_bodies() {
     let mut api = api().await;
-    let (endless, before) = (vec![b' '; LONG], most_memory());
+    let (endless, before) = (vec![b' '; LARGE_BYTES], peak_memory());
     for _ in 0..CLIENTS {
         let mut client = TcpStream::connect(api.server.address()).await.expect("connects");
         let head =
             "POST /v1/drain HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer secret\r\nTransfer-Encoding: chunked\r\n\r\n";
-        client.write_all(format!("{head}{:x}\r\n", 2 * LONG).as_bytes()).await.expect("sent");
+        client.write_all(format!("{head}{:x}\r\n", 2 * LARGE_BYTES).as_bytes()).await.expect("sent");
         // The server closes the connection before the whole body is written.
         let _ = tokio::time::timeout(3 * LIMIT, client.write_all(&endless)).await.expect("test timed out");
     }
-    let taken = most_memory() - before;
-    assert!(taken < CLIENTS * LONG / 8, "{CLIENTS} bodies took {taken} bytes");
+    let taken = peak_memory() - before;
+    assert!(taken < CLIENTS * LARGE_BYTES / 8, "{CLIENTS} bodies took {taken} bytes");
     assert!(api.requests.try_recv().is_err(), "an incomplete command reached the event loop");
 }
 
 async fn fall_behind() {
-    let (feed, before) = (EventFeed::default(), most_memory());
+    let (feed, before) = (EventFeed::default(), peak_memory());
     let what = EventKind::InventoryRefused { problems: 1, first: "x".repeat(2048) };
     let publish = |numbers: std::ops::Range<usize>| {
         numbers.for_each(|number| feed.publish(&FleetEvent { what: what.clone(), ..event(number) }));
     };
-    publish(0..REPLAYED);
+    publish(0..REPLAY_CAPACITY);
     let mut clients = Vec::new();
-    while let Some(client) = feed.subscribe(here(Replay::Last(REPLAYED))) {
+    while let Some(client) = feed.subscribe(local_subscription(Replay::Last(REPLAY_CAPACITY))) {
         let mut client = Box::pin(client);
         // The first item is the opening comment.
         assert!(client.next().await.is_some() && client.next().await.is_some());
         clients.push(client);
     }
-    publish(REPLAYED..2 * REPLAYED);
-    let (many, taken) = (clients.len(), most_memory() - before);
+    publish(REPLAY_CAPACITY..2 * REPLAY_CAPACITY);
+    let (many, taken) = (clients.len(), peak_memory() - before);
     assert!(many == 1024 && taken < many * (20 << 10), "{many} clients took {taken} bytes");
 }

@@ -9,17 +9,18 @@ use mtxfleet_test_support::real_server::{find, wait_for};
 use super::*;
 
 /// Generates a certificate and its key, and returns the certificate's fingerprint.
-fn renew(folder: &Path) -> String {
+fn renew(directory: &Path) -> String {
     let openssl = |command: &str| {
-        let output = Command::new("openssl").args(command.split(' ')).current_dir(folder).output().expect("run the command");
+        let output =
+            Command::new("openssl").args(command.split(' ')).current_dir(directory).output().expect("run the command");
         assert!(output.status.success(), "openssl {command}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("text")
     };
     openssl(
         "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=live.example -keyout tls.key -out tls.crt",
     );
-    let said = openssl("x509 -in tls.crt -noout -fingerprint -sha256");
-    said.trim().split_once('=').expect("name and value").1.to_owned()
+    let output = openssl("x509 -in tls.crt -noout -fingerprint -sha256");
+    output.trim().split_once('=').expect("name and value").1.to_owned()
 }
 
 async fn get(address: SocketAddr, fingerprint: &str) -> std::io::Result<String> {
@@ -32,7 +33,7 @@ async fn get(address: SocketAddr, fingerprint: &str) -> std::io::Result<String> 
 }
 
 #[tokio::test]
-async fn the_plain_port_shows_the_fleets_certificate_to_who_begins_with_tls() {
+async fn plain_port_also_accepts_tls_with_the_fleet_certificate() {
     let settings = tokens();
     let fingerprint = settings.identity.fingerprint();
     let api = api_with(settings, Limits::default()).await;
@@ -43,13 +44,13 @@ async fn the_plain_port_shows_the_fleets_certificate_to_who_begins_with_tls() {
 }
 
 #[tokio::test]
-async fn the_api_is_served_through_tls_and_a_renewed_certificate_is_shown_without_a_restart() {
+async fn renewed_certificate_is_served_without_a_restart() {
     if find("openssl", "the HTTP API through TLS").is_none() {
         return;
     }
-    let folder = tempfile::tempdir().expect("create a temporary directory");
-    let first = renew(folder.path());
-    let [certificate, key] = ["tls.crt", "tls.key"].map(|name| folder.path().join(name));
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let first = renew(directory.path());
+    let [certificate, key] = ["tls.crt", "tls.key"].map(|name| directory.path().join(name));
     let tls = Some((([127, 0, 0, 1], 0).into(), CertificateFiles { certificate: certificate.clone(), key }));
     let api = api_with(HttpSettings { tls, ..tokens() }, Limits::default()).await;
     let address = api.server.tls_address().expect("it listens");
@@ -57,7 +58,7 @@ async fn the_api_is_served_through_tls_and_a_renewed_certificate_is_shown_withou
 
     std::fs::write(&certificate, "half of a renewal").expect("written");
     assert!(get(address, &first).await.is_ok(), "the previous certificate should still be served");
-    let second = renew(folder.path());
+    let second = renew(directory.path());
     wait_for("the new certificate", async || get(address, &second).await.is_ok()).await;
     assert!(get(address, &first).await.is_err());
 

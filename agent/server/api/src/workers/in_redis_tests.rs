@@ -33,9 +33,9 @@ async fn write(connection: &mut MultiplexedConnection, key: &str, records: &[Wor
 }
 
 /// Polls until the result of a read satisfies `condition`.
-async fn until(workers: &WorkerRecords, what: &str, is_so: impl Fn(&Result<Arc<FoundWorkers>, String>) -> bool) {
+async fn until(workers: &WorkerRecords, what: &str, condition: impl Fn(&Result<Arc<FoundWorkers>, String>) -> bool) {
     for _ in 0..200 {
-        if is_so(&workers.read().await) {
+        if condition(&workers.read().await) {
             return;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -43,16 +43,16 @@ async fn until(workers: &WorkerRecords, what: &str, is_so: impl Fn(&Result<Arc<F
     panic!("timed out after 20 s waiting for: {what}");
 }
 
-fn patient(url: String) -> RegistrySettings {
+fn settings_with_long_timeout(url: String) -> RegistrySettings {
     let cluster = ClusterName::new("test").expect("name");
     let timeout = Duration::from_secs(10);
-    RegistrySettings { url, authority: None, cluster, timeout, event_log_length: 200, wait_replicas: 0, cameras: false }
+    RegistrySettings { url, ca_file: None, cluster, timeout, event_log_length: 200, wait_replicas: 0, cameras: false }
 }
 
 #[tokio::test]
-async fn what_workers_wrote_last_is_read_in_order_and_what_is_no_record_is_passed_over() {
+async fn newest_records_are_returned_sorted_and_invalid_ones_skipped() {
     let Some(redis) = TestRedis::start().await else { return };
-    let settings = patient(redis.url());
+    let settings = settings_with_long_timeout(redis.url());
     let key = RegistryKeys::new(&settings.cluster).workers();
     let (registry, _events) = Registry::start(settings).expect("starts");
     let mut connection = redis.connection().await;
@@ -60,7 +60,7 @@ async fn what_workers_wrote_last_is_read_in_order_and_what_is_no_record_is_passe
     let nothing = workers.read().await.expect("read");
     assert_eq!(*nothing, FoundWorkers { whole: true, ..FoundWorkers::default() });
 
-    let newest: Vec<_> = (0..AT_MOST).map(|number| record(&format!("w{number:04}"), "cam1")).collect();
+    let newest: Vec<_> = (0..MAX_RETURNED).map(|number| record(&format!("w{number:04}"), "cam1")).collect();
     let older = |number| WorkerRecord { updated: UnixMillis(0), ..record(&format!("v{number:04}"), "cam1") };
     write(&mut connection, &key, &(0..100).map(older).chain(newest.iter().rev().cloned()).collect::<Vec<_>>()).await;
     connection.hset::<_, _, _, ()>(&key, "of/later", "{\"schema\":9}").await.expect("HSET");
@@ -71,14 +71,17 @@ async fn what_workers_wrote_last_is_read_in_order_and_what_is_no_record_is_passe
 }
 
 #[tokio::test]
-async fn redis_is_asked_once_however_many_ask_and_go_away() {
+async fn cancelled_requests_share_one_redis_read() {
     let Some(redis) = TestRedis::start().await else { return };
     // Do not start a registry, because its background connections would distort the count.
-    let workers = alone(Some(RecordsInRedis::open(&patient(redis.url())).expect("a URL")));
+    let workers = alone(Some(RecordsInRedis::open(&settings_with_long_timeout(redis.url())).expect("a URL")));
     let mut connection = redis.connection().await;
     let mut accepted = async || -> u64 {
         let info: String = redis::cmd("INFO").arg("stats").query_async(&mut connection).await.expect("INFO");
-        let line = info.lines().find_map(|line| line.strip_prefix("total_connections_received:")).expect("the connection counter");
+        let line = info
+            .lines()
+            .find_map(|line| line.strip_prefix("total_connections_received:"))
+            .expect("the connection counter");
         line.trim().parse().expect("a number")
     };
     let before = accepted().await;
@@ -91,9 +94,9 @@ async fn redis_is_asked_once_however_many_ask_and_go_away() {
 }
 
 #[tokio::test]
-async fn a_redis_that_hangs_is_told_of_once_a_second_and_read_again_when_it_is_back() {
+async fn redis_timeout_is_cached_and_reads_recover() {
     let Some(redis) = TestRedis::start().await else { return };
-    let (registry, _events) = Registry::start(patient(redis.url())).expect("starts");
+    let (registry, _events) = Registry::start(settings_with_long_timeout(redis.url())).expect("starts");
     let workers = alone(Some(registry.worker_records()));
     workers.read().await.expect("read");
     redis.freeze();

@@ -19,10 +19,10 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// A directory that appears unchanged is listed again after this long, because some file systems do not update
 /// directory times.
-const TRUSTED: Duration = Duration::from_secs(60);
+const MAX_LISTING_AGE: Duration = Duration::from_secs(60);
 
 /// MediaMTX may still append to a file that it modified within this time. It may always append to the newest file.
-const MAY_GO_ON: Duration = Duration::from_secs(60);
+const OPEN_FILE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The disk index that the upload and cleanup tasks share. It is cheap to clone.
 #[derive(Debug, Clone)]
@@ -31,19 +31,19 @@ pub(super) struct Disk(Arc<Mutex<OnDisk>>);
 /// The contents of the recording directory at the last scan. Each stream has its own subdirectory.
 #[derive(Debug)]
 pub(super) struct OnDisk {
-    folder: PathBuf,
-    folders: BTreeMap<PathBuf, Folder>,
+    dir: PathBuf,
+    dirs: BTreeMap<PathBuf, Directory>,
     /// Files that were deleted before they were uploaded, and have not been reported yet.
     lost: BTreeSet<PathBuf>,
 }
 
 #[derive(Debug, Default)]
-struct Folder {
+struct Directory {
     /// The stream whose recordings this directory holds, if its path is a valid stream name.
     stream: Option<StreamName>,
     /// The directory's modification time and when it was listed. `None` forces another listing.
     listed: Option<(UnixMillis, UnixMillis)>,
-    folders: Vec<PathBuf>,
+    dirs: Vec<PathBuf>,
     files: HashMap<OsString, SegmentFile>,
     /// The files that MediaMTX may still write to.
     open: Vec<OsString>,
@@ -72,19 +72,19 @@ pub(super) struct Recorded {
 }
 
 impl Disk {
-    pub(super) fn new(folder: PathBuf) -> Self {
-        let (folders, lost) = Default::default();
-        Self(Arc::new(Mutex::new(OnDisk { folder, folders, lost })))
+    pub(super) fn new(dir: PathBuf) -> Self {
+        let (dirs, lost) = Default::default();
+        Self(Arc::new(Mutex::new(OnDisk { dir, dirs, lost })))
     }
 
     /// Scans the disk. If `full` is set, lists every directory regardless of its modification time.
-    pub(super) async fn look(&self, now: UnixMillis, whole: bool) -> OwnedMutexGuard<OnDisk> {
+    pub(super) async fn scan(&self, now: UnixMillis, full: bool) -> OwnedMutexGuard<OnDisk> {
         let mut known = self.known().await;
-        let looking = tokio::task::spawn_blocking(move || {
-            known.look(now, whole);
+        let scanning = tokio::task::spawn_blocking(move || {
+            known.scan(now, full);
             known
         });
-        match looking.await {
+        match scanning.await {
             Ok(known) => known,
             // The agent is shutting down.
             Err(_) => self.known().await,
@@ -98,21 +98,21 @@ impl Disk {
 }
 
 impl OnDisk {
-    fn look(&mut self, now: UnixMillis, whole: bool) {
-        let mut before = std::mem::take(&mut self.folders);
-        let mut paths = vec![self.folder.clone()];
+    fn scan(&mut self, now: UnixMillis, full: bool) {
+        let mut before = std::mem::take(&mut self.dirs);
+        let mut paths = vec![self.dir.clone()];
         while let Some(path) = paths.pop() {
-            let mut folder = before.remove(&path).unwrap_or_else(|| {
-                let name = path.strip_prefix(&self.folder).ok().and_then(Path::to_str);
-                Folder { stream: name.and_then(|name| StreamName::new(name).ok()), ..Folder::default() }
+            let mut dir = before.remove(&path).unwrap_or_else(|| {
+                let name = path.strip_prefix(&self.dir).ok().and_then(Path::to_str);
+                Directory { stream: name.and_then(|name| StreamName::new(name).ok()), ..Directory::default() }
             });
-            let lost = folder.look(&path, now, whole);
+            let lost = dir.scan(&path, now, full);
             self.lost.extend(lost.into_iter().map(|name| path.join(name)));
-            paths.extend(folder.folders.iter().cloned());
-            self.folders.insert(path, folder);
+            paths.extend(dir.dirs.iter().cloned());
+            self.dirs.insert(path, dir);
         }
-        for (path, folder) in before {
-            let lost = folder.files.into_iter().filter(|(_, file)| !file.is_saved);
+        for (path, dir) in before {
+            let lost = dir.files.into_iter().filter(|(_, file)| !file.is_saved);
             self.lost.extend(lost.map(|(name, _)| path.join(name)));
         }
     }
@@ -124,9 +124,9 @@ impl OnDisk {
         is_wanted: impl Fn(&SegmentFile) -> bool,
     ) -> Vec<Recorded> {
         let mut found = Vec::new();
-        for (path, folder) in &self.folders {
-            let Some(stream) = folder.stream.as_ref().filter(|stream| of(stream)) else { continue };
-            let wanted = folder.files.iter().filter(|(_, file)| is_wanted(file));
+        for (path, dir) in &self.dirs {
+            let Some(stream) = dir.stream.as_ref().filter(|stream| of(stream)) else { continue };
+            let wanted = dir.files.iter().filter(|(_, file)| is_wanted(file));
             found.extend(wanted.map(|(name, &SegmentFile { written, size, is_saved })| Recorded {
                 written,
                 path: path.join(name),
@@ -140,21 +140,21 @@ impl OnDisk {
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &SegmentFile> {
-        self.folders.values().flat_map(|folder| folder.files.values())
+        self.dirs.values().flat_map(|dir| dir.files.values())
     }
 
     /// Returns an error message for each recording directory that cannot be listed. Other directories, such as
     /// `lost+found`, are ignored.
     pub(super) fn unlisted(&self) -> Vec<String> {
-        let ours = self.folders.iter().filter(|(path, folder)| folder.stream.is_some() || **path == self.folder);
-        ours.filter_map(|(path, folder)| Some(format!("{}: {}", path.display(), folder.unlisted.as_ref()?))).collect()
+        let ours = self.dirs.iter().filter(|(path, dir)| dir.stream.is_some() || **path == self.dir);
+        ours.filter_map(|(path, dir)| Some(format!("{}: {}", path.display(), dir.unlisted.as_ref()?))).collect()
     }
 
     /// Marks a file as uploaded, unless it has grown in the meantime.
     pub(super) fn note_saved(&mut self, file: &Recorded) {
         self.lost.remove(&file.path);
-        let folder = file.path.parent().and_then(|folder| self.folders.get_mut(folder));
-        let known = folder.zip(file.path.file_name()).and_then(|(folder, name)| folder.files.get_mut(name));
+        let dir = file.path.parent().and_then(|dir| self.dirs.get_mut(dir));
+        let known = dir.zip(file.path.file_name()).and_then(|(dir, name)| dir.files.get_mut(name));
         if let Some(known) = known.filter(|known| known.size == file.size) {
             known.is_saved = true;
         }
@@ -165,33 +165,33 @@ impl OnDisk {
     }
 }
 
-impl Folder {
+impl Directory {
     /// Updates this directory's state. Returns the names of files that disappeared before they were uploaded.
-    fn look(&mut self, path: &Path, now: UnixMillis, whole: bool) -> Vec<OsString> {
-        let changed = fs::metadata(path).ok().map(|about| modified(&about));
-        let is_as_it_was = |(last, since): (UnixMillis, UnixMillis)| {
-            Some(last) == changed && since <= now && now.since(since) < TRUSTED
+    fn scan(&mut self, path: &Path, now: UnixMillis, full: bool) -> Vec<OsString> {
+        let changed = fs::metadata(path).ok().map(|metadata| modified(&metadata));
+        let is_unchanged = |(last, since): (UnixMillis, UnixMillis)| {
+            Some(last) == changed && since <= now && now.since(since) < MAX_LISTING_AGE
         };
-        let lost = if !whole && self.listed.is_some_and(is_as_it_was) {
+        let lost = if !full && self.listed.is_some_and(is_unchanged) {
             Vec::new()
         } else {
             let entries = entries(path);
             let settled = changed.filter(|changed| entries.is_ok() && now.since(*changed) >= TICK);
             self.listed = settled.map(|changed| (changed, now));
-            let lost = entries.as_ref().map(|entries| self.take_in(entries)).unwrap_or_default();
+            let lost = entries.as_ref().map(|entries| self.update_entries(entries)).unwrap_or_default();
             self.unlisted = entries.err();
             lost
         };
-        self.look_at_open(path, now);
+        self.refresh_open_files(path, now);
         lost
     }
 
-    fn take_in(&mut self, entries: &[DirEntry]) -> Vec<OsString> {
+    fn update_entries(&mut self, entries: &[DirEntry]) -> Vec<OsString> {
         let mut names = HashSet::new();
-        self.folders.clear();
+        self.dirs.clear();
         for entry in entries {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                self.folders.push(entry.path());
+                self.dirs.push(entry.path());
                 continue;
             }
             let name = entry.file_name();
@@ -208,18 +208,18 @@ impl Folder {
 
     /// Checks the open files individually, because appending to a file does not change its directory's modification
     /// time.
-    fn look_at_open(&mut self, path: &Path, now: UnixMillis) {
+    fn refresh_open_files(&mut self, path: &Path, now: UnixMillis) {
         for name in &self.open {
             // A deleted file is detected by the next listing.
-            let Ok(about) = fs::symlink_metadata(path.join(name)) else { continue };
-            let (written, size) = (modified(&about), about.len());
+            let Ok(metadata) = fs::symlink_metadata(path.join(name)) else { continue };
+            let (written, size) = (modified(&metadata), metadata.len());
             let is_saved = self.files.get(name).is_some_and(|known| known.is_saved && known.size == size);
             self.files.insert(name.clone(), SegmentFile { written, size, is_saved });
         }
         let written = |name: &OsString| self.files.get(name).map(|file| file.written);
         let newest = self.open.iter().max_by_key(|name| written(name)).cloned();
         self.open.retain(|name| {
-            newest.as_ref() == Some(name) || written(name).is_none_or(|written| now.since(written) < MAY_GO_ON)
+            newest.as_ref() == Some(name) || written(name).is_none_or(|written| now.since(written) < OPEN_FILE_WINDOW)
         });
     }
 }
@@ -233,7 +233,7 @@ fn entries(path: &Path) -> io::Result<Vec<DirEntry>> {
     }
 }
 
-fn modified(about: &Metadata) -> UnixMillis {
-    let since = about.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+fn modified(metadata: &Metadata) -> UnixMillis {
+    let since = metadata.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     UnixMillis(since.unwrap_or_default().as_millis() as u64)
 }

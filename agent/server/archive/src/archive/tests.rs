@@ -13,8 +13,8 @@ use mtxfleet_node::event::Event;
 use mtxfleet_test_support::storage::Store;
 use tokio::sync::mpsc;
 
+use super::cleanup::Cleanup;
 use super::on_disk::Disk;
-use super::tidying::Tidying;
 use super::*;
 
 const SOON: Duration = Duration::from_millis(200);
@@ -25,7 +25,7 @@ fn archive_at(address: std::net::SocketAddr) -> Archive {
     let url = format!("http://{address}/recordings/berlin").parse().expect("a URL");
     let keys = Keys::Fixed { id: "AKIDEXAMPLE".to_owned(), secret: "secret".to_owned() };
     let storage = Storage::new(&url, "eu-central-1".to_owned(), keys, Clock::wall);
-    Archive { storage: storage.expect("on this machine"), most: MOST }
+    Archive { storage: storage.expect("on this machine"), max_segments: MAX_SEGMENTS }
 }
 
 /// Returns a two-second segment of a run that began 1,000 s after the Unix epoch.
@@ -41,11 +41,11 @@ fn segment(number: u64) -> Vec<u8> {
     [&FILE[..at], &moov, &FILE[end..]].concat()
 }
 
-async fn until(events: &mut mpsc::Receiver<Event>, holds: impl Fn(&Archived) -> bool) {
+async fn until(events: &mut mpsc::Receiver<Event>, condition: impl Fn(&Archived) -> bool) {
     let wait = async {
         loop {
             match events.recv().await.expect("the uploader is running") {
-                Event::Archived(archived) if holds(&archived) => return,
+                Event::Archived(archived) if condition(&archived) => return,
                 _ => {}
             }
         }
@@ -54,17 +54,17 @@ async fn until(events: &mut mpsc::Receiver<Event>, holds: impl Fn(&Archived) -> 
 }
 
 #[tokio::test]
-async fn recordings_go_to_the_archive_once_and_are_played_from_there_when_they_are_gone_here() {
-    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a directory"));
+async fn recordings_are_uploaded_once_and_play_after_local_deletion() {
+    let (store, dir) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
-    let of_stream = folder.path().join("site/cam1");
-    std::fs::create_dir_all(&of_stream).expect("a directory");
+    let stream_dir = dir.path().join("site/cam1");
+    std::fs::create_dir_all(&stream_dir).expect("a directory");
     for number in 0..5 {
-        std::fs::write(of_stream.join(format!("{number}.mp4")), segment(number)).expect("a file");
+        std::fs::write(stream_dir.join(format!("{number}.mp4")), segment(number)).expect("a file");
     }
-    std::fs::write(of_stream.join("empty.mp4"), []).expect("a file");
+    std::fs::write(stream_dir.join("empty.mp4"), []).expect("a file");
     store.bucket().refuses = true;
-    let mut events = archive.upload_by(folder.path().to_owned(), SOON);
+    let mut events = archive.upload_by(dir.path().to_owned(), SOON);
     let denied = "s3:ListBucket: the storage answers 403 Forbidden AccessDenied";
     until(&mut events, |archived| archived.left == 5 && archived.why.as_deref() == Some(denied)).await;
     store.bucket().refuses = false;
@@ -72,15 +72,15 @@ async fn recordings_go_to_the_archive_once_and_are_played_from_there_when_they_a
     assert_eq!(store.bucket().puts, 5);
     drop(events);
     // Simulate a restart of the agent.
-    let mut events = archive.upload_by(folder.path().to_owned(), SOON);
+    let mut events = archive.upload_by(dir.path().to_owned(), SOON);
     until(&mut events, |archived| archived.left == 0).await;
     assert_eq!(store.bucket().puts, 5, "all of them are there");
-    std::fs::remove_dir_all(&of_stream).expect("gone");
+    std::fs::remove_dir_all(&stream_dir).expect("gone");
 
     let stream = StreamName::new("site/cam1").expect("valid");
     let (from, to) = (Some(UnixMillis(0)), UnixMillis(u64::MAX));
-    let (spans, goes_on) = archive.spans(&stream, from, to).await.expect("listed");
-    assert_eq!(goes_on, None);
+    let (spans, continues_at) = archive.spans(&stream, from, to).await.expect("listed");
+    assert_eq!(continues_at, None);
     assert_eq!(
         (spans.len(), spans[0].start, spans[0].node.as_str()),
         (1, UnixMillis(1_000_000), "archive"),
@@ -105,14 +105,14 @@ async fn recordings_go_to_the_archive_once_and_are_played_from_there_when_they_a
 }
 
 #[tokio::test]
-async fn an_agent_that_is_started_again_does_not_read_what_it_has_uploaded() {
+async fn restarted_agent_does_not_read_uploaded_files() {
     let (store, folder) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
-    let of_stream = folder.path().join("cam1");
-    std::fs::create_dir(&of_stream).expect("a directory");
+    let stream_dir = folder.path().join("cam1");
+    std::fs::create_dir(&stream_dir).expect("a directory");
     // Give the files old, consecutive modification times.
     let write = |number: u64, bytes: Vec<u8>| {
-        let (path, time) = (of_stream.join(format!("{number}.mp4")), MONTH + Duration::from_secs(number));
+        let (path, time) = (stream_dir.join(format!("{number}.mp4")), MONTH + Duration::from_secs(number));
         std::fs::write(&path, bytes).expect("a file");
         let dated = std::fs::File::open(path).and_then(|file| file.set_modified(std::time::UNIX_EPOCH + time));
         dated.expect("its time is set");
@@ -128,7 +128,7 @@ async fn an_agent_that_is_started_again_does_not_read_what_it_has_uploaded() {
 }
 
 #[tokio::test]
-async fn where_a_camera_changed_nodes_a_span_ends_and_the_next_one_plays_the_other_run() {
+async fn camera_move_splits_spans_and_each_plays_its_own_run() {
     let store = Store::default();
     let archive = archive_at(store.start().await);
     let stream = StreamName::new("cam1").expect("valid");
@@ -136,7 +136,7 @@ async fn where_a_camera_changed_nodes_a_span_ends_and_the_next_one_plays_the_oth
     for (number, begin, end) in [(0, 1_000_000, 1_003_200), (1, 1_002_000, 1_004_100)] {
         let (begin, end) = (UnixMillis(begin), UnixMillis(end));
         let of_run = Segment { begin, end, run: format!("run{number}"), number, size: 0 };
-        store.hold(&of_run.key(&stream), segment(number));
+        store.insert(&of_run.key(&stream), segment(number));
     }
     let (spans, _) = archive.spans(&stream, Some(UnixMillis(0)), UnixMillis(u64::MAX)).await.expect("listed");
     let times: Vec<_> = spans.iter().map(|span| (span.start.0, (span.seconds * 1e3).round() as u64)).collect();
@@ -149,7 +149,7 @@ async fn where_a_camera_changed_nodes_a_span_ends_and_the_next_one_plays_the_oth
 }
 
 #[tokio::test]
-async fn of_very_many_recordings_the_newest_are_told_of_and_who_names_a_beginning_hears_where_to_go_on() {
+async fn long_listing_returns_the_newest_or_a_continuation_time() {
     let store = Store::default();
     let mut archive = archive_at(store.start().await);
     let (stream, minute, now) = (StreamName::new("cam1").expect("valid"), 60_000, Clock::wall().0);
@@ -160,49 +160,49 @@ async fn of_very_many_recordings_the_newest_are_told_of_and_who_names_a_beginnin
         store.bucket().objects.insert(format!("berlin/{}", segment.key(&stream)), Bytes::new());
     }
     // Returns the start, end and continuation time in minutes before now.
-    let told = async |archive: &Archive, from| {
-        let (spans, goes_on) = archive.spans(&stream, from, UnixMillis(u64::MAX)).await.expect("listed");
+    let listed = async |archive: &Archive, from| {
+        let (spans, continues_at) = archive.spans(&stream, from, UnixMillis(u64::MAX)).await.expect("listed");
         let [span] = &spans[..] else { panic!("without a hole: {spans:?}") };
         let ago = |time: u64| (now - time) / minute;
         let end = span.start.0 + (span.seconds * 1e3).round() as u64;
-        (ago(span.start.0), ago(end), goes_on.map(|next| ago(next.0)))
+        (ago(span.start.0), ago(end), continues_at.map(|next| ago(next.0)))
     };
-    assert_eq!(told(&archive, None).await, (12, 0, None));
-    archive.most = 5;
-    assert_eq!(told(&archive, None).await, (6, 0, None), "the newest");
-    assert_eq!(told(&archive, Some(UnixMillis(0))).await, (12, 6, Some(6)));
+    assert_eq!(listed(&archive, None).await, (12, 0, None));
+    archive.max_segments = 5;
+    assert_eq!(listed(&archive, None).await, (6, 0, None), "the newest");
+    assert_eq!(listed(&archive, Some(UnixMillis(0))).await, (12, 6, Some(6)));
 }
 
 #[tokio::test]
-async fn a_file_that_cannot_be_read_holds_up_no_other_and_streams_go_side_by_side() {
+async fn unreadable_file_blocks_nothing_and_streams_upload_concurrently() {
     let (store, folder) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
     for stream in ["cam1", "cam2", "cam3"] {
-        let of_stream = folder.path().join(stream);
-        std::fs::create_dir_all(&of_stream).expect("a directory");
+        let stream_dir = folder.path().join(stream);
+        std::fs::create_dir_all(&stream_dir).expect("a directory");
         // A symlink to a directory looks like a recording but cannot be read.
-        std::os::unix::fs::symlink(folder.path(), of_stream.join("0.mp4")).expect("a link");
-        std::fs::write(of_stream.join("1.mp4"), segment(1)).expect("a file");
+        std::os::unix::fs::symlink(folder.path(), stream_dir.join("0.mp4")).expect("a link");
+        std::fs::write(stream_dir.join("1.mp4"), segment(1)).expect("a file");
     }
     store.bucket().waits_for = 3;
     // All files must be finished at the first scan, or the storage would wait forever for three concurrent uploads.
     tokio::time::sleep(SOON * 2).await;
     let mut events = archive.upload_by(folder.path().to_owned(), SOON);
-    let is_said = |archived: &Archived| archived.why.as_ref().is_some_and(|why| why.contains("/0.mp4: "));
-    until(&mut events, |archived| archived.left == 3 && is_said(archived)).await;
+    let is_reported = |archived: &Archived| archived.why.as_ref().is_some_and(|why| why.contains("/0.mp4: "));
+    until(&mut events, |archived| archived.left == 3 && is_reported(archived)).await;
     let bucket = store.bucket();
     assert_eq!((bucket.puts, bucket.objects.len()), (3, 3));
 }
 
 #[tokio::test]
-async fn segments_that_never_go_hold_up_no_others() {
+async fn failing_segments_do_not_block_others() {
     let (store, folder) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
     for stream in 0..12 {
-        let of_stream = folder.path().join(format!("cam{stream:02}"));
-        std::fs::create_dir_all(&of_stream).expect("a directory");
+        let stream_dir = folder.path().join(format!("cam{stream:02}"));
+        std::fs::create_dir_all(&stream_dir).expect("a directory");
         for number in 0..3 {
-            std::fs::write(of_stream.join(format!("{number}.mp4")), segment(number)).expect("a file");
+            std::fs::write(stream_dir.join(format!("{number}.mp4")), segment(number)).expect("a file");
         }
     }
     let first_of = |stream: usize| format!("cam{stream:02}/{:013}-", 1_000_000);
@@ -213,13 +213,13 @@ async fn segments_that_never_go_hold_up_no_others() {
 }
 
 #[tokio::test]
-async fn what_waits_for_a_slow_storage_through_several_turns_goes_there_once() {
+async fn slow_upload_across_rounds_is_not_repeated() {
     let (store, folder) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
     for stream in 0..10 {
-        let of_stream = folder.path().join(format!("cam{stream}"));
-        std::fs::create_dir(&of_stream).expect("a directory");
-        std::fs::write(of_stream.join("0.mp4"), segment(0)).expect("a file");
+        let stream_dir = folder.path().join(format!("cam{stream}"));
+        std::fs::create_dir(&stream_dir).expect("a directory");
+        std::fs::write(stream_dir.join("0.mp4"), segment(0)).expect("a file");
     }
     store.bucket().waits_for = u32::MAX;
     let mut events = archive.upload_by(folder.path().to_owned(), SOON / 4);
@@ -234,7 +234,7 @@ async fn what_waits_for_a_slow_storage_through_several_turns_goes_there_once() {
 }
 
 #[tokio::test]
-async fn a_folder_that_cannot_be_listed_is_not_taken_for_an_empty_one() {
+async fn unreadable_directory_is_not_treated_as_empty() {
     let (store, parent) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
     let (folder, aside) = (parent.path().join("recordings"), parent.path().join("aside"));
@@ -252,7 +252,9 @@ async fn a_folder_that_cannot_be_listed_is_not_taken_for_an_empty_one() {
     for _ in 0..2 {
         until(&mut events, |_| true).await;
     }
-    let Some(Event::Archived(Archived { left, why, .. })) = events.recv().await else { panic!("the uploader is running") };
+    let Some(Event::Archived(Archived { left, why, .. })) = events.recv().await else {
+        panic!("the uploader is running")
+    };
     assert!(left > 0 && why.as_ref().is_some_and(|why| why.contains("/recordings")), "{left} left: {why:?}");
 
     std::fs::remove_file(&folder).expect("removed");
@@ -262,13 +264,13 @@ async fn a_folder_that_cannot_be_listed_is_not_taken_for_an_empty_one() {
 }
 
 #[tokio::test]
-async fn a_segment_of_a_day_is_found_by_what_it_holds() {
+async fn day_long_segment_is_found_by_a_time_inside_it() {
     let store = Store::default();
     let archive = archive_at(store.start().await);
     let (stream, day) = (StreamName::new("cam1").expect("valid"), 86_400_000);
     for number in 0..2 {
         let (begin, end) = (UnixMillis((10 + number) * day), UnixMillis((11 + number) * day));
-        store.hold(&Segment { begin, end, run: "r".to_owned(), number, size: 0 }.key(&stream), Vec::new());
+        store.insert(&Segment { begin, end, run: "r".to_owned(), number, size: 0 }.key(&stream), Vec::new());
     }
     let noon = UnixMillis(10 * day + day / 2);
     let found = archive.segments(&stream, noon, UnixMillis(noon.0 + 1_000)).await.expect("listed").found;
@@ -276,19 +278,19 @@ async fn a_segment_of_a_day_is_found_by_what_it_holds() {
 }
 
 #[tokio::test]
-async fn a_folder_is_listed_when_its_time_is_another_and_after_a_while_and_always_in_a_drain() {
+async fn directory_is_relisted_on_change_on_expiry_and_during_a_drain() {
     let folder = tempfile::tempdir().expect("a directory");
-    let of_stream = folder.path().join("cam1");
-    std::fs::create_dir(&of_stream).expect("a directory");
-    let write = |name: &str, size: usize| std::fs::write(of_stream.join(name), vec![0; size]).expect("a file");
+    let stream_dir = folder.path().join("cam1");
+    std::fs::create_dir(&stream_dir).expect("a directory");
+    let write = |name: &str, size: usize| std::fs::write(stream_dir.join(name), vec![0; size]).expect("a file");
     // Simulate a file system that does not update directory times.
     let date = || {
         let time = std::time::UNIX_EPOCH + MONTH;
-        std::fs::File::open(&of_stream).and_then(|folder| folder.set_modified(time)).expect("its time is set");
+        std::fs::File::open(&stream_dir).and_then(|folder| folder.set_modified(time)).expect("its time is set");
     };
     let (disk, began) = (Disk::new(folder.path().to_owned()), Clock::wall());
     let sizes = async |after: u64, is_draining: bool| {
-        let known = disk.look(UnixMillis(began.0 + after), is_draining).await;
+        let known = disk.scan(UnixMillis(began.0 + after), is_draining).await;
         known.files(|_| true, |_| true).iter().map(|file| file.size).collect::<Vec<_>>()
     };
     write("1.mp4", 1);
@@ -303,17 +305,17 @@ async fn a_folder_is_listed_when_its_time_is_another_and_after_a_while_and_alway
     date();
     assert_eq!(sizes(3_000, false).await, [2, 5]);
     assert_eq!(sizes(62_000, false).await, [2, 5, 7]);
-    std::fs::remove_file(of_stream.join("1.mp4")).expect("it was there");
+    std::fs::remove_file(stream_dir.join("1.mp4")).expect("it was there");
     assert_eq!(sizes(62_100, false).await, [5, 7]);
 }
 
 /// Starts a mock MediaMTX that serves its path configuration. Returns a client and the list of delete requests.
 async fn mediamtx(kept_for: &'static str) -> (Arc<MediaMtx>, Arc<Mutex<Vec<String>>>) {
     let deleted = Arc::<Mutex<Vec<String>>>::default();
-    let told = Arc::clone(&deleted);
+    let recorded = Arc::clone(&deleted);
     let answer = move |method: Method, uri: Uri| {
         if method == Method::DELETE {
-            told.lock().expect("no test panicked in it").push(uri.query().unwrap_or_default().to_owned());
+            recorded.lock().expect("no test panicked in it").push(uri.query().unwrap_or_default().to_owned());
         }
         let path = format!(r#"{{"name":"all_others","recordDeleteAfter":"{kept_for}"}}"#);
         std::future::ready(format!(r#"{{"itemCount":1,"pageCount":1,"items":[{path}]}}"#))
@@ -327,15 +329,15 @@ async fn mediamtx(kept_for: &'static str) -> (Arc<MediaMtx>, Arc<Mutex<Vec<Strin
 }
 
 #[tokio::test]
-async fn what_is_in_the_archive_is_deleted_here_after_a_while_and_the_rest_only_where_there_is_no_room() {
+async fn archived_files_are_deleted_later_and_others_only_on_low_space() {
     let folder = tempfile::tempdir().expect("a directory");
-    let of_stream = folder.path().join("site/cam1");
-    std::fs::create_dir_all(&of_stream).expect("a directory");
-    let file = |minute: u32| of_stream.join(format!("2026-10-25_02-{minute:02}-30-000000.mp4"));
+    let stream_dir = folder.path().join("site/cam1");
+    std::fs::create_dir_all(&stream_dir).expect("a directory");
+    let file = |minute: u32| stream_dir.join(format!("2026-10-25_02-{minute:02}-30-000000.mp4"));
     (0..3).for_each(|minute| std::fs::write(file(minute), [0; 10]).expect("a file"));
     let disk = Disk::new(folder.path().to_owned());
     {
-        let mut known = disk.look(Clock::wall(), false).await;
+        let mut known = disk.scan(Clock::wall(), false).await;
         let mut files = known.files(|_| true, |_| true);
         // Simulate a file that has grown since its upload.
         files[1].size = 9;
@@ -350,8 +352,8 @@ async fn what_is_in_the_archive_is_deleted_here_after_a_while_and_the_rest_only_
         ("1d5m0s", u64::MAX / 4, 300, vec![asked(0), asked(1), asked(2)]),
     ] {
         let (mediamtx, deleted) = mediamtx(kept_for).await;
-        let tidying = Tidying { folder: folder.path().to_owned(), disk: disk.clone(), mediamtx, min_free };
-        tidying.turn(soon, Duration::from_secs(keep)).await;
+        let cleanup = Cleanup { dir: folder.path().to_owned(), disk: disk.clone(), mediamtx, min_free };
+        cleanup.run_once(soon, Duration::from_secs(keep)).await;
         let deleted = deleted.lock().expect("no test panicked in it").clone();
         assert_eq!(deleted, expected, "{kept_for}, {min_free} bytes to be free, kept for {keep} s");
     }

@@ -21,8 +21,8 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::cleanup::Cleanup;
 use super::on_disk::{Disk, Recorded};
-use super::tidying::Tidying;
 use super::{Archive, Segment};
 
 /// A file that has not been modified for this long is finished, since MediaMTX writes several times per second. The
@@ -31,10 +31,10 @@ pub(super) const ENDED_AFTER: Duration = Duration::from_secs(3);
 
 /// The maximum number of concurrent uploads. If this many fail in one round and none succeeds, the storage is
 /// considered down until the next round.
-const AT_A_TIME: usize = 8;
+const MAX_CONCURRENT_UPLOADS: usize = 8;
 
 /// The maximum duration of a round, as a multiple of [`ENDED_AFTER`]. Slower uploads continue during later rounds.
-const TURN: u32 = 10;
+const ROUND_FACTOR: u32 = 10;
 
 /// The sizes in bytes of a stream's segments, by run and sequence number.
 type Sizes = BTreeMap<(String, u64), u64>;
@@ -45,9 +45,9 @@ struct Uploads {
     disk: Disk,
     pace: watch::Receiver<Pace>,
     /// The segments that the archive already had for each stream, so that a restarted agent does not upload them again.
-    there: BTreeMap<StreamName, Sizes>,
+    archived: BTreeMap<StreamName, Sizes>,
     /// The upload tasks, one per stream. Each returns the start time of its round.
-    on_way: JoinSet<(Instant, OfStream)>,
+    in_flight: JoinSet<(Instant, StreamUpload)>,
     shared: Arc<Shared>,
     /// Files that the storage rejected in the last round. They are tried last, so that they do not block others.
     refused: BTreeSet<PathBuf>,
@@ -59,23 +59,23 @@ struct Shared {
     free: Semaphore,
     /// The files that are being uploaded now.
     busy: Mutex<BTreeSet<PathBuf>>,
-    turn: Mutex<Turn>,
+    round: Mutex<Round>,
 }
 
 /// The outcome of one round of uploads.
 #[derive(Debug, Default)]
-struct Turn {
+struct Round {
     /// The number of files that the storage accepted.
     taken: usize,
     refused: BTreeSet<PathBuf>,
     /// The first error from the storage. `file_error` is the first error from reading a file.
-    by_storage: Option<String>,
-    by_file: Option<String>,
+    storage_error: Option<String>,
+    file_error: Option<String>,
 }
 
-impl Turn {
-    fn is_in_vain(&self) -> bool {
-        self.taken == 0 && self.refused.len() >= AT_A_TIME
+impl Round {
+    fn is_storage_down(&self) -> bool {
+        self.taken == 0 && self.refused.len() >= MAX_CONCURRENT_UPLOADS
     }
 }
 
@@ -88,16 +88,16 @@ impl Archive {
     /// files remain. `min_free` is the free space in bytes below which the node accepts no more cameras.
     pub fn follow(
         &self,
-        folder: PathBuf,
+        dir: PathBuf,
         mediamtx: Arc<MediaMtx>,
         min_free: u64,
         clock: Clock,
         pace: watch::Receiver<Pace>,
     ) -> mpsc::Receiver<Event> {
         let (events, receiver) = mpsc::channel(1);
-        let disk = Disk::new(folder.clone());
+        let disk = Disk::new(dir.clone());
         let uploads = Uploads::new(self.clone(), disk.clone(), pace);
-        let tidying = Tidying { folder, disk, mediamtx, min_free };
+        let tidying = Cleanup { dir, disk, mediamtx, min_free };
         tokio::spawn(async move {
             tokio::select! {
                 () = uploads.run(clock, ENDED_AFTER, events) => {}
@@ -108,9 +108,9 @@ impl Archive {
     }
 
     #[cfg(test)]
-    pub(super) fn upload_by(&self, folder: PathBuf, ended_after: Duration) -> mpsc::Receiver<Event> {
+    pub(super) fn upload_by(&self, dir: PathBuf, ended_after: Duration) -> mpsc::Receiver<Event> {
         let (events, receiver) = mpsc::channel(1);
-        let uploads = Uploads::new(self.clone(), Disk::new(folder), watch::channel(Pace::Calm).1);
+        let uploads = Uploads::new(self.clone(), Disk::new(dir), watch::channel(Pace::Normal).1);
         tokio::spawn(uploads.run(Clock::start(), ended_after, events));
         receiver
     }
@@ -118,17 +118,17 @@ impl Archive {
 
 impl Uploads {
     fn new(archive: Archive, disk: Disk, pace: watch::Receiver<Pace>) -> Self {
-        let (there, on_way, refused, busy, turn) = Default::default();
-        let shared = Arc::new(Shared { free: Semaphore::new(AT_A_TIME), busy, turn });
-        Self { archive, disk, pace, there, on_way, shared, refused }
+        let (archived, in_flight, refused, busy, round) = Default::default();
+        let shared = Arc::new(Shared { free: Semaphore::new(MAX_CONCURRENT_UPLOADS), busy, round });
+        Self { archive, disk, pace, archived, in_flight, shared, refused }
     }
 
     async fn run(mut self, clock: Clock, ended_after: Duration, events: mpsc::Sender<Event>) {
-        let mut said = None;
+        let mut last_error = None;
         loop {
-            let looked = clock.mono();
-            let Turn { taken, refused, by_storage, by_file } = self.turn(ended_after).await;
-            let pause = if taken == 0 && by_storage.is_some() { ended_after * 3 } else { ended_after / 2 };
+            let scanned_at = clock.mono();
+            let Round { taken, refused, storage_error, file_error } = self.round(ended_after).await;
+            let pause = if taken == 0 && storage_error.is_some() { ended_after * 3 } else { ended_after / 2 };
             self.refused = refused;
             let disk = self.disk.known().await;
             // Count an unreadable directory as one pending recording, so that a drain does not terminate the machine
@@ -136,82 +136,82 @@ impl Uploads {
             let unlisted = disk.unlisted();
             let left = (disk.all().filter(|file| !file.is_saved).count() + unlisted.len()) as u32;
             drop(disk);
-            let why = by_storage.or(unlisted.into_iter().next()).or(by_file);
-            if why.is_some() && why != said {
+            let why = storage_error.or(unlisted.into_iter().next()).or(file_error);
+            if why.is_some() && why != last_error {
                 tracing::warn!(left, why, "some recordings could not be archived; retrying");
             }
-            said.clone_from(&why);
-            if events.send(Event::Archived(Archived { looked, left, why })).await.is_err() {
+            last_error.clone_from(&why);
+            if events.send(Event::Archived(Archived { sampled_at: scanned_at, left, why })).await.is_err() {
                 return;
             }
             tokio::time::sleep(pause).await;
         }
     }
 
-    async fn turn(&mut self, ended_after: Duration) -> Turn {
+    async fn round(&mut self, ended_after: Duration) -> Round {
         // Judge files by the time of the scan. A round can be long, and a file that was open at the scan may still be
         // open.
-        let looked = Clock::wall();
+        let scanned_at = Clock::wall();
         // Scan fully during a drain, because the machine may be terminated as soon as nothing is left.
-        let is_draining = *self.pace.borrow() == Pace::Brisk;
-        let mut disk = self.disk.look(looked, is_draining).await;
+        let is_draining = *self.pace.borrow() == Pace::Fast;
+        let mut disk = self.disk.scan(scanned_at, is_draining).await;
         for path in disk.take_lost() {
             let path = path.display();
             tracing::error!(%path, "a recording was deleted before it was archived, because the storage was unreachable for too \
              long or the disk was nearly full");
         }
-        let mut left = disk.files(|_| true, |file| !file.is_saved && looked.since(file.written) >= ended_after);
+        let mut left = disk.files(|_| true, |file| !file.is_saved && scanned_at.since(file.written) >= ended_after);
         drop(disk);
         left.retain(|file| !lock(&self.shared.busy).contains(&file.path));
         left.sort_by_key(|file| self.refused.contains(&file.path));
         let mut of_streams: Vec<(StreamName, Vec<Recorded>)> = Vec::new();
-        let mut places: BTreeMap<StreamName, usize> = BTreeMap::new();
+        let mut indexes: BTreeMap<StreamName, usize> = BTreeMap::new();
         for file in left {
-            let place = *places.entry(file.stream.clone()).or_insert(of_streams.len());
-            if place == of_streams.len() {
+            let index = *indexes.entry(file.stream.clone()).or_insert(of_streams.len());
+            if index == of_streams.len() {
                 of_streams.push((file.stream.clone(), Vec::new()));
             }
-            of_streams[place].1.push(file);
+            of_streams[index].1.push(file);
         }
 
-        while let Some(done) = self.on_way.try_join_next() {
-            let Ok((_, OfStream { stream, there, .. })) = done else { continue };
-            self.there.extend(there.map(|there| (stream, there)));
+        while let Some(done) = self.in_flight.try_join_next() {
+            let Ok((_, StreamUpload { stream, archived, .. })) = done else { continue };
+            self.archived.extend(archived.map(|archived| (stream, archived)));
         }
         // Limit the round, so that progress is reported while a backlog of several hours is uploaded.
-        let (began, until) = (Instant::now(), Instant::now() + ended_after * TURN);
-        let mut under_way = of_streams.len();
+        let (began, until) = (Instant::now(), Instant::now() + ended_after * ROUND_FACTOR);
+        let mut pending = of_streams.len();
         for (stream, files) in of_streams {
-            let there = self.there.remove(&stream);
+            let archived = self.archived.remove(&stream);
             let (archive, disk, shared) = (self.archive.clone(), self.disk.clone(), Arc::clone(&self.shared));
-            let of_stream = OfStream { archive, disk, shared, stream, there, last: None };
-            self.on_way.spawn(async move { (began, of_stream.upload(files, until).await) });
+            let of_stream = StreamUpload { archive, disk, shared, stream, archived, last: None };
+            self.in_flight.spawn(async move { (began, of_stream.upload(files, until).await) });
         }
-        while under_way > 0
-            && let Ok(Some(done)) = tokio::time::timeout_at(until, self.on_way.join_next()).await
+        while pending > 0
+            && let Ok(Some(done)) = tokio::time::timeout_at(until, self.in_flight.join_next()).await
         {
-            let Ok((of_turn, OfStream { stream, there, .. })) = done else { continue };
-            under_way -= usize::from(of_turn == began);
-            self.there.extend(there.map(|there| (stream, there)));
+            let Ok((of_turn, StreamUpload { stream, archived, .. })) = done else { continue };
+            pending -= usize::from(of_turn == began);
+            self.archived.extend(archived.map(|archived| (stream, archived)));
         }
-        std::mem::take(&mut lock(&self.shared.turn))
+        std::mem::take(&mut lock(&self.shared.round))
     }
 }
 
 /// Uploads the files of one stream, oldest first.
 #[derive(Debug)]
-struct OfStream {
+struct StreamUpload {
     archive: Archive,
     disk: Disk,
     shared: Arc<Shared>,
     stream: StreamName,
-    there: Option<Sizes>,
+    archived: Option<Sizes>,
     /// The run and number of the previous file, if it was already archived. The next file is skipped without being read
     /// if its size matches the next archived segment.
     last: Option<(String, u64)>,
 }
 
-impl OfStream {
+impl StreamUpload {
     /// Uploads the files until the deadline. A file that cannot be read is skipped.
     async fn upload(mut self, files: Vec<Recorded>, until: Instant) -> Self {
         let (shared, mut before) = (Arc::clone(&self.shared), None);
@@ -222,7 +222,7 @@ impl OfStream {
             }
             // Leave files that have not started by the deadline to the next round, or both rounds would upload them.
             let Ok(_permit) = tokio::time::timeout_at(until, shared.free.acquire()).await else { break };
-            if Instant::now() >= until || lock(&shared.turn).is_in_vain() {
+            if Instant::now() >= until || lock(&shared.round).is_storage_down() {
                 break;
             }
             lock(&shared.busy).insert(file.path.clone());
@@ -231,15 +231,15 @@ impl OfStream {
                 self.disk.known().await.note_saved(&file);
             }
             lock(&shared.busy).remove(&file.path);
-            let mut turn = lock(&shared.turn);
+            let mut round = lock(&shared.round);
             match put {
-                Ok(()) => turn.taken += 1,
-                Err(error) if error.downcast_ref::<StorageError>().is_some_and(StorageError::is_of_storage) => {
-                    turn.refused.insert(file.path);
-                    turn.by_storage.get_or_insert_with(|| error.to_string());
+                Ok(()) => round.taken += 1,
+                Err(error) if error.downcast_ref::<StorageError>().is_some_and(StorageError::is_storage_error) => {
+                    round.refused.insert(file.path);
+                    round.storage_error.get_or_insert_with(|| error.to_string());
                 }
                 Err(error) => {
-                    turn.by_file.get_or_insert_with(|| format!("{}: {error:#}", file.path.display()));
+                    round.file_error.get_or_insert_with(|| format!("{}: {error:#}", file.path.display()));
                 }
             }
         }
@@ -253,13 +253,13 @@ impl OfStream {
             return Ok(());
         }
         let (of, size) = (path.clone(), *size);
-        let found = tokio::task::spawn_blocking(move || described(&of, size)).await?;
+        let found = tokio::task::spawn_blocking(move || read_segment(&of, size)).await?;
         // A file without a valid segment cannot be played, so skip it.
         let Some(segment) = found? else { return Ok(()) };
         let key = segment.key(&self.stream);
-        if self.there.is_none() {
-            let there = self.archive.segments(&self.stream, segment.begin, UnixMillis(u64::MAX)).await?;
-            self.there = Some(there.found.into_iter().map(|of| ((of.run, of.number), of.size)).collect());
+        if self.archived.is_none() {
+            let archived = self.archive.segments(&self.stream, segment.begin, UnixMillis(u64::MAX)).await?;
+            self.archived = Some(archived.found.into_iter().map(|of| ((of.run, of.number), of.size)).collect());
         }
         let own = (segment.run, segment.number);
         if self.has(&own, size) {
@@ -271,12 +271,12 @@ impl OfStream {
     }
 
     fn has(&self, segment: &(String, u64), size: u64) -> bool {
-        self.there.as_ref().is_some_and(|there| there.get(segment) == Some(&size))
+        self.archived.as_ref().is_some_and(|archived| archived.get(segment) == Some(&size))
     }
 }
 
 /// Reads a file's segment metadata. Returns `None` if the file is not a segment or has no frames.
-fn described(path: &Path, size: u64) -> io::Result<Option<Segment>> {
+fn read_segment(path: &Path, size: u64) -> io::Result<Option<Segment>> {
     let Some((head, bytes)) = head(path)? else { return Ok(None) };
     match segment::end(&mut File::open(path)?, &bytes) {
         Ok(end) => Ok(Some(Segment { begin: head.start, end, run: head.run, number: head.number, size })),

@@ -39,7 +39,7 @@ fn ed25519() -> (Ed25519KeyPair, Value) {
 }
 
 #[test]
-fn a_token_is_good_by_the_key_that_signed_it_and_by_no_other() {
+fn token_verifies_only_with_its_signing_key() {
     let claims = json!({"mediamtx_permissions": [{"action": "read"}]});
     let (pair, ed) = ed25519();
     let by_ed = |header: Value| signed(&header, &claims, |text| pair.sign(text).as_ref().to_vec());
@@ -73,8 +73,8 @@ fn a_token_is_good_by_the_key_that_signed_it_and_by_no_other() {
 }
 
 #[test]
-fn claims_say_until_when_for_whom_and_what() {
-    let settings = settings::Tokens {
+fn claims_are_checked_for_time_issuer_and_audience() {
+    let settings = settings::JwtSettings {
         jwks: "http://127.0.0.1:1/".parse().unwrap(),
         issuer: Some("https://id".to_owned()),
         audience: Some("cameras".to_owned()),
@@ -84,7 +84,7 @@ fn claims_say_until_when_for_whom_and_what() {
     let are_good = |change: Value| {
         let mut claims = good.clone();
         claims.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
-        serde_json::from_value::<Claims>(claims).unwrap().are_good(&settings, 100)
+        serde_json::from_value::<Claims>(claims).unwrap().are_valid(&settings, 100)
     };
     assert!(are_good(json!({})) && are_good(json!({"aud": "cameras"})));
     for wrong in [

@@ -15,7 +15,7 @@ fn viewer(name: &str, hash: &str, path: &str) -> User {
 }
 
 fn access(users: &[User]) -> Access {
-    Access { users: users.to_vec(), ..Access::of_everybody() }
+    Access { users: users.to_vec(), ..Access::allow_all() }
 }
 
 /// Returns a ledger in which the users changed at second 100, and MediaMTX had the change at second 101.
@@ -71,7 +71,7 @@ fn narrowed_permissions_revoke_only_what_is_no_longer_allowed() {
 
 #[test]
 fn closing_a_fleet_or_removing_a_user_from_an_open_fleet_revokes_nothing() {
-    let everyone = Access::of_everybody().users;
+    let everyone = Access::allow_all().users;
     assert!(!is_revoked(&changed(&everyone, &[]), "", "cam1", 50));
     let with_anna = [&everyone[..], &[viewer("anna", "a", "")]].concat();
     assert!(!is_revoked(&changed(&with_anna, &everyone), "anna", "cam1", 50));
@@ -80,7 +80,7 @@ fn closing_a_fleet_or_removing_a_user_from_an_open_fleet_revokes_nothing() {
 #[test]
 fn node_that_waits_for_the_settings_revokes_nothing() {
     let mut ledger = changed(&[], &[viewer("anna", "a", "")]);
-    ledger.update(Some(&Access::of_nobody()), at(150));
+    ledger.update(Some(&Access::deny_all()), at(150));
     assert!(!is_revoked(&ledger, "anna", "cam1", 120));
 }
 

@@ -21,7 +21,7 @@ fn users(access: &str, role: Role) -> Vec<User> {
 }
 
 #[test]
-fn users_are_told_to_mediamtx_by_role_and_stream() {
+fn users_are_converted_by_role_and_stream() {
     let text = format!(
         "[access]\n[[access.user]]\nname = \"gate\"\npassword = \"{HASH}\"\npublish = [\"gate.1\"]\nwatch = [\"site/*.b\", \"x\"]\n\
          [[access.user]]\nname = \"camera\"\npassword = \"{HASH}\"\npublish = [\"*\"]\n"
@@ -40,24 +40,25 @@ fn users_are_told_to_mediamtx_by_role_and_stream() {
 }
 
 #[test]
-fn no_network_holds_a_balancer_which_everybody_comes_from() {
-    let anybody = "[[access.user]]\nnetworks = [\"10.0.0.0/30\"]\nwatch = [\"*\"]\n";
-    let seen = |balancers: &str| users(&format!("[access]\nbalancers = {balancers}\n{anybody}"), Role::Distribution);
+fn balancer_addresses_are_excluded_from_networks() {
+    let anonymous_user = "[[access.user]]\nnetworks = [\"10.0.0.0/30\"]\nwatch = [\"*\"]\n";
+    let seen =
+        |balancers: &str| users(&format!("[access]\nbalancers = {balancers}\n{anonymous_user}"), Role::Distribution);
     let [user] = &seen("[\"10.0.0.1\"]")[..] else { panic!("one") };
     assert_eq!((user.user.as_str(), &user.ips[..]), ("any", &["10.0.0.0/32".to_owned(), "10.0.0.2/31".to_owned()][..]));
     assert_eq!(seen("[]")[0].ips, ["10.0.0.0/30"]);
     // MediaMTX would treat an empty list as allowing every address.
-    let swallowed = parsed(&format!("[access]\nbalancers = [\"10.0.0.0/8\"]\n{anybody}")).unwrap_err();
+    let swallowed = parsed(&format!("[access]\nbalancers = [\"10.0.0.0/8\"]\n{anonymous_user}")).unwrap_err();
     assert!(swallowed.contains("only load balancer addresses"), "{swallowed}");
-    let hidden = parsed(&format!("[access]\n{anybody}")).unwrap_err();
+    let hidden = parsed(&format!("[access]\n{anonymous_user}")).unwrap_err();
     assert!(hidden.contains("a load balancer hides client addresses"), "{hidden}");
 }
 
 #[test]
-fn a_user_without_name_and_networks_that_may_publish_is_warned_of() {
+fn anonymous_publisher_is_detected() {
     let open = |user: &str| {
         let access = parsed(&format!("[access]\nbalancers = []\n[[access.user]]\n{user}")).unwrap();
-        access.unwrap().lets_anybody(Action::Publish)
+        access.unwrap().allows_anonymous(Action::Publish)
     };
     assert!(open("publish = [\"*\"]\n"));
     assert!(!open("watch = [\"*\"]\n"));
@@ -66,7 +67,7 @@ fn a_user_without_name_and_networks_that_may_publish_is_warned_of() {
 }
 
 #[test]
-fn what_lets_nobody_in_or_is_unclear_is_an_error() {
+fn useless_or_ambiguous_access_settings_are_errors() {
     assert!(parsed("").unwrap().is_none());
     let cases = [
         ("[access]\n", "no client could publish or watch"),
@@ -79,15 +80,15 @@ fn what_lets_nobody_in_or_is_unclear_is_an_error() {
         ("[[access.user]]\n", "has no permissions"),
     ];
     for (text, wanted) in cases {
-        let said = parsed(text).unwrap_err();
-        assert!(said.contains(wanted) && !said.contains("secret"), "{text}: {said}");
+        let message = parsed(text).unwrap_err();
+        assert!(message.contains(wanted) && !message.contains("secret"), "{text}: {message}");
     }
 }
 
 #[test]
-fn beside_a_login_server_or_tokens_mediamtx_asks_the_agent() {
+fn mediamtx_asks_the_agent_with_an_auth_server_or_tokens() {
     for one in ["http = \"http://login.example/\"", "jwks = \"https://id.example/jwks\""] {
         let access = parsed(&format!("[access]\n{one}\n")).unwrap().unwrap();
-        assert!(matches!(access.auth(Role::Distribution), Auth::Agent { address } if address == access.doorman));
+        assert!(matches!(access.auth(Role::Distribution), Auth::Agent { address } if address == access.auth_listen));
     }
 }

@@ -10,10 +10,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use url::Url;
 
-use crate::rtsp::{Answer, Connection, Unanswered, track_url};
+use crate::rtsp::{Connection, RequestError, Response, track_url};
 
 /// Some cameras never respond to TEARDOWN.
-const TEARDOWN: Duration = Duration::from_secs(1);
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transport {
@@ -44,10 +44,10 @@ pub(super) struct Conversation<'a, S> {
     url: &'a Url,
     credentials: Option<&'a Credentials>,
     /// The authenticator for the camera's most recent challenge.
-    login: Option<PasswordClient>,
+    auth: Option<PasswordClient>,
 }
 
-fn fault(answer: &Answer, transport: Transport) -> Result<(), CameraFault> {
+fn fault(answer: &Response, transport: Transport) -> Result<(), CameraFault> {
     Err(match answer.status {
         // Redirects are not faults, because MediaMTX follows them.
         200..=399 => return Ok(()),
@@ -65,23 +65,23 @@ fn fault(answer: &Answer, transport: Transport) -> Result<(), CameraFault> {
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
     pub(super) const fn new(stream: S, url: &'a Url, credentials: Option<&'a Credentials>) -> Self {
-        Self { rtsp: Connection::new(stream), url, credentials, login: None }
+        Self { rtsp: Connection::new(stream), url, credentials, auth: None }
     }
 
     /// Performs the whole handshake except PLAY.
     pub(super) async fn try_stream(mut self, transport: Transport) -> Result<(), CameraFault> {
-        let described = self.ask("DESCRIBE", self.url.as_str(), "Accept: application/sdp\r\n").await?;
+        let described = self.request("DESCRIBE", self.url.as_str(), "Accept: application/sdp\r\n").await?;
         fault(&described, transport)?;
         if described.status >= 300 {
             return Ok(());
         }
         let track = track(&described, self.url.as_str());
-        let set_up = self.ask("SETUP", &track, transport.header()).await?;
+        let set_up = self.request("SETUP", &track, transport.header()).await?;
         fault(&set_up, transport)?;
         // Tear the session down, so that a camera that allows only one connection is free again immediately.
         if let Some(session) = set_up.session() {
             let session = format!("Session: {session}\r\n");
-            let _whatever_it_says = timeout(TEARDOWN, self.ask("TEARDOWN", self.url.as_str(), &session)).await;
+            let _response = timeout(TEARDOWN_TIMEOUT, self.request("TEARDOWN", self.url.as_str(), &session)).await;
         }
         match set_up.header("Transport") {
             // Some cameras accept the SETUP but choose the other transport. MediaMTX treats that as an error.
@@ -91,7 +91,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
     }
 
     /// Sends a request, and retries once with credentials if the camera challenges it.
-    async fn ask(&mut self, method: &str, url: &str, headers: &str) -> Result<Answer, CameraFault> {
+    async fn request(&mut self, method: &str, url: &str, headers: &str) -> Result<Response, CameraFault> {
         let answer = self.exchange(method, url, headers).await?;
         if answer.status != 401 || self.credentials.is_none() {
             return Ok(answer);
@@ -100,50 +100,53 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
         for challenge in answer.headers("WWW-Authenticate") {
             builder = builder.challenges(challenge);
         }
-        self.login = Some(builder.build().map_err(not_understood)?);
+        self.auth = Some(builder.build().map_err(unsupported_challenge)?);
         self.exchange(method, url, headers).await
     }
 
-    async fn exchange(&mut self, method: &str, url: &str, headers: &str) -> Result<Answer, CameraFault> {
-        let login = match self.login.as_mut().zip(self.credentials) {
-            Some((login, Credentials { user, password })) => {
+    async fn exchange(&mut self, method: &str, url: &str, headers: &str) -> Result<Response, CameraFault> {
+        let auth = match self.auth.as_mut().zip(self.credentials) {
+            Some((auth, Credentials { user, password })) => {
                 let body = Some(&b""[..]);
-                let said = login.respond(&PasswordParams { username: user, password, uri: url, method, body });
-                format!("Authorization: {}\r\n", plain(said.map_err(not_understood)?, user))
+                let authorization = auth.respond(&PasswordParams { username: user, password, uri: url, method, body });
+                format!(
+                    "Authorization: {}\r\n",
+                    with_unescaped_user(authorization.map_err(unsupported_challenge)?, user)
+                )
             }
             None => String::new(),
         };
-        self.rtsp.ask(method, url, &(login + headers)).await.map_err(|why| match why {
-            Unanswered::Broken(_) => CameraFault::NoAnswer,
-            Unanswered::NotRtsp => CameraFault::NotRtsp,
+        self.rtsp.request(method, url, &(auth + headers)).await.map_err(|why| match why {
+            RequestError::Broken(_) => CameraFault::NoAnswer,
+            RequestError::NotRtsp => CameraFault::NotRtsp,
         })
     }
 }
 
 /// Handles an unsupported challenge. No credentials were sent, so this is not a password fault and MediaMTX may keep
 /// trying.
-fn not_understood(why: String) -> CameraFault {
+fn unsupported_challenge(why: String) -> CameraFault {
     tracing::warn!(why, "camera requires an unsupported authentication scheme");
     CameraFault::Other
 }
 
 /// Rewrites a Digest header to contain the user name unescaped, as MediaMTX sends it (gortsplib 5.6). Cameras do not
 /// support any form of escaping.
-fn plain(login: String, user: &str) -> String {
-    match login.split_once(", realm=") {
+fn with_unescaped_user(auth: String, user: &str) -> String {
+    match auth.split_once(", realm=") {
         Some((_, rest)) => format!("Digest username=\"{user}\", realm={rest}"),
-        None => login,
+        None => auth,
     }
 }
 
 /// Parses a `DESCRIBE` response and returns the URL of the track that the probe would set up.
-pub(crate) fn described(answer: &[u8]) -> Option<String> {
-    let (answer, _) = Answer::parse(answer).ok()??;
+pub(crate) fn track_of_response(answer: &[u8]) -> Option<String> {
+    let (answer, _) = Response::parse(answer).ok()??;
     Some(track(&answer, "rtsp://camera/"))
 }
 
 /// Returns the URL of the first video track, or of the first track if there is no video.
-fn track(described: &Answer, url: &str) -> String {
+fn track(described: &Response, url: &str) -> String {
     let text = String::from_utf8_lossy(&described.body);
     let sections: Vec<&str> = text.split("\nm=").skip(1).collect();
     let section = sections.iter().find(|section| section.starts_with("video")).or(sections.first());

@@ -18,10 +18,10 @@ fn camera(url: &str, more: &str) -> std::sync::Arc<Camera> {
     inventory.cameras.values().next().expect("one").clone()
 }
 
-const LOGIN: &str = "user = \"viewer\"\npassword = \"p@ss:w%41rd\"";
+const CREDENTIALS: &str = "user = \"viewer\"\npassword = \"p@ss:w%41rd\"";
 
 /// Starts a camera that sends the given responses in order. Its task returns the requests that it received.
-async fn says(answers: Vec<String>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
+async fn mock_camera(answers: Vec<String>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let url = format!("rtsp://{}/live?x=1", listener.local_addr().expect("bound"));
     let task = tokio::spawn(async move {
@@ -51,7 +51,7 @@ fn status(status: &str) -> String {
 }
 
 #[tokio::test]
-async fn each_answer_of_a_camera_has_its_reason() {
+async fn each_response_maps_to_a_fault() {
     let cases = [
         (vec![status("404 Not Found")], Err(CameraFault::NoSuchStream)),
         (vec![status("401 Unauthorized")], Err(CameraFault::Password)),
@@ -66,65 +66,68 @@ async fn each_answer_of_a_camera_has_its_reason() {
         (vec![status("302 Found")], Ok(())),
     ];
     for (answers, expected) in cases {
-        let (url, task) = says(answers.clone()).await;
-        assert_eq!(ask(&camera(&url, "")).await, expected, "{answers:?}");
+        let (url, task) = mock_camera(answers.clone()).await;
+        assert_eq!(probe(&camera(&url, "")).await, expected, "{answers:?}");
         task.await.expect("no panic");
     }
-    let (url, _task) = says(vec![described(), status("461 Unsupported Transport")]).await;
-    assert_eq!(ask(&camera(&url, "transport = \"udp\"")).await, Err(CameraFault::NoUdp));
+    let (url, _task) = mock_camera(vec![described(), status("461 Unsupported Transport")]).await;
+    assert_eq!(probe(&camera(&url, "transport = \"udp\"")).await, Err(CameraFault::NoUdp));
 }
 
 #[tokio::test]
-async fn a_login_is_tried_once_and_as_the_camera_wants_it() {
+async fn credentials_are_tried_once_with_the_requested_scheme() {
     let challenge = "RTSP/1.0 401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"x\"\r\n\
                      WWW-Authenticate: Digest realm=\"x\", nonce=\"1\"\r\n\r\n";
-    let (url, task) = says(vec![challenge.to_owned(), challenge.to_owned(), status("200 OK")]).await;
-    assert_eq!(ask(&camera(&url, LOGIN)).await, Err(CameraFault::Password));
+    let (url, task) = mock_camera(vec![challenge.to_owned(), challenge.to_owned(), status("200 OK")]).await;
+    assert_eq!(probe(&camera(&url, CREDENTIALS)).await, Err(CameraFault::Password));
     let requests = task.await.expect("no panic");
     let logins: Vec<bool> = requests.iter().map(|request| request.contains("Authorization: Digest ")).collect();
     assert_eq!(logins, [false, true], "{requests:?}");
 
-    let (url, task) = says(vec![challenge.to_owned(), described(), status("200 OK")]).await;
-    assert_eq!(ask(&camera(&url, LOGIN)).await, Ok(()));
+    let (url, task) = mock_camera(vec![challenge.to_owned(), described(), status("200 OK")]).await;
+    assert_eq!(probe(&camera(&url, CREDENTIALS)).await, Ok(()));
     let requests = task.await.expect("no panic");
-    assert!(requests[2].starts_with("SETUP rtsp://cam/live/t1 RTSP/1.0\r\n"), "the video track should be set up: {requests:?}");
+    assert!(
+        requests[2].starts_with("SETUP rtsp://cam/live/t1 RTSP/1.0\r\n"),
+        "the video track should be set up: {requests:?}"
+    );
 }
 
 #[tokio::test]
-async fn a_user_is_named_as_mediamtx_does_and_a_challenge_that_cannot_be_read_costs_no_login() {
+async fn user_name_is_unescaped_and_invalid_challenge_gets_no_credentials() {
     let asks = |realm: &str| {
         let challenge = format!("Digest realm=\"{realm}\", nonce=\"1\"");
         status(&format!("401 Unauthorized\r\nWWW-Authenticate: {challenge}"))
     };
     let login = "user = \"Büro\"\npassword = \"x\"";
-    let (url, task) = says(vec![asks("x"), described(), status("200 OK")]).await;
-    let (odd, odd_task) = says(vec![asks("Büro"), described()]).await;
+    let (url, task) = mock_camera(vec![asks("x"), described(), status("200 OK")]).await;
+    let (odd, odd_task) = mock_camera(vec![asks("Büro"), described()]).await;
     let (camera, odd) = (camera(&url, login), camera(&odd, login));
-    assert_eq!(tokio::join!(ask(&camera), ask(&odd)), (Ok(()), Err(CameraFault::Other)));
+    assert_eq!(tokio::join!(probe(&camera), probe(&odd)), (Ok(()), Err(CameraFault::Other)));
     let requests = task.await.expect("no panic");
     assert!(requests[1].contains("Authorization: Digest username=\"Büro\", realm=\"x\", "), "{requests:?}");
     assert_eq!(odd_task.await.expect("no panic").len(), 1);
 }
 
 #[tokio::test]
-async fn a_port_without_listener_refuses() {
+async fn closed_port_is_reported_as_refused() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let url = format!("rtsp://{}/live", listener.local_addr().expect("bound"));
     drop(listener);
-    assert_eq!(ask(&camera(&url, "")).await, Err(CameraFault::Refused));
+    assert_eq!(probe(&camera(&url, "")).await, Err(CameraFault::Refused));
 }
 
 #[tokio::test]
-async fn mediamtx_as_a_camera_answers_as_it_would_another_mediamtx() {
+async fn probe_diagnoses_mediamtx_acting_as_a_camera() {
     let users = "authInternalUsers:\n- user: any\n  permissions: [{action: publish}, {action: api}]\n\
                  - user: viewer\n  pass: 'p@ss.word'\n  permissions: [{action: read}]\npaths:\n  all_others:\n";
     let Some(server) = RealServer::start("camera diagnosis on the real MediaMTX", users).await else { return };
     let login = "user = \"viewer\"\npassword = \"p@ss.word\"";
-    let _picture = server.publish("live");
+    let _publisher = server.publish("live");
     let url = |path: &str| format!("rtsp://{}/{path}", server.rtsp);
-    wait_for("the stream", async || ask(&camera(&url("live"), login)).await == Ok(())).await;
+    wait_for("the stream", async || probe(&camera(&url("live"), login)).await == Ok(())).await;
     let wrong = "user = \"viewer\"\npassword = \"other\"";
-    assert_eq!(ask(&camera(&url("live"), wrong)).await, Err(CameraFault::Password));
-    assert_eq!(ask(&camera(&url("live"), "")).await, Err(CameraFault::Password));
-    assert_eq!(ask(&camera(&url("nothing"), login)).await, Err(CameraFault::NoSuchStream));
+    assert_eq!(probe(&camera(&url("live"), wrong)).await, Err(CameraFault::Password));
+    assert_eq!(probe(&camera(&url("live"), "")).await, Err(CameraFault::Password));
+    assert_eq!(probe(&camera(&url("nothing"), login)).await, Err(CameraFault::NoSuchStream));
 }

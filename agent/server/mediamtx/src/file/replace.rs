@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use mediamtx_config::Document;
 
 /// The suffix for the backup of a file that existed before the agent wrote its own.
-const BEFORE: &str = ".before-mtxfleet";
+const BACKUP_SUFFIX: &str = ".before-mtxfleet";
 
 /// Copies a hand-written file, with its permissions, to an unused backup name and returns that name. Returns `None` if
 /// the file does not exist, was rendered by mtxfleet, or is already backed up.
 ///
 /// # Errors
 /// Fails if the file cannot be read or copied.
-pub fn keep_beside(file: &Path) -> io::Result<Option<PathBuf>> {
+pub fn back_up(file: &Path) -> io::Result<Option<PathBuf>> {
     let file = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
     let text = match std::fs::read(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -26,18 +26,18 @@ pub fn keep_beside(file: &Path) -> io::Result<Option<PathBuf>> {
     }
     let mut number = 1;
     loop {
-        let mut beside = file.clone().into_os_string();
-        beside.push(BEFORE);
+        let mut backup = file.clone().into_os_string();
+        backup.push(BACKUP_SUFFIX);
         if number > 1 {
-            beside.push(format!("-{number}"));
+            backup.push(format!("-{number}"));
         }
-        match std::fs::read(&beside) {
+        match std::fs::read(&backup) {
             Ok(kept) if kept == text => return Ok(None),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // Remove a partial copy. The next attempt would otherwise treat it as a different backup and choose a
                 // new name.
-                std::fs::copy(&file, &beside).inspect_err(|_| _ = std::fs::remove_file(&beside))?;
-                return Ok(Some(beside.into()));
+                std::fs::copy(&file, &backup).inspect_err(|_| _ = std::fs::remove_file(&backup))?;
+                return Ok(Some(backup.into()));
             }
             // This name is taken by a different backup.
             kept => _ = kept?,
@@ -47,15 +47,15 @@ pub fn keep_beside(file: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// The mode for a new file that contains passwords. Only the owner and the group can read it.
-pub const SECRET: u32 = 0o640;
+pub const SECRET_MODE: u32 = 0o640;
 
 /// Writes the file so that MediaMTX reloads it, even if the content is the same.
 ///
 /// # Errors
 /// The same as for [`replace`].
-pub fn replace_anew(file: &Path, text: &str) -> io::Result<()> {
-    if !replace(file, text, SECRET)? {
-        replace(file, &format!("{text}\n"), SECRET)?;
+pub fn replace_and_reload(file: &Path, text: &str) -> io::Result<()> {
+    if !replace(file, text, SECRET_MODE)? {
+        replace(file, &format!("{text}\n"), SECRET_MODE)?;
     }
     Ok(())
 }
@@ -77,25 +77,27 @@ pub fn replace(file: &Path, text: &str, mode: u32) -> io::Result<bool> {
     if std::fs::read(&file).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(false);
     }
-    let mut beside = file.clone().into_os_string();
-    beside.push(".new");
-    let beside = Path::new(&beside);
-    let written = write_beside(beside, old.as_ref(), text, mode).and_then(|()| std::fs::rename(beside, &file));
+    let mut temp = file.clone().into_os_string();
+    temp.push(".new");
+    let temp = Path::new(&temp);
+    let written = write_temp(temp, old.as_ref(), text, mode).and_then(|()| std::fs::rename(temp, &file));
     if written.is_err() {
-        let _ = std::fs::remove_file(beside);
+        let _ = std::fs::remove_file(temp);
     }
-    written.map(|()| true).map_err(|error| helped(&file, error))
+    written.map(|()| true).map_err(|error| with_chown_hint(&file, error))
 }
 
 /// Adds a `chown` hint to a permission error, because only root can give the new file the old file's owner.
-fn helped(file: &Path, error: io::Error) -> io::Error {
-    let Some(folder) = file.parent().filter(|_| error.kind() == io::ErrorKind::PermissionDenied) else { return error };
-    let help = format!("{error}; as root: chown --reference={} {}", folder.display(), file.display());
+fn with_chown_hint(file: &Path, error: io::Error) -> io::Error {
+    let Some(directory) = file.parent().filter(|_| error.kind() == io::ErrorKind::PermissionDenied) else {
+        return error;
+    };
+    let help = format!("{error}; as root: chown --reference={} {}", directory.display(), file.display());
     io::Error::new(error.kind(), help)
 }
 
 /// Writes the temporary file. It may contain passwords, so it stays private until it has the permissions of `old`.
-fn write_beside(path: &Path, old: Option<&std::fs::Metadata>, text: &str, mode: u32) -> io::Result<()> {
+fn write_temp(path: &Path, old: Option<&std::fs::Metadata>, text: &str, mode: u32) -> io::Result<()> {
     let mode = if old.is_some() { 0o600 } else { mode };
     let mut file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(path)?;
     if let Some(old) = old {
@@ -104,10 +106,10 @@ fn write_beside(path: &Path, old: Option<&std::fs::Metadata>, text: &str, mode: 
             chown(path, Some(old.uid()), Some(old.gid()))?;
         }
         file.set_permissions(old.permissions())?;
-    } else if let Some(folder) = path.parent().and_then(|folder| std::fs::metadata(folder).ok()) {
+    } else if let Some(directory) = path.parent().and_then(|directory| std::fs::metadata(directory).ok()) {
         // Only root can change the owner. Other users can still set the group to one of their own.
-        let given = chown(path, Some(folder.uid()), Some(folder.gid()));
-        let _ = given.or_else(|_| chown(path, None, Some(folder.gid())));
+        let given = chown(path, Some(directory.uid()), Some(directory.gid()));
+        let _ = given.or_else(|_| chown(path, None, Some(directory.gid())));
     }
     file.write_all(text.as_bytes())?;
     file.sync_all()
@@ -120,10 +122,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_whole_with_its_permissions_and_not_touched_when_it_is_the_same() {
-        let folder = tempfile::tempdir().unwrap();
-        let (file, link) = (folder.path().join("mediamtx.yml"), folder.path().join("link.yml"));
-        let replace = |file: &Path, text: &str| super::replace(file, text, SECRET);
+    fn replace_is_atomic_keeps_permissions_and_skips_identical_content() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, link) = (directory.path().join("mediamtx.yml"), directory.path().join("link.yml"));
+        let replace = |file: &Path, text: &str| super::replace(file, text, SECRET_MODE);
         assert!(replace(&file, "a").unwrap(), "a new file should be written");
         let mode = || std::fs::metadata(&file).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode() & 0o027, 0, "the file must not be world-readable");
@@ -136,46 +138,46 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "b");
         assert_eq!(mode(), 0o644, "the existing mode should be kept");
         let before = inode();
-        replace_anew(&link, "b").unwrap();
+        replace_and_reload(&link, "b").unwrap();
         assert!(inode() != before, "the file should be rewritten to trigger a reload");
         assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "no temporary file should remain");
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 2, "no temporary file should remain");
     }
 
     #[test]
-    fn a_file_that_root_wrote_names_what_gives_it_to_the_agent() {
-        let error = |kind| helped(Path::new("/etc/mtxfleet/mediamtx.yml"), io::Error::from(kind)).to_string();
+    fn permission_error_suggests_chown() {
+        let error = |kind| with_chown_hint(Path::new("/etc/mtxfleet/mediamtx.yml"), io::Error::from(kind)).to_string();
         let denied = error(io::ErrorKind::PermissionDenied);
         assert!(denied.ends_with("as root: chown --reference=/etc/mtxfleet /etc/mtxfleet/mediamtx.yml"), "{denied}");
         assert!(!error(io::ErrorKind::StorageFull).contains("chown"));
     }
 
     #[test]
-    fn each_file_that_was_written_by_hand_is_kept_once_with_its_permissions_and_no_rendered_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("mediamtx.yml");
+    fn only_hand_written_files_are_backed_up_and_only_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("mediamtx.yml");
         let keep = |text: &str| {
             std::fs::write(&file, text).unwrap();
-            keep_beside(&file).unwrap().map(|kept| kept.file_name().unwrap().to_str().unwrap().to_owned())
+            back_up(&file).unwrap().map(|kept| kept.file_name().unwrap().to_str().unwrap().to_owned())
         };
-        assert_eq!(keep_beside(&file).unwrap(), None, "the file does not exist");
+        assert_eq!(back_up(&file).unwrap(), None, "the file does not exist");
         assert_eq!(keep("# Ingestion node of mtxfleet, for MediaMTX 1.20. Rendered.\nrtsp: yes\n"), None);
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o640)).unwrap();
         assert_eq!(keep("hls: no\n").as_deref(), Some("mediamtx.yml.before-mtxfleet"));
         assert_eq!(keep("hls: no\n"), None, "the backup already exists");
         assert_eq!(keep("hls: yes\n").as_deref(), Some("mediamtx.yml.before-mtxfleet-2"));
-        let kept = folder.path().join("mediamtx.yml.before-mtxfleet");
+        let kept = directory.path().join("mediamtx.yml.before-mtxfleet");
         assert_eq!(std::fs::metadata(&kept).unwrap().permissions().mode() & 0o777, 0o640);
         assert_eq!(std::fs::read_to_string(kept).unwrap(), "hls: no\n");
     }
 
     #[test]
-    fn a_file_that_cannot_be_written_stays_as_it_was() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("mediamtx.yml");
+    fn failed_replace_leaves_the_file_unchanged() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("mediamtx.yml");
         std::fs::write(&file, "old").unwrap();
-        std::fs::create_dir(folder.path().join("mediamtx.yml.new")).unwrap();
-        assert!(replace(&file, "new", SECRET).is_err());
+        std::fs::create_dir(directory.path().join("mediamtx.yml.new")).unwrap();
+        assert!(replace(&file, "new", SECRET_MODE).is_err());
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "old");
     }
 }

@@ -32,7 +32,7 @@ pub struct ServerFile {
 }
 
 pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
-    let beside = |text: &str| path(text).map(|path| section.folder().join(path));
+    let relative_path = |text: &str| path(text).map(|path| section.dir().join(path));
     let file = section
         .key(
             "file",
@@ -40,16 +40,21 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
              automatically](../guide/configure.md#mediamtxs-own-settings). `mtxfleet init` sets it. \
              Otherwise, generate the file with `mtxfleet render mediamtx`.",
         )
-        .optional("/etc/mtxfleet/mediamtx.yml", beside);
+        .optional("/etc/mtxfleet/mediamtx.yml", relative_path);
     let own_settings = section
-        .key("own_settings", "A file with your own MediaMTX settings, in the format of `mediamtx.yml`. They are merged into the \
-         generated file.")
-        .optional("/etc/mtxfleet/own.yml", beside);
+        .key(
+            "own_settings",
+            "A file with your own MediaMTX settings, in the format of `mediamtx.yml`. They are merged into the \
+         generated file.",
+        )
+        .optional("/etc/mtxfleet/own.yml", relative_path);
     if file.is_some() && file == own_settings {
-        section.refuse("own_settings", "is the same file that the agent generates: put your own settings in a different file");
+        section.refuse(
+            "own_settings",
+            "is the same file that the agent generates: put your own settings in a different file",
+        );
     }
-    let fleet_pem =
-        file.as_ref().map_or_else(|| section.folder().join(FLEET_PEM), |file| file.with_file_name(FLEET_PEM));
+    let fleet_pem = file.as_ref().map_or_else(|| section.dir().join(FLEET_PEM), |file| file.with_file_name(FLEET_PEM));
     let program = section
         .key(
             "program",
@@ -74,15 +79,16 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
              Without `cluster.tls`, set it on all nodes or none, because it reduces the maximum packet size \
              by 10 bytes.",
         )
-        .optional("/etc/mtxfleet/tls.crt", beside);
-    let key = section.key("certificate_key", "The PEM file with the private key for `certificate`.").optional("/etc/mtxfleet/tls.key", beside);
+        .optional("/etc/mtxfleet/tls.crt", relative_path);
+    let key = section
+        .key("certificate_key", "The PEM file with the private key for `certificate`.")
+        .optional("/etc/mtxfleet/tls.key", relative_path);
     let is_whole = rtsps.is_some() && certificate.is_some() && key.is_some();
     if (certificate.is_some() || key.is_some())
         && !is_whole
-        && section.are_good(&["rtsps", "certificate", "certificate_key"])
+        && section.are_valid(&["rtsps", "certificate", "certificate_key"])
     {
-        section
-            .refuse("rtsps", "a custom certificate needs rtsps, certificate and certificate_key: set all three");
+        section.refuse("rtsps", "a custom certificate needs rtsps, certificate and certificate_key: set all three");
     }
     ServerFile {
         file,
@@ -116,13 +122,16 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
 }
 
 fn webrtc(section: &Section<'_>) -> Option<WebRtc> {
-    let address = section.key("webrtc", "The address for WebRTC signalling, on distribution nodes.").optional("0.0.0.0:8889", socket);
+    let address = section
+        .key("webrtc", "The address for WebRTC signalling, on distribution nodes.")
+        .optional("0.0.0.0:8889", socket);
     let udp = section
         .key("webrtc_media", "The UDP address for WebRTC media.")
         .otherwise("port 8189 of `webrtc`")
         .optional("0.0.0.0:8189", socket);
-    let tcp =
-        section.key("webrtc_media_tcp", "The TCP address for WebRTC media, for networks that block UDP.").optional("0.0.0.0:8189", socket);
+    let tcp = section
+        .key("webrtc_media_tcp", "The TCP address for WebRTC media, for networks that block UDP.")
+        .optional("0.0.0.0:8189", socket);
     let additional_hosts = section
         .key(
             "webrtc_public",

@@ -9,7 +9,7 @@ const PATHS: &str = r#"{"itemCount":1,"pageCount":1,"items":[{"name":"cam1","con
 const RTSP_SESSIONS: &str = r#"{"itemCount":1,"pageCount":1,"items":[{"id":"99a5feed-e9db-4679-97d9-820192c2d840","created":"2026-11-23T15:22:33.816577491Z","remoteAddr":"127.0.0.1:51396","state":"publish","path":"cam1","query":"","user":"","userAgent":"Lavf59.27.100","transport":"TCP","profile":"AVP","conns":["35ade8f2-30d0-4f5f-9792-c3e7e1b2b706"],"inboundBytes":36618,"inboundRTPPackets":39,"inboundRTPPacketsLost":0,"inboundRTPPacketsInError":0,"inboundRTPPacketsJitter":463.2980365283207,"inboundRTCPPackets":1,"inboundRTCPPacketsInError":0,"outboundBytes":0,"outboundRTPPackets":0,"outboundRTPPacketsReportedLost":0,"outboundRTPPacketsDiscarded":7,"outboundRTCPPackets":0,"bytesReceived":36618,"bytesSent":0,"rtpPacketsReceived":39,"rtpPacketsSent":0,"rtpPacketsLost":0,"rtpPacketsInError":0,"rtpPacketsJitter":463.2980365283207,"rtcpPacketsReceived":1,"rtcpPacketsSent":0,"rtcpPacketsInError":0}]}"#;
 
 #[test]
-fn a_path_is_read_with_its_reader_counted() {
+fn path_is_parsed_with_its_reader_count() {
     let page = parse_paths(PATHS.as_bytes()).unwrap();
     let expected = PathSample {
         name: "cam1".to_owned(),
@@ -25,7 +25,7 @@ fn a_path_is_read_with_its_reader_counted() {
 }
 
 #[test]
-fn a_session_is_read_with_its_discarded_packets() {
+fn session_is_parsed_with_its_discarded_packets() {
     let page = parse_sessions(Protocol::Rtsp, RTSP_SESSIONS.as_bytes()).unwrap();
     let expected = SessionSample {
         protocol: Protocol::Rtsp,
@@ -42,7 +42,7 @@ fn a_session_is_read_with_its_discarded_packets() {
 }
 
 #[test]
-fn names_before_they_were_deprecated_are_understood() {
+fn deprecated_field_names_are_accepted() {
     let body = br#"{"itemCount":1,"pageCount":1,"items":[{"name":"cam1","ready":false,"readyTime":null,
         "source":null,"bytesReceived":5,"bytesSent":6,"readers":null}]}"#;
     let path = parse_paths(body).unwrap().items.remove(0);
@@ -59,7 +59,7 @@ fn new_names_win_over_deprecated_ones() {
 }
 
 #[test]
-fn a_path_that_only_has_its_own_picture_is_not_available() {
+fn path_with_only_a_placeholder_is_not_available() {
     let path = |online: &str| {
         let body = format!(
             r#"{{"itemCount":1,"pageCount":1,"items":[{{"name":"cam1","available":true,
@@ -69,11 +69,15 @@ fn a_path_that_only_has_its_own_picture_is_not_available() {
         (path.available, path.available_since.map(|since| since.0 % 100_000))
     };
     assert_eq!(path(r#""online":false,"onlineTime":null"#), (false, Some(53_000)));
-    assert_eq!(path(r#""online":true,"onlineTime":"2026-11-23T15:22:40Z""#), (true, Some(60_000)), "the camera is connected");
+    assert_eq!(
+        path(r#""online":true,"onlineTime":"2026-11-23T15:22:40Z""#),
+        (true, Some(60_000)),
+        "the camera is connected"
+    );
 }
 
 #[test]
-fn an_hls_session_reads_though_it_has_no_state() {
+fn hls_session_without_a_state_is_a_reader() {
     let body = br#"{"itemCount":1,"pageCount":1,"items":[{"id":"a","path":"cam1","query":"","remoteAddr":"[::1]:1",
         "user":"","userAgent":"","isCDN":false,"outboundBytes":9}]}"#;
     let session = parse_sessions(Protocol::Hls, body).unwrap().items.remove(0);
@@ -82,7 +86,7 @@ fn an_hls_session_reads_though_it_has_no_state() {
 
 /// The fixture follows `internal/defs/api_moq.go` in v1.20.1, because only browsers can publish over MoQ.
 #[test]
-fn who_publishes_by_moq_is_read_like_any_other_publisher() {
+fn moq_publisher_is_parsed_like_any_other() {
     let body = br#"{"itemCount":1,"pageCount":1,"items":[{"id":"a","remoteAddr":"127.0.0.1:1","state":"publish",
         "path":"cam1","query":"","userAgent":"","transport":"webtransport","version":"moqt-18","inboundBytes":9,
         "outboundBytes":0}]}"#;
@@ -103,7 +107,7 @@ fn text_with_escapes_is_unescaped() {
 }
 
 #[test]
-fn a_figure_that_is_missing_is_an_error_and_not_zero() {
+fn missing_field_is_an_error_rather_than_zero() {
     for body in [
         r#"{"itemCount":1,"pageCount":1,"items":[{"name":"cam1","available":true,"outboundBytes":1}]}"#,
         r#"{"itemCount":1,"pageCount":1,"items":[{"name":"cam1","available":true,"inboundBytes":1}]}"#,
@@ -131,21 +135,24 @@ proptest::proptest! {
 }
 
 #[test]
-fn which_streams_a_configuration_has_a_way_for_is_seen_by_its_sources() {
+fn accepted_streams_are_derived_from_path_sources() {
     let takes = |items: &str| {
         let page = format!(r#"{{"itemCount":2,"pageCount":1,"items":[{items}]}}"#);
         takes(&parse_configured(page.as_bytes()).expect("a list").items)
     };
     let of_a_distribution_node = r#"{"name":"~^(.+)$","source":"rtsp://fleet:0f@127.0.0.1:8700/$G1?pull=dist-1"},
         {"name":"gate","source":"rtsp://10.0.0.9:554/1"}"#;
-    assert_eq!(takes(of_a_distribution_node), Some(Takes { publishers: false, asks: [8700].into() }));
+    assert_eq!(
+        takes(of_a_distribution_node),
+        Some(AcceptedSources { publishers: false, resolver_ports: [8700].into() })
+    );
     let own = r#"{"name":"all_others","source":"publisher"}"#;
-    assert_eq!(takes(own), Some(Takes { publishers: true, asks: [].into() }));
+    assert_eq!(takes(own), Some(AcceptedSources { publishers: true, resolver_ports: [].into() }));
     assert_eq!(takes(r#"{"name":"all_others"}"#), None, "the source is not reported");
 }
 
 #[test]
-fn where_it_records_is_said_by_its_paths() {
+fn recording_paths_are_derived_from_the_configuration() {
     let recorded = |items: &str| {
         let page = format!(r#"{{"itemCount":2,"pageCount":1,"items":[{items}]}}"#);
         recorded(&parse_configured(page.as_bytes()).expect("a list").items)

@@ -4,18 +4,18 @@ use super::*;
 use crate::warm_reader::WarmReader;
 use mtxfleet_wire::{NodeId, StreamName};
 
-fn reading(rtsp: SocketAddr, credentials: Option<Credentials>) -> WarmerSettings {
+fn warmer_settings(rtsp: SocketAddr, credentials: Option<Credentials>) -> WarmerSettings {
     let node = NodeId::new("d2").unwrap();
     WarmerSettings { rtsp: rtsp.to_string(), tls_only_at: Arc::default(), credentials, node, max: 3 }
 }
 
 fn warmer(rtsp: SocketAddr, credentials: Option<Credentials>) -> Warmer {
-    Warmer::new(reading(rtsp, credentials))
+    Warmer::new(warmer_settings(rtsp, credentials))
 }
 
 /// Returns the error from opening `cam1` without credentials.
 async fn refusal(rtsp: SocketAddr) -> String {
-    let opened = WarmReader::open(&reading(rtsp, None), &StreamName::new("cam1").unwrap()).await;
+    let opened = WarmReader::open(&warmer_settings(rtsp, None), &StreamName::new("cam1").unwrap()).await;
     format!("{:#}", opened.err().expect("opening should fail"))
 }
 
@@ -46,7 +46,7 @@ fn pulling_from(ingestion: &RealServer) -> String {
 }
 
 #[tokio::test]
-async fn a_stream_is_open_while_it_is_kept_warm_and_closes_afterwards() {
+async fn stream_stays_open_while_warm_and_closes_afterwards() {
     let Some((ingestion, distribution)) = pair("warming on the real MediaMTX").await else { return };
     let _cameras = ["cam1", "site/cam2"].map(|path| ingestion.publish(path));
     let (api, clock) = (MediaMtx::new(settings(distribution.api)).unwrap(), Clock::start());
@@ -76,12 +76,11 @@ async fn a_stream_is_open_while_it_is_kept_warm_and_closes_afterwards() {
     assert_eq!(sample.sessions.iter().filter(|s| s.state == SessionState::Read).count(), 1);
 
     drop(warmer);
-    wait_for("all paths to close", async || api.sample(&clock).await.unwrap().paths.iter().all(|p| !p.available))
-        .await;
+    wait_for("all paths to close", async || api.sample(&clock).await.unwrap().paths.iter().all(|p| !p.available)).await;
 }
 
 #[tokio::test]
-async fn a_stream_is_kept_warm_on_a_server_that_speaks_tls_only() {
+async fn stream_is_kept_warm_on_a_tls_only_server() {
     let what = "warming on a MediaMTX that speaks TLS only";
     let Some(ingestion) = RealServer::start(what, "paths:\n  all_others:\n").await else { return };
     let (Some(distribution), Some(_)) =
@@ -91,8 +90,9 @@ async fn a_stream_is_kept_warm_on_a_server_that_speaks_tls_only() {
     };
     let _camera = ingestion.publish("cam1");
     let (api, clock) = (MediaMtx::new(settings(distribution.api)).unwrap(), Clock::start());
-    let (plain, tries) = rtsp_server_that_says(b"RTSP/1.0 400 Bad Request\r\n\r\n").await;
-    let mut warmer = Warmer::new(WarmerSettings { tls_only_at: Arc::clone(&api.tls_only_at), ..reading(plain, None) });
+    let (plain, tries) = mock_rtsp_server(b"RTSP/1.0 400 Bad Request\r\n\r\n").await;
+    let mut warmer =
+        Warmer::new(WarmerSettings { tls_only_at: Arc::clone(&api.tls_only_at), ..warmer_settings(plain, None) });
     // As just after an agent starts, no sample has revealed yet that the server requires TLS.
     warmer.set(streams(["cam1"]));
     wait_for("a failed attempt", async || tries.load(Ordering::Relaxed) > 0).await;
@@ -103,7 +103,7 @@ async fn a_stream_is_kept_warm_on_a_server_that_speaks_tls_only() {
 }
 
 #[tokio::test]
-async fn a_warm_stream_that_breaks_is_opened_again() {
+async fn broken_warm_stream_is_reopened() {
     let Some((ingestion, distribution)) = pair("warming again on the real MediaMTX").await else { return };
     let (api, clock) = (MediaMtx::new(settings(distribution.api)).unwrap(), Clock::start());
     let _camera = ingestion.publish("cam1");
@@ -120,7 +120,7 @@ async fn a_warm_stream_that_breaks_is_opened_again() {
 }
 
 #[tokio::test]
-async fn the_fleets_credentials_open_a_guarded_stream() {
+async fn fleet_credentials_open_a_protected_stream() {
     let what = "warming with credentials on the real MediaMTX";
     let users = "authInternalUsers:\n- user: any\n  permissions: [{action: publish}, {action: api}]\n\
                  - user: fleet\n  pass: secret\n  permissions: [{action: read}]\npaths:\n  all_others:\n";
@@ -135,7 +135,7 @@ async fn the_fleets_credentials_open_a_guarded_stream() {
 }
 
 #[tokio::test]
-async fn no_more_streams_than_allowed_are_opened() {
+async fn warm_streams_are_limited() {
     let mut warmer = warmer(free_address(), None);
     warmer.set(streams(["a", "b", "c", "d", "e"]));
     assert_eq!(warmer.kept.len(), 3);
@@ -144,7 +144,7 @@ async fn no_more_streams_than_allowed_are_opened() {
 }
 
 /// Starts a server that sends `answer` to each connection's first request, and counts its connections.
-async fn rtsp_server_that_says(answer: &'static [u8]) -> (SocketAddr, Arc<AtomicUsize>) {
+async fn mock_rtsp_server(answer: &'static [u8]) -> (SocketAddr, Arc<AtomicUsize>) {
     let tries = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&tries);
     // Use the same host address as the real test servers.
@@ -162,7 +162,7 @@ async fn rtsp_server_that_says(answer: &'static [u8]) -> (SocketAddr, Arc<Atomic
 }
 
 #[tokio::test]
-async fn an_answer_that_is_no_rtsp_is_a_failure_and_tried_again() {
+async fn invalid_response_fails_and_is_retried() {
     for answer in [
         &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
         b"RTSP/1.0 404 Not Found\r\nCSeq: 1\r\n\r\n",
@@ -171,7 +171,7 @@ async fn an_answer_that_is_no_rtsp_is_a_failure_and_tried_again() {
         b"$\0\0\x01a",
         b"",
     ] {
-        let (server, tries) = rtsp_server_that_says(answer).await;
+        let (server, tries) = mock_rtsp_server(answer).await;
         let mut warmer = warmer(server, None);
         warmer.set(streams(["cam1"]));
         wait_for("a second try", async || tries.load(Ordering::Relaxed) >= 2).await;
@@ -184,7 +184,7 @@ static PLAYING: AtomicUsize = AtomicUsize::new(0);
 static SENT: AtomicUsize = AtomicUsize::new(0);
 
 /// Answers DESCRIBE, SETUP and PLAY, then sends 4 Mbit/s in bursts of one frame at 25 frames a second.
-async fn stream_for_ever(stream: tokio::net::TcpStream) {
+async fn stream_forever(stream: tokio::net::TcpStream) {
     let (read, mut write) = stream.into_split();
     let mut lines = BufReader::new(read).lines();
     let mut requests = 0;
@@ -216,15 +216,15 @@ async fn stream_for_ever(stream: tokio::net::TcpStream) {
 #[tokio::test]
 #[ignore = "a measurement: cargo test --release -p mtxfleet-mediamtx --lib cost_of_warming -- --ignored --nocapture"]
 async fn cost_of_warming() {
-    let (told, address) = std::sync::mpsc::channel();
+    let (sender, address) = std::sync::mpsc::channel();
     // The server runs in its own thread, so that this thread's CPU time is only the agent's.
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            told.send(listener.local_addr().unwrap()).unwrap();
+            sender.send(listener.local_addr().unwrap()).unwrap();
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(stream_for_ever(stream));
+                tokio::spawn(stream_forever(stream));
             }
         });
     });
@@ -235,10 +235,10 @@ async fn cost_of_warming() {
         Warmer::new(WarmerSettings { rtsp, tls_only_at: Arc::default(), credentials: None, node, max: count });
     warmer.set((0..count).map(|n| StreamName::new(format!("cam{n}")).unwrap()).collect());
     wait_for("all open", async || PLAYING.load(Ordering::Relaxed) == count).await;
-    let (cpu, bytes) = (super::against_the_real_one::thread_cpu(), SENT.load(Ordering::Relaxed));
+    let (cpu, bytes) = (super::real_mediamtx::thread_cpu(), SENT.load(Ordering::Relaxed));
     let span = Duration::from_secs(5);
     tokio::time::sleep(span).await;
-    let cpu = super::against_the_real_one::thread_cpu() - cpu;
+    let cpu = super::real_mediamtx::thread_cpu() - cpu;
     let rate = mtxfleet_wire::Bitrate::from_bytes((SENT.load(Ordering::Relaxed) - bytes) as u64, span);
     println!("{count} warm streams, {rate} in all: {:.2} % of a core", cpu.as_secs_f64() / span.as_secs_f64() * 100.0);
 }

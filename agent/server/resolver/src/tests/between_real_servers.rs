@@ -61,7 +61,7 @@ impl Site {
 }
 
 #[tokio::test]
-async fn a_reader_gets_media_from_the_owner_over_the_redirect() {
+async fn reader_gets_media_through_the_redirect() {
     let Some(site) = Site::start("a 302 followed by the real MediaMTX").await else { return };
     let _camera = site.ingestion.publish("site/cam1");
     site.is_published("site/cam1").await;
@@ -77,7 +77,7 @@ async fn a_reader_gets_media_from_the_owner_over_the_redirect() {
 
 /// During a rotation of the cluster key, the two servers have different certificates.
 #[tokio::test]
-async fn an_owner_is_read_through_tls_whether_or_not_mediamtx_trusts_its_certificate_and_never_with_another_one() {
+async fn owner_is_read_over_tls_only_with_the_pinned_certificate() {
     let (what, folder) = ("TLS between nodes", tempfile::tempdir().unwrap());
     let [shown, other] = [1, 2].map(|seed| mtxfleet_tls::Identity::of(&[seed; 32]));
     let (pem, at) = (folder.path().join("fleet.pem").display().to_string(), free_address());
@@ -86,9 +86,9 @@ async fn an_owner_is_read_through_tls_whether_or_not_mediamtx_trusts_its_certifi
     let Some(site) = Site::of(start(|_| {}).await, what, &tls, &shown.fingerprint()).await else { return };
     let streams = [("trusted", &shown, true), ("carried", &shown, false), ("forged", &other, false)];
     let _cameras = streams.map(|(stream, ..)| site.ingestion.publish(stream));
-    let owners = streams.map(|(stream, vouched, is_trusted)| {
+    let owners = streams.map(|(stream, pinned, is_trusted)| {
         let (stream, owner) = owner(stream, "i1", &site.ingestion.rtsp.to_string());
-        let rtsps = Some(mtxfleet_wire::Rtsps { port: at.port(), fingerprint: vouched.fingerprint() });
+        let rtsps = Some(mtxfleet_wire::Rtsps { port: at.port(), fingerprint: pinned.fingerprint() });
         (stream, StreamOwner { rtsps, is_trusted, ..owner })
     });
     site.resolver.set_owners(owners.into());
@@ -105,7 +105,7 @@ async fn an_owner_is_read_through_tls_whether_or_not_mediamtx_trusts_its_certifi
 }
 
 #[tokio::test]
-async fn a_reader_who_came_before_its_owner_was_known_gets_media() {
+async fn reader_that_arrives_before_the_owner_is_known_gets_media() {
     let Some(site) = Site::start("a held request from the real MediaMTX").await else { return };
     let _camera = site.ingestion.publish("cam1");
     site.is_published("cam1").await;
@@ -119,7 +119,7 @@ async fn a_reader_who_came_before_its_owner_was_known_gets_media() {
 
 /// A premature redirect would make MediaMTX wait 5 s before it retries.
 #[tokio::test]
-async fn a_reader_who_comes_back_while_its_camera_restarts_is_sent_once() {
+async fn reader_is_redirected_only_after_its_camera_has_restarted() {
     let Some(site) = Site::start("a camera that restarts, at the real MediaMTX").await else { return };
     let camera = site.ingestion.publish("cam1");
     site.is_published("cam1").await;
@@ -137,7 +137,7 @@ async fn a_reader_who_comes_back_while_its_camera_restarts_is_sent_once() {
 }
 
 #[tokio::test]
-async fn its_own_stream_never_loops() {
+async fn own_stream_does_not_cause_a_loop() {
     let Some(site) = Site::start("a loop of the real MediaMTX").await else { return };
     // Simulate a wrong report that names the distribution node as the owner. The address differs from the one that the
     // resolver knows as its own, so only the node ID reveals the loop.
@@ -153,7 +153,7 @@ async fn its_own_stream_never_loops() {
 
 /// MediaMTX closes a source that sends nothing for 10 s.
 #[tokio::test]
-async fn a_reader_who_comes_long_before_a_keyframe_is_not_cut_off_where_streams_are_relayed() {
+async fn relayed_reader_survives_a_long_wait_for_a_keyframe() {
     let Some(site) = Site::with(relaying::relaying(10, |_| {}).await, "keyframes that are far apart").await else {
         return;
     };

@@ -11,16 +11,16 @@ pub(super) async fn relaying(max_streams: usize, change: impl FnOnce(&mut Resolv
 }
 
 /// Starts a mock owner that accepts connections and never responds.
-async fn mute() -> (tokio::net::TcpListener, String) {
+async fn unresponsive_owner() -> (tokio::net::TcpListener, String) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap().to_string();
     (listener, at)
 }
 
 #[tokio::test]
-async fn a_question_about_an_owned_stream_is_answered_by_reading_it_as_a_pull_of_this_node() {
+async fn relay_reads_from_the_owner_as_a_pull_of_this_node() {
     let resolver = relaying(10, |_| {}).await;
-    let (server, at) = mute().await;
+    let (server, at) = unresponsive_owner().await;
     resolver.set_owners(vec![owner("site/cam1", "i1", &at)]);
     let mut client = connect(&resolver).await;
     client.write_all(describe("site/cam1").as_bytes()).await.unwrap();
@@ -34,7 +34,7 @@ async fn a_question_about_an_owned_stream_is_answered_by_reading_it_as_a_pull_of
 }
 
 #[tokio::test]
-async fn a_stream_without_an_owner_is_held_and_given_up_as_without_a_relay() {
+async fn stream_without_an_owner_times_out_in_relay_mode_too() {
     let resolver = relaying(10, |_| {}).await;
     assert!(ask(&mut connect(&resolver).await, &describe("cam1")).await.starts_with("RTSP/1.0 404 Not Found"));
     assert_eq!(resolver.counters(), ResolverCounters { unknown: 1, held: 1, ..Default::default() });
@@ -54,7 +54,7 @@ async fn a_stream_without_an_owner_is_held_and_given_up_as_without_a_relay() {
 #[tokio::test]
 async fn streams_beyond_the_limit_are_redirected() {
     let resolver = relaying(2, |_| {}).await;
-    let (_server, at) = mute().await;
+    let (_server, at) = unresponsive_owner().await;
     resolver.set_owners(["a", "b", "c"].map(|stream| owner(stream, "i1", &at)).into());
     let mut relayed = Vec::new();
     for stream in ["a", "b"] {
@@ -71,7 +71,7 @@ async fn streams_beyond_the_limit_are_redirected() {
 }
 
 #[tokio::test]
-async fn a_stream_of_an_owner_that_speaks_tls_only_is_redirected() {
+async fn stream_of_an_unpinned_tls_only_owner_is_redirected() {
     let resolver = relaying(10, |_| {}).await;
     resolver.set_owners(vec![through_tls("cam1", "i1", "127.10.0.1:8322")]);
     let found = ask(&mut connect(&resolver).await, &describe("cam1")).await;
@@ -83,7 +83,7 @@ async fn a_stream_of_an_owner_that_speaks_tls_only_is_redirected() {
 #[tokio::test]
 async fn garbage_is_refused_before_and_after_a_stream_is_relayed() {
     let resolver = relaying(10, |_| {}).await;
-    let (_server, at) = mute().await;
+    let (_server, at) = unresponsive_owner().await;
     resolver.set_owners(vec![owner("cam1", "i1", &at)]);
     let mut client = connect(&resolver).await;
     client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
@@ -98,9 +98,9 @@ async fn garbage_is_refused_before_and_after_a_stream_is_relayed() {
 }
 
 #[tokio::test]
-async fn dropping_the_resolver_ends_what_is_relayed() {
+async fn dropping_the_resolver_closes_relayed_streams() {
     let resolver = relaying(10, |_| {}).await;
-    let (_server, at) = mute().await;
+    let (_server, at) = unresponsive_owner().await;
     resolver.set_owners(vec![owner("cam1", "i1", &at)]);
     let mut client = connect(&resolver).await;
     client.write_all(describe("cam1").as_bytes()).await.unwrap();

@@ -30,19 +30,19 @@ impl<'s, 'a> Key<'s, 'a> {
     }
 
     /// Describes a default that depends on the machine or on other keys.
-    pub const fn otherwise(self, words: &'s str) -> Self {
-        Self { otherwise: Some(words), ..self }
+    pub const fn otherwise(self, description: &'s str) -> Self {
+        Self { otherwise: Some(description), ..self }
     }
 
     /// Reads a string and parses it with `parse`. The default must be valid.
     pub fn text<T>(self, default: &str, parse: impl Fn(&str) -> Result<T, String>) -> T {
-        self.enter(Unset::Default, || (format!("{default:?}"), String::new()));
+        self.document(Unset::Default, || (format!("{default:?}"), String::new()));
         self.text_or(default, parse)
     }
 
     /// Reads a required string. The error for a missing key shows `example`.
     pub fn required<T>(self, example: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
-        self.enter(Unset::Required, || such_as(format!("{example:?}")));
+        self.document(Unset::Required, || such_as(format!("{example:?}")));
         let value = self.parsed(None, example, parse);
         if !self.section.has(self.name) {
             self.section.absent_key(self.name, &format!("is missing; set it, for example {} = {example:?}", self.name));
@@ -51,34 +51,34 @@ impl<'s, 'a> Key<'s, 'a> {
     }
 
     pub fn optional<T>(self, example: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
-        self.enter(Unset::Nothing, || such_as(format!("{example:?}")));
+        self.document(Unset::Nothing, || such_as(format!("{example:?}")));
         self.parsed(None, example, parse)
     }
 
     /// Reads one of a fixed set of strings. The first choice is the default.
     pub fn choice<T: Copy>(self, choices: &[(&str, T)]) -> T {
-        self.enter(Unset::Default, || one_of(choices));
+        self.document(Unset::Default, || one_of(choices));
         self.text_or(choices[0].0, |text| find(text, choices))
     }
 
     pub fn optional_choice<T: Copy>(self, choices: &[(&str, T)]) -> Option<T> {
-        self.enter(Unset::Nothing, || one_of(choices));
+        self.document(Unset::Nothing, || one_of(choices));
         self.optional(choices[0].0, |text| find(text, choices))
     }
 
     pub fn required_choice<T: Copy>(self, choices: &[(&str, T)]) -> Option<T> {
-        self.enter(Unset::Required, || one_of(choices));
+        self.document(Unset::Required, || one_of(choices));
         self.required(choices[0].0, |text| find(text, choices))
     }
 
     pub fn duration(self, default: &str, range: RangeInclusive<&str>) -> Duration {
-        self.enter(Unset::Default, || (format!("{default:?}"), format!("{} to {}", range.start(), range.end())));
+        self.document(Unset::Default, || (format!("{default:?}"), format!("{} to {}", range.start(), range.end())));
         let bound = |text: &str| units::duration(text).expect("a range in the source is valid");
-        let (least, most) = (bound(range.start()), bound(range.end()));
+        let (min, max) = (bound(range.start()), bound(range.end()));
         self.text_or(default, |text| match units::duration(text)? {
-            value if (least..=most).contains(&value) => Ok(value),
+            value if (min..=max).contains(&value) => Ok(value),
             _ => {
-                let (low, high) = (units::show_duration(least), units::show_duration(most));
+                let (low, high) = (units::show_duration(min), units::show_duration(max));
                 Err(format!("{text:?} is out of range; use {low} to {high}"))
             }
         })
@@ -86,43 +86,44 @@ impl<'s, 'a> Key<'s, 'a> {
 
     pub fn bitrate(self, default: &str) -> Bitrate {
         self.text(default, |text| {
-            units::bitrate(text).and_then(|rate| if rate.0 > 0 { Ok(rate) } else { Err("must be greater than 0".to_owned()) })
+            units::bitrate(text)
+                .and_then(|rate| if rate.0 > 0 { Ok(rate) } else { Err("must be greater than 0".to_owned()) })
         })
     }
 
     pub fn flag(self, default: bool) -> bool {
-        self.enter(Unset::Default, || (default.to_string(), "`true`, `false`".to_owned()));
+        self.document(Unset::Default, || (default.to_string(), "`true`, `false`".to_owned()));
         self.boolean(Some(&default.to_string())).unwrap_or(default)
     }
 
     pub fn optional_flag(self) -> Option<bool> {
-        self.enter(Unset::Nothing, || ("true".to_owned(), "`true`, `false`".to_owned()));
+        self.document(Unset::Nothing, || ("true".to_owned(), "`true`, `false`".to_owned()));
         self.boolean(None)
     }
 
     pub fn integer(self, default: u64, range: RangeInclusive<u64>) -> u64 {
-        self.enter(Unset::Default, || (default.to_string(), format!("{} to {}", range.start(), range.end())));
-        self.whole(Some(&default.to_string()), range).unwrap_or(default)
+        self.document(Unset::Default, || (default.to_string(), format!("{} to {}", range.start(), range.end())));
+        self.read_integer(Some(&default.to_string()), range).unwrap_or(default)
     }
 
     pub fn optional_integer(self, range: RangeInclusive<u64>) -> Option<u64> {
-        self.enter(Unset::Nothing, || (range.start().to_string(), format!("{} to {}", range.start(), range.end())));
-        self.whole(None, range)
+        self.document(Unset::Nothing, || (range.start().to_string(), format!("{} to {}", range.start(), range.end())));
+        self.read_integer(None, range)
     }
 
     pub fn number(self, default: f64, range: RangeInclusive<f64>) -> f64 {
-        self.enter(Unset::Default, || (default.to_string(), format!("{} to {}", range.start(), range.end())));
+        self.document(Unset::Default, || (default.to_string(), format!("{} to {}", range.start(), range.end())));
         self.any_number(Some(&default.to_string()), range).unwrap_or(default)
     }
 
     pub fn optional_number(self, range: RangeInclusive<f64>) -> Option<f64> {
-        self.enter(Unset::Nothing, || (range.start().to_string(), format!("{} to {}", range.start(), range.end())));
+        self.document(Unset::Nothing, || (range.start().to_string(), format!("{} to {}", range.start(), range.end())));
         self.any_number(None, range)
     }
 
     /// Reads a list of strings, which is empty if the key is unset. Each invalid item gets its own error.
     pub fn list<T>(self, example: &[&str], parse: impl Fn(&str) -> Result<T, String>) -> Vec<T> {
-        self.enter(Unset::Nothing, || such_as(format!("{example:?}")));
+        self.document(Unset::Nothing, || such_as(format!("{example:?}")));
         let Some(value) = self.value(Some("[]")) else { return Vec::new() };
         let DeValue::Array(items) = value.get_ref() else {
             let problem = format!("is {}; expected a list such as [\"a\", \"b\"]", kind(value.get_ref()));
@@ -137,11 +138,11 @@ impl<'s, 'a> Key<'s, 'a> {
 
     /// Adds the key to the reference, unless it is already there. `shown` returns the default or example in TOML
     /// syntax, and a description of the allowed values.
-    fn enter(&self, unset: Unset, shown: impl FnOnce() -> (String, String)) {
+    fn document(&self, unset: Unset, shown: impl FnOnce() -> (String, String)) {
         self.section.entry(|section| {
             if section.keys.iter().all(|key| key.name != self.name) {
                 let (example, values) = shown();
-                let unset = self.otherwise.map_or(unset, |words| Unset::Depends(words.to_owned()));
+                let unset = self.otherwise.map_or(unset, |description| Unset::Depends(description.to_owned()));
                 section.keys.push(KeyEntry {
                     name: self.name,
                     meaning: self.meaning.to_owned(),
@@ -173,7 +174,9 @@ impl<'s, 'a> Key<'s, 'a> {
         match value.get_ref() {
             DeValue::String(text) => self.accept(value.span(), parse(text)),
             // Do not quote the value, because it may be a password.
-            other => self.wrong(value, format!("is {}; expected a quoted string, for example {example:?}", kind(other))),
+            other => {
+                self.wrong(value, format!("is {}; expected a quoted string, for example {example:?}", kind(other)))
+            }
         }
     }
 
@@ -185,7 +188,7 @@ impl<'s, 'a> Key<'s, 'a> {
         }
     }
 
-    fn whole(&self, default: Option<&str>, range: RangeInclusive<u64>) -> Option<u64> {
+    fn read_integer(&self, default: Option<&str>, range: RangeInclusive<u64>) -> Option<u64> {
         self.within(default, "a whole number", range, |value| {
             let number = value.as_integer()?;
             u64::try_from(i128::from_str_radix(number.as_str(), number.radix()).ok()?).ok()
@@ -211,12 +214,12 @@ impl<'s, 'a> Key<'s, 'a> {
         if let Some(number) = read(value.get_ref()).filter(|number| range.contains(number)) {
             return Some(number);
         }
-        let (written, least, most) = (describe(value.get_ref()), range.start(), range.end());
-        self.wrong(value, format!("{written} is not valid; expected {what} from {least} to {most}, without quotes"))
+        let (written, min, max) = (describe(value.get_ref()), range.start(), range.end());
+        self.wrong(value, format!("{written} is not valid; expected {what} from {min} to {max}, without quotes"))
     }
 
     fn accept<T>(&self, span: Range<usize>, parsed: Result<T, String>) -> Option<T> {
-        parsed.map_err(|problem| self.section.wrong(self.name, Some(span), problem)).ok()
+        parsed.map_err(|problem| self.section.record_error(self.name, Some(span), problem)).ok()
     }
 
     fn wrong<T>(&self, value: &Spanned<DeValue<'_>>, problem: String) -> Option<T> {
@@ -230,8 +233,8 @@ fn such_as(example: String) -> (String, String) {
 }
 
 fn one_of<T>(choices: &[(&str, T)]) -> (String, String) {
-    let words: Vec<String> = choices.iter().map(|(word, _)| format!("`{word:?}`")).collect();
-    (format!("{:?}", choices[0].0), words.join(", "))
+    let description: Vec<String> = choices.iter().map(|(choice, _)| format!("`{choice:?}`")).collect();
+    (format!("{:?}", choices[0].0), description.join(", "))
 }
 
 fn find<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {

@@ -3,7 +3,7 @@
 use std::io::Read as _;
 use std::path::Component;
 
-use mtxfleet_wire::text_of;
+use mtxfleet_wire::decode_text;
 
 use super::{Key, Section};
 
@@ -64,17 +64,19 @@ impl Section<'_> {
     /// Returns the non-empty lines of a secret file. The file's first line must not be empty.
     fn secret_lines(&self, key: &str, name: &str) -> Result<Vec<String>, String> {
         let mut bytes = Vec::new();
-        let folder = &self.reader.folder;
-        let path = folder.join(name);
-        let is_inside = || path.starts_with(folder) && !path.components().any(|part| part == Component::ParentDir);
+        let dir = &self.reader.dir;
+        let path = dir.join(name);
+        let is_inside = || path.starts_with(dir) && !path.components().any(|part| part == Component::ParentDir);
         if self.reader.is_confined && !is_inside() {
-            return Err(format!("{name:?} is outside {}; move the file into that directory", folder.display()));
+            return Err(format!("{name:?} is outside {}; move the file into that directory", dir.display()));
         }
         // Limit the read, because a wrong path may name an endless device.
         let text = std::fs::File::open(&path)
             .and_then(|file| file.take(4096).read_to_end(&mut bytes))
-            .and_then(|_| text_of(bytes))
-            .map_err(|error| format!("cannot read {}: {error}; create the file and make it readable by the agent", path.display()))?;
+            .and_then(|_| decode_text(bytes))
+            .map_err(|error| {
+                format!("cannot read {}: {error}; create the file and make it readable by the agent", path.display())
+            })?;
         // A full disk or a power failure can leave an empty file, which must not become an empty secret.
         if text.lines().next().is_none_or(|line| line.trim().is_empty()) {
             return Err(format!("the first line of {} is empty; write the secret to the file again", path.display()));

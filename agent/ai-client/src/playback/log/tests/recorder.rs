@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::resume::camera::{Habits, RATE, Shot};
+use crate::resume::camera::{Quirks, RATE, Shot};
 
 const PART: Duration = Duration::from_millis(200);
 const DRIFT: f64 = 5.0;
@@ -32,15 +32,15 @@ pub(super) struct File {
 }
 
 /// Returns the files that a node records while it receives `frames`.
-pub(super) fn record(node: &str, habits: &Habits, frames: std::ops::Range<usize>, segment: Duration) -> Vec<File> {
+pub(super) fn record(node: &str, quirks: &Quirks, frames: std::ops::Range<usize>, segment: Duration) -> Vec<File> {
     let mut files: Vec<File> = Vec::new();
     // Timestamps count from the node's first frame.
-    let begin = habits.shot(frames.start);
-    let step = RATE as f64 / habits.stamped;
-    let decoded = |shot: &Shot| ((shot.number - begin.number) as f64 * step) as i64 + odd(shot, &begin, habits);
+    let begin = quirks.shot(frames.start);
+    let step = RATE as f64 / quirks.stamped;
+    let decoded = |shot: &Shot| ((shot.number - begin.number) as f64 * step) as i64 + odd(shot, &begin, quirks);
     let (mut may_begin, mut run): (Duration, Option<Shot>) = (Duration::ZERO, None);
-    for shot in habits.shots(frames.start..frames.end.saturating_sub(1)) {
-        let arrives = habits.shot(shot.number + 1).sent;
+    for shot in quirks.shots(frames.start..frames.end.saturating_sub(1)) {
+        let arrives = quirks.shot(shot.number + 1).sent;
         if run.is_none() && shot.keyframe && shot.sent >= may_begin {
             run = Some(shot);
         }
@@ -76,13 +76,13 @@ pub(super) fn record(node: &str, habits: &Habits, frames: std::ops::Range<usize>
         for part in file.frames.chunk_by_mut(|before, after| before.part == after.part) {
             // A part becomes readable when the frame after it is written, which requires one further frame.
             let last = part.iter().map(|written| written.shot.number).max().unwrap_or_default();
-            part.iter_mut().for_each(|written| written.at = habits.shot(last + 2).sent);
+            part.iter_mut().for_each(|written| written.at = quirks.shot(last + 2).sent);
         }
     }
     files
 }
 
-fn odd(shot: &Shot, begin: &Shot, habits: &Habits) -> i64 {
-    let plain = Habits { odd_every: None, ..*habits };
+fn odd(shot: &Shot, begin: &Shot, quirks: &Quirks) -> i64 {
+    let plain = Quirks { odd_every: None, ..*quirks };
     shot.time - plain.shot(shot.number).time - (begin.time - plain.shot(begin.number).time)
 }

@@ -3,7 +3,7 @@
 
 use mtxfleet_wire::Liveness;
 
-use super::schedule::{MS, Micros, SECOND, Weather};
+use super::schedule::{Conditions, MS, Micros, SECOND};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Invariant {
@@ -14,15 +14,15 @@ pub enum Invariant {
     /// Every node soon sees a running, reachable node as alive again.
     LifeIsSeenByAll,
     /// A node is declared dead only if it was unreachable for at least three seconds, until very recently.
-    NobodyDiesAlive,
+    NoFalseDeaths,
     /// An isolated node declares no other node dead.
-    AloneJudgesNobody,
+    IsolatedNodeDeclaresNoDeaths,
     /// No node sees more than half of the fleet as dead unless that many nodes really were unreachable.
     HalfIsNeverDeadByMistake,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Broken {
+pub struct Violation {
     pub at: Micros,
     pub invariant: Invariant,
     pub what: String,
@@ -39,7 +39,7 @@ pub struct Bounds {
 /// The extra time allowed when more than a quarter of the fleet is unresponsive, because the detector then slows down.
 const STRAINED: Micros = 4 * SECOND;
 /// The extra time allowed for a node that was never seen alive.
-const UNHEARD: Micros = 35 * SECOND;
+const NEVER_SEEN: Micros = 35 * SECOND;
 /// A gap between two outages that is shorter than this is too brief to be noticed.
 const UNNOTICED: Micros = SECOND;
 /// A node that is unreachable for less than this must not be declared dead. It covers a one-second stall plus earlier
@@ -47,14 +47,14 @@ const UNNOTICED: Micros = SECOND;
 pub const STALL: Micros = 3 * SECOND;
 
 impl Bounds {
-    pub const fn new(weather: Weather, is_strained: bool, is_unheard: bool) -> Self {
-        let (suspected, cleared) = match weather {
-            Weather::Calm => (1_500 * MS, 2 * SECOND),
-            Weather::Lossy => (3 * SECOND, 4 * SECOND),
-            Weather::Starved => (25 * SECOND, 15 * SECOND),
+    pub const fn new(conditions: Conditions, is_strained: bool, never_seen: bool) -> Self {
+        let (suspected, cleared) = match conditions {
+            Conditions::Calm => (1_500 * MS, 2 * SECOND),
+            Conditions::Lossy => (3 * SECOND, 4 * SECOND),
+            Conditions::Starved => (25 * SECOND, 15 * SECOND),
         };
         let suspected = if is_strained { suspected + STRAINED } else { suspected };
-        let confirmed = suspected + 4_500 * MS + if is_unheard { UNHEARD } else { 0 };
+        let confirmed = suspected + 4_500 * MS + if never_seen { NEVER_SEEN } else { 0 };
         Self { suspected, confirmed, cleared }
     }
 }
@@ -99,15 +99,15 @@ impl Pair {
     }
 
     /// Returns the invariant that `liveness` violates, if any. Nothing has changed for either node since `calm_since`.
-    pub fn judge(
+    pub fn check(
         &self,
         now: Micros,
         calm_since: Micros,
-        verdict: Option<Liveness>,
+        liveness: Option<Liveness>,
         bounds: Bounds,
     ) -> Option<Invariant> {
         let for_long = |since: Micros, bound: Micros| now > since.max(calm_since) + bound;
-        match (self.truth, verdict) {
+        match (self.truth, liveness) {
             (Truth::Silent { since }, Some(Liveness::Alive)) if for_long(since, bounds.suspected) => {
                 Some(Invariant::SilenceIsSuspectedByAll)
             }
@@ -116,8 +116,8 @@ impl Pair {
             {
                 Some(Invariant::SilenceIsConfirmedByAll)
             }
-            (Truth::Reached { since }, verdict)
-                if verdict != Some(Liveness::Alive) && for_long(since, bounds.cleared) =>
+            (Truth::Reached { since }, liveness)
+                if liveness != Some(Liveness::Alive) && for_long(since, bounds.cleared) =>
             {
                 Some(Invariant::LifeIsSeenByAll)
             }

@@ -13,8 +13,8 @@ mod world;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use invariants::{Broken, Invariant};
-use schedule::{SECOND, Weather};
+use invariants::{Invariant, Violation};
+use schedule::{Conditions, SECOND};
 use world::{Defect, Outcomes, World};
 
 /// The number of node-seconds that `make test` simulates.
@@ -29,21 +29,21 @@ fn variable(name: &str) -> Option<u64> {
 
 /// Runs schedules on all cores, starting at seed `first`, until `node_seconds` have been simulated or an invariant is
 /// violated. Returns the outcomes for each kind of conditions, the next unused seed and the first violation.
-fn run(first: u64, node_seconds: u64, defect: Option<Defect>) -> ([Outcomes; 3], u64, Option<(u64, Broken)>) {
+fn run(first: u64, node_seconds: u64, defect: Option<Defect>) -> ([Outcomes; 3], u64, Option<(u64, Violation)>) {
     let (next, passed, found) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(u64::MAX));
     let seen = Mutex::new(<[Outcomes; 3]>::default());
     let work = || {
-        let mut worst: Option<(u64, Broken)> = None;
+        let mut worst: Option<(u64, Violation)> = None;
         while passed.load(Ordering::Relaxed) < node_seconds * SECOND && found.load(Ordering::Relaxed) == u64::MAX {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             let mut world = World::new(seed, defect, false);
-            let judged = world.run();
+            let result = world.run();
             passed.fetch_add(world.seen.node_micros.max(SECOND), Ordering::Relaxed);
-            if let Err(broken) = judged {
+            if let Err(broken) = result {
                 found.fetch_min(seed, Ordering::Relaxed);
                 worst = Some((seed, broken));
             }
-            seen.lock().expect("no panic in a schedule")[world.schedule.weather as usize].add(world.seen);
+            seen.lock().expect("no panic in a schedule")[world.schedule.conditions as usize].add(world.seen);
         }
         worst
     };
@@ -77,15 +77,15 @@ fn spread(times: &mut [u64]) -> String {
 }
 
 #[test]
-fn whatever_fails_silence_is_noticed_by_all_and_nobody_dies_alive() {
+fn failures_are_detected_without_false_deaths() {
     if let Some(seed) = variable("MTXFLEET_DETECTOR_SEED") {
         let mut world = World::new(seed, None, true);
-        let judged = world.run();
+        let result = world.run();
         for line in world.log.iter().flatten() {
             println!("{line}");
         }
         println!("{:?}", world.schedule);
-        panic!("schedule {seed}: {judged:?}");
+        panic!("schedule {seed}: {result:?}");
     }
     let wanted = variable("MTXFLEET_DETECTOR_NODE_SECONDS").unwrap_or(NODE_SECONDS);
     let first = variable("MTXFLEET_DETECTOR_FIRST").unwrap_or(0);
@@ -94,9 +94,9 @@ fn whatever_fails_silence_is_noticed_by_all_and_nobody_dies_alive() {
         panic!("schedule {seed} breaks {broken:?}\nsee it with MTXFLEET_DETECTOR_SEED={seed}");
     }
     println!("seeds {first} to {}: every invariant held", next - 1);
-    for (weather, seen) in [Weather::Calm, Weather::Lossy, Weather::Starved].into_iter().zip(&mut seen) {
+    for (conditions, seen) in [Conditions::Calm, Conditions::Lossy, Conditions::Starved].into_iter().zip(&mut seen) {
         println!(
-            "{weather:?}: {} node-seconds, {} crashes, {} false suspicions; a single crash was suspected by \
+            "{conditions:?}: {} node-seconds, {} crashes, {} false suspicions; a single crash was suspected by \
              all nodes after (p50 / p99 / max) {} and declared dead by all after {}",
             seen.node_micros / SECOND,
             seen.crashes,
@@ -113,7 +113,7 @@ fn each_defect_is_found_by_its_invariant() {
     let expected = [
         (3, Defect::OneIsBlind, &[Invariant::SilenceIsSuspectedByAll][..]),
         (0, Defect::ReportsAreLost, &[Invariant::SilenceIsConfirmedByAll]),
-        (2, Defect::TheStoppedStayMute, &[Invariant::LifeIsSeenByAll, Invariant::NobodyDiesAlive]),
+        (2, Defect::TheStoppedStayMute, &[Invariant::LifeIsSeenByAll, Invariant::NoFalseDeaths]),
     ];
     for (first, defect, invariants) in expected {
         let (_, _, broken) = run(first, TRIES * 1_000, Some(defect));

@@ -11,14 +11,14 @@ use mtxfleet_leader::fleet_view::{Change, Peer};
 use mtxfleet_leader::random::Random;
 use mtxfleet_wire::{Liveness, LoadReport, Mono, NodeId, ServerHealth, UnixMillis};
 
-use super::super::detector::{Detector, Heard};
-use super::super::probe::{Probe, Received, Subject};
+use super::super::detector::{Detector, PeerHeartbeat};
+use super::super::probe::{NodeRun, Probe, Received};
 use super::super::seal::Sender;
 use super::schedule::{MS, Micros, SECOND};
 
 /// These intervals match the agent's defaults.
 pub const ROUND: Micros = 200 * MS;
-pub const LOOK: Micros = 100 * MS;
+pub const POLL: Micros = 100 * MS;
 pub const REPORT: Micros = SECOND;
 const DEAD_AFTER: Duration = Duration::from_secs(4);
 /// The number of gossip partners per round, as in chitchat.
@@ -26,19 +26,19 @@ const PARTNERS: usize = 3;
 /// A peer remains a gossip partner for this long after its last heartbeat. This replaces chitchat's phi.
 const PARTNER_FOR: Micros = 2 * SECOND;
 /// One round in this many carries an update that wakes this node from the idle mode.
-const NEWS_IN: u64 = 200;
+const ROUNDS_PER_UPDATE: u64 = 200;
 pub const SEEDS: usize = 3;
 /// The same value as in the seeder.
 const ROUNDS_BETWEEN_SEEDS: u32 = 10;
 /// The intervals at which `report_peers` sends the peer list.
-const FIGURES_EVERY: Micros = SECOND;
-const WATCHED_EVERY: Micros = 250 * MS;
+const METRICS_INTERVAL: Micros = SECOND;
+const SUSPECT_INTERVAL: Micros = 250 * MS;
 
 /// What one node knows about another.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PeerState {
     /// The peer's generation, or 0 if the peer is unknown.
-    pub life: u32,
+    pub generation: u32,
     pub heartbeat: u32,
     /// The sequence number of the peer's latest report.
     pub report: u32,
@@ -64,12 +64,12 @@ pub struct Process {
     risen_at: Vec<Micros>,
     detector: Detector,
     fleet: Fleet,
-    looked_at: Micros,
+    polled_at: Micros,
     passed_on_at: Micros,
     pending: bool,
     begun: u64,
     /// This node's view of each node's liveness, or `None` for unknown nodes.
-    pub verdicts: Vec<Option<Liveness>>,
+    pub liveness: Vec<Option<Liveness>>,
     pub out: Vec<(usize, Message)>,
 }
 
@@ -82,11 +82,11 @@ fn address(node: usize) -> SocketAddr {
 }
 
 impl Process {
-    pub fn start(me: usize, nodes: usize, life: u32, now: Micros, random: u64) -> Self {
+    pub fn start(me: usize, nodes: usize, generation: u32, now: Micros, random: u64) -> Self {
         let mut known = vec![PeerState::default(); nodes];
-        known[me] = PeerState { life, heartbeat: 1, report: 0 };
-        let sender = Sender { node: name(me), address: address(me), generation: life.into() };
-        let subject = Subject { node: sender.node.clone(), generation: sender.generation };
+        known[me] = PeerState { generation, heartbeat: 1, report: 0 };
+        let sender = Sender { node: name(me), address: address(me), generation: generation.into() };
+        let subject = NodeRun { node: sender.node.clone(), generation: sender.generation };
         Self {
             me,
             sender,
@@ -94,11 +94,11 @@ impl Process {
             risen_at: vec![0; nodes],
             detector: Detector::new(subject, Duration::from_micros(ROUND), random),
             fleet: Fleet::new(name(me), DEAD_AFTER),
-            looked_at: now,
+            polled_at: now,
             passed_on_at: now,
             pending: false,
             begun: 0,
-            verdicts: vec![None; nodes],
+            liveness: vec![None; nodes],
             out: Vec::new(),
         }
     }
@@ -108,7 +108,7 @@ impl Process {
     pub fn round(&mut self, now: Micros, random: &mut Random) {
         self.known[self.me].heartbeat += 1;
         let digest: Digest = self.known.as_slice().into();
-        let others = (0..self.known.len()).filter(|other| *other != self.me && self.known[*other].life > 0);
+        let others = (0..self.known.len()).filter(|other| *other != self.me && self.known[*other].generation > 0);
         let (mut live, dead): (Vec<usize>, Vec<usize>) =
             others.partition(|other| now < self.risen_at[*other] + PARTNER_FOR && self.risen_at[*other] > 0);
         let (lives, deaths) = (live.len() as u64, dead.len() as u64);
@@ -129,12 +129,12 @@ impl Process {
         } else if self.known[self.me].heartbeat.is_multiple_of(ROUNDS_BETWEEN_SEEDS) && !seeds.is_empty() {
             partners.push(random.one_of(&seeds));
         }
-        if random.below(NEWS_IN) == 0 {
+        if random.below(ROUNDS_PER_UPDATE) == 0 {
             self.detector.pace.wake();
         }
         partners.retain(|_| {
             self.begun += 1;
-            self.begun.is_multiple_of(self.detector.pace.left_out() + 1)
+            self.begun.is_multiple_of(self.detector.pace.handshakes_to_skip() + 1)
         });
         self.out.extend(partners.into_iter().map(|partner| (partner, Message::Syn(Rc::clone(&digest)))));
     }
@@ -164,69 +164,69 @@ impl Process {
     }
 
     fn learn(&mut self, now: Micros, digest: &[PeerState], heartbeats: bool, reports: bool) {
-        for (node, told) in digest.iter().enumerate() {
+        for (node, received) in digest.iter().enumerate() {
             let known = &mut self.known[node];
-            if node == self.me || told.life < known.life {
+            if node == self.me || received.generation < known.generation {
                 continue;
             }
-            if told.life > known.life {
+            if received.generation > known.generation {
                 if !heartbeats {
                     continue;
                 }
-                *known = PeerState { report: 0, ..*told };
+                *known = PeerState { report: 0, ..*received };
                 continue;
             }
-            if heartbeats && told.heartbeat > known.heartbeat {
-                known.heartbeat = told.heartbeat;
+            if heartbeats && received.heartbeat > known.heartbeat {
+                known.heartbeat = received.heartbeat;
                 self.risen_at[node] = now;
             }
             if reports {
-                known.report = known.report.max(told.report);
+                known.report = known.report.max(received.report);
             }
         }
     }
 
     /// Polls all peers and returns the changes in their liveness.
-    pub fn look(&mut self, now: Micros, names: &[NodeId], reports: &Reports) -> Vec<Change> {
-        self.detector.begin_look(Duration::from_micros(now - self.looked_at));
-        self.looked_at = now;
+    pub fn poll(&mut self, now: Micros, names: &[NodeId], reports: &Reports) -> Vec<Change> {
+        self.detector.begin_poll(Duration::from_micros(now - self.polled_at));
+        self.polled_at = now;
         for (node, known) in self.known.iter().enumerate() {
-            if node == self.me || known.life == 0 {
+            if node == self.me || known.generation == 0 {
                 continue;
             }
-            let heard = Heard {
-                generation: known.life.into(),
+            let latest = PeerHeartbeat {
+                generation: known.generation.into(),
                 address: address(node),
                 heartbeat: known.heartbeat.into(),
                 left: false,
             };
-            self.pending |= self.detector.see(&names[node], heard);
+            self.pending |= self.detector.observe(&names[node], latest);
         }
-        self.detector.end_look();
+        self.detector.end_poll();
         if self.pending {
             self.detector.pace.wake();
         }
         self.send_probes();
-        let every = if self.detector.somebody_fell_silent() { WATCHED_EVERY } else { FIGURES_EVERY };
+        let every = if self.detector.has_recent_failure() { SUSPECT_INTERVAL } else { METRICS_INTERVAL };
         if !self.pending && now < self.passed_on_at + every {
             return Vec::new();
         }
         self.pending = false;
         self.passed_on_at = now;
-        let peers = (0..self.known.len()).filter(|node| *node != self.me && self.known[*node].life > 0);
+        let peers = (0..self.known.len()).filter(|node| *node != self.me && self.known[*node].generation > 0);
         let peers = peers.map(|node| Peer {
             alive: self.detector.is_alive(&names[node]),
             load: self.report(node, reports),
             ..Peer::silent(names[node].clone())
         });
         let changes = self.fleet.update(mono(now), peers.collect());
-        self.judge(names);
+        self.update_liveness(names);
         changes
     }
 
-    fn judge(&mut self, names: &[NodeId]) {
-        for (node, verdict) in self.verdicts.iter_mut().enumerate() {
-            *verdict = self.fleet.get(&names[node]).map(|member| member.liveness);
+    fn update_liveness(&mut self, names: &[NodeId]) {
+        for (node, state) in self.liveness.iter_mut().enumerate() {
+            *state = self.fleet.get(&names[node]).map(|member| member.liveness);
         }
     }
 
@@ -244,10 +244,10 @@ impl Process {
 
     /// Publishes this node's report. It is called once a second.
     pub fn publish(&mut self, now: Micros, names: &[NodeId], reports: &mut Reports) -> Vec<Change> {
-        let changes = self.fleet.pass_time(mono(now));
-        self.judge(names);
+        let changes = self.fleet.tick(mono(now));
+        self.update_liveness(names);
         let mine = &mut reports[self.me];
-        mine.push(self.fleet.silent().cloned().collect());
+        mine.push(self.fleet.suspects().cloned().collect());
         self.known[self.me].report = mine.len() as u32;
         changes
     }
@@ -260,18 +260,18 @@ impl Process {
     }
 
     /// Whether the process has not learned of any peer since it started.
-    pub fn knows_nobody(&self) -> bool {
-        self.known.iter().enumerate().all(|(node, known)| node == self.me || known.life == 0)
+    pub fn knows_no_peer(&self) -> bool {
+        self.known.iter().enumerate().all(|(node, known)| node == self.me || known.generation == 0)
     }
 
     /// Whether `node` is the only known peer, so that no third node can confirm a death. This also happens after a
     /// restart while the other nodes are dead.
     pub fn knows_only(&self, node: usize) -> bool {
-        self.verdicts.iter().enumerate().all(|(other, verdict)| [node, self.me].contains(&other) || verdict.is_none())
+        self.liveness.iter().enumerate().all(|(other, state)| [node, self.me].contains(&other) || state.is_none())
     }
 
     pub fn deaths(&self) -> usize {
-        self.verdicts.iter().filter(|verdict| **verdict == Some(Liveness::Dead)).count()
+        self.liveness.iter().filter(|state| **state == Some(Liveness::Dead)).count()
     }
 }
 

@@ -14,7 +14,7 @@ pub const CALM_AT_THE_END: Micros = 45 * SECOND;
 
 /// The background conditions of a schedule, which determine the detection time limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Weather {
+pub enum Conditions {
     /// No datagrams are lost and no process is delayed.
     Calm,
     /// A fraction of the datagrams is lost.
@@ -36,12 +36,12 @@ pub enum Fault {
 #[derive(Debug, Clone)]
 pub struct Schedule {
     pub nodes: usize,
-    pub weather: Weather,
+    pub conditions: Conditions,
     pub lost_in_1000: u64,
     /// The maximum network delay of a datagram.
-    pub delay_at_most: Micros,
+    pub max_delay: Micros,
     /// The mean interval between process stalls, and the maximum length of a stall.
-    pub held_up: Option<(Micros, Micros)>,
+    pub stalls: Option<(Micros, Micros)>,
     pub faults: Vec<(Micros, Fault)>,
     pub end: Micros,
 }
@@ -49,13 +49,13 @@ pub struct Schedule {
 impl Schedule {
     pub fn draw(random: &mut Random) -> Self {
         let nodes = random.one_of(&[2, 3, 4, 5, 8, 12, 20, 30]);
-        let weather = random.one_of(&[Weather::Calm, Weather::Lossy, Weather::Starved]);
-        let lost_in_1000 = match weather {
-            Weather::Calm => 0,
-            Weather::Lossy => random.one_of(&[50, 250, 250]),
-            Weather::Starved => random.one_of(&[0, 0, 100, 250]),
+        let conditions = random.one_of(&[Conditions::Calm, Conditions::Lossy, Conditions::Starved]);
+        let lost_in_1000 = match conditions {
+            Conditions::Calm => 0,
+            Conditions::Lossy => random.one_of(&[50, 250, 250]),
+            Conditions::Starved => random.one_of(&[0, 0, 100, 250]),
         };
-        let held_up = (weather == Weather::Starved).then(|| {
+        let stalls = (conditions == Conditions::Starved).then(|| {
             (random.between(50 * MS, 2 * SECOND), random.one_of(&[50 * MS, 150 * MS, 300 * MS, 600 * MS, SECOND]))
         });
         let end = random.between(75 * SECOND, 140 * SECOND);
@@ -70,15 +70,7 @@ impl Schedule {
             }
             faults.push((at, Fault::draw(random, nodes)));
         }
-        Self {
-            nodes,
-            weather,
-            lost_in_1000,
-            delay_at_most: random.one_of(&[MS, 5 * MS, 50 * MS]),
-            held_up,
-            faults,
-            end,
-        }
+        Self { nodes, conditions, lost_in_1000, max_delay: random.one_of(&[MS, 5 * MS, 50 * MS]), stalls, faults, end }
     }
 }
 

@@ -7,16 +7,16 @@ use mtxfleet_leader::fleet_view::Change;
 use mtxfleet_leader::random::Random;
 use mtxfleet_wire::{Liveness, NodeId};
 
-use super::invariants::{Bounds, Broken, Invariant, Pair, Truth};
-use super::process::{LOOK, Message, Process, REPORT, ROUND, Reports, SEEDS, name, numbers};
+use super::invariants::{Bounds, Invariant, Pair, Truth, Violation};
+use super::process::{Message, POLL, Process, REPORT, ROUND, Reports, SEEDS, name, numbers};
 use super::schedule::{Fault, MS, Micros, SECOND, SETTLED, Schedule};
 
 /// How often the nodes' views are compared with the true state.
-const JUDGE_EVERY: Micros = 100 * MS;
+const CHECK_INTERVAL: Micros = 100 * MS;
 /// The number of datagrams that the socket buffer holds while a process is stalled.
 const BUFFERED: usize = 250;
 /// A process that stalls for longer than this appears unresponsive and cannot observe its peers.
-const HELD_UP: Micros = 250 * MS;
+const LONG_STALL: Micros = 250 * MS;
 
 /// A deliberately injected bug that the invariants must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,17 +30,17 @@ pub enum Defect {
 }
 
 #[derive(Debug)]
-enum What {
+enum EventKind {
     Round,
-    Look,
+    Poll,
     Report,
-    HoldUp,
-    Take { from: usize, message: Message },
+    Stall,
+    Receive { from: usize, message: Message },
     Fault(Fault),
     Continue,
     Start,
     Heal,
-    Judge,
+    Check,
 }
 
 struct Event {
@@ -48,8 +48,8 @@ struct Event {
     seq: u64,
     to: usize,
     /// The generation of the node that the event applies to, or 0 for any generation.
-    life: u32,
-    what: What,
+    generation: u32,
+    what: EventKind,
 }
 
 impl PartialEq for Event {
@@ -158,13 +158,13 @@ impl World {
             world.start(node);
         }
         for (at, fault) in world.schedule.faults.clone() {
-            world.push(at, 0, 0, What::Fault(fault));
+            world.push(at, 0, 0, EventKind::Fault(fault));
         }
-        world.push(SETTLED, 0, 0, What::Judge);
+        world.push(SETTLED, 0, 0, EventKind::Check);
         world
     }
 
-    pub fn run(&mut self) -> Result<(), Broken> {
+    pub fn run(&mut self) -> Result<(), Violation> {
         while let Some(Reverse(event)) = self.queue.pop() {
             if event.at > self.schedule.end {
                 break;
@@ -176,9 +176,9 @@ impl World {
         Ok(())
     }
 
-    fn push(&mut self, at: Micros, to: usize, life: u32, what: What) {
+    fn push(&mut self, at: Micros, to: usize, generation: u32, what: EventKind) {
         self.seq += 1;
-        self.queue.push(Reverse(Event { at, seq: self.seq, to, life, what }));
+        self.queue.push(Reverse(Event { at, seq: self.seq, to, generation, what }));
     }
 
     fn note(&mut self, what: impl FnOnce() -> String) {
@@ -188,17 +188,17 @@ impl World {
         }
     }
 
-    fn happen(&mut self, mut event: Event) -> Result<(), Broken> {
+    fn happen(&mut self, mut event: Event) -> Result<(), Violation> {
         let to = event.to;
         match event.what {
-            What::Fault(fault) => {
-                self.strike(fault);
+            EventKind::Fault(fault) => {
+                self.inject(fault);
                 return Ok(());
             }
-            What::Continue => {
-                if self.machines[to].lives == event.life {
+            EventKind::Continue => {
+                if self.machines[to].lives == event.generation {
                     self.note(|| format!("n{to:02} resumes"));
-                    let settles = Bounds::new(self.schedule.weather, false, false).cleared;
+                    let settles = Bounds::new(self.schedule.conditions, false, false).cleared;
                     let machine = &mut self.machines[to];
                     machine.stopped = false;
                     machine.calm_since = self.now;
@@ -209,31 +209,31 @@ impl World {
                 }
                 return Ok(());
             }
-            What::Start => {
+            EventKind::Start => {
                 if self.machines[to].process.is_none() {
                     self.start(to);
                     self.truth_changed();
                 }
                 return Ok(());
             }
-            What::Heal => {
+            EventKind::Heal => {
                 self.note(|| "the partition heals".to_owned());
                 self.is_split = false;
                 self.truth_changed();
                 return Ok(());
             }
-            What::Judge => {
-                self.push(self.now + JUDGE_EVERY, 0, 0, What::Judge);
-                return self.judge();
+            EventKind::Check => {
+                self.push(self.now + CHECK_INTERVAL, 0, 0, EventKind::Check);
+                return self.check();
             }
             _ => {}
         }
         let machine = &mut self.machines[to];
-        if machine.process.is_none() || (event.life != 0 && event.life != machine.lives) {
+        if machine.process.is_none() || (event.generation != 0 && event.generation != machine.lives) {
             return Ok(());
         }
         if self.now < machine.held_until {
-            let is_datagram = matches!(event.what, What::Take { .. });
+            let is_datagram = matches!(event.what, EventKind::Receive { .. });
             machine.buffered += usize::from(is_datagram);
             if is_datagram && machine.buffered > BUFFERED {
                 return Ok(());
@@ -247,40 +247,40 @@ impl World {
         self.act(event)
     }
 
-    fn act(&mut self, event: Event) -> Result<(), Broken> {
+    fn act(&mut self, event: Event) -> Result<(), Violation> {
         let (now, to) = (self.now, event.to);
         let Some(process) = &mut self.machines[to].process else { return Ok(()) };
         let changes = match event.what {
-            What::Round => {
+            EventKind::Round => {
                 process.round(now, &mut self.network);
                 // Missed rounds are made up, as with tokio's interval.
-                self.push(event.at.min(now) + ROUND, to, event.life, What::Round);
+                self.push(event.at.min(now) + ROUND, to, event.generation, EventKind::Round);
                 Vec::new()
             }
-            What::Look => {
+            EventKind::Poll => {
                 let blind = self.defect == Some(Defect::OneIsBlind) && to == 0 && now > SETTLED;
-                let changes = if blind { Vec::new() } else { process.look(now, &self.names, &self.reports) };
-                self.push(now + LOOK, to, event.life, What::Look);
+                let changes = if blind { Vec::new() } else { process.poll(now, &self.names, &self.reports) };
+                self.push(now + POLL, to, event.generation, EventKind::Poll);
                 changes
             }
-            What::Report => {
+            EventKind::Report => {
                 let changes = process.publish(now, &self.names, &mut self.reports);
                 if self.defect == Some(Defect::ReportsAreLost) {
                     process.known[to].report = 0;
                 }
-                self.push(now + REPORT, to, event.life, What::Report);
+                self.push(now + REPORT, to, event.generation, EventKind::Report);
                 changes
             }
-            What::HoldUp => {
-                if let Some((every, at_most)) = self.schedule.held_up {
-                    let time = self.scheduler.below(at_most);
+            EventKind::Stall => {
+                if let Some((every, max_stall)) = self.schedule.stalls {
+                    let time = self.scheduler.below(max_stall);
                     self.hold(to, time);
                     let next = now + time + self.scheduler.below(2 * every);
-                    self.push(next, to, event.life, What::HoldUp);
+                    self.push(next, to, event.generation, EventKind::Stall);
                 }
                 Vec::new()
             }
-            What::Take { from, message } => {
+            EventKind::Receive { from, message } => {
                 process.take(now, from, message);
                 Vec::new()
             }
@@ -301,9 +301,9 @@ impl World {
             if is_cut || self.network.in_1000(self.schedule.lost_in_1000) {
                 continue;
             }
-            let at = self.now + 50 + self.network.below(self.schedule.delay_at_most);
-            let life = self.machines[to].lives;
-            self.push(at, to, life, What::Take { from, message });
+            let at = self.now + 50 + self.network.below(self.schedule.max_delay);
+            let generation = self.machines[to].lives;
+            self.push(at, to, generation, EventKind::Receive { from, message });
         }
         if let Some(process) = &mut self.machines[from].process {
             process.out = out;
@@ -316,30 +316,30 @@ impl World {
         let nodes = self.names.len();
         let machine = &mut self.machines[node];
         machine.lives += 1;
-        let life = machine.lives;
-        machine.process = Some(Process::start(node, nodes, life, now, random));
+        let generation = machine.lives;
+        machine.process = Some(Process::start(node, nodes, generation, now, random));
         (machine.held_until, machine.buffered, machine.stopped) = (0, 0, false);
         (machine.listens_since, machine.calm_since) = (now, now);
-        for (every, what) in [(ROUND, What::Round), (LOOK, What::Look), (REPORT, What::Report)] {
+        for (every, what) in [(ROUND, EventKind::Round), (POLL, EventKind::Poll), (REPORT, EventKind::Report)] {
             let at = now + self.scheduler.below(every);
-            self.push(at, node, life, what);
+            self.push(at, node, generation, what);
         }
-        if self.schedule.held_up.is_some() {
+        if self.schedule.stalls.is_some() {
             let at = now + self.scheduler.below(SECOND);
-            self.push(at, node, life, What::HoldUp);
+            self.push(at, node, generation, EventKind::Stall);
         }
-        self.note(|| format!("n{node:02} starts, life {life}"));
+        self.note(|| format!("n{node:02} starts, life {generation}"));
     }
 
     fn hold(&mut self, node: usize, time: Micros) {
         let machine = &mut self.machines[node];
         machine.held_until = machine.held_until.max(self.now + time);
-        if time > HELD_UP {
+        if time > LONG_STALL {
             machine.calm_since = machine.calm_since.max(self.now + time);
         }
     }
 
-    fn strike(&mut self, fault: Fault) {
+    fn inject(&mut self, fault: Fault) {
         self.note(|| format!("{fault:?}"));
         match fault {
             Fault::Crash { node, back_after } => {
@@ -354,17 +354,17 @@ impl World {
                 let is_timed = is_alone && others_run + 1 == self.names.len();
                 self.timed = is_timed.then_some((node, self.now, None));
                 if let Some(time) = back_after {
-                    self.push(self.now + time, node, 0, What::Start);
+                    self.push(self.now + time, node, 0, EventKind::Start);
                 }
             }
             Fault::Stop { node, time } => {
-                let life = self.machines[node].lives;
+                let generation = self.machines[node].lives;
                 if self.machines[node].process.is_none() || self.machines[node].stopped {
                     return;
                 }
                 self.hold(node, time);
                 (self.machines[node].stopped, self.machines[node].stopped_at) = (true, self.now);
-                self.push(self.machines[node].held_until, node, life, What::Continue);
+                self.push(self.machines[node].held_until, node, generation, EventKind::Continue);
                 if self.defect == Some(Defect::TheStoppedStayMute) {
                     self.machines[node].held_until = Micros::MAX / 2;
                 }
@@ -378,7 +378,7 @@ impl World {
                     machine.side = side & (1 << node) != 0;
                 }
                 (self.is_split, self.split_at) = (true, self.now);
-                self.push(self.now + time, 0, 0, What::Heal);
+                self.push(self.now + time, 0, 0, EventKind::Heal);
                 self.timed = None;
             }
         }
@@ -387,14 +387,14 @@ impl World {
 
     fn is_silent_to(&self, observer: usize, node: usize) -> bool {
         let is_lost = self.is_lost(observer) || self.is_lost(node);
-        is_lost || !self.machines[node].answers() || self.is_cut_off(observer, node)
+        is_lost || !self.machines[node].answers() || self.is_partitioned(observer, node)
     }
 
     /// Whether the node knows no peer and cannot reach any seed, which is equivalent to being partitioned.
     fn is_lost(&self, node: usize) -> bool {
-        let knows_nobody = self.machines[node].process.as_ref().is_some_and(Process::knows_nobody);
+        let knows_nobody = self.machines[node].process.as_ref().is_some_and(Process::knows_no_peer);
         let mut seeds = (0..self.names.len().min(SEEDS)).filter(|seed| *seed != node);
-        knows_nobody && seeds.all(|seed| !self.machines[seed].answers() || self.is_cut_off(node, seed))
+        knows_nobody && seeds.all(|seed| !self.machines[seed].answers() || self.is_partitioned(node, seed))
     }
 
     fn truth_changed(&mut self) {
@@ -412,7 +412,7 @@ impl World {
         }
     }
 
-    fn changed(&mut self, observer: usize, change: Change) -> Result<(), Broken> {
+    fn changed(&mut self, observer: usize, change: Change) -> Result<(), Violation> {
         self.note(|| format!("n{observer:02} finds {change:?}"));
         let nodes = self.names.len();
         match change {
@@ -425,17 +425,19 @@ impl World {
             Change::Died(node) => {
                 let node = self.numbers[&node];
                 let pair = self.pairs[observer * nodes + node];
-                let bounds = Bounds::new(self.schedule.weather, false, false);
-                self.require(Invariant::NobodyDiesAlive, pair.may_be_dead(self.now, bounds), || {
+                let bounds = Bounds::new(self.schedule.conditions, false, false);
+                self.require(Invariant::NoFalseDeaths, pair.may_be_dead(self.now, bounds), || {
                     format!("n{node:02} is dead to n{observer:02}, and {pair:?}")
                 })?;
-                let is_alone = (0..nodes).all(|other| other == observer || self.is_cut_off(observer, other));
+                let is_alone = (0..nodes).all(|other| other == observer || self.is_partitioned(observer, other));
                 // A node that was already unreachable before the partition may have been confirmed by another node.
                 let is_since = matches!(pair.truth, Truth::Silent { since } if since >= self.split_at);
-                let nobody_to_ask = self.machines[observer].process.as_ref().is_some_and(|it| it.knows_only(node));
-                self.require(Invariant::AloneJudgesNobody, nobody_to_ask || !(is_alone && is_since), || {
-                    format!("n{node:02} is dead to n{observer:02}, which is alone")
-                })?;
+                let no_third_node = self.machines[observer].process.as_ref().is_some_and(|it| it.knows_only(node));
+                self.require(
+                    Invariant::IsolatedNodeDeclaresNoDeaths,
+                    no_third_node || !(is_alone && is_since),
+                    || format!("n{node:02} is dead to n{observer:02}, which is alone"),
+                )?;
                 let pairs = &self.pairs[observer * nodes..(observer + 1) * nodes];
                 let gone = pairs.iter().filter(|pair| pair.may_be_dead(self.now, bounds)).count();
                 let deaths = self.machines[observer].process.as_ref().map_or(0, Process::deaths);
@@ -448,15 +450,15 @@ impl World {
         Ok(())
     }
 
-    fn is_cut_off(&self, one: usize, other: usize) -> bool {
+    fn is_partitioned(&self, one: usize, other: usize) -> bool {
         self.is_split && self.machines[one].side != self.machines[other].side
     }
 
-    fn require(&self, invariant: Invariant, holds: bool, what: impl FnOnce() -> String) -> Result<(), Broken> {
-        if holds { Ok(()) } else { Err(Broken { at: self.now, invariant, what: what() }) }
+    fn require(&self, invariant: Invariant, holds: bool, what: impl FnOnce() -> String) -> Result<(), Violation> {
+        if holds { Ok(()) } else { Err(Violation { at: self.now, invariant, what: what() }) }
     }
 
-    fn judge(&mut self) -> Result<(), Broken> {
+    fn check(&mut self) -> Result<(), Violation> {
         self.time();
         // A node that knew no peer may have joined since the last check.
         self.update_pairs();
@@ -471,20 +473,20 @@ impl World {
             for node in (0..nodes).filter(|node| *node != observer) {
                 let pair = &self.pairs[observer * nodes + node];
                 let other = &self.machines[node];
-                let mut bounds = Bounds::new(self.schedule.weather, is_strained, false);
+                let mut bounds = Bounds::new(self.schedule.conditions, is_strained, false);
                 if let Truth::Silent { since } = pair.truth
-                    && !self.was_heard(observer, node, since.saturating_sub(bounds.cleared))
+                    && !self.was_seen(observer, node, since.saturating_sub(bounds.cleared))
                 {
-                    bounds = Bounds::new(self.schedule.weather, is_strained, true);
+                    bounds = Bounds::new(self.schedule.conditions, is_strained, true);
                 }
                 if is_alone {
                     bounds.confirmed = Micros::MAX / 2;
                 }
                 let calm_since = self.calm_since.max(machine.calm_since).max(other.calm_since);
-                let verdict = process.verdicts[node];
-                if let Some(invariant) = pair.judge(now, calm_since, verdict, bounds) {
-                    let what = format!("n{node:02} is {verdict:?} to n{observer:02}, and {pair:?}");
-                    return Err(Broken { at: now, invariant, what });
+                let liveness = process.liveness[node];
+                if let Some(invariant) = pair.check(now, calm_since, liveness, bounds) {
+                    let what = format!("n{node:02} is {liveness:?} to n{observer:02}, and {pair:?}");
+                    return Err(Violation { at: now, invariant, what });
                 }
             }
         }
@@ -493,7 +495,7 @@ impl World {
 
     /// Whether the node, the observer and a confirming node were all running early enough to have seen each other
     /// before `by`.
-    fn was_heard(&self, observer: usize, node: usize, by: Micros) -> bool {
+    fn was_seen(&self, observer: usize, node: usize, by: Micros) -> bool {
         let ran = |of: usize| self.machines[of].lives == 1 || self.machines[of].listens_since <= by;
         let confirms =
             |other: usize| other != observer && other != node && ran(other) && !self.is_silent_to(observer, other);
@@ -504,16 +506,16 @@ impl World {
     /// Measures the detection time of a crash that no other fault disturbs.
     fn time(&mut self) {
         let Some((node, at, suspected)) = self.timed else { return };
-        let verdicts = || {
+        let views = || {
             let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
-            processes.filter(move |process| process.me != node).map(move |process| process.verdicts[node])
+            processes.filter(move |process| process.me != node).map(move |process| process.liveness[node])
         };
         if self.machines[node].process.is_some() {
             self.timed = None;
-        } else if verdicts().all(|verdict| verdict == Some(Liveness::Dead)) {
+        } else if views().all(|liveness| liveness == Some(Liveness::Dead)) {
             self.seen.dead_after.push(self.now - at);
             self.timed = None;
-        } else if suspected.is_none() && verdicts().all(|verdict| verdict != Some(Liveness::Alive)) {
+        } else if suspected.is_none() && views().all(|liveness| liveness != Some(Liveness::Alive)) {
             self.seen.suspected_after.push(self.now - at);
             self.timed = Some((node, at, Some(self.now)));
         }

@@ -5,13 +5,13 @@ use CameraSource::{Pulled, Pushed};
 use super::*;
 
 #[test]
-fn workers_bridge_the_change_of_owner_and_come_back_and_none_is_cut() {
+fn workers_bridge_an_owner_change_without_being_disconnected() {
     let mut world = World::new(DrainSettings::default())
         .camera("cam1", Pulled, Some(20))
         .worker("cam1", Some("dist-1"), Some(3))
         .worker("cam1", Some("dist-2"), Some(9));
     let record = world.run();
-    assert_eq!(world.cut, Vec::<String>::new());
+    assert_eq!(world.disconnected, Vec::<String>::new());
     let to_owner = [MoveReason::OwnerChanges; 2];
     assert_eq!(world.reasons(), [to_owner, [MoveReason::OwnerChanged; 2]].concat());
     let at: Vec<_> = world.workers.iter().map(|worker| worker.at).collect();
@@ -23,46 +23,46 @@ fn workers_bridge_the_change_of_owner_and_come_back_and_none_is_cut() {
 }
 
 #[test]
-fn a_camera_that_a_balancer_holds_moves_as_a_pulled_one_does() {
+fn held_camera_moves_like_a_pulled_camera() {
     let mut world =
         World::new(DrainSettings::default()).camera("cam1", Pushed, Some(2)).worker("cam1", Some("dist-1"), Some(30));
     world.cameras.values_mut().for_each(|camera| camera.is_held = true);
     let record = world.run();
-    assert_eq!(world.cut, Vec::<String>::new());
+    assert_eq!(world.disconnected, Vec::<String>::new());
     assert_eq!(world.reasons(), [MoveReason::OwnerChanges, MoveReason::OwnerChanged]);
     assert_eq!((&record.cameras[0].how, record.cameras[0].away_ms), (&CameraEnd::At(id(OWNER)), None));
     assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
 }
 
 #[test]
-fn relays_come_to_the_next_owner_by_themselves_and_nobody_behind_them_is_told_or_cut() {
+fn relays_switch_owners_without_affecting_their_workers() {
     let mut world = World::new(DrainSettings::default())
         .camera("cam1", Pulled, Some(20))
         .worker("cam1", Some("dist-1"), Some(3))
         .worker("cam1", Some("dist-2"), Some(3));
     world.relays = Some(Some(100));
     let record = world.run();
-    let told = |action: &&Action| matches!(action, Action::Move(_) | Action::Disconnect { .. });
-    assert_eq!(world.log.iter().find(told), None);
-    assert_eq!(world.cut, Vec::<String>::new());
+    let is_disruptive = |action: &&Action| matches!(action, Action::Move(_) | Action::Disconnect { .. });
+    assert_eq!(world.log.iter().find(is_disruptive), None);
+    assert_eq!(world.disconnected, Vec::<String>::new());
     assert_eq!(record.cameras[0].how, CameraEnd::At(id(OWNER)));
-    assert!(world.now > LOOK_EVERY * 120, "the drain waited for the relays");
+    assert!(world.now > POLL_INTERVAL * 120, "the drain waited for the relays");
     assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
 }
 
 #[test]
-fn a_relay_that_does_not_come_to_the_next_owner_is_cut_after_a_while() {
+fn relay_that_does_not_switch_is_disconnected_after_a_timeout() {
     let mut world =
         World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
     world.relays = Some(None);
     let record = world.run();
-    assert_eq!(world.cut, ["w0"]);
+    assert_eq!(world.disconnected, ["w0"]);
     assert_eq!(record.cameras[0].how, CameraEnd::At(id(OWNER)));
     assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
 }
 
 #[test]
-fn pulls_end_only_once_no_worker_of_the_stream_reads_through_any_of_them() {
+fn pulls_are_closed_only_after_all_workers_have_moved() {
     let mut world = World::new(DrainSettings::default())
         .camera("cam1", Pulled, Some(0))
         .worker("cam1", Some("dist-1"), Some(0))
@@ -71,62 +71,62 @@ fn pulls_end_only_once_no_worker_of_the_stream_reads_through_any_of_them() {
     let last_order = world.log.iter().position(|action| matches!(action, Action::Disconnect { .. })).expect("some");
     let before: Vec<_> = world.log[..last_order].iter().filter(|action| matches!(action, Action::Move(_))).collect();
     assert!(!before.is_empty());
-    assert_eq!(world.cut, Vec::<String>::new());
+    assert_eq!(world.disconnected, Vec::<String>::new());
 }
 
 #[test]
-fn a_camera_that_nobody_else_pulls_is_waited_for_and_named() {
+fn camera_without_a_next_owner_blocks_until_the_deadline() {
     let settings = DrainSettings { camera_deadline: Duration::from_secs(10), ..DrainSettings::default() };
     let mut world = World::new(settings).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
     let record = world.run();
     let third = &record.phases[2];
     assert!(third.timed_out || world.now > Duration::from_secs(10), "{third:?}");
     assert_eq!(world.reasons(), [], "workers have no destination");
-    assert_eq!(world.cut, ["w0"]);
+    assert_eq!(world.disconnected, ["w0"]);
     assert_eq!(record.legs[0].how, LegEnd::Disconnected);
     assert_eq!(record.cameras[0].how, CameraEnd::Here);
 }
 
 /// Polls until the drain reaches phase 3.
-fn reach_third(world: &mut World) {
+fn reach_phase_3(world: &mut World) {
     while world.drain.phase() < Phase::WorkerMigration {
-        world.look();
+        world.poll();
     }
 }
 
 #[test]
-fn a_camera_that_is_away_for_a_moment_is_not_let_go_before_another_node_has_it() {
+fn briefly_unavailable_camera_is_kept_until_another_node_has_it() {
     let mut world =
         World::new(DrainSettings::default()).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
-    reach_third(&mut world);
+    reach_phase_3(&mut world);
     // MediaMTX or the camera restarts, which takes a few seconds.
     world.cameras.get_mut("cam1").expect("known").available = false;
     for _ in 0..40 {
-        world.look();
+        world.poll();
         assert!(world.drain.released().is_empty());
     }
     let waits = world.drain.view(Mono(world.now)).waiting_for;
     assert_eq!(waits, ["camera cam1 is sending no data; waiting briefly for it to recover"]);
     world.cameras.get_mut("cam1").expect("known").available = true;
     for _ in 0..40 {
-        world.look();
+        world.poll();
         assert!(world.cameras["cam1"].here && world.drain.claims(&id("cam1")));
     }
     // The next owner finally gets the camera.
     world.cameras.get_mut("cam1").expect("known").elsewhere_after = Some(0);
     let record = world.run();
-    assert_eq!((world.cut.len(), &record.cameras[0].how), (0, &CameraEnd::At(id(OWNER))));
+    assert_eq!((world.disconnected.len(), &record.cameras[0].how), (0, &CameraEnd::At(id(OWNER))));
 }
 
 #[test]
-fn a_dead_camera_holds_no_drain_up_and_one_that_another_node_has_goes_at_once() {
+fn dead_camera_does_not_block_the_drain_and_is_released_if_another_node_has_it() {
     let mut world = World::new(DrainSettings::default()).camera("cam1", Pulled, None).camera("cam2", Pulled, Some(0));
-    reach_third(&mut world);
+    reach_phase_3(&mut world);
     let begun = world.now;
     for camera in world.cameras.values_mut() {
         camera.available = false;
     }
-    world.look();
+    world.poll();
     assert_eq!(world.drain.released(), [id::<StreamName>("cam2")]);
     let record = world.run();
     let third = &record.phases[2];
@@ -136,29 +136,29 @@ fn a_dead_camera_holds_no_drain_up_and_one_that_another_node_has_goes_at_once() 
 }
 
 #[test]
-fn a_worker_whose_node_says_nothing_for_a_moment_is_led_over_all_the_same() {
+fn worker_still_moves_after_its_node_misses_a_report() {
     let mut world =
         World::new(DrainSettings::default()).camera("cam1", Pulled, Some(20)).worker("cam1", Some("dist-1"), None);
-    reach_third(&mut world);
-    let mut seen = world.seen();
+    reach_phase_3(&mut world);
+    let mut seen = world.observation();
     seen.ingestion.as_mut().expect("set").legs_elsewhere.clear();
     world.drain.observe(&seen);
     while world.workers[0].ordered.is_none() {
-        world.look();
+        world.poll();
         assert!(world.now < Duration::from_secs(60));
     }
     assert_eq!(world.drain.report().moving, [world.workers[0].leg.clone()]);
 }
 
 #[test]
-fn a_camera_that_nobody_reads_stays_until_its_next_owner_has_recorded_a_keyframe() {
-    let settings = DrainSettings { let_go_after: Duration::from_secs(7), ..DrainSettings::default() };
+fn unread_camera_stays_until_the_next_owner_has_recorded_a_keyframe() {
+    let settings = DrainSettings { release_after: Duration::from_secs(7), ..DrainSettings::default() };
     let mut world = World::new(settings).camera("cam1", Pulled, None);
-    reach_third(&mut world);
+    reach_phase_3(&mut world);
     world.cameras.get_mut("cam1").expect("known").elsewhere_after = Some(0);
     let taken = world.now;
     while world.drain.released().is_empty() {
-        world.look();
+        world.poll();
         assert!(world.now < Duration::from_secs(60));
     }
     let held = world.now - taken;
@@ -166,21 +166,21 @@ fn a_camera_that_nobody_reads_stays_until_its_next_owner_has_recorded_a_keyframe
 }
 
 #[test]
-fn a_camera_whose_next_owner_dies_before_it_has_gone_stays() {
+fn camera_stays_if_the_next_owner_dies_before_the_release_completes() {
     let mut world = World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0));
     while world.drain.released().is_empty() {
-        world.look();
+        world.poll();
         assert!(world.now < Duration::from_secs(60));
     }
     let camera = world.cameras.get_mut("cam1").expect("known");
     (camera.here, camera.elsewhere_after, camera.elsewhere_since) = (true, None, None);
-    world.look();
+    world.poll();
     assert!(world.drain.released().is_empty());
     assert!(world.drain.claims(&id("cam1")), "the node claims the stream again");
 }
 
 #[test]
-fn a_worker_that_stays_is_cut_at_the_deadline_and_named_and_its_recording_is_kept_for_a_while() {
+fn stuck_worker_is_disconnected_and_gets_the_recording_grace_period() {
     let settings = DrainSettings { camera_deadline: Duration::from_secs(10), ..DrainSettings::default() };
     let mut world = World::new(settings)
         .camera("cam1", Pulled, Some(0))
@@ -188,7 +188,7 @@ fn a_worker_that_stays_is_cut_at_the_deadline_and_named_and_its_recording_is_kep
         .worker("cam1", Some("dist-1"), None)
         .worker("cam2", Some("dist-1"), Some(2));
     let record = world.run();
-    assert_eq!(world.cut, ["w0"]);
+    assert_eq!(world.disconnected, ["w0"]);
     let cut: Vec<_> = record.legs.iter().filter(|leg| leg.how == LegEnd::Disconnected).collect();
     assert_eq!(cut.len(), 1);
     assert_eq!(cut[0].worker.as_str(), "w0");
@@ -196,30 +196,37 @@ fn a_worker_that_stays_is_cut_at_the_deadline_and_named_and_its_recording_is_kep
 }
 
 #[test]
-fn who_reads_at_the_draining_node_itself_moves_to_the_new_owner_and_stays_there() {
+fn worker_on_the_draining_node_moves_permanently_to_the_new_owner() {
     let mut world = World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", None, Some(2));
     world.run();
     assert_eq!(world.reasons(), [MoveReason::NodeLeaves]);
-    assert_eq!((world.workers[0].at, world.cut.len()), (Some(OWNER), 0));
+    assert_eq!((world.workers[0].at, world.disconnected.len()), (Some(OWNER), 0));
 }
 
 #[test]
-fn cameras_that_publish_go_once_the_first_is_back_and_what_they_did_not_send_is_in_the_record() {
+fn publishers_move_after_the_first_reconnects_and_their_gaps_are_recorded() {
     let mut world = World::new(DrainSettings::default());
     for name in ["cam1", "cam2", "cam3"] {
         world = world.camera(name, Pushed, Some(7)).worker(name, Some("dist-1"), Some(0));
     }
     let mut cuts = Vec::new();
     let record = loop {
-        let actions = world.look();
+        let actions = world.poll();
         for action in &actions {
             if let Action::Disconnect { session } = action {
                 cuts.push((session.clone(), world.now));
-                let stream =
-                    session.strip_prefix("publisher ").and_then(|rest| rest.strip_suffix(" 0")).expect("only publishers are disconnected");
+                let stream = session
+                    .strip_prefix("publisher ")
+                    .and_then(|rest| rest.strip_suffix(" 0"))
+                    .expect("only publishers are disconnected");
                 let claimed = world.drain.claims(&id(stream));
                 assert!(!claimed, "{stream} is still claimed when it is disconnected");
-                let worker = world.workers.iter().find(|worker| worker.stream == stream).expect("the stream has a worker").clone();
+                let worker = world
+                    .workers
+                    .iter()
+                    .find(|worker| worker.stream == stream)
+                    .expect("the stream has a worker")
+                    .clone();
                 world.drain.worker_reported(WorkerReport::Returned {
                     drain: id("d1"),
                     worker: id(&worker.name),
@@ -247,7 +254,7 @@ fn cameras_that_publish_go_once_the_first_is_back_and_what_they_did_not_send_is_
 }
 
 #[test]
-fn a_camera_that_does_not_come_back_is_not_waited_for_for_ever_and_after_three_no_more_are_sent_away() {
+fn reconnects_time_out_and_disconnects_stop_after_three_failures() {
     let mut world = World::new(DrainSettings::default()).camera("cam1", Pushed, None).camera("cam2", Pushed, Some(2));
     let record = world.run();
     let ends: Vec<_> = record.cameras.iter().map(|camera| camera.how.clone()).collect();
@@ -258,17 +265,20 @@ fn a_camera_that_does_not_come_back_is_not_waited_for_for_ever_and_after_three_n
         world = world.camera(&format!("cam{n}"), Pushed, None);
     }
     while world.now < Duration::from_secs(200) {
-        world.look();
+        world.poll();
     }
     assert_eq!(world.cameras.values().filter(|camera| camera.here).count(), 3);
     let waits = world.drain.view(Mono(world.now)).waiting_for;
     assert!(waits.iter().any(|why| why.contains("did not reconnect")), "{waits:?}");
     let here = world.cameras.iter().filter(|(_, camera)| camera.here);
-    assert!(here.into_iter().all(|(name, _)| world.drain.claims(&id(name))), "the node still claims the remaining cameras");
+    assert!(
+        here.into_iter().all(|(name, _)| world.drain.claims(&id(name))),
+        "the node still claims the remaining cameras"
+    );
 }
 
 #[test]
-fn three_cameras_that_stay_away_stop_no_drain_where_a_hundred_came_back() {
+fn three_failed_reconnects_among_many_do_not_stop_the_drain() {
     let mut world = World::new(DrainSettings::default());
     for n in 0..200 {
         let stays_away = (30..33).contains(&n);
@@ -281,7 +291,7 @@ fn three_cameras_that_stay_away_stop_no_drain_where_a_hundred_came_back() {
 }
 
 #[test]
-fn cameras_that_go_on_moving_are_not_hurried_by_the_deadline() {
+fn deadline_restarts_whenever_a_camera_moves() {
     let settings = DrainSettings { camera_deadline: Duration::from_secs(10), ..DrainSettings::default() };
     let mut world = World::new(settings);
     for n in 0..200 {
@@ -295,7 +305,7 @@ fn cameras_that_go_on_moving_are_not_hurried_by_the_deadline() {
 }
 
 #[test]
-fn a_hundred_cameras_that_publish_are_gone_in_fifteen_seconds() {
+fn hundred_publishers_move_within_twelve_seconds() {
     let mut world = World::new(DrainSettings::default());
     for n in 0..100 {
         world = world.camera(&format!("cam{n:02}"), Pushed, Some(4));
@@ -303,12 +313,15 @@ fn a_hundred_cameras_that_publish_are_gone_in_fifteen_seconds() {
     let record = world.run();
     let third = &record.phases[2];
     assert!(third.seconds < 12.0, "{third:?}");
-    assert!(record.cameras.iter().all(|camera| camera.away_ms == Some(800)), "each camera is down only for its own reconnect time");
+    assert!(
+        record.cameras.iter().all(|camera| camera.away_ms == Some(800)),
+        "each camera is down only for its own reconnect time"
+    );
 }
 
 #[test]
-fn a_drain_that_a_plan_began_is_given_up_rather_than_cameras_that_have_nowhere_to_go() {
-    let planned = |cameras: &[(&str, CameraSource, Patience)]| {
+fn planned_drain_aborts_rather_than_drop_cameras() {
+    let planned = |cameras: &[(&str, CameraSource, Delay)]| {
         let settings = DrainSettings { camera_deadline: Duration::from_secs(100), ..DrainSettings::default() };
         let mut world = World::new(settings);
         world.drain.order.plan = Some(PlanId { epoch: 1, number: 1 });
@@ -321,7 +334,7 @@ fn a_drain_that_a_plan_began_is_given_up_rather_than_cameras_that_have_nowhere_t
             _ => None,
         });
         let here = world.cameras.values().filter(|camera| camera.here).count();
-        (record.outcome, here, world.cut.len(), world.now.as_secs(), why.unwrap_or_default())
+        (record.outcome, here, world.disconnected.len(), world.now.as_secs(), why.unwrap_or_default())
     };
     let (outcome, here, cut, _, why) = planned(&[("cam1", Pulled, Some(0)), ("cam2", Pulled, None)]);
     assert_eq!((outcome, here, cut), (DrainOutcome::Cancelled, 1, 0));
@@ -330,7 +343,10 @@ fn a_drain_that_a_plan_began_is_given_up_rather_than_cameras_that_have_nowhere_t
     let never = ["cam1", "cam2", "cam3", "cam4", "cam5"].map(|name| (name, Pushed, None));
     let (outcome, here, _, after, why) = planned(&never);
     assert_eq!((outcome, here), (DrainOutcome::Cancelled, 2));
-    assert!(why.contains("did not reconnect") && after < 70, "an early abort lets the disconnected cameras return sooner: {after} s, {why}");
+    assert!(
+        why.contains("did not reconnect") && after < 70,
+        "an early abort lets the disconnected cameras return sooner: {after} s, {why}"
+    );
 
     let (outcome, _, _, after, why) = planned(&[("cam1", Pushed, None), ("cam2", Pushed, Some(2))]);
     assert_eq!(outcome, DrainOutcome::Cancelled, "one lost camera aborts the drain: {why}");
@@ -341,43 +357,47 @@ fn a_drain_that_a_plan_began_is_given_up_rather_than_cameras_that_have_nowhere_t
         .camera("cam2", Pulled, Some(0))
         .worker("cam2", Some("dist-1"), None);
     world.drain.order.plan = Some(PlanId { epoch: 1, number: 1 });
-    assert_eq!((world.run().outcome, world.cut.len()), (DrainOutcome::Cancelled, 0), "an aborted drain disconnects no workers");
+    assert_eq!(
+        (world.run().outcome, world.disconnected.len()),
+        (DrainOutcome::Cancelled, 0),
+        "an aborted drain disconnects no workers"
+    );
 }
 
 #[test]
-fn a_worker_that_could_not_move_is_asked_again() {
+fn failed_move_is_retried() {
     let mut world =
         World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
     while world.workers[0].ordered.is_none() {
-        world.look();
+        world.poll();
         assert!(world.now < Duration::from_secs(60));
     }
     let worker = &mut world.workers[0];
     (worker.ordered, worker.obeys_after) = (None, Some(2));
     let (worker, leg) = (id(&worker.name), worker.leg.clone());
     world.drain.worker_reported(WorkerReport::Failed { drain: id("d1"), worker, leg, why: "refused".into() });
-    world.look();
+    world.poll();
     assert!(world.drain.report().moving.is_empty(), "the report no longer lists the failed leg as moving");
     let record = world.run();
-    assert_eq!((record.outcome, world.cut.len()), (DrainOutcome::Completed, 0));
+    assert_eq!((record.outcome, world.disconnected.len()), (DrainOutcome::Completed, 0));
     assert!(world.now < Duration::from_secs(60), "{:?}", world.now);
 }
 
 #[test]
-fn a_drain_that_is_cancelled_midway_lets_go_of_nothing_more() {
+fn cancelled_drain_releases_no_more_cameras() {
     let mut world = World::new(DrainSettings::default())
         .camera("cam1", Pulled, Some(0))
         .camera("cam2", Pulled, None)
         .worker("cam1", Some("dist-1"), Some(2));
     while world.drain.released().is_empty() {
-        world.look();
+        world.poll();
         assert!(world.now < Duration::from_secs(60));
     }
     let actions = world.drain.cancel(Mono(world.now), world.wall()).expect("the drain can still be cancelled");
     let Some(Action::Cancelled(record)) = actions.into_iter().next() else { panic!("not cancelled") };
     let cam2 = record.cameras.iter().find(|camera| camera.stream.as_str() == "cam2").expect("named");
     assert_eq!(cam2.how, CameraEnd::Here);
-    assert_eq!(world.cut, Vec::<String>::new());
+    assert_eq!(world.disconnected, Vec::<String>::new());
 }
 
 proptest! {
@@ -388,8 +408,8 @@ proptest! {
     /// owner has it.
     #[test]
     fn cooperating_workers_never_lose_their_stream(
-        cameras in prop::collection::vec((any::<bool>(), patience()), 1..5),
-        workers in prop::collection::vec((0..5usize, 0..4usize, patience()), 0..8),
+        cameras in prop::collection::vec((any::<bool>(), any_delay()), 1..5),
+        workers in prop::collection::vec((0..5usize, 0..4usize, any_delay()), 0..8),
         kills in prop::collection::btree_set(0..200u32, 0..4),
         lag in 0..6usize,
     ) {
@@ -405,16 +425,16 @@ proptest! {
         }
         let mut third_since = None;
         let record = loop {
-            if kills.contains(&world.looks) {
+            if kills.contains(&world.polls) {
                 world.restart_agent();
             }
-            let actions = world.look();
+            let actions = world.poll();
             if actions.iter().any(|action| matches!(action, Action::PhaseEntered(Phase::WorkerMigration))) {
                 third_since = Some(world.now);
             }
             let in_time = third_since.is_none_or(|since| world.now - since < settings.camera_deadline / 2);
             if in_time {
-                for name in &world.cut {
+                for name in &world.disconnected {
                     let worker = world.workers.iter().find(|worker| worker.name == *name).expect("known");
                     prop_assert!(worker.obeys_after.is_none(), "{name} was disconnected: {:?}", world.log);
                 }
@@ -434,14 +454,14 @@ proptest! {
 }
 
 #[test]
-fn a_camera_that_publishes_to_this_very_node_holds_up_no_other() {
+fn camera_that_reconnects_to_this_node_does_not_delay_others() {
     let mut world = World::new(DrainSettings::default()).camera("by-srt", Pushed, None);
     world.cameras.values_mut().for_each(|camera| camera.comes_back_here = true);
     for name in ["cam1", "cam2", "cam3", "cam4"] {
         world = world.camera(name, Pushed, Some(5));
     }
     while world.now < Duration::from_secs(60) {
-        world.look();
+        world.poll();
     }
     let here: Vec<&String> = world.cameras.iter().filter(|(_, camera)| camera.here).map(|(name, _)| name).collect();
     assert_eq!(here, ["by-srt"]);
@@ -449,7 +469,7 @@ fn a_camera_that_publishes_to_this_very_node_holds_up_no_other() {
 }
 
 #[test]
-fn viewers_at_an_ingestion_node_that_go_with_their_camera_did_not_leave_by_themselves() {
+fn viewers_dropped_with_their_camera_count_as_disconnected() {
     let mut world =
         World::new(DrainSettings::default()).camera("cam1", Pulled, Some(5)).camera("cam2", Pushed, Some(5));
     world.is_watched = true;

@@ -4,8 +4,8 @@ use super::*;
 use mtxfleet_leader::OwnReport;
 
 #[test]
-fn a_camera_moves_only_once_its_next_owner_delivers_it_and_is_claimed_by_one_at_a_time() {
-    let mut site = Site::at_work("");
+fn camera_moves_after_next_owner_delivers_and_has_one_claimant() {
+    let mut site = Site::in_service("");
     let joined = Peer { node: id("late"), ..site.peers["a"].clone() };
     let joined = Peer { facts: peer("late", Role::Ingestion).facts, ..joined };
     site.peers.insert("late", joined);
@@ -23,20 +23,20 @@ fn a_camera_moves_only_once_its_next_owner_delivers_it_and_is_claimed_by_one_at_
     // Each camera sends 1,000 bytes per second.
     let carried = (Some(left), Some(Bitrate(u64::from(left) * 8_000)));
     assert_eq!((load.cameras, load.inbound), carried, "no camera counts at two nodes");
-    let look_before = (0..3).find_map(|_| {
-        let look = site.sample();
+    let earlier_sample = (0..3).find_map(|_| {
+        let sample = site.sample();
         site.pass(1);
-        (site.paths == after).then_some(look)
+        (site.paths == after).then_some(sample)
     });
-    let late = look_before.expect("the cameras are released");
+    let late = earlier_sample.expect("the cameras are released");
     let at = site.world.now.mono;
     site.apply(Event::Server(Ok(ServerSample { at, ..late })));
     assert!(site.owned().is_disjoint(&leaving), "a sample from before the release does not renew the claim");
 }
 
 #[test]
-fn a_camera_that_hung_up_is_let_go_of_though_it_refuses_the_login_of_its_next_owner() {
-    let mut site = Site::at_work("");
+fn disconnected_camera_is_released_even_if_it_rejects_next_owner() {
+    let mut site = Site::in_service("");
     let joined = Peer { facts: peer("late", Role::Ingestion).facts, node: id("late"), ..site.peers["a"].clone() };
     site.peers.insert("late", joined);
     let leaving: BTreeSet<StreamName> = site.paths.difference(&site.mine()).cloned().collect();
@@ -52,8 +52,8 @@ fn a_camera_that_hung_up_is_let_go_of_though_it_refuses_the_login_of_its_next_ow
 }
 
 #[test]
-fn a_camera_that_comes_back_with_an_old_file_of_mediamtx_is_not_claimed_from_the_node_that_delivers_it() {
-    let mut site = Site::at_work("");
+fn path_from_old_config_does_not_claim_a_delivered_camera() {
+    let mut site = Site::in_service("");
     let of_a = site.share("a", [id("a"), id("b"), id("me")].into());
     site.delivers("a", &of_a);
     site.pass(1);
@@ -69,8 +69,8 @@ fn a_camera_that_comes_back_with_an_old_file_of_mediamtx_is_not_claimed_from_the
 }
 
 #[test]
-fn workers_are_led_over_before_a_camera_goes_to_a_node_that_came() {
-    let mut site = Site::at_work("");
+fn workers_migrate_before_camera_moves_to_new_node() {
+    let mut site = Site::in_service("");
     let joined = Peer { facts: peer("late", Role::Ingestion).facts, node: id("late"), ..site.peers["a"].clone() };
     site.peers.insert("late", joined);
     let leaving: BTreeSet<StreamName> = site.paths.difference(&site.mine()).cloned().collect();
@@ -127,8 +127,8 @@ fn workers_are_led_over_before_a_camera_goes_to_a_node_that_came() {
 }
 
 #[test]
-fn a_drain_that_begins_while_cameras_change_hands_takes_their_place() {
-    let mut site = Site::at_work("");
+fn drain_supersedes_a_running_handover() {
+    let mut site = Site::in_service("");
     let joined = Peer { facts: peer("late", Role::Ingestion).facts, node: id("late"), ..site.peers["a"].clone() };
     site.peers.insert("late", joined);
     let leaving: BTreeSet<StreamName> = site.paths.difference(&site.mine()).cloned().collect();
@@ -136,7 +136,10 @@ fn a_drain_that_begins_while_cameras_change_hands_takes_their_place() {
     site.pass(7);
     assert!(site.world.node.cameras.camera_move.is_some());
     site.effects.clear();
-    site.apply(Event::DrainOrdered { ticket: Ticket(1), order: DrainOrder { force: true, ..DrainOrder::default() } });
+    site.apply(Event::DrainRequested {
+        ticket: Ticket(1),
+        order: DrainCommand { force: true, ..DrainCommand::default() },
+    });
     site.pass(1);
     assert!(site.world.node.cameras.camera_move.is_none());
     assert!(site.effects.contains(&Effect::Publish(OwnReport::Moves(None))));
@@ -144,8 +147,8 @@ fn a_drain_that_begins_while_cameras_change_hands_takes_their_place() {
 }
 
 #[test]
-fn a_camera_that_serves_one_connection_is_let_go_of_first() {
-    let mut site = Site::at_work("single_connection = true\n");
+fn single_connection_camera_is_released_first() {
+    let mut site = Site::in_service("single_connection = true\n");
     let joined = Peer { facts: peer("late", Role::Ingestion).facts, node: id("late"), ..site.peers["a"].clone() };
     site.peers.insert("late", joined);
     site.pass(7);
@@ -153,22 +156,22 @@ fn a_camera_that_serves_one_connection_is_let_go_of_first() {
 }
 
 #[test]
-fn in_a_drain_workers_are_told_before_a_camera_goes_that_serves_one_connection() {
-    let mut site = Site::at_work("single_connection = true\n");
+fn drain_notifies_workers_before_releasing_single_connection_camera() {
+    let mut site = Site::in_service("single_connection = true\n");
     let before = site.paths.clone();
     let camera = before.first().expect("some").clone();
     let streams = [stream(camera.as_str(), false, &[("w1", "leg1")])].into();
     site.peers.insert("d", Peer { streams, ..peer("d", Role::Distribution) });
     site.pulls.insert(("d", camera));
     site.pass(1);
-    site.apply(Event::DrainOrdered { ticket: Ticket(1), order: DrainOrder::default() });
+    site.apply(Event::DrainRequested { ticket: Ticket(1), order: DrainCommand::default() });
     site.pass(1);
     assert_eq!(site.paths, before);
 }
 
 #[test]
-fn a_camera_that_serves_one_connection_stays_until_its_next_owner_would_connect_to_it() {
-    let mut site = Site::at_work("single_connection = true\n");
+fn single_connection_camera_stays_until_next_owner_will_pull_it() {
+    let mut site = Site::in_service("single_connection = true\n");
     let before = site.paths.clone();
     let joined = Peer { facts: peer("late", Role::Ingestion).facts, node: id("late"), ..site.peers["a"].clone() };
     site.peers.insert("late", joined);

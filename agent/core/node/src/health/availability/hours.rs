@@ -16,11 +16,11 @@ const WEEK: u64 = 7;
 const WEEKS: u64 = 4;
 /// A day counts as a regular day off only if the camera was up within this many days before and after it. That excludes
 /// long outages.
-const NEAR: u64 = 3;
+const NEARBY_DAYS: u64 = 3;
 /// The tolerance around usual downtime, in hours: one for varying switching times and one for daylight saving.
-const BESIDE: u64 = 2;
+const TOLERANCE_HOURS: u64 = 2;
 /// The minimum number of occurrences that make a pattern.
-const OFTEN: usize = 2;
+const MIN_OCCURRENCES: usize = 2;
 
 /// For each day since the Unix epoch, a bit mask of the UTC hours in which the camera was mostly up. Days without such
 /// an hour are omitted.
@@ -49,26 +49,27 @@ impl Hours {
     }
 
     /// Whether the camera is expected to be up at this hour. Returns true if there is too little history.
-    pub fn expect_it(&self, hour: u64) -> bool {
-        !(hour.saturating_sub(BESIDE)..=hour + BESIDE).any(|hour| self.is_usually_away(hour))
+    pub fn is_expected_up(&self, hour: u64) -> bool {
+        !(hour.saturating_sub(TOLERANCE_HOURS)..=hour + TOLERANCE_HOURS).any(|hour| self.is_usually_down(hour))
     }
 
-    fn is_usually_away(&self, hour: u64) -> bool {
+    fn is_usually_down(&self, hour: u64) -> bool {
         let Some((last, _)) = self.0.last_key_value() else { return false };
-        let was_there = |day: u64| self.0.get(&day).is_some_and(|hours| (hours >> (hour % HOURS)) & 1 == 1);
+        let was_up = |day: u64| self.0.get(&day).is_some_and(|hours| (hours >> (hour % HOURS)) & 1 == 1);
         // Exclude the last active day. The current outage began on that day, so it is not evidence of a pattern.
-        let days = self.0.range(..*last).rev().take(WEEK as usize).map(|(day, _)| was_there(*day));
+        let days = self.0.range(..*last).rev().take(WEEK as usize).map(|(day, _)| was_up(*day));
         let was_used = |days: std::ops::Range<u64>| self.0.range(days).next().is_some();
-        let is_usual = |day: &u64| was_used(day.saturating_sub(NEAR)..*day) && was_used(day + 1..day + NEAR + 1);
+        let is_usual =
+            |day: &u64| was_used(day.saturating_sub(NEARBY_DAYS)..*day) && was_used(day + 1..day + NEARBY_DAYS + 1);
         let same_weekday = (1..=WEEKS).filter_map(|weeks| (hour / HOURS).checked_sub(weeks * WEEK)).filter(is_usual);
-        is_habit(days) || is_habit(same_weekday.map(was_there))
+        is_down_pattern(days) || is_down_pattern(same_weekday.map(was_up))
     }
 }
 
 /// Whether the samples show a pattern of being down.
-fn is_habit(was_there: impl Iterator<Item = bool>) -> bool {
-    let (there, away): (Vec<bool>, Vec<bool>) = was_there.partition(|was_there| *was_there);
-    away.len() >= OFTEN && away.len() > there.len()
+fn is_down_pattern(was_up: impl Iterator<Item = bool>) -> bool {
+    let (up, down): (Vec<bool>, Vec<bool>) = was_up.partition(|was_up| *was_up);
+    down.len() >= MIN_OCCURRENCES && down.len() > up.len()
 }
 
 #[cfg(test)]
@@ -79,7 +80,7 @@ mod tests {
     const FIRST: u64 = 20_416;
 
     /// Builds a history that is up between the hours `from` and `until` on the given days, counted from a Monday.
-    fn there(days: impl Iterator<Item = u64>, from: u64, until: u64) -> Hours {
+    fn up(days: impl Iterator<Item = u64>, from: u64, until: u64) -> Hours {
         let mut hours = Hours::default();
         days.for_each(|day| (from..until).for_each(|hour| hours.note((FIRST + day) * HOURS + hour)));
         hours
@@ -87,15 +88,15 @@ mod tests {
 
     /// Returns the hours of `day` at which the camera would be reported as missing.
     fn missed(hours: &Hours, day: u64) -> Vec<u64> {
-        (0..HOURS).filter(|hour| hours.expect_it((FIRST + day) * HOURS + hour)).collect()
+        (0..HOURS).filter(|hour| hours.is_expected_up((FIRST + day) * HOURS + hour)).collect()
     }
 
     #[test]
-    fn a_camera_of_the_day_is_missed_by_day_from_the_third_night_on_and_for_days() {
+    fn daytime_camera_is_expected_only_by_day_after_two_nights() {
         let all: Vec<u64> = (0..24).collect();
-        assert_eq!(missed(&there(0..2, 8, 18), 2), all, "one night is not a pattern");
+        assert_eq!(missed(&up(0..2, 8, 18), 2), all, "one night is not a pattern");
         for away_since in [3, 5, 12] {
-            let hours = there(0..away_since, 8, 18);
+            let hours = up(0..away_since, 8, 18);
             let by_day: Vec<u64> = (10..16).collect();
             assert_eq!(missed(&hours, away_since), by_day);
             assert_eq!(missed(&hours, away_since + 4), by_day, "the outage itself does not become a pattern");
@@ -103,27 +104,27 @@ mod tests {
     }
 
     #[test]
-    fn a_camera_that_works_through_midnight_is_missed_by_night() {
-        let mut hours = there(0..6, 20, 24);
+    fn night_camera_is_expected_across_midnight() {
+        let mut hours = up(0..6, 20, 24);
         (1..7).for_each(|day| (0..5).for_each(|hour| hours.note((FIRST + day) * HOURS + hour)));
         assert_eq!(missed(&hours, 7), [0, 1, 2, 22, 23]);
     }
 
     #[test]
-    fn a_free_weekend_is_known_after_two() {
+    fn weekend_downtime_is_learned_after_two_weekends() {
         let workdays = |weeks: u64| (0..weeks * 7).filter(|day| day % 7 < 5);
         let by_day: Vec<u64> = (10..16).collect();
-        assert_eq!(missed(&there(workdays(2), 8, 18), 12), by_day, "the second Saturday: one occurrence is not a pattern");
-        let hours = there(workdays(3), 8, 18);
+        assert_eq!(missed(&up(workdays(2), 8, 18), 12), by_day, "the second Saturday: one occurrence is not a pattern");
+        let hours = up(workdays(3), 8, 18);
         assert_eq!((missed(&hours, 19), missed(&hours, 20)), (vec![], vec![]), "the third weekend");
         assert_eq!(missed(&hours, 21), by_day, "Monday");
     }
 
     #[test]
-    fn an_outage_is_no_habit_however_long_it_was() {
+    fn outage_of_any_length_is_not_a_pattern() {
         let all: Vec<u64> = (0..24).collect();
         for outage in [3..4, 3..8, 3..15, 3..21] {
-            let hours = there((0..26).filter(|day| !outage.contains(day)), 0, 24);
+            let hours = up((0..26).filter(|day| !outage.contains(day)), 0, 24);
             for day in 26..30 {
                 assert_eq!(missed(&hours, day), all, "after {outage:?}, on day {day}");
             }
@@ -131,13 +132,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_old_is_forgotten_and_of_the_rest_all_know_what_one_saw() {
-        let mut hours = there(0..40, 8, 9);
+    fn old_days_expire_and_histories_merge() {
+        let mut hours = up(0..40, 8, 9);
         hours.forget(FIRST + 40);
         assert_eq!(hours.0.len(), 28);
-        assert!(Hours::default().expect_it(0));
-        let both = there(0..6, 8, 18);
-        let [by_one, by_another] = [there(0..6, 8, 12), there(0..6, 10, 18)];
+        assert!(Hours::default().is_expected_up(0));
+        let both = up(0..6, 8, 18);
+        let [by_one, by_another] = [up(0..6, 8, 12), up(0..6, 10, 18)];
         for (mut hours, others) in [(by_one.clone(), &by_another), (by_another.clone(), &by_one)] {
             hours.learn(others);
             hours.learn(others);

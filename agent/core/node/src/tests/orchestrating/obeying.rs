@@ -24,7 +24,7 @@ fn plan(epoch: u64, number: u64, drains: &[&str]) -> Plan {
 }
 
 /// Creates a fleet of four in which the node under test follows the plans of `b`.
-fn obedient() -> Fleet {
+fn follower() -> Fleet {
     let others = ["b", "c", "d"].map(|name| peer(name, Role::Distribution)).into();
     let mut fleet = Fleet::with(settings(Role::Distribution), others);
     // A connected worker keeps the drain from finishing.
@@ -33,79 +33,80 @@ fn obedient() -> Fleet {
 }
 
 impl Fleet {
-    fn hear(&mut self, plan: Plan) {
+    fn receive_plan(&mut self, plan: Plan) {
         self.others[0].plan = Some(Arc::new(plan));
         self.pass(1);
     }
 
-    fn asked(&mut self) -> Vec<Option<Token>> {
-        let asked = |effect: &Effect| if let Effect::Admit { plan, .. } = effect { Some(*plan) } else { None };
-        let asked = self.seen.iter().filter_map(asked).collect();
+    fn admission_requests(&mut self) -> Vec<Option<Token>> {
+        let admission_requests =
+            |effect: &Effect| if let Effect::Admit { plan, .. } = effect { Some(*plan) } else { None };
+        let admission_requests = self.seen.iter().filter_map(admission_requests).collect();
         self.seen.clear();
-        asked
+        admission_requests
     }
 }
 
 #[test]
-fn a_plan_takes_no_drain_back_of_a_machine_that_an_operator_said_is_going() {
+fn plan_cannot_cancel_a_drain_with_an_operator_deadline() {
     for (within_seconds, state) in [(None, NodeState::Active), (Some(600), NodeState::Draining)] {
-        let mut fleet = obedient();
-        fleet.hear(plan(3, 1, &["me"]));
-        let order = DrainOrder { within_seconds, ..DrainOrder::default() };
-        fleet.world.apply(Event::DrainOrdered { ticket: TICKET, order });
-        fleet.hear(plan(3, 2, &[]));
+        let mut fleet = follower();
+        fleet.receive_plan(plan(3, 1, &["me"]));
+        let order = DrainCommand { within_seconds, ..DrainCommand::default() };
+        fleet.world.apply(Event::DrainRequested { ticket: TICKET, order });
+        fleet.receive_plan(plan(3, 2, &[]));
         assert_eq!(fleet.state(), state, "{within_seconds:?}");
     }
 }
 
 #[test]
 fn a_standby_takes_over_the_drain_that_a_plan_began() {
-    let mut fleet = obedient();
-    fleet.hear(plan(3, 1, &["me"]));
+    let mut fleet = follower();
+    fleet.receive_plan(plan(3, 1, &["me"]));
     let order = |fleet: &Fleet| fleet.world.node.drain.drain.as_ref().map(|it| (it.id().clone(), it.order().keep));
     let (drain, _) = order(&fleet).expect("the node is draining");
     fleet.apply(Event::Standby(true));
-    fleet.hear(plan(3, 2, &[]));
+    fleet.receive_plan(plan(3, 2, &[]));
     assert_eq!(order(&fleet), Some((drain, true)));
     fleet.apply(Event::Standby(false));
     assert_eq!(fleet.state(), NodeState::Active);
 }
 
 #[test]
-fn a_planned_drain_is_not_given_up_on_a_machine_that_its_cloud_ends() {
+fn planned_drain_is_not_aborted_on_a_terminating_instance() {
     let role = Role::Ingestion;
     for (by_group, gives_up) in [(true, false), (false, true)] {
         let mut settings = settings(role);
         settings.drain.camera_deadline = Duration::from_secs(5);
         let mut fleet = Fleet::with(settings, ["b", "c", "d"].map(|name| peer(name, role)).into());
-        fleet.hear(Plan { role, ..plan(3, 1, &["me"]) });
+        fleet.receive_plan(Plan { role, ..plan(3, 1, &["me"]) });
         // A notice without a time that does not come from the scaling group is only advisory.
-        let farewell = mtxfleet_leader::lifecycle::Farewell { why: "it has to go".into(), by: None, by_group };
-        fleet.apply(Event::Farewell(Some(farewell)));
+        let notice = mtxfleet_leader::lifecycle::TerminationNotice { why: "it has to go".into(), by: None, by_group };
+        fleet.apply(Event::TerminationNotice(Some(notice)));
         fleet.pass(10);
         assert_eq!(announced(&fleet.seen).contains(&"drain.cancelled"), gives_up);
     }
 }
 
 #[test]
-fn a_node_that_a_plan_names_drains_itself_once_and_comes_back_when_named_no_more() {
-    let mut fleet = obedient();
-    fleet.hear(plan(3, 1, &["me"]));
-    assert_eq!(fleet.asked(), [Some(Token { epoch: 3, run: RUN })]);
+fn node_drains_once_per_plan_and_returns_when_dropped() {
+    let mut fleet = follower();
+    fleet.receive_plan(plan(3, 1, &["me"]));
+    assert_eq!(fleet.admission_requests(), [Some(Token { epoch: 3, run: RUN })]);
     assert_eq!(fleet.state(), NodeState::Draining);
-    fleet.hear(plan(3, 1, &["me"]));
-    assert_eq!((fleet.asked(), fleet.state()), (vec![], NodeState::Draining), "the same plan again");
-    fleet.hear(plan(2, 9, &[]));
+    fleet.receive_plan(plan(3, 1, &["me"]));
+    assert_eq!((fleet.admission_requests(), fleet.state()), (vec![], NodeState::Draining), "the same plan again");
+    fleet.receive_plan(plan(2, 9, &[]));
     assert_eq!(fleet.state(), NodeState::Draining, "a plan of an older term");
-    fleet.hear(Plan { run: RunId(1), ..plan(3, 2, &[]) });
+    fleet.receive_plan(Plan { run: RunId(1), ..plan(3, 2, &[]) });
     assert_eq!(fleet.state(), NodeState::Draining, "a plan of another run of this term");
-    fleet.hear(plan(3, 2, &[]));
+    fleet.receive_plan(plan(3, 2, &[]));
     assert_eq!(fleet.state(), NodeState::Active, "the plan no longer names the node");
 }
 
 #[test]
-fn a_node_that_drains_by_a_plan_passes_it_on_until_it_is_back() {
-    let mut fleet = obedient();
+fn draining_node_gossips_its_plan_until_it_returns() {
+    let mut fleet = follower();
     let passed_on = |fleet: &mut Fleet| -> Vec<Option<PlanId>> {
         let effects = std::mem::take(&mut fleet.seen).into_iter();
         let id = |effect| {
@@ -113,16 +114,16 @@ fn a_node_that_drains_by_a_plan_passes_it_on_until_it_is_back() {
         };
         effects.filter_map(id).collect()
     };
-    fleet.hear(plan(3, 1, &["me"]));
+    fleet.receive_plan(plan(3, 1, &["me"]));
     fleet.pass(2);
     assert_eq!(passed_on(&mut fleet), [Some(PlanId { epoch: 3, number: 1 })]);
-    fleet.hear(plan(3, 2, &[]));
+    fleet.receive_plan(plan(3, 2, &[]));
     fleet.pass(2);
     assert_eq!(passed_on(&mut fleet), [None]);
 }
 
 #[test]
-fn an_orchestrator_that_was_started_again_goes_on_with_the_drain_that_it_had_ordered() {
+fn restarted_orchestrator_continues_its_earlier_drain() {
     let mut others: Vec<Peer> = ["b", "c", "d"].map(|name| with_readers(name, 5)).into();
     others[0].load.as_mut().expect("set").state = NodeState::Draining;
     others[0].plan = Some(Arc::new(plan(0, 7, &["b"])));
@@ -139,19 +140,19 @@ fn an_orchestrator_that_was_started_again_goes_on_with_the_drain_that_it_had_ord
 
 #[test]
 fn a_plan_of_an_older_term_or_another_run_begins_nothing() {
-    let mut fleet = obedient();
-    fleet.hear(plan(3, 1, &[]));
-    fleet.hear(plan(2, 9, &["me"]));
-    fleet.hear(Plan { run: RunId(1), ..plan(3, 9, &["me"]) });
-    assert_eq!((fleet.asked(), fleet.state()), (vec![], NodeState::Active));
+    let mut fleet = follower();
+    fleet.receive_plan(plan(3, 1, &[]));
+    fleet.receive_plan(plan(2, 9, &["me"]));
+    fleet.receive_plan(Plan { run: RunId(1), ..plan(3, 9, &["me"]) });
+    assert_eq!((fleet.admission_requests(), fleet.state()), (vec![], NodeState::Active));
 }
 
 #[test]
-fn plans_that_were_missed_do_no_harm_since_each_is_the_whole_wish() {
-    let mut fleet = obedient();
-    fleet.hear(plan(3, 1, &["me"]));
-    fleet.hear(plan(5, 4, &["me", "c"]));
-    assert_eq!((fleet.asked().len(), fleet.state()), (1, NodeState::Draining));
+fn missed_plans_are_harmless() {
+    let mut fleet = follower();
+    fleet.receive_plan(plan(3, 1, &["me"]));
+    fleet.receive_plan(plan(5, 4, &["me", "c"]));
+    assert_eq!((fleet.admission_requests().len(), fleet.state()), (1, NodeState::Draining));
     fleet.others[0].plan = None;
     fleet.pass(1);
     assert_eq!(fleet.state(), NodeState::Draining, "the plan stays in effect after its orchestrator has gone");
@@ -159,45 +160,45 @@ fn plans_that_were_missed_do_no_harm_since_each_is_the_whole_wish() {
 
 #[test]
 fn an_operators_own_drain_is_not_cancelled_by_a_plan_that_does_not_name_it() {
-    let mut fleet = obedient();
-    let effects = fleet.world.order(false);
+    let mut fleet = follower();
+    let effects = fleet.world.request_drain(false);
     fleet.settle(effects);
-    fleet.hear(plan(3, 1, &[]));
+    fleet.receive_plan(plan(3, 1, &[]));
     assert_eq!(fleet.state(), NodeState::Draining);
 }
 
 #[test]
-fn an_operator_who_puts_a_node_back_is_not_overruled_by_the_plan() {
-    let mut fleet = obedient();
-    fleet.hear(plan(3, 1, &["me"]));
-    fleet.apply(Event::UndrainOrdered { ticket: TICKET });
+fn plan_does_not_override_an_undrain() {
+    let mut fleet = follower();
+    fleet.receive_plan(plan(3, 1, &["me"]));
+    fleet.apply(Event::UndrainRequested { ticket: TICKET });
     fleet.pass(3);
-    fleet.hear(plan(3, 2, &["me", "c"]));
+    fleet.receive_plan(plan(3, 2, &["me", "c"]));
     assert_eq!(fleet.state(), NodeState::Active);
     let load = fleet.world.node.load(fleet.world.now);
     assert!(load.declines.is_some_and(|why| why.contains("operator")));
 }
 
 #[test]
-fn a_protected_node_declines_and_says_so() {
-    let mut fleet = obedient();
-    fleet.apply(Event::ProtectOrdered { protected: true });
+fn protected_node_declines_and_reports_it() {
+    let mut fleet = follower();
+    fleet.apply(Event::ProtectRequested { protected: true });
     assert!(
         fleet.seen.iter().any(|effect| matches!(effect, Effect::Publish(OwnReport::Load(load)) if load.protected)),
         "protection is gossiped immediately"
     );
-    fleet.hear(plan(3, 1, &["me"]));
-    assert_eq!((fleet.asked(), fleet.state()), (vec![], NodeState::Active));
+    fleet.receive_plan(plan(3, 1, &["me"]));
+    assert_eq!((fleet.admission_requests(), fleet.state()), (vec![], NodeState::Active));
     let load = fleet.world.node.load(fleet.world.now);
     assert!(load.protected && load.declines.is_some());
 }
 
 #[test]
-fn what_would_leave_too_few_nodes_is_asked_again_for_a_while_and_then_declined() {
-    let mut fleet = obedient();
+fn drain_below_minimum_is_retried_then_declined() {
+    let mut fleet = follower();
     fleet.others.truncate(2);
     fleet.others[1].load.as_mut().expect("set").state = NodeState::Draining;
-    fleet.hear(plan(3, 1, &["me"]));
+    fleet.receive_plan(plan(3, 1, &["me"]));
     fleet.pass(10);
     assert_eq!(fleet.world.node.load(fleet.world.now).declines, None, "the refusal may be temporary");
     fleet.pass(15);
@@ -207,19 +208,19 @@ fn what_would_leave_too_few_nodes_is_asked_again_for_a_while_and_then_declined()
 }
 
 #[test]
-fn a_planned_drain_that_would_cut_cameras_is_given_up_and_the_node_declines() {
+fn planned_drain_is_aborted_if_cameras_cannot_move() {
     let role = Role::Ingestion;
     let mut settings = settings(role);
     settings.drain.camera_deadline = Duration::from_secs(5);
     let mut fleet = Fleet::with(settings, ["b", "c", "d"].map(|name| peer(name, role)).into());
     let plan = |number| Plan { role, ..plan(3, number, &["me"]) };
-    fleet.hear(plan(1));
+    fleet.receive_plan(plan(1));
     assert_eq!(fleet.state(), NodeState::Draining);
     fleet.pass(10);
     assert_eq!(fleet.state(), NodeState::Active, "no other node has the camera");
     let why = fleet.world.node.load(fleet.world.now).declines.expect("the plan is declined");
     assert!(why.contains("no other ingestion node has cam1"), "{why}");
-    fleet.hear(plan(2));
+    fleet.receive_plan(plan(2));
     fleet.pass(600);
     assert_eq!(fleet.state(), NodeState::Active, "the node keeps declining for a while");
 }
@@ -230,7 +231,7 @@ fn control(version: u64, by: &str, paused: bool) -> Control {
 }
 
 #[test]
-fn the_newest_order_to_pause_wins_wherever_it_comes_from_and_is_kept_and_passed_on() {
+fn newest_pause_control_wins_and_is_gossiped() {
     let saved = SavedControls { controls: vec![control(4, "b", true)], protected: true, ..SavedControls::default() };
     let others = vec![peer("b", Role::Distribution)];
     let mut fleet = Fleet::with(NodeSettings { controls: saved, ..settings(Role::Distribution) }, others);
@@ -243,14 +244,14 @@ fn the_newest_order_to_pause_wins_wherever_it_comes_from_and_is_kept_and_passed_
     fleet.others[0].controls = [control(4, "c", false)].into();
     fleet.pass(1);
     assert!(!paused(&fleet), "all agents break a version tie the same way");
-    let order = ControlOrder { role: Role::Distribution, why: "x".repeat(2_000) };
-    fleet.apply(Event::ControlOrdered { order, paused: true });
+    let order = ControlCommand { role: Role::Distribution, why: "x".repeat(2_000) };
+    fleet.apply(Event::ControlRequested { order, paused: true });
     let newest = fleet.world.node.control(Role::Distribution).expect("set");
     assert_eq!((newest.version, newest.why.len()), (5, 500));
 }
 
 #[test]
-fn the_report_of_decisions_is_short_whatever_was_decided() {
+fn decision_report_size_is_bounded() {
     let mut fleet = Fleet::elected(quick(), 5);
     for turn in 0..40_u32 {
         // Changing the fleet size each time gives every decision its own entry.
@@ -270,7 +271,7 @@ fn the_report_of_decisions_is_short_whatever_was_decided() {
 }
 
 #[test]
-fn a_step_of_the_load_is_decided_on_when_it_is_heard_and_when_its_window_ends() {
+fn load_step_is_evaluated_on_arrival_and_at_window_end() {
     let mut fleet = Fleet::elected(quick(), 5);
     fleet.pass(2);
     fleet.plans();
@@ -281,7 +282,7 @@ fn a_step_of_the_load_is_decided_on_when_it_is_heard_and_when_its_window_ends() 
     fleet.apply(Event::Peers(fleet.others.clone()));
     assert_eq!(fleet.last().rule, Rule::Window.to_string(), "{:#?}", fleet.last());
     while fleet.plans().is_empty() {
-        let wake = fleet.world.node.wake().expect("the node requests a wake-up");
+        let wake = fleet.world.node.next_wake().expect("the node requests a wake-up");
         assert!(wake > fleet.world.now.mono, "a wake-up that is not in the future would cause a busy loop");
         fleet.world.now.mono = wake;
         fleet.apply(Event::Tick);

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use mtxfleet_wire::{NodeId, Role, rendezvous_score};
 
 use super::{Millis, World};
-use crate::effect::BalancerWord;
+use crate::effect::BackendState;
 use crate::event::Event;
 
 /// The interval between agent checks (HAProxy's `agent-inter`).
-const POLL_EVERY: Millis = 2_000;
+const POLL_INTERVAL: Millis = 2_000;
 
 pub(super) struct Balancer {
     name: String,
@@ -26,12 +26,12 @@ struct Backend {
 }
 
 impl Backend {
-    const fn hear(&mut self, word: BalancerWord) {
-        match word {
-            BalancerWord::Up { .. } => self.up = true,
-            BalancerWord::Ready { .. } => *self = Self { up: true, drained: false },
-            BalancerWord::Drain => self.drained = true,
-            BalancerWord::Down => self.up = false,
+    const fn update(&mut self, state: BackendState) {
+        match state {
+            BackendState::Up { .. } => self.up = true,
+            BackendState::Ready { .. } => *self = Self { up: true, drained: false },
+            BackendState::Drain => self.drained = true,
+            BackendState::Down => self.up = false,
         }
     }
 }
@@ -55,44 +55,44 @@ impl World {
         let name = self.balancers[number].name.clone();
         self.balancers[number].servers.retain(|node, _| nodes.contains(node));
         for node in nodes {
-            let turn = self.random.between("poll", &format!("{name}/{node}"), 0, 0, POLL_EVERY - 100);
+            let turn = self.random.between("poll", &format!("{name}/{node}"), 0, 0, POLL_INTERVAL - 100);
             self.after(turn, move |world| world.poll(number, &node));
         }
-        self.after(POLL_EVERY, move |world| world.poll_all(number));
+        self.after(POLL_INTERVAL, move |world| world.poll_all(number));
     }
 
     fn poll(&mut self, number: usize, node: &NodeId) {
         let who = self.balancers[number].name.clone();
-        let word = self.says_to(&who, node);
+        let state = self.agent_check_reply(&who, node);
         let serves = self.machines.get(node).is_some_and(|machine| machine.server.is_up(self.now));
         let balancer = &mut self.balancers[number];
         let known = balancer.servers.entry(node.clone()).or_default();
         // If the agent does not respond, its last state is kept. If MediaMTX does not respond, the backend is down.
-        if let Some(word) = word {
-            known.hear(word);
+        if let Some(state) = state {
+            known.update(state);
         }
         known.up &= serves;
-        if let Some(word) = word {
-            self.tell(node, Event::BalancerPolled { who, word });
+        if let Some(state) = state {
+            self.deliver(node, Event::BalancerPolled { poller: who, state });
         }
     }
 
     /// Returns the agent's reply to an agent check. The set of balancers that have been sent `ready` survives an agent
     /// restart.
-    fn says_to(&mut self, who: &str, node: &NodeId) -> Option<BalancerWord> {
+    fn agent_check_reply(&mut self, who: &str, node: &NodeId) -> Option<BackendState> {
         let machine = self.machines.get_mut(node)?;
         let agent = machine.agent.as_mut().filter(|agent| !agent.is_frozen)?;
-        let word = agent.ready_heard.answer(who, agent.word?);
-        machine.ready_heard = agent.ready_heard.by();
-        Some(word)
+        let state = agent.ready_tracker.answer(who, agent.backend_state?);
+        machine.ready_sent_to = agent.ready_tracker.completed();
+        Some(state)
     }
 
     /// Chooses the node for a new client. Clients with the same `key` are sent to the same node.
     pub(super) fn balance(&self, role: Role, key: &str) -> Option<NodeId> {
         let balancer = self.balancers.get(self.draw("balancer", key, 0, self.balancers.len() as u64 - 1) as usize)?;
         let of_role = |node: &NodeId| self.machines.get(node).is_some_and(|m| m.settings.facts.role == role);
-        let takes = balancer.servers.keys().filter(|node| balancer.sends_to(node) && of_role(node));
+        let eligible = balancer.servers.keys().filter(|node| balancer.sends_to(node) && of_role(node));
         let score = |node: &NodeId| rendezvous_score(key, node.as_str(), 1.0);
-        takes.max_by(|a, b| score(a).total_cmp(&score(b))).cloned()
+        eligible.max_by(|a, b| score(a).total_cmp(&score(b))).cloned()
     }
 }

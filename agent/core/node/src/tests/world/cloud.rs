@@ -3,30 +3,32 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mtxfleet_leader::cloud::{CALL_WITHIN, CloudAnswer, CloudAsk, CloudCall, CloudError, Instance, InstanceState};
+use mtxfleet_leader::cloud::{
+    CALL_TIMEOUT, CloudCall, CloudError, CloudRequest, CloudResponse, Instance, InstanceState,
+};
 use mtxfleet_wire::{InstanceId, Mono, NodeId, Role};
 
 use super::{Millis, NodeSettings, World, millis};
 use crate::event::Event;
 
 /// The minimum and maximum time from a launch until the machine's programs start.
-const BOOTS_IN: (Millis, Millis) = (12_000, 20_000);
+const BOOT_TIME: (Millis, Millis) = (12_000, 20_000);
 /// The time from a termination request until the machine is gone.
-const ENDS_IN: Millis = 1_500;
+const TERMINATION_TIME: Millis = 1_500;
 
 pub(super) struct Group {
     pub(super) role: Role,
     pub(super) min: u32,
     pub(super) max: u32,
     pub(super) desired: u32,
-    pub(super) instances: BTreeMap<InstanceId, Launched>,
+    pub(super) instances: BTreeMap<InstanceId, LaunchedInstance>,
     pub(super) launched: u32,
     /// The number of accepted `SetDesired` calls. The next field counts the successful `Describe` calls.
-    pub(super) told: u32,
-    pub(super) listed: u32,
+    pub(super) set_desired_calls: u32,
+    pub(super) describe_calls: u32,
     pub(super) faults: Faults,
     /// Whether the group has launched more instances than were requested.
-    pub(super) is_over: bool,
+    pub(super) has_overlaunched: bool,
 }
 
 /// The faults that are currently injected into a group.
@@ -35,28 +37,28 @@ pub(super) struct Faults {
     /// Calls are randomly throttled, fail, or take effect but time out.
     is_flaky: bool,
     /// Listing the group fails as incomplete.
-    pub(super) lists_half: bool,
+    pub(super) listing_incomplete: bool,
     pub(super) launches_nothing: bool,
     pub(super) launches_twice: bool,
     /// The number of upcoming calls that fail. After those, the next field's number of calls are throttled.
-    pub(super) fails: u32,
-    pub(super) throttles: u32,
+    pub(super) calls_to_fail: u32,
+    pub(super) calls_to_throttle: u32,
     /// An instance that the cloud refuses to terminate.
-    pub(super) keeps: Option<InstanceId>,
+    pub(super) refuses_to_terminate: Option<InstanceId>,
     /// The number of upcoming machines that boot without an agent.
-    pub(super) mute_launches: u32,
+    pub(super) agentless_launches: u32,
 }
 
-pub(super) struct Launched {
+pub(super) struct LaunchedInstance {
     pub(super) node: NodeId,
     pub(super) state: InstanceState,
     at: Millis,
 }
 
-impl Launched {
+impl LaunchedInstance {
     /// Returns whether the instance counts toward the group's size.
     pub(super) fn counts(&self) -> bool {
-        self.state != InstanceState::Ending
+        self.state != InstanceState::Terminating
     }
 }
 
@@ -64,20 +66,20 @@ impl Faults {
     /// Returns the injected error for this call, if any. A call that gets an error has no effect.
     fn refuse(&mut self, call: &CloudCall) -> Option<CloudError> {
         match call {
-            CloudCall::Describe if self.lists_half => {
+            CloudCall::Describe if self.listing_incomplete => {
                 return Some(CloudError::Incomplete("it does not say that these are all".to_owned()));
             }
-            CloudCall::End { instance, .. } if self.keeps.as_ref() == Some(instance) => {
+            CloudCall::End { instance, .. } if self.refuses_to_terminate.as_ref() == Some(instance) => {
                 return Some(CloudError::Refused("it is needed".to_owned()));
             }
             _ => {}
         }
-        if self.fails > 0 {
-            self.fails -= 1;
+        if self.calls_to_fail > 0 {
+            self.calls_to_fail -= 1;
             return Some(CloudError::Failed("injected failure".to_owned()));
         }
-        if self.throttles > 0 {
-            self.throttles -= 1;
+        if self.calls_to_throttle > 0 {
+            self.calls_to_throttle -= 1;
             return Some(CloudError::Throttled("injected throttling".to_owned()));
         }
         None
@@ -87,7 +89,18 @@ impl Faults {
 impl Group {
     fn new(role: Role, min: u32, max: u32, desired: u32) -> Self {
         let (instances, faults) = (BTreeMap::new(), Faults::default());
-        Self { role, min, max, desired, instances, launched: 0, told: 0, listed: 0, faults, is_over: false }
+        Self {
+            role,
+            min,
+            max,
+            desired,
+            instances,
+            launched: 0,
+            set_desired_calls: 0,
+            describe_calls: 0,
+            faults,
+            has_overlaunched: false,
+        }
     }
 
     pub(super) fn present(&self) -> usize {
@@ -102,12 +115,12 @@ impl Group {
         };
         let (instance, node) = (InstanceId::new(format!("i-{name}")), NodeId::new(name));
         let (instance, node) = (instance.expect("valid"), node.expect("valid"));
-        self.instances.insert(instance.clone(), Launched { node: node.clone(), state, at: now });
+        self.instances.insert(instance.clone(), LaunchedInstance { node: node.clone(), state, at: now });
         (instance, node)
     }
 
     fn listing(&self, now: Millis) -> mtxfleet_leader::cloud::Group {
-        let instance = |(id, launched): (&InstanceId, &Launched)| Instance {
+        let instance = |(id, launched): (&InstanceId, &LaunchedInstance)| Instance {
             id: id.clone(),
             state: launched.state,
             age: Some(Duration::from_millis(now - launched.at)),
@@ -117,7 +130,7 @@ impl Group {
         };
         let instances = self.instances.iter().map(instance).collect();
         let Self { role, desired, min, max, .. } = *self;
-        mtxfleet_leader::cloud::Group { role, desired, min, max, instances, keeps: None }
+        mtxfleet_leader::cloud::Group { role, desired, min, max, instances, termination_blocker: None }
     }
 }
 
@@ -147,23 +160,23 @@ impl World {
         if group.faults.launches_nothing {
             missing = 0;
         } else if group.faults.launches_twice {
-            group.is_over |= missing > 0;
+            group.has_overlaunched |= missing > 0;
             missing *= 2;
         }
         let launched: Vec<_> = (0..missing).map(|_| group.launch(now, InstanceState::Launching)).collect();
         for (instance, node) in launched {
-            self.record.fact(now, format_args!("the cloud launches {node}"));
-            let boots_in = self.draw("boot", node.as_str(), BOOTS_IN.0, BOOTS_IN.1);
+            self.transcript.external_event(now, format_args!("the cloud launches {node}"));
+            let boots_in = self.draw("boot", node.as_str(), BOOT_TIME.0, BOOT_TIME.1);
             self.after(boots_in, move |world| {
                 let Some(group) = world.groups.get_mut(&role) else { return };
                 let Some(launched) = group.instances.get_mut(&instance).filter(|launched| launched.counts()) else {
                     return;
                 };
                 launched.state = InstanceState::InService;
-                let is_mute = group.faults.mute_launches > 0;
-                group.faults.mute_launches -= u32::from(is_mute);
+                let is_mute = group.faults.agentless_launches > 0;
+                group.faults.agentless_launches -= u32::from(is_mute);
                 let how = if is_mute { ", and its agent does not speak" } else { "" };
-                world.record.fact(world.now, format_args!("{node} boots{how}"));
+                world.transcript.external_event(world.now, format_args!("{node} boots{how}"));
                 if !is_mute {
                     world.boot(role, instance, &node);
                 }
@@ -172,12 +185,12 @@ impl World {
         self.after(1_000, move |world| world.keep_size(role));
     }
 
-    pub(super) fn ask_cloud(&mut self, node: &NodeId, ask: CloudAsk) {
-        let CloudAsk { number, role, call, not_after } = ask;
+    pub(super) fn ask_cloud(&mut self, node: &NodeId, ask: CloudRequest) {
+        let CloudRequest { number, role, call, not_after } = ask;
         let Some(time) = self.agent(node).map(|agent| agent.time(self.now, self.wall()).mono) else { return };
-        let is_late = |limit: Mono| time + CALL_WITHIN > limit;
+        let is_late = |limit: Mono| time + CALL_TIMEOUT > limit;
         if not_after.is_some_and(is_late) {
-            return self.tell_after(1, node, Event::CloudAnswered { number, answer: Err(CloudError::TooLate) });
+            return self.deliver_after(1, node, Event::CloudAnswered { number, answer: Err(CloudError::TooLate) });
         }
         let delay = self.draw("cloud", node.as_str(), 50, 400);
         let node = node.clone();
@@ -190,15 +203,15 @@ impl World {
                 // The call takes effect, but the caller only sees a timeout.
                 2 => {
                     _ = world.call(role, &call);
-                    (millis(CALL_WITHIN) - delay, Err(CloudError::TimedOut))
+                    (millis(CALL_TIMEOUT) - delay, Err(CloudError::TimedOut))
                 }
                 _ => (5, world.call(role, &call)),
             };
-            world.tell_after(delay, &node, Event::CloudAnswered { number, answer });
+            world.deliver_after(delay, &node, Event::CloudAnswered { number, answer });
         });
     }
 
-    fn call(&mut self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
+    fn call(&mut self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError> {
         let now = self.now;
         let Some(group) = self.groups.get_mut(&role) else {
             return Err(CloudError::Failed("no such group".to_owned()));
@@ -208,30 +221,30 @@ impl World {
         }
         match call {
             CloudCall::Describe => {
-                group.listed += 1;
-                return Ok(CloudAnswer::Group(group.listing(now)));
+                group.describe_calls += 1;
+                return Ok(CloudResponse::Group(group.listing(now)));
             }
             CloudCall::SetDesired { desired } if !(group.min..=group.max).contains(desired) => {
                 return Err(CloudError::Refused(format!("{desired} is not from {} to {}", group.min, group.max)));
             }
             CloudCall::SetDesired { desired } => {
                 group.desired = *desired;
-                group.told += 1;
-                self.record.fact(now, format_args!("the cloud keeps {desired} of {role}"));
+                group.set_desired_calls += 1;
+                self.transcript.external_event(now, format_args!("the cloud keeps {desired} of {role}"));
             }
             CloudCall::End { instance, decrement } => {
-                let Some(launched) = group.instances.get_mut(instance) else { return Ok(CloudAnswer::Done) };
-                if launched.state == InstanceState::Ending {
-                    return Ok(CloudAnswer::Done);
+                let Some(launched) = group.instances.get_mut(instance) else { return Ok(CloudResponse::Done) };
+                if launched.state == InstanceState::Terminating {
+                    return Ok(CloudResponse::Done);
                 }
                 if *decrement && group.desired <= group.min {
                     return Err(CloudError::Refused(format!("{} is the least of this group", group.min)));
                 }
                 group.desired -= u32::from(*decrement);
-                launched.state = InstanceState::Ending;
+                launched.state = InstanceState::Terminating;
                 let (node, instance) = (launched.node.clone(), instance.clone());
-                self.record.fact(now, format_args!("the cloud ends {node}"));
-                self.after(ENDS_IN, move |world| {
+                self.transcript.external_event(now, format_args!("the cloud ends {node}"));
+                self.after(TERMINATION_TIME, move |world| {
                     world.remove_machine(&node);
                     if let Some(group) = world.groups.get_mut(&role) {
                         group.instances.remove(&instance);
@@ -239,26 +252,26 @@ impl World {
                 });
             }
         }
-        Ok(CloudAnswer::Done)
+        Ok(CloudResponse::Done)
     }
 
     pub(super) fn faults(&mut self, role: Role) -> &mut Faults {
         &mut self.groups.get_mut(&role).expect("a group").faults
     }
 
-    pub(super) fn cloud_troubles(&mut self, role: Role, is_flaky: bool) {
+    pub(super) fn set_cloud_flaky(&mut self, role: Role, is_flaky: bool) {
         let what = if is_flaky { "the cloud has its troubles" } else { "the cloud is well again" };
-        self.record.fact(self.now, what);
+        self.transcript.external_event(self.now, what);
         if let Some(group) = self.groups.get_mut(&role) {
             group.faults.is_flaky = is_flaky;
         }
     }
 
     /// Returns the settings for a node whose orchestrator may use the simulated cloud.
-    pub(super) fn in_a_cloud(name: &str, role: Role) -> NodeSettings {
+    pub(super) fn cloud_settings(name: &str, role: Role) -> NodeSettings {
         let mut settings = Self::settings(name, role);
         let (poll_every, boot_deadline) = (Duration::from_secs(2), Duration::from_secs(60));
-        settings.cloud = Some(crate::sizing::cloud::CloudSettings { poll_every, boot_deadline });
+        settings.cloud = Some(crate::sizing::cloud::CloudSettings { poll_interval: poll_every, boot_deadline });
         settings.replace.boot_deadline = boot_deadline;
         settings.exit_when_drained = true;
         settings

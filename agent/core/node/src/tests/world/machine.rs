@@ -9,9 +9,9 @@ use mtxfleet_wire::{Mono, NodeId, Role, RunId, StreamName, Terms, UnixMillis, fn
 use super::server::Server;
 use super::{Millis, World, millis};
 use crate::drain::Saved;
-use crate::effect::{BalancerWord, Pace};
+use crate::effect::{BackendState, Pace};
 use crate::event::Event;
-use crate::publishing::ready_heard::ReadyHeard;
+use crate::publishing::ready_tracker::ReadyTracker;
 use crate::server::sample::MachineSample;
 use crate::sizing::controls::SavedControls;
 use crate::{Node, NodeSettings, Now};
@@ -25,7 +25,7 @@ pub(super) struct Machine {
     pub(super) saved: Option<Saved>,
     pub(super) terms: Terms,
     pub(super) controls: SavedControls,
-    pub(super) ready_heard: BTreeSet<String>,
+    pub(super) ready_sent_to: BTreeSet<String>,
     /// The cameras that the agent wants MediaMTX to pull, or `None` until the agent has sent a list.
     pub(super) pulls: Option<BTreeSet<StreamName>>,
     pub(super) dead_since: Option<Millis>,
@@ -39,11 +39,11 @@ pub(super) struct Agent {
     booted: Millis,
     pub(super) pace: Pace,
     /// Incremented when the pace changes, which cancels the previous MediaMTX polling loop.
-    looks: u64,
+    poll_generation: u64,
     wake: Option<Millis>,
     /// The reply to load balancers' agent checks, or `None` before the first poll of MediaMTX.
-    pub(super) word: Option<BalancerWord>,
-    pub(super) ready_heard: ReadyHeard,
+    pub(super) backend_state: Option<BackendState>,
+    pub(super) ready_tracker: ReadyTracker,
     /// The owner of each stream, which the resolver gives to MediaMTX.
     pub(super) owners: BTreeMap<StreamName, NodeId>,
     pub(super) sent_to_owner: bool,
@@ -65,7 +65,7 @@ impl Machine {
             saved: None,
             terms,
             controls,
-            ready_heard: BTreeSet::new(),
+            ready_sent_to: BTreeSet::new(),
             pulls: None,
             dead_since: None,
             starts: 0,
@@ -86,7 +86,7 @@ impl Agent {
         Now { mono: Mono(Duration::from_millis(now - self.booted)), wall }
     }
 
-    fn wait_with(&mut self, event: Event) {
+    fn enqueue(&mut self, event: Event) {
         // Only the most recent peer list is kept.
         self.backlog.retain(|waiting| !matches!((waiting, &event), (Event::Peers(_), Event::Peers(_))));
         if !matches!(event, Event::Tick) {
@@ -94,17 +94,17 @@ impl Agent {
         }
     }
 
-    const fn tick_every(&self) -> Millis {
+    const fn tick_interval(&self) -> Millis {
         match self.pace {
-            Pace::Calm => 1_000,
-            Pace::Brisk => 100,
+            Pace::Normal => 1_000,
+            Pace::Fast => 100,
         }
     }
 
-    const fn look_every(&self) -> Millis {
+    const fn poll_interval(&self) -> Millis {
         match self.pace {
-            Pace::Calm => 1_000,
-            Pace::Brisk => 200,
+            Pace::Normal => 1_000,
+            Pace::Fast => 200,
         }
     }
 }
@@ -135,47 +135,47 @@ impl World {
             node: started,
             start,
             booted: now,
-            pace: Pace::Calm,
-            looks: 0,
+            pace: Pace::Normal,
+            poll_generation: 0,
             wake: None,
-            word: None,
-            ready_heard: ReadyHeard::before(machine.ready_heard.clone()),
+            backend_state: None,
+            ready_tracker: ReadyTracker::restore(machine.ready_sent_to.clone()),
             owners: BTreeMap::new(),
             sent_to_owner: false,
             warm: Vec::new(),
             is_frozen: false,
             backlog: Vec::new(),
         });
-        self.gossip_starts(node, facts);
-        self.carry_out(node, effects);
-        self.tell(node, Event::Machine(IDLE));
+        self.join_gossip(node, facts);
+        self.execute(node, effects);
+        self.deliver(node, Event::Machine(IDLE));
         let first = self.draw("first tick", node.as_str(), 10, 900);
         let ticking = node.clone();
         self.after(first, move |world| world.tick(&ticking, start));
-        self.look_anew(node);
-        self.redis_meets(node);
-        self.inventory_meets(node);
+        self.restart_polling(node);
+        self.notify_redis_status(node);
+        self.deliver_inventory(node);
     }
 
     /// Delivers one event to the node and executes the resulting effects.
-    pub(super) fn tell(&mut self, node: &NodeId, event: Event) {
+    pub(super) fn deliver(&mut self, node: &NodeId, event: Event) {
         let (now, wall) = (self.now, self.wall());
         let Some(agent) = self.agent_mut(node) else { return };
         if agent.is_frozen {
-            return agent.wait_with(event);
+            return agent.enqueue(event);
         }
         let effects = agent.node.apply(agent.time(now, wall), event);
-        self.carry_out(node, effects);
-        self.mind_wake(node);
+        self.execute(node, effects);
+        self.schedule_wake(node);
     }
 
     /// Delivers an event after a delay. The event is dropped if the agent restarts in the meantime.
-    pub(super) fn tell_after(&mut self, delay: Millis, node: &NodeId, event: Event) {
+    pub(super) fn deliver_after(&mut self, delay: Millis, node: &NodeId, event: Event) {
         let Some(start) = self.agent(node).map(|agent| agent.start) else { return };
         let node = node.clone();
         self.after(delay, move |world| {
             if world.agent(&node).is_some_and(|agent| agent.start == start) {
-                world.tell(&node, event);
+                world.deliver(&node, event);
             }
         });
     }
@@ -183,20 +183,20 @@ impl World {
     fn tick(&mut self, node: &NodeId, start: u64) {
         let Some(agent) = self.agent_mut(node).filter(|agent| agent.start == start) else { return };
         if std::mem::take(&mut agent.sent_to_owner) {
-            self.tell(node, Event::SentToOwner);
+            self.deliver(node, Event::SentToOwner);
         }
-        self.tell(node, Event::Tick);
-        let Some(every) = self.agent(node).map(Agent::tick_every) else { return };
+        self.deliver(node, Event::Tick);
+        let Some(every) = self.agent(node).map(Agent::tick_interval) else { return };
         let node = node.clone();
         self.after(every, move |world| world.tick(&node, start));
     }
 
     /// Schedules an extra tick if the node has asked to be woken before its next regular tick.
-    fn mind_wake(&mut self, node: &NodeId) {
+    fn schedule_wake(&mut self, node: &NodeId) {
         let now = self.now;
         let Some(agent) = self.agent_mut(node) else { return };
-        let wake = agent.node.wake().map(|wake| (agent.booted + millis(wake.0) + 1).max(now + 1));
-        let Some(wake) = wake.filter(|wake| *wake < now + agent.tick_every() && agent.wake != Some(*wake)) else {
+        let wake = agent.node.next_wake().map(|wake| (agent.booted + millis(wake.0) + 1).max(now + 1));
+        let Some(wake) = wake.filter(|wake| *wake < now + agent.tick_interval() && agent.wake != Some(*wake)) else {
             return;
         };
         agent.wake = Some(wake);
@@ -204,31 +204,31 @@ impl World {
         self.after(wake - now, move |world| {
             let Some(agent) = world.agent_mut(&node).filter(|agent| agent.start == start) else { return };
             if agent.wake.take_if(|wanted| *wanted == wake).is_some() {
-                world.tell(&node, Event::Tick);
+                world.deliver(&node, Event::Tick);
             }
         });
     }
 
-    pub(super) fn look_anew(&mut self, node: &NodeId) {
+    pub(super) fn restart_polling(&mut self, node: &NodeId) {
         let Some(agent) = self.agent_mut(node) else { return };
-        agent.looks += 1;
-        let (start, looks) = (agent.start, agent.looks);
+        agent.poll_generation += 1;
+        let (start, generation) = (agent.start, agent.poll_generation);
         let node = node.clone();
-        self.after(1, move |world| world.look(&node, start, looks));
+        self.after(1, move |world| world.poll_server(&node, start, generation));
     }
 
-    fn look(&mut self, node: &NodeId, start: u64, looks: u64) {
+    fn poll_server(&mut self, node: &NodeId, start: u64, generation: u64) {
         let (now, wall) = (self.now, self.wall());
         let Some(machine) = self.machines.get(node) else { return };
-        let is_this = |agent: &&Agent| agent.start == start && agent.looks == looks;
+        let is_this = |agent: &&Agent| agent.start == start && agent.poll_generation == generation;
         let Some(agent) = machine.agent.as_ref().filter(is_this) else { return };
         let sample = machine.server.sample(now, agent.time(now, wall).mono);
-        let every = agent.look_every();
+        let every = agent.poll_interval();
         if !agent.is_frozen {
             let took = self.draw("look", node.as_str(), 2, 9);
-            self.tell_after(took, node, Event::Server(sample));
+            self.deliver_after(took, node, Event::Server(sample));
         }
         let node = node.clone();
-        self.after(every, move |world| world.look(&node, start, looks));
+        self.after(every, move |world| world.poll_server(&node, start, generation));
     }
 }

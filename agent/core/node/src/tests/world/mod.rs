@@ -19,15 +19,15 @@
 //!
 //! Like the real adapters, the models drive a node only through events and effects.
 
-mod asking;
 mod balancer;
-mod carrying_out;
 mod cloud;
+mod dispatch;
 mod faults;
 mod fleet;
 mod gossip;
 mod invariants;
 mod machine;
+mod operator;
 mod pulling;
 mod random;
 mod readers;
@@ -46,16 +46,16 @@ use mtxfleet_wire::{HandOverRecord, NodeId, Role, StreamName, UnixMillis, Worker
 
 use super::NodeSettings;
 use super::tests::{id, settings};
-use asking::Answer;
 use balancer::Balancer;
 use cloud::Group;
 use gossip::Gossip;
-use invariants::Judge;
+use invariants::InvariantChecker;
 use machine::Machine;
+use operator::Answer;
 use random::Random;
 use readers::{Camera, Viewer, Worker};
 use redis::Redis;
-use text::Record;
+use text::Transcript;
 
 use crate::inventory::Inventory;
 
@@ -66,7 +66,7 @@ type Millis = u64;
 type Step = Box<dyn FnOnce(&mut World)>;
 
 /// The wall-clock time at the start of every run, in Unix milliseconds. All nodes share this clock.
-const WALL: u64 = 1_000_000;
+const WALL_CLOCK_START: u64 = 1_000_000;
 
 struct World {
     seed: u64,
@@ -96,8 +96,8 @@ struct World {
     restarts_help: bool,
     /// The maximum time that a camera may have no owner.
     owner_within: Millis,
-    record: Record,
-    judge: Judge,
+    transcript: Transcript,
+    checker: InvariantChecker,
 }
 
 impl World {
@@ -113,7 +113,7 @@ impl World {
             redis: Redis::default(),
             balancers: Vec::new(),
             groups: BTreeMap::new(),
-            configure: Self::in_a_cloud,
+            configure: Self::cloud_settings,
             inventory: None,
             cameras: BTreeMap::new(),
             workers: BTreeMap::new(),
@@ -123,19 +123,19 @@ impl World {
             handed_over: Vec::new(),
             restarts_help: true,
             owner_within: invariants::OWNER_WITHIN,
-            record: Record::default(),
-            judge: Judge::default(),
+            transcript: Transcript::default(),
+            checker: InvariantChecker::default(),
         }
     }
 
     const fn wall(&self) -> UnixMillis {
-        UnixMillis(WALL + self.now)
+        UnixMillis(WALL_CLOCK_START + self.now)
     }
 
     /// Returns a pseudo-random number in `min..=max`. The same seed, purpose, subject and time always give the same
     /// number.
-    fn draw(&self, purpose: &str, who: &str, least: u64, most: u64) -> u64 {
-        self.random.between(purpose, who, self.now, least, most)
+    fn draw(&self, purpose: &str, subject: &str, min: u64, max: u64) -> u64 {
+        self.random.between(purpose, subject, self.now, min, max)
     }
 
     /// Schedules `step` to run after `delay`.
@@ -151,15 +151,15 @@ impl World {
 
     /// Advances time to the given second of the run.
     fn run_until(&mut self, second: u64) {
-        self.pass_until(second * 1_000);
+        self.run_until_millis(second * 1_000);
     }
 
-    fn pass_until(&mut self, end: Millis) {
+    fn run_until_millis(&mut self, end: Millis) {
         while let Some(next) = self.steps.first_entry().filter(|next| next.key().0 <= end) {
             let ((time, _), step) = next.remove_entry();
             self.now = time;
             step(self);
-            self.judge_all();
+            self.check_invariants();
         }
         self.now = end;
     }

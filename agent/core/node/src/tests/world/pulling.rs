@@ -11,8 +11,8 @@ use mtxfleet_wire::{NodeId, Role, StreamName};
 use super::readers::Camera;
 use super::server::{Cause, Source};
 use super::{NodeSettings, World};
-use crate::cameras::{CameraSettings, InventoryNews};
-use crate::effect::PullOrders;
+use crate::cameras::{CameraSettings, InventoryUpdate};
+use crate::effect::DesiredPulls;
 use crate::event::{Event, PullsReport};
 use crate::inventory::Inventory;
 
@@ -23,7 +23,7 @@ impl World {
     pub(super) fn pulling(name: &str, role: Role) -> NodeSettings {
         let mut settings = Self::settings(name, role);
         let (settle, let_go_after) = (Duration::from_secs(5), Duration::from_secs(3));
-        settings.cameras = Some(CameraSettings { settle, let_go_after });
+        settings.cameras = Some(CameraSettings { settle, release_after: let_go_after });
         settings
     }
 
@@ -37,51 +37,51 @@ impl World {
     }
 
     /// Replaces the inventory on every ingestion node with these cameras.
-    pub(super) fn list_cameras(&mut self, names: &[&str]) {
+    pub(super) fn set_inventory(&mut self, names: &[&str]) {
         let entry = |name: &&str| format!("[[camera]]\nname = \"{name}\"\nurl = \"rtsp://10.0.0.1/{name}\"\n");
         let text: String = names.iter().map(entry).collect();
         self.inventory = Some(Arc::new(Inventory::parse(&text, "cameras.toml", &KEY).expect("valid")));
-        self.record.fact(self.now, format_args!("the inventory lists {}", names.join(" ")));
+        self.transcript.external_event(self.now, format_args!("the inventory lists {}", names.join(" ")));
         self.cameras.retain(|_, camera| !camera.is_pulled);
         let pulled = names.iter().map(|name| StreamName::new(*name).expect("valid"));
         self.cameras.extend(pulled.map(|stream| (stream, Camera { is_pulled: true, ..Camera::default() })));
         let nodes: Vec<NodeId> = self.machines.keys().cloned().collect();
         for node in nodes {
-            self.inventory_meets(&node);
+            self.deliver_inventory(&node);
         }
     }
 
     /// Delivers the inventory to the node's agent, if that node pulls cameras.
-    pub(super) fn inventory_meets(&mut self, node: &NodeId) {
+    pub(super) fn deliver_inventory(&mut self, node: &NodeId) {
         let takes = self.machines.get(node).is_some_and(|machine| machine.settings.cameras.is_some());
         if let Some(inventory) = self.inventory.clone().filter(|_| takes) {
             let delay = self.draw("inventory", node.as_str(), 50, 500);
-            self.tell_after(delay, node, Event::Inventory(InventoryNews::Taken(inventory)));
-            self.compare_soon(node);
+            self.deliver_after(delay, node, Event::Inventory(InventoryUpdate::Loaded(inventory)));
+            self.schedule_reconcile(node);
         }
     }
 
-    pub(super) fn order_pulls(&mut self, node: &NodeId, orders: PullOrders) {
+    pub(super) fn set_pulls(&mut self, node: &NodeId, orders: DesiredPulls) {
         let wanted = orders.pull.iter().map(|camera| camera.name.clone()).chain(orders.keep);
         if let Some(machine) = self.machines.get_mut(node) {
             machine.pulls = Some(wanted.collect());
         }
-        self.compare_soon(node);
+        self.schedule_reconcile(node);
     }
 
-    pub(super) fn compare_soon(&mut self, node: &NodeId) {
+    pub(super) fn schedule_reconcile(&mut self, node: &NodeId) {
         let delay = self.draw("compare", node.as_str(), 30, 200);
         let node = node.clone();
-        self.after(delay, move |world| world.compare_pulls(&node));
+        self.after(delay, move |world| world.reconcile_pulls(&node));
     }
 
     /// Adds the requested camera paths to MediaMTX, and removes the agent's paths that are no longer requested.
-    fn compare_pulls(&mut self, node: &NodeId) {
+    fn reconcile_pulls(&mut self, node: &NodeId) {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(node).filter(|machine| machine.agent.is_some()) else { return };
         if !machine.server.is_up(now) {
             let node = node.clone();
-            return self.after(1_000, move |world| world.compare_pulls(&node));
+            return self.after(1_000, move |world| world.reconcile_pulls(&node));
         }
         let ours = machine.server.configured.clone();
         let wanted: BTreeSet<StreamName> = machine.pulls.clone().unwrap_or_else(|| ours.clone());
@@ -100,7 +100,7 @@ impl World {
                 }
             });
         }
-        self.tell(node, Event::PathsCompared(PullsReport { ours: wanted, ..PullsReport::default() }));
+        self.deliver(node, Event::PathsCompared(PullsReport { ours: wanted, ..PullsReport::default() }));
     }
 
     /// Closes paths from the operator's own configuration that the node wants removed from MediaMTX for now.

@@ -11,9 +11,9 @@ impl Random {
         Self(seed)
     }
 
-    pub(super) fn between(self, purpose: &str, who: &str, now: u64, least: u64, most: u64) -> u64 {
+    pub(super) fn between(self, purpose: &str, subject: &str, now: u64, min: u64, max: u64) -> u64 {
         let purpose = rendezvous_hash(self.0, fnv1a(purpose.as_bytes()));
-        let drawn = rendezvous_hash(rendezvous_hash(purpose, fnv1a(who.as_bytes())), now.wrapping_mul(0x9e37_79b9));
-        least + drawn % (most - least + 1)
+        let drawn = rendezvous_hash(rendezvous_hash(purpose, fnv1a(subject.as_bytes())), now.wrapping_mul(0x9e37_79b9));
+        min + drawn % (max - min + 1)
     }
 }

@@ -8,14 +8,14 @@ use mtxfleet_wire::{
     WorkerReport, rendezvous_score,
 };
 
-use super::server::{Cause, Session, Source, Who};
+use super::server::{Cause, Client, Session, Source};
 use super::{Millis, World};
 use crate::event::{Event, Via};
 
 /// The delay between connection attempts.
-const TRY_AGAIN: Millis = 300;
+const RETRY_DELAY: Millis = 300;
 /// After this many retries on one node, a reader goes back to the load balancer.
-const TRIES: u32 = 10;
+const MAX_RETRIES: u32 = 10;
 
 #[derive(Default)]
 pub(super) struct Camera {
@@ -23,23 +23,23 @@ pub(super) struct Camera {
     /// The number of times that a publishing camera has connected.
     pub(super) connections: u32,
     /// Whether the camera never reconnects after a disconnect.
-    pub(super) stays_away: bool,
+    pub(super) never_reconnects: bool,
 }
 
 pub(super) struct Worker {
     pub(super) stream: StreamName,
     pub(super) legs: BTreeMap<LegId, Leg>,
-    made: u32,
+    legs_opened: u32,
     /// The number of times that the worker lost its last leg.
-    pub(super) times_cut: u32,
+    pub(super) interruptions: u32,
     /// The notices (`false`) and move commands (`true`) already handled. Each can arrive over several channels.
-    heard: BTreeSet<(DrainId, LegId, bool)>,
+    handled: BTreeSet<(DrainId, LegId, bool)>,
 }
 
 pub(super) struct Leg {
     pub(super) at: NodeId,
     /// When the worker was first notified that this leg must move.
-    pub(super) told: Option<Millis>,
+    pub(super) notified_at: Option<Millis>,
     /// Set if the leg temporarily reads from the camera's next owner, until this drain moves the leg back or ends.
     bridges: Option<DrainId>,
 }
@@ -66,27 +66,27 @@ impl World {
         camera.connections += 1;
         let id = format!("{stream}.{}", camera.connections);
         self.open_path(&node, stream, Source::Publisher);
-        self.open_session(&node, &id, stream, Who::Camera);
+        self.open_session(&node, &id, stream, Client::Camera);
     }
 
     pub(super) fn add_worker(&mut self, name: &str, stream: &str) {
         let worker = WorkerId::new(name).expect("valid");
         let stream = StreamName::new(stream).expect("valid");
         let (legs, heard) = (BTreeMap::new(), BTreeSet::new());
-        self.workers.insert(worker.clone(), Worker { stream, legs, made: 0, times_cut: 0, heard });
-        self.read_anew(&worker);
+        self.workers.insert(worker.clone(), Worker { stream, legs, legs_opened: 0, interruptions: 0, handled: heard });
+        self.connect_worker(&worker);
     }
 
     /// Connects the worker through the load balancer, retrying until it succeeds.
-    fn read_anew(&mut self, worker: &WorkerId) {
+    fn connect_worker(&mut self, worker: &WorkerId) {
         let Some(stream) = self.workers.get(worker).map(|known| known.stream.clone()) else { return };
         let worker = worker.clone();
         let Some(node) = self.balance(Role::Distribution, stream.as_str()) else {
-            return self.after(1_000, move |world| world.read_anew(&worker));
+            return self.after(1_000, move |world| world.connect_worker(&worker));
         };
         self.open_leg(&worker, &node, 0, |world, worker, leg| {
             if leg.is_none() {
-                world.read_anew(worker);
+                world.connect_worker(worker);
             }
         });
     }
@@ -102,33 +102,33 @@ impl World {
     ) {
         let Some(known) = self.workers.get_mut(worker) else { return };
         let stream = known.stream.clone();
-        let leg = LegId::new(format!("{worker}.{}", known.made + 1)).expect("valid");
-        let who = Who::Worker(worker.clone(), leg.clone());
+        let leg = LegId::new(format!("{worker}.{}", known.legs_opened + 1)).expect("valid");
+        let who = Client::Worker(worker.clone(), leg.clone());
         if self.open_session(node, leg.as_str(), &stream, who) {
             let known = self.workers.get_mut(worker).expect("the worker still exists");
-            known.made += 1;
-            known.legs.insert(leg.clone(), Leg { at: node.clone(), told: None, bridges: None });
+            known.legs_opened += 1;
+            known.legs.insert(leg.clone(), Leg { at: node.clone(), notified_at: None, bridges: None });
             return then(self, worker, Some(leg));
         }
-        if tried == TRIES {
+        if tried == MAX_RETRIES {
             return then(self, worker, None);
         }
         self.pull_from_owner(node, &stream);
         let (worker, node) = (worker.clone(), node.clone());
-        self.after(TRY_AGAIN, move |world| world.open_leg(&worker, &node, tried + 1, then));
+        self.after(RETRY_DELAY, move |world| world.open_leg(&worker, &node, tried + 1, then));
     }
 
     /// Adds a viewer that watches for `stays` milliseconds and then leaves permanently.
     pub(super) fn add_viewer(&mut self, number: u32, stream: &str, stays: Millis) {
-        self.viewer_comes(number, stream, stays, None);
+        self.start_viewer(number, stream, stays, None);
     }
 
     /// Adds a viewer whose first connection goes directly to `node` instead of through the load balancer.
     pub(super) fn add_viewer_at(&mut self, number: u32, stream: &str, stays: Millis, node: &str) {
-        self.viewer_comes(number, stream, stays, Some(NodeId::new(node).expect("valid")));
+        self.start_viewer(number, stream, stays, Some(NodeId::new(node).expect("valid")));
     }
 
-    fn viewer_comes(&mut self, number: u32, stream: &str, stays: Millis, at: Option<NodeId>) {
+    fn start_viewer(&mut self, number: u32, stream: &str, stays: Millis, at: Option<NodeId>) {
         let leaves_at = self.now + stays;
         self.viewers.insert(number, Viewer { stream: StreamName::new(stream).expect("valid"), leaves_at });
         self.watch(number, at, 0);
@@ -154,42 +154,42 @@ impl World {
         let Some(node) = at.or_else(|| self.balance(Role::Distribution, stream.as_str())) else {
             return self.after(1_000, move |world| world.watch(number, None, 0));
         };
-        if self.open_session(&node, &viewer_id(number), &stream, Who::Viewer(number)) {
+        if self.open_session(&node, &viewer_id(number), &stream, Client::Viewer(number)) {
             return;
         }
         self.pull_from_owner(&node, &stream);
-        let same = (tried < TRIES).then_some(node);
-        self.after(TRY_AGAIN, move |world| world.watch(number, same, tried + 1));
+        let same = (tried < MAX_RETRIES).then_some(node);
+        self.after(RETRY_DELAY, move |world| world.watch(number, same, tried + 1));
     }
 
     /// Handles the end of a session on the client's side. A disconnected client reconnects automatically.
     pub(super) fn session_ended(&mut self, node: &NodeId, id: &str, session: Session, cause: Cause) {
-        let Session { stream, who } = session;
+        let Session { stream, client: who } = session;
         match who {
-            Who::Camera => {
+            Client::Camera => {
                 self.close_path(node, &stream, cause);
-                if self.cameras.get(&stream).is_some_and(|camera| camera.stays_away) {
+                if self.cameras.get(&stream).is_some_and(|camera| camera.never_reconnects) {
                     return;
                 }
                 let back = self.draw("camera", stream.as_str(), 1_000, 2_500);
                 self.after(back, move |world| world.publish(&stream));
             }
-            Who::Pull(reader) => self.close_path(&reader, &stream, cause),
-            Who::Warm(_) => self.warm_soon(node),
-            Who::Worker(worker, leg) => {
+            Client::Pull(reader) => self.close_path(&reader, &stream, cause),
+            Client::Warm(_) => self.warm_soon(node),
+            Client::Worker(worker, leg) => {
                 let Some(known) = self.workers.get_mut(&worker) else { return };
                 let Some(cut) = known.legs.remove(&leg) else { return };
                 let is_alone = known.legs.is_empty();
-                known.times_cut += u32::from(is_alone);
+                known.interruptions += u32::from(is_alone);
                 if matches!(cause, Cause::Kicked | Cause::SourceKicked) {
-                    self.judge_cut(id, cut.told, cause == Cause::SourceKicked);
+                    self.check_disconnect(id, cut.notified_at, cause == Cause::SourceKicked);
                 }
                 if is_alone {
                     let back = self.draw("worker", id, 200, 800);
-                    self.after(back, move |world| world.read_anew(&worker));
+                    self.after(back, move |world| world.connect_worker(&worker));
                 }
             }
-            Who::Viewer(number) => {
+            Client::Viewer(number) => {
                 let back = self.draw("viewer", id, 500, 1_500);
                 self.after(back, move |world| world.watch(number, None, 0));
             }
@@ -198,7 +198,7 @@ impl World {
 
     /// Delivers an agent's event to the workers that follow that agent. If `by_redis` is set and Redis is up, every
     /// worker receives the event.
-    pub(super) fn workers_hear(&mut self, by: &NodeId, event: &FleetEvent, by_redis: bool) {
+    pub(super) fn notify_workers(&mut self, by: &NodeId, event: &FleetEvent, by_redis: bool) {
         let concerns = matches!(
             event.what,
             EventKind::DrainNotice(_)
@@ -212,10 +212,10 @@ impl World {
         }
         let all: Vec<WorkerId> = self.workers.keys().cloned().collect();
         for worker in all {
-            if by_redis && !self.redis.is_away || self.followed(&worker).as_ref() == Some(by) {
+            if by_redis && !self.redis.is_down || self.followed(&worker).as_ref() == Some(by) {
                 let delay = self.draw("event", &format!("{worker}/{by}"), 2, 20);
                 let event = event.clone();
-                self.after(delay, move |world| world.worker_hears(&worker, &event));
+                self.after(delay, move |world| world.handle_worker_event(&worker, &event));
             }
         }
     }
@@ -227,16 +227,16 @@ impl World {
         agents.max_by(|a, b| score(a).total_cmp(&score(b))).cloned()
     }
 
-    fn worker_hears(&mut self, worker: &WorkerId, event: &FleetEvent) {
+    fn handle_worker_event(&mut self, worker: &WorkerId, event: &FleetEvent) {
         match &event.what {
             EventKind::DrainNotice(notice) => {
-                for leg in self.first_told(worker, &notice.drain, &notice.legs, false) {
+                for leg in self.take_new_notices(worker, &notice.drain, &notice.legs, false) {
                     let (drain, worker) = (notice.drain.clone(), worker.clone());
                     self.report(WorkerReport::Acknowledged { drain, worker, leg: leg.leg, counters: None });
                 }
             }
             EventKind::DrainMove(order) => {
-                for leg in self.first_told(worker, &order.drain, &order.legs, true) {
+                for leg in self.take_new_notices(worker, &order.drain, &order.legs, true) {
                     self.move_leg(worker, &order.drain, leg);
                 }
             }
@@ -249,14 +249,20 @@ impl World {
     }
 
     /// Returns the notices for this worker's legs that the worker has not handled yet, and marks them as handled.
-    fn first_told(&mut self, worker: &WorkerId, drain: &DrainId, legs: &[LegNotice], moves: bool) -> Vec<LegNotice> {
+    fn take_new_notices(
+        &mut self,
+        worker: &WorkerId,
+        drain: &DrainId,
+        legs: &[LegNotice],
+        moves: bool,
+    ) -> Vec<LegNotice> {
         let now = self.now;
         let Some(known) = self.workers.get_mut(worker) else { return Vec::new() };
         let mut fresh = Vec::new();
         for notice in legs {
             let Some(leg) = known.legs.get_mut(&notice.leg) else { continue };
-            leg.told.get_or_insert(now);
-            if known.heard.insert((drain.clone(), notice.leg.clone(), moves)) {
+            leg.notified_at.get_or_insert(now);
+            if known.handled.insert((drain.clone(), notice.leg.clone(), moves)) {
                 fresh.push(notice.clone());
             }
         }
@@ -274,7 +280,7 @@ impl World {
                 let worker = worker.clone();
                 // Forget the command, so that the worker retries if the command is repeated.
                 if let Some(known) = world.workers.get_mut(&worker) {
-                    known.heard.remove(&(drain.clone(), notice.leg.clone(), true));
+                    known.handled.remove(&(drain.clone(), notice.leg.clone(), true));
                 }
                 return world.report(WorkerReport::Failed { drain, worker, leg: notice.leg, why });
             };
@@ -330,13 +336,13 @@ impl World {
         | WorkerReport::Moved { worker, .. }
         | WorkerReport::Returned { worker, .. }
         | WorkerReport::Failed { worker, .. }) = &report;
-        let (to, via) = match self.redis.is_away {
+        let (to, via) = match self.redis.is_down {
             false => (self.machines.keys().cloned().collect(), Via::Registry),
             true => (self.followed(worker).into_iter().collect::<Vec<_>>(), Via::Http),
         };
         for node in to {
             let delay = self.draw("report", node.as_str(), 3, 25);
-            self.tell_after(delay, &node, Event::WorkerReport { report: report.clone(), via });
+            self.deliver_after(delay, &node, Event::WorkerReport { report: report.clone(), via });
         }
     }
 }

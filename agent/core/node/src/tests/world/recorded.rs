@@ -38,7 +38,7 @@ fn difference(stored: &str, text: &str) -> Option<String> {
 }
 
 #[test]
-fn the_first_lines_that_differ_are_shown_with_how_to_record_anew() {
+fn difference_shows_the_first_changed_lines_and_how_to_regenerate() {
     assert_eq!(difference("a\nb\n", "a\nb\n"), None);
     let shown = difference("a\nb\nc\n", "a\nx\nc\n").expect("the texts differ");
     assert!(shown.starts_with("line 2;") && shown.contains(RECORD), "{shown}");

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk, LeaseOrder};
-use mtxfleet_leader::term_check::FencedAnswer;
+use mtxfleet_leader::election::{LeaseOperation, LeaseRequest, LeaseResponse};
+use mtxfleet_leader::term_check::FencedResponse;
 use mtxfleet_wire::{DrainId, DrainRefusal, LeaseHolder, NodeId, NodeState, Role, Token};
 
 use super::{Millis, World, millis};
@@ -16,14 +16,14 @@ use crate::sizing::fenced::FencedWrites;
 /// The time after which a request to an unreachable Redis fails.
 const TIMEOUT: Millis = 1_000;
 /// The interval at which agents read the registry's node list.
-const LISTED_EVERY: Millis = 30_000;
+const LIST_INTERVAL: Millis = 30_000;
 
 #[derive(Default)]
 pub(super) struct Redis {
-    pub(super) is_away: bool,
-    roles: BTreeMap<Role, OfRole>,
+    pub(super) is_down: bool,
+    roles: BTreeMap<Role, RoleState>,
     /// The admitted drains that are in progress.
-    places: BTreeMap<NodeId, (DrainId, Role)>,
+    admitted: BTreeMap<NodeId, (DrainId, Role)>,
     /// Admissions that were released while Redis was down. They are removed when Redis returns.
     to_release: BTreeSet<NodeId>,
     nodes: BTreeMap<NodeId, NodeState>,
@@ -32,15 +32,15 @@ pub(super) struct Redis {
 }
 
 #[derive(Default)]
-struct OfRole {
+struct RoleState {
     lease: Option<(LeaseHolder, Millis)>,
     term: Option<Token>,
     /// No orchestrator may act before this time.
-    quiet: Millis,
+    quiet_until: Millis,
 }
 
 /// The arguments of the admission script.
-pub(super) struct AdmissionAsk {
+pub(super) struct AdmissionRequest {
     pub(super) drain: DrainId,
     pub(super) node: NodeId,
     pub(super) role: Role,
@@ -50,77 +50,77 @@ pub(super) struct AdmissionAsk {
 }
 
 impl Redis {
-    fn of(&mut self, role: Role) -> &mut OfRole {
+    fn role_state(&mut self, role: Role) -> &mut RoleState {
         self.roles.entry(role).or_default()
     }
 
     /// Models `lease.lua`.
-    fn lease(&mut self, now: Millis, order: &LeaseOrder) -> LeaseAnswer {
-        let of = self.of(order.role);
-        of.lease.take_if(|(_, ends)| *ends <= now);
-        let (ttl, latest) = (millis(order.ttl), of.term.map_or(0, |term| term.epoch));
-        let own = of.lease.as_ref().map(|(by, _)| by.token).filter(|token| token.run == order.run);
+    fn lease(&mut self, now: Millis, order: &LeaseRequest) -> LeaseResponse {
+        let state = self.role_state(order.role);
+        state.lease.take_if(|(_, ends)| *ends <= now);
+        let (ttl, latest) = (millis(order.ttl), state.term.map_or(0, |term| term.epoch));
+        let own = state.lease.as_ref().map(|(by, _)| by.token).filter(|token| token.run == order.run);
         let own = own.map(|token| token.epoch);
-        match order.ask {
-            LeaseAsk::Release { epoch } => {
-                of.lease.take_if(|_| own == Some(epoch));
-                LeaseAnswer::Released
+        match order.operation {
+            LeaseOperation::Release { epoch } => {
+                state.lease.take_if(|_| own == Some(epoch));
+                LeaseResponse::Released
             }
-            LeaseAsk::Renew { epoch } if own == Some(epoch) => {
-                of.lease.iter_mut().for_each(|(_, ends)| *ends = now + ttl);
-                LeaseAnswer::Granted { epoch, wait: Duration::ZERO }
+            LeaseOperation::Renew { epoch } if own == Some(epoch) => {
+                state.lease.iter_mut().for_each(|(_, ends)| *ends = now + ttl);
+                LeaseResponse::Granted { epoch, wait: Duration::ZERO }
             }
-            LeaseAsk::Renew { .. } => LeaseAnswer::Lost,
-            LeaseAsk::Take { floor } => {
-                let is_past_lost = latest == 0 || floor > latest;
-                if let (Some((by, ends)), None, false) = (&of.lease, own, is_past_lost) {
-                    return LeaseAnswer::Held { by: by.clone(), left: Duration::from_millis(ends - now) };
+            LeaseOperation::Renew { .. } => LeaseResponse::Lost,
+            LeaseOperation::Take { floor } => {
+                let history_lost = latest == 0 || floor > latest;
+                if let (Some((by, ends)), None, false) = (&state.lease, own, history_lost) {
+                    return LeaseResponse::Held { by: by.clone(), left: Duration::from_millis(ends - now) };
                 }
-                let wait = if is_past_lost { ttl } else { of.quiet.saturating_sub(now).min(ttl) };
-                let epoch = own.filter(|own| *own > floor && !is_past_lost).unwrap_or(latest.max(floor) + 1);
+                let wait = if history_lost { ttl } else { state.quiet_until.saturating_sub(now).min(ttl) };
+                let epoch = own.filter(|own| *own > floor && !history_lost).unwrap_or(latest.max(floor) + 1);
                 let token = Token { epoch, run: order.run };
-                (of.term, of.quiet) = (Some(token), now + wait);
-                of.lease = Some((LeaseHolder { node: order.node.clone(), token }, now + ttl));
-                LeaseAnswer::Granted { epoch, wait: Duration::from_millis(wait) }
+                (state.term, state.quiet_until) = (Some(token), now + wait);
+                state.lease = Some((LeaseHolder { node: order.node.clone(), token }, now + ttl));
+                LeaseResponse::Granted { epoch, wait: Duration::from_millis(wait) }
             }
         }
     }
 
     /// Models `admit.lua`.
-    fn admit(&mut self, ask: AdmissionAsk) -> Admission {
-        let term = self.of(ask.role).term;
+    fn admit(&mut self, ask: AdmissionRequest) -> Admission {
+        let term = self.role_state(ask.role).term;
         if ask.plan.is_some() && ask.plan != term {
             let epoch = term.map_or(0, |term| term.epoch);
             return Admission::Refused(DrainRefusal::PlanSuperseded { epoch });
         }
-        if self.places.get(&ask.node).is_some_and(|(drain, _)| *drain == ask.drain) {
+        if self.admitted.get(&ask.node).is_some_and(|(drain, _)| *drain == ask.drain) {
             return Admission::Admitted;
         }
         let leaves =
-            |node: &NodeId| *node == ask.node || self.places.get(node).is_some_and(|(_, role)| *role == ask.role);
+            |node: &NodeId| *node == ask.node || self.admitted.get(node).is_some_and(|(_, role)| *role == ask.role);
         let serving = ask.serving.iter().filter(|node| !leaves(node)).count() as u32;
         if serving < ask.minimum {
-            self.places.remove(&ask.node);
+            self.admitted.remove(&ask.node);
             return Admission::Refused(DrainRefusal::BelowMinimum { role: ask.role, serving, minimum: ask.minimum });
         }
-        self.places.insert(ask.node, (ask.drain, ask.role));
+        self.admitted.insert(ask.node, (ask.drain, ask.role));
         Admission::Admitted
     }
 
     /// Models `fenced.lua`. The decision is not stored, because no test reads it.
-    fn fenced(&mut self, by: NodeId, writes: &FencedWrites) -> FencedAnswer {
-        match self.of(writes.role).term {
+    fn fenced(&mut self, by: NodeId, writes: &FencedWrites) -> FencedResponse {
+        match self.role_state(writes.role).term {
             Some(term) if term == writes.token => {
                 self.writers.push((writes.role, term.epoch, by));
-                FencedAnswer::Written
+                FencedResponse::Written
             }
-            term => FencedAnswer::Superseded { epoch: term.map_or(0, |term| term.epoch) },
+            term => FencedResponse::Superseded { epoch: term.map_or(0, |term| term.epoch) },
         }
     }
 
     /// Models `project.lua`. Only node states are stored, because the tests read nothing else.
     pub(super) fn project(&mut self, projection: &Projection) {
-        if self.is_away {
+        if self.is_down {
             return;
         }
         self.nodes.insert(projection.node.node.clone(), projection.node.state);
@@ -140,10 +140,10 @@ impl Redis {
     }
 
     pub(super) fn release(&mut self, node: &NodeId) {
-        if self.is_away {
+        if self.is_down {
             self.to_release.insert(node.clone());
         } else {
-            self.places.remove(node);
+            self.admitted.remove(node);
         }
     }
 }
@@ -155,32 +155,32 @@ impl World {
         &mut self,
         node: &NodeId,
         ask: impl FnOnce(&mut Redis, Millis) -> Event + 'static,
-        away: impl FnOnce(String) -> Event + 'static,
+        on_timeout: impl FnOnce(String) -> Event + 'static,
     ) {
-        if self.redis.is_away {
-            return self.tell_after(TIMEOUT, node, away("it does not answer".to_owned()));
+        if self.redis.is_down {
+            return self.deliver_after(TIMEOUT, node, on_timeout("it does not answer".to_owned()));
         }
         let delay = self.draw("redis", node.as_str(), 1, 5);
         let node = node.clone();
-        self.after(delay, move |world| match world.redis.is_away {
-            true => world.tell_after(TIMEOUT, &node, away("it does not answer".to_owned())),
+        self.after(delay, move |world| match world.redis.is_down {
+            true => world.deliver_after(TIMEOUT, &node, on_timeout("it does not answer".to_owned())),
             false => {
                 let answer = ask(&mut world.redis, world.now);
-                world.tell_after(1, &node, answer);
+                world.deliver_after(1, &node, answer);
             }
         });
     }
 
-    pub(super) fn ask_lease(&mut self, node: &NodeId, order: LeaseOrder) {
+    pub(super) fn ask_lease(&mut self, node: &NodeId, order: LeaseRequest) {
         let (role, number) = (order.role, order.number);
         self.ask_redis(
             node,
             move |redis, now| Event::LeaseAnswered { role, number, answer: redis.lease(now, &order) },
-            move |why| Event::LeaseAnswered { role, number, answer: LeaseAnswer::Unreachable(why) },
+            move |why| Event::LeaseAnswered { role, number, answer: LeaseResponse::Unreachable(why) },
         );
     }
 
-    pub(super) fn ask_admission(&mut self, node: &NodeId, ask: AdmissionAsk) {
+    pub(super) fn ask_admission(&mut self, node: &NodeId, ask: AdmissionRequest) {
         let (drain, same) = (ask.drain.clone(), ask.drain.clone());
         self.ask_redis(
             node,
@@ -194,15 +194,15 @@ impl World {
         self.ask_redis(
             node,
             move |redis, _| Event::FencedWritten { number, answer: redis.fenced(by, &writes) },
-            move |why| Event::FencedWritten { number, answer: FencedAnswer::Unreachable(why) },
+            move |why| Event::FencedWritten { number, answer: FencedResponse::Unreachable(why) },
         );
     }
 
     /// Notifies an agent whether Redis is reachable. Called when the agent starts and when reachability changes.
-    pub(super) fn redis_meets(&mut self, node: &NodeId) {
-        let reachable = !self.redis.is_away;
+    pub(super) fn notify_redis_status(&mut self, node: &NodeId) {
+        let reachable = !self.redis.is_down;
         let delay = self.draw("reach", node.as_str(), 20, 900);
-        self.tell_after(delay, node, Event::Registry { reachable });
+        self.deliver_after(delay, node, Event::Registry { reachable });
         if reachable {
             let node = node.clone();
             self.after(delay + 5, move |world| world.list_nodes(&node));
@@ -210,33 +210,33 @@ impl World {
     }
 
     fn list_nodes(&mut self, node: &NodeId) {
-        if self.redis.is_away || self.agent(node).is_none() {
+        if self.redis.is_down || self.agent(node).is_none() {
             return;
         }
         let others = self.redis.nodes.iter().filter(|(other, state)| *other != node && **state != NodeState::Offline);
         let others = others.map(|(other, _)| other.clone()).collect();
-        self.tell(node, Event::Registered(others));
+        self.deliver(node, Event::Registered(others));
         let node = node.clone();
-        self.after(LISTED_EVERY, move |world| world.list_nodes(&node));
+        self.after(LIST_INTERVAL, move |world| world.list_nodes(&node));
     }
 
     /// Discards all data, as a Redis restart without persistence does.
-    pub(super) fn redis_is_emptied(&mut self) {
-        self.redis = Redis { is_away: self.redis.is_away, ..Redis::default() };
+    pub(super) fn flush_redis(&mut self) {
+        self.redis = Redis { is_down: self.redis.is_down, ..Redis::default() };
     }
 
     /// Takes Redis down, or brings it back with its data intact.
-    pub(super) fn redis_goes(&mut self, is_away: bool) {
-        self.record.fact(self.now, if is_away { "Redis is away" } else { "Redis is back" });
-        self.redis.is_away = is_away;
-        if !is_away {
+    pub(super) fn set_redis_down(&mut self, is_down: bool) {
+        self.transcript.external_event(self.now, if is_down { "Redis is away" } else { "Redis is back" });
+        self.redis.is_down = is_down;
+        if !is_down {
             for node in std::mem::take(&mut self.redis.to_release) {
-                self.redis.places.remove(&node);
+                self.redis.admitted.remove(&node);
             }
         }
         let nodes: Vec<NodeId> = self.machines.keys().cloned().collect();
         for node in nodes {
-            self.redis_meets(&node);
+            self.notify_redis_status(&node);
         }
     }
 }

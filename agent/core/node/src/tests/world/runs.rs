@@ -30,7 +30,7 @@ fn quick_policy() -> Policy {
 
 /// Returns the settings for a cloud machine. Distribution nodes use [`quick_policy`].
 fn quick(name: &str, role: Role) -> NodeSettings {
-    let mut settings = World::in_a_cloud(name, role);
+    let mut settings = World::cloud_settings(name, role);
     (settings.drain.viewer_window, settings.drain.viewer_cut) = (Duration::from_secs(15), Duration::from_secs(5));
     if role == Role::Distribution {
         settings.orchestrator = Some(Orchestrator::new(role, quick_policy()).expect("a good policy"));
@@ -40,15 +40,15 @@ fn quick(name: &str, role: Role) -> NodeSettings {
 
 /// Creates two ingestion nodes with six publishing cameras and one worker per camera. The distribution nodes belong to
 /// a cloud group with the given minimum, maximum and initial size.
-fn cloud_fleet(seed: u64, least: u32, most: u32, first: u32) -> World {
-    small_fleet(seed, &["ing-1", "ing-2"], 6, (least, most, first))
+fn cloud_fleet(seed: u64, min: u32, max: u32, initial: u32) -> World {
+    small_fleet(seed, &["ing-1", "ing-2"], 6, (min, max, initial))
 }
 
-pub(super) fn small_fleet(seed: u64, ingestion: &[&str], cameras: u32, (least, most, first): (u32, u32, u32)) -> World {
+pub(super) fn small_fleet(seed: u64, ingestion: &[&str], cameras: u32, (min, max, initial): (u32, u32, u32)) -> World {
     let mut world = World::new(seed);
     world.configure = quick;
     ingestion.iter().for_each(|node| world.add(node, Role::Ingestion));
-    world.add_group(Role::Distribution, least, most, first);
+    world.add_group(Role::Distribution, min, max, initial);
     world.add_balancer("lb-1");
     for camera in 1..=cameras {
         world.at(4, move |world| world.add_camera(&format!("cam{camera}")));

@@ -7,9 +7,9 @@ use super::World;
 use super::runs::{crowd, small_fleet};
 
 /// The length of each run in seconds. The first seconds are spent electing an orchestrator and connecting the readers.
-const LASTS: u64 = 42;
+const RUN_SECONDS: u64 = 42;
 
-fn fate(seed: u64) -> World {
+fn random_scenario(seed: u64) -> World {
     let mut world = small_fleet(seed, &["ing-1"], 6, (2, 6, 3));
     let draw = |what: &str, least: u64, most: u64| world.random.between("fate", what, 0, least, most);
     let (first, second, third) = (draw("first", 12, 20), draw("second", 16, 28), draw("third", 18, 34));
@@ -29,12 +29,12 @@ fn fate(seed: u64) -> World {
                 world.after(1_000 * away, move |world| world.start_agent_again(&other));
             }
             2 => {
-                world.redis_goes(true);
-                world.after(1_000 * away, |world| world.redis_goes(false));
+                world.set_redis_down(true);
+                world.after(1_000 * away, |world| world.set_redis_down(false));
             }
             3 => {
-                world.cloud_troubles(Role::Distribution, true);
-                world.after(1_000 * away, |world| world.cloud_troubles(Role::Distribution, false));
+                world.set_cloud_flaky(Role::Distribution, true);
+                world.after(1_000 * away, |world| world.set_cloud_flaky(Role::Distribution, false));
             }
             _ => world.drain(&other),
         });
@@ -44,27 +44,27 @@ fn fate(seed: u64) -> World {
 
 fn run(seeds: std::ops::Range<u64>) {
     for seed in seeds {
-        fate(seed).run_until(LASTS);
+        random_scenario(seed).run_until(RUN_SECONDS);
     }
 }
 
 // The seeds are split over two tests so that they run in parallel.
 #[test]
-fn invariants_hold_whatever_happens() {
+fn invariants_hold_for_the_first_seed_batch() {
     run(100..108);
 }
 
 #[test]
-fn invariants_hold_whatever_else_happens() {
+fn invariants_hold_for_the_second_seed_batch() {
     run(108..116);
 }
 
 #[test]
-fn the_same_seed_is_the_same_run_and_another_is_another() {
+fn seed_determines_the_transcript() {
     let text = |seed| {
-        let mut world = fate(seed);
+        let mut world = random_scenario(seed);
         world.run_until(22);
-        world.record.finish()
+        world.transcript.finish()
     };
     assert_eq!(text(7), text(7));
     assert_ne!(text(7), text(8));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_wire::{LegId, Mono, NodeId, Role, StreamName, UnixMillis, WorkerId};
 
-use super::{Millis, WALL, World};
+use super::{Millis, WALL_CLOCK_START, World};
 use crate::server::sample::{PathSample, Protocol, ServerProblem, ServerSample, SessionSample, SessionState};
 
 /// Every camera sends a constant 4 Mbit/s.
@@ -23,7 +23,7 @@ pub(super) struct Server {
     /// The time at which the server hung, if it is hung.
     pub(super) hangs_since: Option<Millis>,
     /// Whether the server's streams are stalled, so that readers receive no data.
-    pub(super) is_still: bool,
+    pub(super) is_stalled: bool,
     /// The cameras that the agent has configured the server to pull.
     pub(super) configured: BTreeSet<StreamName>,
 }
@@ -31,11 +31,11 @@ pub(super) struct Server {
 #[derive(Debug, Clone)]
 pub(super) struct Session {
     pub(super) stream: StreamName,
-    pub(super) who: Who,
+    pub(super) client: Client,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Who {
+pub(super) enum Client {
     /// A publishing camera.
     Camera,
     /// The MediaMTX of a distribution node.
@@ -60,7 +60,7 @@ pub(super) enum Cause {
 
 impl Cause {
     /// Returns the cause that downstream readers see when their source ends for this cause.
-    const fn further_on(self) -> Self {
+    const fn downstream(self) -> Self {
         match self {
             Self::Kicked => Self::SourceKicked,
             other => other,
@@ -73,7 +73,7 @@ pub(super) struct Path {
     source: Source,
     since: Millis,
     /// The time at which data stopped arriving, if the path is stalled and MediaMTX has not noticed yet.
-    still_since: Option<Millis>,
+    stalled_since: Option<Millis>,
     /// The bytes sent to readers up to the time `counted`.
     sent: u64,
     counted: Millis,
@@ -101,10 +101,10 @@ impl Server {
     }
 
     /// Stalls a path: data stops arriving, but MediaMTX keeps the path open.
-    pub(super) fn fall_still(&mut self, now: Millis, stream: &StreamName) {
+    pub(super) fn stall(&mut self, now: Millis, stream: &StreamName) {
         self.count(now, stream);
         if let Some(path) = self.paths.get_mut(stream) {
-            path.still_since.get_or_insert(now);
+            path.stalled_since.get_or_insert(now);
         }
     }
 
@@ -113,18 +113,19 @@ impl Server {
     }
 
     pub(super) fn delivers(&self, now: Millis, stream: &StreamName) -> bool {
-        self.is_up(now) && self.paths.get(stream).is_some_and(|path| path.still_since.is_none())
+        self.is_up(now) && self.paths.get(stream).is_some_and(|path| path.stalled_since.is_none())
     }
 
     fn readers(&self, stream: &StreamName) -> u64 {
-        self.sessions.values().filter(|session| session.stream == *stream && session.who != Who::Camera).count() as u64
+        self.sessions.values().filter(|session| session.stream == *stream && session.client != Client::Camera).count()
+            as u64
     }
 
     /// Brings the path's count of sent bytes up to date. Call this before the number of readers changes.
     fn count(&mut self, now: Millis, stream: &StreamName) {
         let readers = self.readers(stream);
         if let Some(path) = self.paths.get_mut(stream) {
-            path.sent += readers * BYTES_PER_MS * (path.still_since.unwrap_or(now).max(path.counted) - path.counted);
+            path.sent += readers * BYTES_PER_MS * (path.stalled_since.unwrap_or(now).max(path.counted) - path.counted);
             path.counted = now;
         }
     }
@@ -132,15 +133,15 @@ impl Server {
     /// Returns what the MediaMTX API would report. `at` is the time on the agent's own clock.
     pub(super) fn sample(&self, now: Millis, at: Mono) -> Result<ServerSample, ServerProblem> {
         if !self.is_up(now) {
-            return Err(ServerProblem::Away("connection refused".to_owned()));
+            return Err(ServerProblem::Unreachable("connection refused".to_owned()));
         }
         let path = |(stream, path): (&StreamName, &Path)| {
-            let until = path.still_since.unwrap_or(now);
+            let until = path.stalled_since.unwrap_or(now);
             let readers = self.readers(stream);
             PathSample {
                 name: stream.to_string(),
                 available: true,
-                available_since: Some(UnixMillis(WALL + path.since)),
+                available_since: Some(UnixMillis(WALL_CLOCK_START + path.since)),
                 source: path.source.kind().to_owned(),
                 inbound_bytes: (until - path.since) * BYTES_PER_MS,
                 outbound_bytes: path.sent + readers * BYTES_PER_MS * until.saturating_sub(path.counted),
@@ -173,16 +174,16 @@ impl Source {
 
 impl Session {
     fn sample(&self, id: &str) -> SessionSample {
-        let query = match &self.who {
-            Who::Camera | Who::Viewer(_) => String::new(),
-            Who::Pull(node) => format!("pull={node}"),
-            Who::Warm(node) => format!("warm={node}"),
-            Who::Worker(worker, leg) => format!("worker={worker}&leg={leg}"),
+        let query = match &self.client {
+            Client::Camera | Client::Viewer(_) => String::new(),
+            Client::Pull(node) => format!("pull={node}"),
+            Client::Warm(node) => format!("warm={node}"),
+            Client::Worker(worker, leg) => format!("worker={worker}&leg={leg}"),
         };
         SessionSample {
-            protocol: if matches!(self.who, Who::Viewer(_)) { Protocol::WebRtc } else { Protocol::Rtsp },
+            protocol: if matches!(self.client, Client::Viewer(_)) { Protocol::WebRtc } else { Protocol::Rtsp },
             id: id.to_owned(),
-            state: if self.who == Who::Camera { SessionState::Publish } else { SessionState::Read },
+            state: if self.client == Client::Camera { SessionState::Publish } else { SessionState::Read },
             path: self.stream.to_string(),
             query,
             remote: String::new(),
@@ -198,19 +199,19 @@ impl World {
     pub(super) fn open_path(&mut self, node: &NodeId, stream: &StreamName, source: Source) {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(node) else { return };
-        let still_since = machine.server.is_still.then_some(now);
-        let path = Path { source, since: now, still_since, sent: 0, counted: now, idle_since: None };
+        let still_since = machine.server.is_stalled.then_some(now);
+        let path = Path { source, since: now, stalled_since: still_since, sent: 0, counted: now, idle_since: None };
         machine.server.paths.entry(stream.clone()).or_insert(path);
     }
 
     /// Adds a session to a path. Returns false if the server is not delivering that stream.
-    pub(super) fn open_session(&mut self, node: &NodeId, id: &str, stream: &StreamName, who: Who) -> bool {
+    pub(super) fn open_session(&mut self, node: &NodeId, id: &str, stream: &StreamName, who: Client) -> bool {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(node).filter(|machine| machine.server.delivers(now, stream)) else {
             return false;
         };
         machine.server.count(now, stream);
-        machine.server.sessions.insert(id.to_owned(), Session { stream: stream.clone(), who });
+        machine.server.sessions.insert(id.to_owned(), Session { stream: stream.clone(), client: who });
         if let Some(path) = machine.server.paths.get_mut(stream) {
             path.idle_since = None;
         }
@@ -246,7 +247,7 @@ impl World {
         let of_stream = machine.server.sessions.iter().filter(|(_, session)| session.stream == *stream);
         let sessions: Vec<String> = of_stream.map(|(id, _)| id.clone()).collect();
         for session in sessions {
-            self.close_session(node, &session, cause.further_on());
+            self.close_session(node, &session, cause.downstream());
         }
         if let Source::Owner(owner) = path.source {
             self.close_session(&owner, &pull_id(node, stream), Cause::Left);
@@ -268,7 +269,7 @@ impl World {
         let took = self.draw("pull", &format!("{node}/{stream}"), 100, 400);
         self.after(took, move |world| {
             let is_open = world.machines.get(&node).is_some_and(|machine| machine.server.paths.contains_key(&stream));
-            if !is_open && world.open_session(&owner, &pull_id(&node, &stream), &stream, Who::Pull(node.clone())) {
+            if !is_open && world.open_session(&owner, &pull_id(&node, &stream), &stream, Client::Pull(node.clone())) {
                 world.open_path(&node, &stream, Source::Owner(owner));
             }
         });

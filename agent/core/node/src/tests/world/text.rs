@@ -18,10 +18,10 @@ use mtxfleet_wire::{NodeId, StreamName};
 
 use super::Millis;
 use crate::effect::Effect;
-use words::{Streams, Words, words};
+use words::{Entry, Streams, words};
 
 #[derive(Default)]
-pub(super) struct Record {
+pub(super) struct Transcript {
     text: String,
     /// The last value recorded for each node and effect name.
     last: BTreeMap<(NodeId, &'static str), String>,
@@ -29,9 +29,9 @@ pub(super) struct Record {
     left_out: BTreeMap<NodeId, BTreeMap<&'static str, u32>>,
 }
 
-impl Record {
+impl Transcript {
     /// Records an external event, such as an injected fault or an operator command.
-    pub(super) fn fact(&mut self, now: Millis, what: impl std::fmt::Display) {
+    pub(super) fn external_event(&mut self, now: Millis, what: impl std::fmt::Display) {
         self.line(now, "======", what);
     }
 
@@ -42,16 +42,16 @@ impl Record {
         }
         let (name, words) = words(effect);
         let line = match words {
-            Words::Line(line) => line,
-            Words::News { of, line } => match self.last.insert((node.clone(), name), of.clone()) {
+            Entry::Line(line) => line,
+            Entry::OnChange { key: of, line } => match self.last.insert((node.clone(), name), of.clone()) {
                 Some(last) if last == of => return self.leave_out(node, name),
                 _ => line,
             },
-            Words::Streams(now) => match self.changed_streams(node, now) {
+            Entry::Streams(now) => match self.changed_streams(node, now) {
                 changed if changed.is_empty() => return self.leave_out(node, name),
                 changed => changed,
             },
-            Words::Often => return self.leave_out(node, name),
+            Entry::CountOnly => return self.leave_out(node, name),
         };
         self.line(now, node.as_str(), format_args!("{name} {line}"));
     }
@@ -84,10 +84,10 @@ impl Record {
     /// Describes the streams that have changed or disappeared since the node's previous report.
     fn changed_streams(&mut self, node: &NodeId, now: Streams) -> String {
         let before = self.streams.insert(node.clone(), now.clone()).unwrap_or_default();
-        let is_news = |(stream, (words, _)): &(&StreamName, &(String, String))| {
+        let has_changed = |(stream, (words, _)): &(&StreamName, &(String, String))| {
             before.get(*stream).is_none_or(|(last, _)| last != words)
         };
-        let changed = now.iter().filter(is_news).map(|(stream, (words, more))| format!("{stream}: {words}{more}"));
+        let changed = now.iter().filter(has_changed).map(|(stream, (words, more))| format!("{stream}: {words}{more}"));
         let gone = before.keys().filter(|stream| !now.contains_key(*stream)).map(|stream| format!("{stream}: gone"));
         changed.chain(gone).collect::<Vec<_>>().join("; ")
     }

@@ -7,13 +7,13 @@
 // Each test file uses only part of the model.
 #![allow(dead_code, unused_imports)]
 
+pub mod checks;
 pub mod source;
-pub mod verdict;
 pub mod worker;
 
+pub use checks::{check, expected_content};
 pub use source::{Kind, Source, SourceConfig};
-pub use verdict::{check, expected_content};
-pub use worker::{Leg, Loss, Run, Spaces, run};
+pub use worker::{Leg, Loss, Numbering, Run, run};
 
 /// Configures a property test to run `usual` cases, unless `PROPTEST_CASES` is set. 2,000 cases take about a minute in
 /// a release build.

@@ -30,7 +30,7 @@ impl Kind {
         }
     }
 
-    fn is_sound(self) -> bool {
+    fn is_audio(self) -> bool {
         matches!(self, Kind::Audio | Kind::UnmarkedAudio)
     }
 
@@ -39,11 +39,11 @@ impl Kind {
     }
 
     fn clock_rate(self) -> u32 {
-        if self.is_sound() { 48_000 } else { 90_000 }
+        if self.is_audio() { 48_000 } else { 90_000 }
     }
 
     pub fn interval(self) -> Duration {
-        Duration::from_millis(if self.is_sound() { 20 } else { 40 })
+        Duration::from_millis(if self.is_audio() { 20 } else { 40 })
     }
 }
 
@@ -126,7 +126,7 @@ fn units(config: &SourceConfig, kind: Kind, track: u64) -> Vec<SourceUnit> {
         let key = video && index % 25 == 0;
         repeats = if repeats > 0 { repeats - 1 } else { 0 };
         if key || repeats == 0 || nals.is_empty() {
-            nals = picture(config, kind, key, &mut random);
+            nals = frame_nals(config, kind, key, &mut random);
             // Keyframes are not repeated, because the repeats would also be keyframes.
             if !key && random.below(100) < config.stills_percent {
                 repeats = 1 + random.below(8);
@@ -147,7 +147,7 @@ fn units(config: &SourceConfig, kind: Kind, track: u64) -> Vec<SourceUnit> {
     units
 }
 
-fn picture(config: &SourceConfig, kind: Kind, key: bool, random: &mut Random) -> Vec<Vec<u8>> {
+fn frame_nals(config: &SourceConfig, kind: Kind, key: bool, random: &mut Random) -> Vec<Vec<u8>> {
     let mut nals = Vec::new();
     let mut slice = |header: &[u8], first: bool| {
         let length = 20 + random.below(config.max_nal as u64) as usize;

@@ -9,7 +9,7 @@ use super::source::{CAMERA_MTU, Source, packetise};
 
 /// How a relay changes the numbering and packetization of the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Spaces {
+pub enum Numbering {
     /// Passes packets through.
     Same,
     /// Uses its own sequence numbers and timestamps, as when the camera is pulled twice.
@@ -23,7 +23,7 @@ pub struct Leg {
     pub opened: Duration,
     /// How long packets take to travel from the camera over this leg.
     pub delay: Duration,
-    pub spaces: Spaces,
+    pub spaces: Numbering,
     /// The time at which the connection fails, if it does.
     pub dies: Option<Duration>,
 }
@@ -187,7 +187,7 @@ fn deliver(
             .flat_map(|loss| following(source, loss))
             .collect();
         let (add_seq, add_time) = match leg.spaces {
-            Spaces::Other { sequence, timestamp } => (sequence, timestamp),
+            Numbering::Other { sequence, timestamp } => (sequence, timestamp),
             _ => (0, 0),
         };
         let mut split_seq = i64::from(source.config.first_sequence);
@@ -195,7 +195,7 @@ fn deliver(
         for (unit_index, unit) in track.units.iter().enumerate() {
             let split;
             let packets = match leg.spaces {
-                Spaces::Split => {
+                Numbering::Split => {
                     split = packetise(track.kind, &unit.nals, split_seq, unit.time, CAMERA_MTU / 2);
                     split_seq += split.len() as i64;
                     &split

@@ -1,5 +1,5 @@
 use mtxfleet_wire::{
-    Candidate, DrainId, DrainNotice, LegId, MoveOrder, MoveReason, NodeId, SCHEMA, StreamName, UnixMillis,
+    Candidate, DrainId, DrainNotice, LegId, MoveCommand, MoveReason, NodeId, SCHEMA, StreamName, UnixMillis,
 };
 
 use super::*;
@@ -37,7 +37,7 @@ fn notice(legs: Vec<LegNotice>) -> FleetEvent {
 
 fn order(legs: Vec<LegNotice>) -> FleetEvent {
     let (drain, node) = (DrainId::new("dist-1.1760000000000").expect("id"), NodeId::new("dist-1").expect("id"));
-    event(EventKind::DrainMove(MoveOrder { drain, node, legs }))
+    event(EventKind::DrainMove(MoveCommand { drain, node, legs }))
 }
 
 /// Parses the event in a frame's `data:` line.
@@ -48,21 +48,21 @@ fn read(frame: &Bytes) -> FleetEvent {
 }
 
 #[test]
-fn a_drain_of_224_legs_costs_400_workers_a_third_of_a_megabyte_and_not_eighty() {
+fn filtering_by_worker_keeps_drain_traffic_small() {
     let moves = (0..224).map(|number| order(vec![leg(number)]));
     let events = std::iter::once(notice((0..224).map(leg).collect())).chain(moves);
     let frames: Vec<Frame> = events.flat_map(|event| Frame::of(&event)).collect();
     let all: usize = frames.iter().map(|frame| WORKERS * frame.whole.len()).sum();
-    let told = |number: usize| {
+    let bytes_for = |number: usize| {
         let own = BTreeSet::from([worker(number)]);
-        frames.iter().filter_map(|frame| frame.share(&own)).map(|bytes| bytes.len()).sum::<usize>()
+        frames.iter().filter_map(|frame| frame.for_workers(&own)).map(|bytes| bytes.len()).sum::<usize>()
     };
-    let own: usize = (0..WORKERS).map(told).sum();
+    let own: usize = (0..WORKERS).map(bytes_for).sum();
     assert!(all > 75_000_000 && own < 333_000, "{own} bytes with filtering, {all} without");
 }
 
 #[test]
-fn what_names_more_legs_than_a_worker_takes_is_told_in_parts() {
+fn event_with_too_many_legs_is_split() {
     let event = notice((0..3_000).map(leg).collect());
     let frames = Frame::of(&event);
     assert!(frames.iter().all(|frame| frame.whole.len() < 1 << 20));
@@ -73,7 +73,8 @@ fn what_names_more_legs_than_a_worker_takes_is_told_in_parts() {
     }
     assert_eq!((&frames[0].id, notice(legs)), (&event.id, event.clone()));
     let own = BTreeSet::from([worker(0), worker(2_999)]);
-    let mut own: Vec<FleetEvent> = frames.iter().filter_map(|frame| frame.share(&own)).map(|it| read(&it)).collect();
+    let mut own: Vec<FleetEvent> =
+        frames.iter().filter_map(|frame| frame.for_workers(&own)).map(|it| read(&it)).collect();
     let legs = own.iter_mut().flat_map(|event| std::mem::take(event.what.legs_mut().expect("a notice")));
     assert_eq!(legs.collect::<Vec<_>>(), [leg(0), leg(2_999)]);
 }

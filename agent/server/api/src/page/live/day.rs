@@ -13,14 +13,14 @@ use tokio::time::interval;
 use super::lines::rounded;
 use crate::Snapshot;
 
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The duration of one time slot, in milliseconds.
 const STEP: u64 = 5 * 60 * 1_000;
 const DAY: u64 = 24 * 60 * 60 * 1_000;
 
 /// The number of decisions kept. If a cluster scales more often, the node counts still show it.
-const DECIDED: usize = 200;
+const MAX_DECISIONS: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Day {
@@ -44,17 +44,17 @@ pub struct Days(Arc<Mutex<BTreeMap<Role, Day>>>);
 
 impl Days {
     /// Samples the snapshot periodically until the future is dropped.
-    pub async fn keep(self, snapshots: watch::Receiver<Arc<Snapshot>>) {
-        let mut every = interval(LOOK_EVERY);
+    pub async fn record(self, snapshots: watch::Receiver<Arc<Snapshot>>) {
+        let mut every = interval(SAMPLE_INTERVAL);
         loop {
             every.tick().await;
             let now = Arc::clone(&snapshots.borrow());
-            look(&mut self.lock(), &now);
+            sample(&mut self.lock(), &now);
         }
     }
 
     /// Imports earlier history from another agent's `/page.json`. Data in an incompatible format is ignored.
-    pub fn learn(&self, page: &[u8]) {
+    pub fn import(&self, page: &[u8]) {
         #[derive(Deserialize)]
         struct Page {
             lines: BTreeMap<String, serde_json::Value>,
@@ -62,7 +62,7 @@ impl Days {
         let Ok(mut page) = serde_json::from_slice::<Page>(page) else { return };
         for role in [Role::Ingestion, Role::Distribution] {
             let day = page.lines.remove(&format!("day/{role}")).and_then(|day| serde_json::from_value(day).ok());
-            day.into_iter().for_each(|day| self.lock().entry(role).or_default().learn(day));
+            day.into_iter().for_each(|day| self.lock().entry(role).or_default().import(day));
         }
     }
 
@@ -72,7 +72,7 @@ impl Days {
 }
 
 /// Adds the current state to the history.
-fn look(days: &mut BTreeMap<Role, Day>, now: &Snapshot) {
+fn sample(days: &mut BTreeMap<Role, Day>, now: &Snapshot) {
     for role in [Role::Ingestion, Role::Distribution] {
         let of_role = now.fleet.members.iter().filter(|member| member.facts.as_ref().is_some_and(|of| of.role == role));
         let alive = of_role.filter(|member| member.liveness == Liveness::Alive);
@@ -80,7 +80,7 @@ fn look(days: &mut BTreeMap<Role, Day>, now: &Snapshot) {
         if loads.is_empty() && !days.contains_key(&role) {
             continue;
         }
-        let serving = loads.iter().filter(|load| load.state == NodeState::Active && load.is_well()).count() as u32;
+        let serving = loads.iter().filter(|load| load.state == NodeState::Active && load.is_healthy()).count() as u32;
         let carried = |load: &&LoadReport| match role {
             Role::Ingestion => load.cameras.unwrap_or(0),
             Role::Distribution => load.viewers.unwrap_or(0) + load.workers.unwrap_or(0),
@@ -107,8 +107,8 @@ impl Day {
     fn note(&mut self, now: UnixMillis, serving: u32, carried: u64, needed: Option<f32>) {
         let from = now.0 / STEP * STEP;
         match self.slots.last_mut().filter(|slot| slot.0 >= from) {
-            Some((_, fewest, most, need)) => {
-                (*fewest, *most) = (serving.min(*fewest), carried.max(*most));
+            Some((_, fewest, peak, need)) => {
+                (*fewest, *peak) = (serving.min(*fewest), carried.max(*peak));
                 *need = (*need).into_iter().chain(needed).reduce(f32::max);
             }
             None => self.slots.push((from, serving, carried, needed)),
@@ -134,12 +134,12 @@ impl Day {
         let why = decision.reasons.first().map(|why| format!(": {why}")).unwrap_or_default();
         self.decided.push((at, grows, what + &why));
         self.decided.sort_by_key(|(at, ..)| *at);
-        let older = self.decided.len().saturating_sub(DECIDED);
+        let older = self.decided.len().saturating_sub(MAX_DECISIONS);
         self.decided.drain(..older);
     }
 
     /// Imports the part of another agent's history that precedes this agent's.
-    fn learn(&mut self, other: Self) {
+    fn import(&mut self, other: Self) {
         let first = self.slots.first().map_or(u64::MAX, |slot| slot.0);
         if other.step == STEP {
             self.slots.splice(0..0, other.slots.into_iter().filter(|slot| slot.0 < first));
@@ -155,16 +155,16 @@ impl Day {
 mod tests {
     use super::*;
 
-    fn day(from: u64, looks: &[(u32, u64, Option<f32>)]) -> Day {
+    fn day(from: u64, samples: &[(u32, u64, Option<f32>)]) -> Day {
         let mut day = Day::default();
-        for (number, (serving, carried, needed)) in looks.iter().enumerate() {
+        for (number, (serving, carried, needed)) in samples.iter().enumerate() {
             day.note(UnixMillis(from + number as u64 * STEP / 2), *serving, *carried, *needed);
         }
         day
     }
 
     #[test]
-    fn a_step_has_the_fewest_nodes_and_the_most_that_they_carried() {
+    fn slot_keeps_minimum_nodes_and_peak_load() {
         let noted = day(0, &[(3, 50, None), (2, 80, Some(1.5)), (3, 70, Some(1.2))]);
         assert_eq!(noted.slots, [(0, 2, 80, Some(1.5)), (STEP, 3, 70, Some(1.2))]);
         let mut noted = noted;
@@ -173,15 +173,15 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_starts_takes_over_what_was_before_it() {
+    fn new_agent_imports_earlier_history() {
         let mut late = day(3 * STEP, &[(3, 50, None)]);
         let early = day(0, &[(1, 1, None); 8]);
-        late.learn(early);
+        late.import(early);
         assert_eq!(late.slots.iter().map(|slot| slot.1).collect::<Vec<_>>(), [1, 1, 1, 3]);
     }
 
     #[test]
-    fn a_decision_that_both_agents_know_is_kept_once() {
+    fn imported_decisions_are_deduplicated() {
         let (mut late, mut early) = (day(3 * STEP, &[(3, 50, None)]), day(0, &[(1, 1, None); 8]));
         let shrinks = |at: u64| DecisionView {
             first: UnixMillis(at),
@@ -191,7 +191,7 @@ mod tests {
         [1, 2].map(shrinks).iter().for_each(|decision| early.decide(decision));
         // Gossip carries the most recent decisions regardless of their age.
         late.decide(&shrinks(2));
-        late.learn(early);
+        late.import(early);
         assert_eq!(late.decided.iter().map(|(at, ..)| *at).collect::<Vec<_>>(), [1, 2]);
     }
 }

@@ -3,32 +3,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mtxfleet_node::verdict::kinds::FRAMES_LOST;
+use mtxfleet_node::problems::kinds::FRAMES_LOST;
 use mtxfleet_wire::{
-    BalancerRecord, CameraFault, DecisionView, DrainReport, HealthView, LoadReport, MemberView, MetricView, NodeId,
-    OrchestratorView, Problem, StreamName, StreamView, Through, UnixMillis, WorkerRecord,
+    BalancerClients, BalancerRecord, CameraFault, DecisionView, DrainReport, HealthView, LoadReport, MemberView,
+    MetricView, NodeId, OrchestratorView, Problem, StreamName, StreamView, UnixMillis, WorkerRecord,
 };
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
-use super::Found;
+use super::WorkersResult;
 use super::day::Days;
 use super::moves::Moves;
 use crate::Snapshot;
 
 /// Up to this many streams or workers are always sent. Beyond it, healthy ones are sent only when the page asks for all
 /// of them.
-const FEW: usize = 200;
+const MAX_ALWAYS_SENT: usize = 200;
 
 /// The maximum number of names listed, both for the streams in a drain and for the nodes that serve a stream.
-const NAMED: usize = 5;
+const MAX_NAMES: usize = 5;
 
 /// Nodes report every second. A report older than this is shown as stale, with its age rounded down to a multiple of
 /// this value.
-const OLD_MS: u64 = 5_000;
+const STALE_REPORT_MS: u64 = 5_000;
 /// Workers publish a record every 3 s. A worker whose record is older than this is shown as not responding.
-const SILENT_MS: u64 = 10_000;
+const STALE_WORKER_MS: u64 = 10_000;
 
 #[derive(Debug)]
 pub struct Line {
@@ -38,9 +38,9 @@ pub struct Line {
 }
 
 /// Builds all lines, by key.
-pub fn of(now: &Snapshot, found: &Found, days: &Days, moves: &mut Moves) -> BTreeMap<String, Line> {
+pub fn build(now: &Snapshot, found: &WorkersResult, days: &Days, moves: &mut Moves) -> BTreeMap<String, Line> {
     let mut lines = Lines::default();
-    let HealthView { well, summary, problems, .. } = &now.health;
+    let HealthView { healthy: well, summary, problems, .. } = &now.health;
     lines.add("health", &json!({ "well": well, "summary": summary, "problems": problems }));
     let fleet = &now.fleet;
     let loads = fleet.members.iter().filter_map(|member| member.load.as_ref());
@@ -60,10 +60,10 @@ pub fn of(now: &Snapshot, found: &Found, days: &Days, moves: &mut Moves) -> BTre
     days.lock().iter().for_each(|(role, day)| lines.add(&format!("day/{role}"), day));
     for member in &fleet.members {
         lines.add(&format!("node/{}", member.node), &node(member, fleet.at));
-        lines.add(&format!("figures/{}", member.node), &member.load.as_ref().map(figures));
+        lines.add(&format!("figures/{}", member.node), &member.load.as_ref().map(metrics));
     }
     let balancers = found.as_ref().and_then(|found| found.as_ref().ok()).map_or(&[][..], |found| &found.balancers);
-    let Through { viewers, cameras } = Through::of(balancers, None);
+    let BalancerClients { viewers, cameras } = BalancerClients::of(balancers, None);
     for (balancer, viewers) in viewers {
         lines.add(&format!("balancer/{balancer}"), &(cameras.get(balancer), viewers));
     }
@@ -77,10 +77,10 @@ struct Lines(BTreeMap<String, Line>);
 
 impl Lines {
     fn add(&mut self, key: &str, what: &impl Serialize) {
-        self.add_of_many(key, what, false);
+        self.add_item(key, what, false);
     }
 
-    fn add_of_many(&mut self, key: &str, what: &impl Serialize, is_detail: bool) {
+    fn add_item(&mut self, key: &str, what: &impl Serialize, is_detail: bool) {
         if let Ok(json) = to_raw_value(what) {
             self.0.insert(key.to_owned(), Line { json, is_detail });
         }
@@ -91,21 +91,21 @@ impl Lines {
         views.iter().for_each(|view| by_name.entry(&view.stream.name).or_default().push(view));
         let streams: Vec<(&StreamName, Stream<'_>)> = by_name
             .into_iter()
-            .map(|(name, views)| (name, Stream::of(&views, &Through::of(balancers, Some(name)))))
+            .map(|(name, views)| (name, Stream::of(&views, &BalancerClients::of(balancers, Some(name)))))
             .collect();
         // A node that is still trying to connect to a camera does not count as its owner.
-        let there = streams.iter().filter(|(_, stream)| stream.ready);
-        moves.see(there.filter_map(|(name, stream)| Some((*name, stream.owner?, stream.since))));
+        let ready_streams = streams.iter().filter(|(_, stream)| stream.ready);
+        moves.observe(ready_streams.filter_map(|(name, stream)| Some((*name, stream.owner?, stream.since))));
         self.add("moves", moves.last());
-        let still = streams.iter().filter(|(_, stream)| !stream.flowing).count();
-        self.add("streams", &Counts { count: streams.len(), ailing: still, few: FEW, why: "" });
+        let stalled = streams.iter().filter(|(_, stream)| !stream.flowing).count();
+        self.add("streams", &Counts { count: streams.len(), ailing: stalled, few: MAX_ALWAYS_SENT, why: "" });
         for (name, stream) in &streams {
-            self.add_of_many(&format!("stream/{name}"), stream, streams.len() > FEW && stream.flowing);
+            self.add_item(&format!("stream/{name}"), stream, streams.len() > MAX_ALWAYS_SENT && stream.flowing);
         }
     }
 
     /// Adds the workers, or nothing if their records have not been read yet.
-    fn add_workers(&mut self, found: &Found, at: UnixMillis, problems: &[Problem]) {
+    fn add_workers(&mut self, found: &WorkersResult, at: UnixMillis, problems: &[Problem]) {
         let (records, left_out, why): (&[WorkerRecord], usize, &str) = match found {
             Some(Ok(found)) => (&found.records, found.left_out, ""),
             Some(Err(why)) => (&[], 0, why),
@@ -116,18 +116,18 @@ impl Lines {
         // The health summary lists only the first affected workers. If it omits some, any worker that has ever lost
         // frames may be one of them.
         let has_more = lost().any(|problem| problem.more > 0);
-        let told = |record: &WorkerRecord| {
+        let to_entry = |record: &WorkerRecord| {
             let name = format!("{}/{}", record.worker, record.stream);
             let mut worker = Worker::of(record, at);
             worker.loses = named.contains(&*name) || has_more && worker.lost + worker.missed > 0;
             (name, worker)
         };
-        let workers: Vec<(String, Worker)> = records.iter().map(told).collect();
-        let ailing = workers.iter().filter(|(_, worker)| worker.ails()).count();
-        self.add("workers", &Counts { count: workers.len() + left_out, ailing, few: FEW, why });
+        let workers: Vec<(String, Worker)> = records.iter().map(to_entry).collect();
+        let ailing = workers.iter().filter(|(_, worker)| worker.is_unhealthy()).count();
+        self.add("workers", &Counts { count: workers.len() + left_out, ailing, few: MAX_ALWAYS_SENT, why });
         for (name, worker) in &workers {
-            let is_detail = workers.len() > FEW && !worker.ails();
-            self.add_of_many(&format!("worker/{name}"), worker, is_detail);
+            let is_detail = workers.len() > MAX_ALWAYS_SENT && !worker.is_unhealthy();
+            self.add_item(&format!("worker/{name}"), worker, is_detail);
         }
     }
 }
@@ -148,7 +148,7 @@ fn decision(view: &DecisionView, at: UnixMillis) -> Value {
     json!({
         "first": view.first,
         // `null` means that the decision is still current.
-        "last": (at.since(view.last).as_millis() as u64 > 2 * OLD_MS).then_some(view.last),
+        "last": (at.since(view.last).as_millis() as u64 > 2 * STALE_REPORT_MS).then_some(view.last),
         "effect": view.effect,
         "outcome": view.outcome,
         "reasons": view.reasons,
@@ -177,7 +177,7 @@ fn node(member: &MemberView, at: UnixMillis) -> Value {
 }
 
 fn load(load: &LoadReport, at: UnixMillis) -> Value {
-    let old = at.since(load.sampled).as_millis() as u64 / OLD_MS * OLD_MS;
+    let old = at.since(load.sampled).as_millis() as u64 / STALE_REPORT_MS * STALE_REPORT_MS;
     json!({
         "state": load.state,
         "server": load.server,
@@ -195,7 +195,7 @@ fn load(load: &LoadReport, at: UnixMillis) -> Value {
 
 /// Returns the metrics that change every second, which get a line of their own. The order is: cameras, workers,
 /// viewers, inbound bit/s, outbound bit/s, CPU percent, memory percent, free disk bytes, discarded packets.
-fn figures(load: &LoadReport) -> [Option<u64>; 9] {
+fn metrics(load: &LoadReport) -> [Option<u64>; 9] {
     let percent = |share: f32| (share * 100.0).round() as u64;
     [
         load.cameras.map(u64::from),
@@ -213,7 +213,7 @@ fn figures(load: &LoadReport) -> [Option<u64>; 9] {
 fn drain(report: &DrainReport) -> Value {
     let first = |order: &[u8]| report.nodes.get(usize::from(*order.first()?));
     // The first few streams being moved, each with its preferred target node.
-    let streams: Vec<_> = report.streams.iter().take(NAMED).map(|(name, order)| (name, first(order))).collect();
+    let streams: Vec<_> = report.streams.iter().take(MAX_NAMES).map(|(name, order)| (name, first(order))).collect();
     json!({
         "id": report.id,
         "phase": report.phase,
@@ -247,13 +247,13 @@ struct Stream<'a> {
 
 impl<'a> Stream<'a> {
     /// Merges all nodes' reports on one stream.
-    fn of(views: &[&'a StreamView], through: &Through<'_>) -> Self {
+    fn of(views: &[&'a StreamView], through: &BalancerClients<'_>) -> Self {
         let rank = |view: &&&StreamView| (view.stream.flowing, view.stream.ready, view.stream.claim);
         let owner = views.iter().filter(|view| view.stream.owned).max_by_key(rank);
         // If the stream has no owner, use the best report from a distribution node.
         let best = owner.or_else(|| views.iter().max_by_key(rank)).map(|view| &view.stream);
         let read_at: Vec<&NodeId> = views.iter().filter(|view| !view.stream.owned).map(|view| &view.node).collect();
-        let at: Vec<&NodeId> = read_at.iter().copied().take(NAMED).collect();
+        let at: Vec<&NodeId> = read_at.iter().copied().take(MAX_NAMES).collect();
         let readers = views.iter().map(|view| view.stream.readers);
         // Count distinct workers, because one worker may have legs on two nodes.
         let legs = views.iter().flat_map(|view| &view.stream.legs);
@@ -294,7 +294,7 @@ struct Worker {
 
 impl Worker {
     fn of(record: &WorkerRecord, at: UnixMillis) -> Self {
-        let silent = at.since(record.updated).as_millis() as u64 / SILENT_MS * SILENT_MS;
+        let silent = at.since(record.updated).as_millis() as u64 / STALE_WORKER_MS * STALE_WORKER_MS;
         let counters = &record.counters;
         Self {
             legs: record.legs,
@@ -310,16 +310,16 @@ impl Worker {
         }
     }
 
-    const fn ails(&self) -> bool {
+    const fn is_unhealthy(&self) -> bool {
         self.legs == 0 || self.silent.is_some() || self.behind_ms.is_some() || self.loses
     }
 }
 
 /// Rounds down to two significant digits.
-pub fn rounded(figure: u64) -> u64 {
+pub fn rounded(value: u64) -> u64 {
     let mut unit = 1;
-    while figure / unit >= 100 {
+    while value / unit >= 100 {
         unit *= 10;
     }
-    figure / unit * unit
+    value / unit * unit
 }

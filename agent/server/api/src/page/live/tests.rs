@@ -1,6 +1,6 @@
 use mtxfleet_wire::{
-    Bitrate, Concerned, HealthView, Liveness, LoadReport, MemberView, NodeFacts, NodeId, Problem, Role, ServerHealth,
-    Severity, StitchCounters, StreamName, StreamReport, UnixMillis, WorkerRecord,
+    Bitrate, HealthView, Liveness, LoadReport, MemberView, NodeFacts, NodeId, Problem, Role, ServerHealth, Severity,
+    StitchCounters, StreamName, StreamReport, Subject, UnixMillis, WorkerRecord,
 };
 use serde_json::Value;
 
@@ -50,7 +50,7 @@ fn fleet(nodes: usize, streams: usize, second: u64) -> Snapshot {
         bitrate: Some(Bitrate(4_000_000)),
     };
     let mut now = Snapshot::starting("test", &id("dist-0"), at);
-    now.health = HealthView { well: true, ..now.health };
+    now.health = HealthView { healthy: true, ..now.health };
     now.fleet.members = (0..nodes).map(member).collect();
     now.streams = vec![
         (id("dist-0"), (0..streams).map(|n| stream(n, true)).collect()),
@@ -76,9 +76,9 @@ impl Page {
     }
 
     fn ask(&mut self, now: Snapshot, all: bool) -> Value {
-        let asked = NewsQuery { since: self.since.clone(), all: all.then_some(1) };
-        self.now += LOOK_EVERY;
-        let Current { answer, has_news, .. } = self.live.look(self.now, &Arc::new(now), None, &asked);
+        let asked = UpdateQuery { since: self.since.clone(), all: all.then_some(1) };
+        self.now += MIN_REBUILD_INTERVAL;
+        let Current { answer, has_changes: has_news, .. } = self.live.poll(self.now, &Arc::new(now), None, &asked);
         let answer = answer.expect("the budget should have room");
         self.bytes = answer.len();
         let answer: Value = serde_json::from_slice(&answer).expect("JSON");
@@ -94,7 +94,7 @@ fn keys(answer: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn a_page_gets_everything_once_and_then_what_changed_and_what_went() {
+fn page_gets_a_full_response_and_then_only_changes() {
     let mut page = Page::new();
     let first = page.ask(fleet(2, 3, 0), false);
     let all = [
@@ -114,11 +114,14 @@ fn a_page_gets_everything_once_and_then_what_changed_and_what_went() {
         (&Value::Bool(true), Some("dist-1"))
     );
 
-    let figures = page.ask(fleet(2, 3, 1), false);
-    assert_eq!((keys(&figures), &figures["whole"]), (vec!["figures/dist-0", "figures/dist-1"], &Value::Bool(false)));
+    let metrics_update = page.ask(fleet(2, 3, 1), false);
+    assert_eq!(
+        (keys(&metrics_update), &metrics_update["whole"]),
+        (vec!["figures/dist-0", "figures/dist-1"], &Value::Bool(false))
+    );
     assert_eq!(keys(&page.ask(fleet(2, 3, 1), false)), [] as [&str; 0]);
     let mut other = fleet(1, 2, 1);
-    other.health.well = false;
+    other.health.healthy = false;
     let changed = page.ask(other, false);
     assert_eq!(keys(&changed), ["health", "streams"]);
     assert_eq!(changed["gone"], serde_json::json!(["figures/dist-1", "node/dist-1", "stream/site/camera-2"]));
@@ -131,25 +134,32 @@ fn a_page_gets_everything_once_and_then_what_changed_and_what_went() {
 }
 
 #[test]
-fn a_hundred_nodes_and_two_thousand_streams_cost_a_page_little() {
+fn responses_stay_small_with_100_nodes_and_2000_streams() {
     let mut page = Page::new();
     let first = page.ask(fleet(100, 2_000, 0), false);
-    assert_eq!(keys(&first).iter().filter(|key| key.starts_with("stream/")).count(), 1, "only the unhealthy stream should be sent");
+    assert_eq!(
+        keys(&first).iter().filter(|key| key.starts_with("stream/")).count(),
+        1,
+        "only the unhealthy stream should be sent"
+    );
     assert!(page.bytes < 60_000, "{} bytes", page.bytes);
-    let mut most = 0;
+    let mut largest = 0;
     for second in 1..20 {
         page.ask(fleet(100, 2_000, second), false);
-        most = most.max(page.bytes);
+        largest = largest.max(page.bytes);
     }
-    assert!(most < 8_000, "{most} bytes in a second");
+    assert!(largest < 8_000, "{largest} bytes in a second");
     page.since.clear();
     assert_eq!(keys(&page.ask(fleet(100, 2_000, 20), true)).len(), 2_000 + 2 * 100 + 4);
     let files = [include_str!("../index.html"), include_str!("../page.css"), include_str!("../page.js")];
-    assert!(files.iter().map(|file| file.len()).sum::<usize>() < 75_000, "the page and its first response must stay below 150 kB");
+    assert!(
+        files.iter().map(|file| file.len()).sum::<usize>() < 75_000,
+        "the page and its first response must stay below 150 kB"
+    );
 }
 
 #[test]
-fn a_worker_that_lost_frames_ails_for_as_long_as_the_verdict_has_it_or_may_have_it() {
+fn worker_is_flagged_only_while_the_health_summary_may_list_it() {
     let (mut page, mut snapshot) = (Page::new(), fleet(1, 1, 0));
     let record = WorkerRecord {
         worker: "anpr-1".parse().expect("valid"),
@@ -175,10 +185,10 @@ fn a_worker_that_lost_frames_ails_for_as_long_as_the_verdict_has_it_or_may_have_
         snapshot.health.problems = vec![Problem {
             problem: "frames_lost".to_owned(),
             severity: Severity::Warning,
-            concerns: vec![Concerned { name: named.to_owned(), why: String::new() }],
+            concerns: vec![Subject { name: named.to_owned(), why: String::new() }],
             more,
-            means: String::new(),
-            helps: String::new(),
+            explanation: String::new(),
+            remedy: String::new(),
             since: UnixMillis(1),
         }];
         assert_eq!(ailing(&snapshot), expected, "{named} and {more} more");
@@ -186,7 +196,7 @@ fn a_worker_that_lost_frames_ails_for_as_long_as_the_verdict_has_it_or_may_have_
 }
 
 #[test]
-fn who_was_away_for_long_gets_everything() {
+fn client_that_missed_too_many_removals_gets_a_full_response() {
     let mut page = Page::new();
     page.ask(fleet(1, 1, 0), false);
     let long_ago = page.since.clone();
@@ -202,23 +212,26 @@ fn who_was_away_for_long_gets_everything() {
 }
 
 #[test]
-fn few_answers_are_kept_however_many_different_ones_are_asked_for() {
+fn response_cache_is_bounded() {
     let (mut page, now) = (Page::new(), Arc::new(fleet(1, 1, 40)));
     (0..40).for_each(|second| _ = page.ask(fleet(1, 1, second), false));
     let run = page.live.run;
     for version in 0..40 {
-        let asked = NewsQuery { since: format!("{run}.{version}"), all: None };
-        page.live.look(page.now + LOOK_EVERY, &now, None, &asked).answer.expect("the budget should have room");
+        let asked = UpdateQuery { since: format!("{run}.{version}"), all: None };
+        page.live
+            .poll(page.now + MIN_REBUILD_INTERVAL, &now, None, &asked)
+            .answer
+            .expect("the budget should have room");
     }
-    assert!(page.live.state.lock().expect("lock").answers.len() <= ANSWERS);
+    assert!(page.live.state.lock().expect("lock").answers.len() <= MAX_CACHED_RESPONSES);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_asks_waits_for_news_and_hears_within_seconds_that_there_are_none() {
+async fn long_poll_waits_for_changes_or_times_out() {
     let live = live();
     let (snapshot, shown) = watch::channel(Arc::new(fleet(1, 1, 0)));
     let ask = async |since: &str| {
-        let (asked, before) = (NewsQuery { since: since.to_owned(), all: None }, Instant::now());
+        let (asked, before) = (UpdateQuery { since: since.to_owned(), all: None }, Instant::now());
         let answer = live.answer(shown.clone(), None, &asked).await.expect("the budget should have room");
         let answer: Value = serde_json::from_slice(&answer).expect("JSON");
         (answer, before.elapsed())
@@ -227,7 +240,7 @@ async fn who_asks_waits_for_news_and_hears_within_seconds_that_there_are_none() 
     assert_eq!(waited, Duration::ZERO);
     let since = first["since"].as_str().expect("a version");
     let (nothing, waited) = ask(since).await;
-    assert!(keys(&nothing).is_empty() && waited >= NEWS_WITHIN, "{nothing} after {waited:?}");
+    assert!(keys(&nothing).is_empty() && waited >= LONG_POLL_TIMEOUT, "{nothing} after {waited:?}");
     let happens = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         // First publish a snapshot with no visible change, then one with a changed metric.
@@ -237,5 +250,5 @@ async fn who_asks_waits_for_news_and_hears_within_seconds_that_there_are_none() 
     };
     let ((news, waited), ()) = tokio::join!(ask(since), happens);
     assert_eq!(keys(&news), ["figures/dist-0"]);
-    assert!((Duration::from_secs(1) + LOOK_EVERY..Duration::from_secs(2)).contains(&waited), "{waited:?}");
+    assert!((Duration::from_secs(1) + MIN_REBUILD_INTERVAL..Duration::from_secs(2)).contains(&waited), "{waited:?}");
 }

@@ -18,19 +18,19 @@ fn archive_at(storage: std::net::SocketAddr) -> Archive {
 }
 
 #[tokio::test]
-async fn what_its_node_has_deleted_comes_from_the_archive_and_the_rest_from_the_node() {
+async fn deleted_range_comes_from_the_archive_and_the_rest_from_the_node() {
     let store = Store::default();
     // The archive has two seconds from 15:22:30. The node's recording starts at 15:22:33.
-    store.hold("site/cam3/1795447350000-1795447352000-r-0.mp4", segment(0, 1_795_447_350));
+    store.insert("site/cam3/1795447350000-1795447352000-r-0.mp4", segment(0, 1_795_447_350));
     // The archive also has the node's first file, but the node has more after it.
-    store.hold("site/cam3/1795447353817-1795447355817-s-0.mp4", segment(0, 1_795_447_353));
+    store.insert("site/cam3/1795447353817-1795447355817-s-0.mp4", segment(0, 1_795_447_353));
     let mut settings = tokens();
     settings.playback.server = Some(playback_server().await);
     settings.playback.archive = Some(archive_at(store.start().await));
     let api = api_with(settings, Limits::default()).await;
     let play = async |second: &str| {
         let path = format!("/v1/playback/site/cam3?start=2026-11-23T15:22:{second}Z&duration=3600");
-        got(&api, &path, Some("worker")).await
+        fetch(&api, &path, Some("worker")).await
     };
     let (status, archived) = play("30.5").await;
     let index = Index::read(&archived[..]).expect("a file");
@@ -41,16 +41,16 @@ async fn what_its_node_has_deleted_comes_from_the_archive_and_the_rest_from_the_
 }
 
 #[tokio::test]
-async fn who_resumes_hears_of_one_node_while_another_and_the_archive_are_silent() {
-    let folder = tempfile::tempdir().expect("create a temporary directory");
-    let of_path = folder.path().join("site/cam1");
-    std::fs::create_dir_all(&of_path).expect("create a temporary directory");
-    std::fs::write(of_path.join("0.mp4"), segment(0, 1_000)).expect("a file");
+async fn worker_gets_a_partial_list_when_a_node_and_the_archive_hang() {
+    let temp_dir = tempfile::tempdir().expect("create a temporary directory");
+    let stream_dir = temp_dir.path().join("site/cam1");
+    std::fs::create_dir_all(&stream_dir).expect("create a temporary directory");
+    std::fs::write(stream_dir.join("0.mp4"), segment(0, 1_000)).expect("a file");
     let listen = async || TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let (node, storage) = (listen().await, listen().await);
-    let address = |silent: &TcpListener| silent.local_addr().expect("bound");
+    let address = |listener: &TcpListener| listener.local_addr().expect("bound");
     let mut settings = tokens();
-    settings.playback.folder = Some(folder.path().to_owned());
+    settings.playback.directory = Some(temp_dir.path().to_owned());
     settings.playback.archive = Some(archive_at(address(&storage)));
     let api = api_with(settings, Limits::default()).await;
     let mut snapshot = full_snapshot();
@@ -68,7 +68,7 @@ async fn who_resumes_hears_of_one_node_while_another_and_the_archive_are_silent(
         tokio::time::resume();
         asked
     };
-    let asking = got(&api, "/v1/recordings/site/cam1?ago=60", Some("worker"));
+    let asking = fetch(&api, "/v1/recordings/site/cam1?ago=60", Some("worker"));
     let ((status, body), _asked) = tokio::join!(asking, two_seconds);
     let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
     assert_eq!((status, view.segments.len()), (200, 1), "{view:?}");

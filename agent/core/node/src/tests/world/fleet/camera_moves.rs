@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use mtxfleet_leader::placement;
 use mtxfleet_wire::{CameraEnd, CameraSource, DrainOutcome, NodeId, StreamName};
 
-use super::{DISTRIBUTION, INGESTION, NodeSettings, World, all_read, names};
+use super::{DISTRIBUTION, INGESTION, NodeSettings, World, all_workers_connected, names};
 use crate::tests::id;
 
 const MOVED_WITHIN: u64 = 60;
 const CAMERAS: [&str; 6] = ["cam1", "cam2", "cam3", "cam4", "cam5", "cam6"];
 
-fn pulls(name: &str) -> NodeSettings {
+fn pulling_node(name: &str) -> NodeSettings {
     let mut settings = World::pulling(name, INGESTION);
     // Allow one of the two nodes to drain.
     settings.minimum = 1;
@@ -21,16 +21,16 @@ fn pulls(name: &str) -> NodeSettings {
 /// Creates a fleet in which one ingestion node pulls all cameras, with one worker per camera.
 fn fleet(seed: u64) -> World {
     let mut world = World::new(seed);
-    world.add_with(pulls("ing-1"));
+    world.add_with(pulling_node("ing-1"));
     world.add("dist-1", DISTRIBUTION);
     world.add("dist-2", DISTRIBUTION);
     world.add_balancer("lb-1");
-    world.list_cameras(&CAMERAS);
+    world.set_inventory(&CAMERAS);
     wait_placed(&mut world, &["ing-1"]);
     for camera in CAMERAS {
         world.add_worker(&format!("worker-{camera}"), camera);
     }
-    world.wait("all workers to connect", 20, all_read);
+    world.wait("all workers to connect", 20, all_workers_connected);
     world.run_until(20);
     world
 }
@@ -39,25 +39,27 @@ fn fleet(seed: u64) -> World {
 fn wait_placed(world: &mut World, nodes: &[&str]) -> BTreeMap<StreamName, NodeId> {
     let nodes: BTreeSet<NodeId> = nodes.iter().map(|node| id(node)).collect();
     let expected: Vec<(StreamName, NodeId)> = placement::place(&names(&CAMERAS), &nodes).into_iter().collect();
-    world.wait("cameras to reach their assigned nodes", MOVED_WITHIN, |world| world.owners(&names(&CAMERAS)) == expected);
+    world.wait("cameras to reach their assigned nodes", MOVED_WITHIN, |world| {
+        world.owners(&names(&CAMERAS)) == expected
+    });
     expected.into_iter().collect()
 }
 
 #[test]
-fn workers_lose_nothing_when_a_node_comes_is_drained_and_comes_back() {
+fn workers_are_not_interrupted_when_a_node_joins_drains_and_returns() {
     let mut world = fleet(1);
-    world.add_with(pulls("ing-2"));
+    world.add_with(pulling_node("ing-2"));
     let both = wait_placed(&mut world, &["ing-1", "ing-2"]);
     let moved: Vec<&StreamName> = both.iter().filter(|(_, node)| **node == id("ing-2")).map(|(name, _)| name).collect();
     assert!(!moved.is_empty(), "nothing moves, so this proves nothing");
     world.wait("the handover to be announced", 20, |world| !world.handed_over.is_empty());
-    let said: Vec<&StreamName> = world.handed_over.iter().flat_map(|record| record.moved.keys()).collect();
-    assert_eq!(said, moved);
+    let announced: Vec<&StreamName> = world.handed_over.iter().flat_map(|record| record.moved.keys()).collect();
+    assert_eq!(announced, moved);
     assert!(world.handed_over.iter().all(|record| record.cut.is_empty() && record.kept.is_empty()));
     assert_eq!(world.handed_over.iter().map(|record| record.workers as usize).sum::<usize>(), moved.len());
 
     world.run_until(world.now / 1_000 + 3);
-    let ticket = world.order_drain("ing-2", false);
+    let ticket = world.request_drain("ing-2", false);
     world.answer(ticket).expect("admitted");
     world.wait("the drain to finish", MOVED_WITHIN, |world| world.drain_record("ing-2").is_some());
     let record = world.drain_record("ing-2").expect("it ended");
@@ -73,27 +75,27 @@ fn workers_lose_nothing_when_a_node_comes_is_drained_and_comes_back() {
     world.answer(ticket).expect("the undrain is accepted");
     assert_eq!(wait_placed(&mut world, &["ing-1", "ing-2"]), both);
     world.run_until(world.now / 1_000 + 5);
-    assert!(all_read(&world));
-    assert_eq!(world.cut_workers(), Vec::<String>::new());
+    assert!(all_workers_connected(&world));
+    assert_eq!(world.interrupted_workers(), Vec::<String>::new());
 }
 
 #[test]
-fn without_redis_cameras_move_as_well_and_a_next_owner_that_dies_leaves_them_delivered() {
+fn cameras_move_without_redis_and_survive_a_crash_of_the_next_owner() {
     let mut world = fleet(2);
-    world.redis_goes(true);
-    world.add_with(pulls("ing-2"));
+    world.set_redis_down(true);
+    world.add_with(pulling_node("ing-2"));
     wait_placed(&mut world, &["ing-1", "ing-2"]);
     world.run_until(world.now / 1_000 + 5);
-    assert!(all_read(&world));
-    assert_eq!(world.cut_workers(), Vec::<String>::new());
+    assert!(all_workers_connected(&world));
+    assert_eq!(world.interrupted_workers(), Vec::<String>::new());
 
     world.crash("ing-2");
     wait_placed(&mut world, &["ing-1"]);
     world.revive("ing-2");
     world.wait("a hand-over to begin", MOVED_WITHIN, |world| {
-        world.said(&id("ing-1")).is_some_and(|peer| peer.moves.is_some())
+        world.published(&id("ing-1")).is_some_and(|peer| peer.moves.is_some())
     });
     world.crash("ing-2");
     wait_placed(&mut world, &["ing-1"]);
-    world.wait("every worker to read again", 30, all_read);
+    world.wait("every worker to read again", 30, all_workers_connected);
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::{InstanceId, Role, StandingView};
+use mtxfleet_wire::{ElectionStatusView, InstanceId, Role};
 
 use super::{DISTRIBUTION, INGESTION, NodeSettings, World, orchestrator, policy, serving};
 
@@ -14,7 +14,7 @@ const READERS: u32 = 13;
 const WANTED: u32 = 4;
 
 fn four_readers(name: &str, role: Role) -> NodeSettings {
-    let mut settings = World::in_a_cloud(name, role);
+    let mut settings = World::cloud_settings(name, role);
     settings.orchestrator = orchestrator(role, policy(role, 4.0, 1, 4));
     settings.cloud.iter_mut().for_each(|cloud| cloud.boot_deadline = Duration::from_secs(25));
     settings.replace.boot_deadline = Duration::from_secs(25);
@@ -30,32 +30,36 @@ fn wait_group(world: &mut World, desired: u32, instances: usize) {
     });
 }
 
-fn wait_said(world: &mut World, reason: &str) {
-    world.wait(&format!("the reason {reason:?}"), WITHIN, |world| world.says(DISTRIBUTION, reason));
+fn wait_for_reason(world: &mut World, reason: &str) {
+    world.wait(&format!("the reason {reason:?}"), WITHIN, |world| world.decision_mentions(DISTRIBUTION, reason));
 }
 
 #[test]
-fn at_rest_a_group_is_listed_by_one_node_once_in_15_s_and_nothing_else_is_asked_for() {
+fn idle_group_is_listed_every_15_s_by_one_node_with_no_other_calls() {
     let mut world = World::new(2);
     world.configure = |name, role| {
         let mut settings = four_readers(name, role);
-        settings.cloud.iter_mut().for_each(|cloud| cloud.poll_every = Duration::from_secs(15));
+        settings.cloud.iter_mut().for_each(|cloud| cloud.poll_interval = Duration::from_secs(15));
         settings
     };
     world.add("ing-1", INGESTION);
     world.add_group(DISTRIBUTION, 2, 6, 2);
     world.add_balancer("lb-1");
     world.run_until(120);
-    let before = world.groups[&DISTRIBUTION].listed;
+    let before = world.groups[&DISTRIBUTION].describe_calls;
     world.run_until(120 + 600);
     let group = &world.groups[&DISTRIBUTION];
     // Each listing starts 15 s after the response to the previous one.
-    assert!((36..=40).contains(&(group.listed - before)), "{} listings in 600 s", group.listed - before);
-    assert_eq!((group.told, group.instances.len()), (0, 2));
+    assert!(
+        (36..=40).contains(&(group.describe_calls - before)),
+        "{} listings in 600 s",
+        group.describe_calls - before
+    );
+    assert_eq!((group.set_desired_calls, group.instances.len()), (0, 2));
 }
 
 #[test]
-fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_missing_and_all_ends_right() {
+fn cluster_reaches_the_right_size_despite_cloud_faults_and_a_frozen_leader() {
     let mut world = World::new(1);
     world.configure = four_readers;
     world.add("ing-1", INGESTION);
@@ -71,8 +75,8 @@ fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_missing
     // Thirteen readers arrive at a node sized for four. At the same moment the leader freezes and listings become
     // incomplete. The cloud also refuses to terminate the frozen instance, so that the old leader can resume later.
     let faults = world.faults(DISTRIBUTION);
-    faults.lists_half = true;
-    faults.keeps = Some(InstanceId::new(format!("i-{}", frozen.node)).expect("valid"));
+    faults.listing_incomplete = true;
+    faults.refuses_to_terminate = Some(InstanceId::new(format!("i-{}", frozen.node)).expect("valid"));
     world.freeze_machine(frozen.node.as_str(), true);
     let frozen_at = world.now;
     for viewer in 0..READERS {
@@ -82,43 +86,43 @@ fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_missing
     assert!(followed <= 7.5 && other.epoch > old_plan.epoch, "{other:?} acts only after {followed} s");
 
     // The orchestrator does not change the desired size while the listing is incomplete.
-    wait_said(&mut world, "does not say that these are all");
-    wait_said(&mut world, "ask for 4 node(s)");
-    assert_eq!(world.groups[&DISTRIBUTION].told, 0);
+    wait_for_reason(&mut world, "does not say that these are all");
+    wait_for_reason(&mut world, "ask for 4 node(s)");
+    assert_eq!(world.groups[&DISTRIBUTION].set_desired_calls, 0);
 
     // The cloud accepts the desired size but launches nothing. It still refuses to terminate the frozen instance, so
     // one extra instance is requested. Then calls also fail and are throttled.
     let faults = world.faults(DISTRIBUTION);
-    (faults.lists_half, faults.launches_nothing) = (false, true);
-    wait_said(&mut world, "it is needed");
+    (faults.listing_incomplete, faults.launches_nothing) = (false, true);
+    wait_for_reason(&mut world, "it is needed");
     wait_group(&mut world, WANTED + 1, 2);
-    (world.faults(DISTRIBUTION).fails, world.faults(DISTRIBUTION).throttles) = (2, 1);
-    wait_said(&mut world, "injected failure");
-    wait_said(&mut world, "injected throttling");
-    wait_said(&mut world, "the cloud has 2 instances where 5 are desired, and has launched none");
+    (world.faults(DISTRIBUTION).calls_to_fail, world.faults(DISTRIBUTION).calls_to_throttle) = (2, 1);
+    wait_for_reason(&mut world, "injected failure");
+    wait_for_reason(&mut world, "injected throttling");
+    wait_for_reason(&mut world, "the cloud has 2 instances where 5 are desired, and has launched none");
 
     // The cloud launches two instances for each missing one.
     let faults = world.faults(DISTRIBUTION);
     (faults.launches_nothing, faults.launches_twice) = (false, true);
     wait_group(&mut world, WANTED + 1, 8);
     world.faults(DISTRIBUTION).launches_twice = false;
-    wait_said(&mut world, "instances where 5 are desired");
-    let told = world.groups[&DISTRIBUTION].told;
-    assert!(told <= 3, "{told} calls to set the desired size");
+    wait_for_reason(&mut world, "instances where 5 are desired");
+    let calls = world.groups[&DISTRIBUTION].set_desired_calls;
+    assert!(calls <= 3, "{calls} calls to set the desired size");
 
     // The frozen leader's plan belongs to an expired term.
-    world.pass_until(world.now.max(frozen_at + FROZEN_FOR));
+    world.run_until_millis(world.now.max(frozen_at + FROZEN_FOR));
     assert_eq!(world.leader(DISTRIBUTION), Some(other.clone()), "the term must not have changed");
     world.freeze_machine(frozen.node.as_str(), false);
     world.wait("the resumed node to follow the new leader", 30, |world| {
         let Some(view) = world.orchestrator(&frozen.node, DISTRIBUTION) else { return false };
         // The resumed node is idle if it is the first node to be drained.
-        let follows = matches!(view.standing, StandingView::Following | StandingView::Idle);
+        let follows = matches!(view.standing, ElectionStatusView::Following | ElectionStatusView::Idle);
         follows && view.epoch == Some(other.epoch) && view.plan.is_some_and(|plan| plan.id.epoch > old_plan.epoch)
     });
 
     // Only four of the eight nodes are needed, so the surplus nodes are drained one at a time.
-    world.faults(DISTRIBUTION).keeps = None;
+    world.faults(DISTRIBUTION).refuses_to_terminate = None;
     wait_group(&mut world, WANTED, WANTED as usize);
     world.wait("all of them to serve", WITHIN, |world| serving(world, DISTRIBUTION) == WANTED as usize);
     assert_eq!(world.groups[&DISTRIBUTION].launched, 2 + 6, "three were missing, and the cloud launched each twice");

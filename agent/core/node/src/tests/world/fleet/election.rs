@@ -1,9 +1,9 @@
 //! Tests orchestrator election: failover when the leader is killed, stopped, drained or frozen, and behaviour without
 //! Redis.
 
-use mtxfleet_wire::{NodeId, StandingView};
+use mtxfleet_wire::{ElectionStatusView, NodeId};
 
-use super::super::asking::Leader;
+use super::super::operator::Leader;
 use super::{DISTRIBUTION, World, plain_fleet};
 
 /// The maximum failover time in seconds after the leader is killed. A lease lasts 6 s, and candidates request it every
@@ -12,7 +12,7 @@ const AFTER_KILL: f64 = 7.5;
 /// The maximum failover time in seconds after the leader releases its lease. A candidate takes the lease as soon as it
 /// learns of the release.
 const AFTER_RELEASE: f64 = 1.0;
-const PATIENCE: u64 = 30;
+const TIMEOUT: u64 = 30;
 
 fn distribution_nodes(world: &World) -> Vec<NodeId> {
     let of_role = world.machines.iter().filter(|(_, machine)| machine.settings.facts.role == DISTRIBUTION);
@@ -21,66 +21,67 @@ fn distribution_nodes(world: &World) -> Vec<NodeId> {
 
 /// Waits until every distribution node reports this leader and epoch, and only the leader is acting.
 fn all_follow(world: &mut World, leader: &Leader) {
-    world.wait("all to follow", PATIENCE, |world| {
+    world.wait("all to follow", TIMEOUT, |world| {
         distribution_nodes(world).iter().all(|node| {
             let Some(view) = world.orchestrator(node, DISTRIBUTION) else { return false };
             let follows = view.leader.as_ref() == Some(&leader.node) && view.epoch == Some(leader.epoch);
-            follows && (view.standing == StandingView::Acting) == (*node == leader.node)
+            follows && (view.standing == ElectionStatusView::Acting) == (*node == leader.node)
         })
     });
 }
 
 #[test]
-fn an_orchestrator_that_is_killed_stopped_or_drained_is_followed_by_another() {
+fn killed_stopped_or_drained_orchestrator_is_succeeded_by_another() {
     let mut world = plain_fleet(1, 3);
-    let (first, _) = world.next_leader(DISTRIBUTION, None, PATIENCE);
+    let (first, _) = world.next_leader(DISTRIBUTION, None, TIMEOUT);
     all_follow(&mut world, &first);
 
     world.kill_agent(first.node.as_str());
-    let (second, took) = world.next_leader(DISTRIBUTION, Some(&first), PATIENCE);
+    let (second, took) = world.next_leader(DISTRIBUTION, Some(&first), TIMEOUT);
     assert!(took <= AFTER_KILL && second.epoch > first.epoch, "{second:?} acts {took} s after {first:?} was killed");
     world.start_agent_again(first.node.as_str());
     all_follow(&mut world, &second);
 
     world.stop_agent(&second.node);
-    let (third, took) = world.next_leader(DISTRIBUTION, Some(&second), PATIENCE);
+    let (third, took) = world.next_leader(DISTRIBUTION, Some(&second), TIMEOUT);
     assert!(took <= AFTER_RELEASE && third.epoch > second.epoch, "{third:?} acts {took} s after {second:?} stopped");
     world.start_agent_again(second.node.as_str());
     all_follow(&mut world, &third);
 
     // Give the restarted agents time to read the registry.
     world.run_until(world.now / 1_000 + 3);
-    let ticket = world.order_drain(third.node.as_str(), false);
-    let (fourth, took) = world.next_leader(DISTRIBUTION, Some(&third), PATIENCE);
+    let ticket = world.request_drain(third.node.as_str(), false);
+    let (fourth, took) = world.next_leader(DISTRIBUTION, Some(&third), TIMEOUT);
     assert!(world.answer(ticket).is_ok());
     assert!(took <= AFTER_RELEASE && fourth.epoch > third.epoch, "{fourth:?} acts {took} s after {third:?} drains");
 }
 
 #[test]
-fn an_orchestrator_that_was_frozen_follows_when_it_goes_on() {
+fn frozen_orchestrator_becomes_a_follower_when_it_resumes() {
     let mut world = plain_fleet(2, 3);
-    let (frozen, _) = world.next_leader(DISTRIBUTION, None, PATIENCE);
+    let (frozen, _) = world.next_leader(DISTRIBUTION, None, TIMEOUT);
     world.freeze_agent(frozen.node.as_str(), true);
-    let (next, _) = world.next_leader(DISTRIBUTION, Some(&frozen), PATIENCE);
+    let (next, _) = world.next_leader(DISTRIBUTION, Some(&frozen), TIMEOUT);
     world.freeze_agent(frozen.node.as_str(), false);
     all_follow(&mut world, &next);
 }
 
 #[test]
-fn without_redis_nobody_acts_and_when_it_is_back_empty_the_next_term_is_above_all_that_were() {
+fn no_node_leads_without_redis_and_the_epoch_still_increases_after_data_loss() {
     let mut world = plain_fleet(3, 3);
-    let (before, _) = world.next_leader(DISTRIBUTION, None, PATIENCE);
+    let (before, _) = world.next_leader(DISTRIBUTION, None, TIMEOUT);
     all_follow(&mut world, &before);
-    world.redis_goes(true);
-    world.wait("the first node to be grow-only and the others idle", PATIENCE, |world| {
+    world.set_redis_down(true);
+    world.wait("the first node to be grow-only and the others idle", TIMEOUT, |world| {
         distribution_nodes(world).iter().all(|node| {
-            let wanted = if node.as_str() == "dist-1" { StandingView::GrowOnly } else { StandingView::Idle };
+            let wanted =
+                if node.as_str() == "dist-1" { ElectionStatusView::GrowOnly } else { ElectionStatusView::Idle };
             world.orchestrator(node, DISTRIBUTION).is_some_and(|view| view.standing == wanted)
         })
     });
-    world.redis_is_emptied();
-    world.redis_goes(false);
-    let (after, _) = world.next_leader(DISTRIBUTION, None, PATIENCE);
+    world.flush_redis();
+    world.set_redis_down(false);
+    let (after, _) = world.next_leader(DISTRIBUTION, None, TIMEOUT);
     assert!(after.epoch > before.epoch, "{after:?} follows {before:?}");
     all_follow(&mut world, &after);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mtxfleet_wire::{DecisionEffect, DecisionView, DrainOutcome, NodeId, NodeState, OutcomeView, Phase};
 
-use super::{DISTRIBUTION, INGESTION, World, all_read, orchestrator, policy, serving};
+use super::{DISTRIBUTION, INGESTION, World, all_workers_connected, orchestrator, policy, serving};
 use crate::event::Event;
 use crate::tests::id;
 
@@ -30,17 +30,17 @@ fn restart_agents(world: &mut World) {
     for node in &nodes {
         world.stop_agent(node);
     }
-    world.pass_until(world.now + 500);
+    world.run_until_millis(world.now + 500);
     for node in &nodes {
         world.start_agent_again(node.as_str());
     }
 }
 
-fn wait_decided(world: &mut World, what: &str, is_it: impl Fn(&DecisionView) -> bool) -> DecisionView {
+fn wait_decided(world: &mut World, what: &str, predicate: impl Fn(&DecisionView) -> bool) -> DecisionView {
     let found = |world: &World| {
         let views = world.machines.values().filter_map(|machine| machine.agent.as_ref());
         let mut views = views.flat_map(|agent| agent.node.decision_views(DISTRIBUTION));
-        views.find(|view| is_it(view)).map(|view| DecisionView::clone(&view))
+        views.find(|view| predicate(view)).map(|view| DecisionView::clone(&view))
     };
     world.wait(&format!("a decision: {what}"), SOON, |world| found(world).is_some());
     found(world).expect("the decision was found")
@@ -51,7 +51,7 @@ fn shrinks(effect: DecisionEffect) -> impl Fn(&DecisionView) -> bool {
 }
 
 #[test]
-fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_load_returns() {
+fn orchestrator_honours_dry_run_and_pause_then_scales_in_and_cancels_a_drain_under_load() {
     let mut world = World::new(1);
     world.add("ing-1", INGESTION);
     NODES.iter().for_each(|node| world.add(node, DISTRIBUTION));
@@ -78,7 +78,7 @@ fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_load_r
     // mode off.
     world.pause("dist-1", DISTRIBUTION, true);
     let kept = tried.victims[0].node.clone();
-    world.tell(&kept, Event::ProtectOrdered { protected: true });
+    world.deliver(&kept, Event::ProtectRequested { protected: true });
     world.wait("every agent to know of the pause", 30, |world| {
         let knows = |node: &NodeId| world.orchestrator(node, DISTRIBUTION).is_some_and(|view| view.paused.is_some());
         world.machines.keys().all(knows)
@@ -93,7 +93,7 @@ fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_load_r
     world.wait("a drained node", SOON, |world| world.in_state(DISTRIBUTION, NodeState::Offline).len() == 1);
     assert_eq!(world.state(&kept), NodeState::Active, "it is protected");
     let first = world.in_state(DISTRIBUTION, NodeState::Offline).pop().expect("one");
-    world.tell(&kept, Event::ProtectOrdered { protected: false });
+    world.deliver(&kept, Event::ProtectRequested { protected: false });
     let record = world.drain_record(first.as_str()).expect("it drained");
     assert_eq!(record.outcome, DrainOutcome::Completed);
     assert!(record.reason.starts_with("plan ") && record.phases.len() == Phase::ALL.len(), "{record:#?}");
@@ -106,6 +106,6 @@ fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_load_r
     let is_cancelled = |view: &DecisionView| matches!(view.outcome, OutcomeView::Grow { cancel: 1, .. });
     wait_decided(&mut world, "a cancelled drain", is_cancelled);
     world.wait("three nodes in service", SOON, |world| serving(world, DISTRIBUTION) == 3);
-    assert!(all_read(&world));
-    assert_eq!(world.cut_workers(), Vec::<String>::new());
+    assert!(all_workers_connected(&world));
+    assert_eq!(world.interrupted_workers(), Vec::<String>::new());
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use mtxfleet_leader::lifecycle::Farewell;
-use mtxfleet_wire::{ImageId, InstanceId, NodeState, RenewalOrder, RenewalStep, Role};
+use mtxfleet_leader::lifecycle::TerminationNotice;
+use mtxfleet_wire::{ImageId, InstanceId, NodeState, RenewalCommand, RenewalStep, Role};
 
-use super::{DISTRIBUTION, INGESTION, World, all_read, orchestrator, policy, serving};
+use super::{DISTRIBUTION, INGESTION, World, all_workers_connected, orchestrator, policy, serving};
 use crate::NodeSettings;
 use crate::event::Event;
 use crate::tests::id;
@@ -13,11 +13,11 @@ use crate::tests::id;
 const NODES: u32 = 3;
 const OLD: &str = "ami-old";
 /// The seconds allowed to replace one machine: launch, drain and termination.
-const EACH: u64 = 150;
+const PER_MACHINE: u64 = 150;
 
 /// Returns settings that keep the cluster at a fixed size regardless of load.
 fn steady(name: &str, role: Role) -> NodeSettings {
-    let mut settings = World::in_a_cloud(name, role);
+    let mut settings = World::cloud_settings(name, role);
     let mut policy = policy(role, 20.0, 1, 60);
     (policy.min, policy.max) = (NODES, NODES);
     settings.orchestrator = orchestrator(role, policy);
@@ -66,8 +66,8 @@ fn order(world: &mut World, by: &str, step: RenewalStep) {
 
 fn order_image(world: &mut World, by: &str, step: RenewalStep, image: Option<&str>) {
     let image = image.map(|image| ImageId::new(image).expect("valid"));
-    let order = RenewalOrder { role: DISTRIBUTION, step, image, why: "a new image".to_owned() };
-    world.tell(&id(by), Event::RenewalOrdered { order });
+    let order = RenewalCommand { role: DISTRIBUTION, step, image, why: "a new image".to_owned() };
+    world.deliver(&id(by), Event::RenewalRequested { order });
 }
 
 fn instances(world: &World) -> BTreeSet<InstanceId> {
@@ -80,64 +80,64 @@ fn left(world: &World, first: &BTreeSet<InstanceId>) -> usize {
 }
 
 #[test]
-fn every_machine_is_replaced_by_drain_also_when_its_orchestrator_dies_and_never_fewer_serve() {
+fn renewal_replaces_every_machine_one_at_a_time_across_an_orchestrator_restart() {
     let mut world = cluster(1, steady);
     let first = instances(&world);
     order(&mut world, "ing-1", RenewalStep::Begin);
-    world.wait("the first machine to be replaced", EACH, |world| left(world, &first) == 2);
+    world.wait("the first machine to be replaced", PER_MACHINE, |world| left(world, &first) == 2);
     let leader = world.leader(DISTRIBUTION).expect("elected").node;
     world.stop_agent(&leader);
-    world.pass_until(world.now + 2_000);
+    world.run_until_millis(world.now + 2_000);
     world.start_agent_again(leader.as_str());
     let mut fewest = usize::MAX;
     while left(&world, &first) > 0 {
-        world.pass_until(world.now + 500);
+        world.run_until_millis(world.now + 500);
         fewest = fewest.min(serving(&world, DISTRIBUTION));
         assert!(world.in_state(DISTRIBUTION, NodeState::Draining).len() <= 1, "one at a time");
-        assert!(world.now < 1_000 * EACH * 4, "{} are left", left(&world, &first));
+        assert!(world.now < 1_000 * PER_MACHINE * 4, "{} are left", left(&world, &first));
     }
     assert!(fewest >= NODES as usize - 1, "{fewest} served");
     // No further machines are replaced once the renewal is complete.
     let renewed = instances(&world);
-    world.pass_until(world.now + 120_000);
+    world.run_until_millis(world.now + 120_000);
     assert_eq!(instances(&world), renewed);
     assert_eq!((serving(&world, DISTRIBUTION), world.groups[&DISTRIBUTION].desired), (NODES as usize, NODES));
-    assert!(all_read(&world));
-    assert_eq!(world.cut_workers(), Vec::<String>::new());
+    assert!(all_workers_connected(&world));
+    assert_eq!(world.interrupted_workers(), Vec::<String>::new());
 }
 
 #[test]
-fn a_machine_that_its_cloud_takes_back_some_day_goes_once_another_serves_in_its_place() {
+fn machine_with_a_termination_notice_leaves_after_its_replacement_serves() {
     let mut world = cluster(3, steady);
     let leaving = InstanceId::new("i-dist-2").expect("valid");
     assert!(instances(&world).contains(&leaving));
-    let notice = Farewell { why: "AWS expects to take it back soon".to_owned(), by: None, by_group: false };
-    world.tell(&id("dist-2"), Event::Farewell(Some(notice)));
-    let (told, mut fewest) = (world.now, usize::MAX);
+    let notice = TerminationNotice { why: "AWS expects to take it back soon".to_owned(), by: None, by_group: false };
+    world.deliver(&id("dist-2"), Event::TerminationNotice(Some(notice)));
+    let (notified_at, mut fewest) = (world.now, usize::MAX);
     while instances(&world).contains(&leaving) {
-        world.pass_until(world.now + 500);
+        world.run_until_millis(world.now + 500);
         fewest = fewest.min(serving(&world, DISTRIBUTION));
-        assert!(world.now - told < 1_000 * EACH, "the instance was not replaced in time");
+        assert!(world.now - notified_at < 1_000 * PER_MACHINE, "the instance was not replaced in time");
     }
     assert_eq!(fewest, NODES as usize);
-    world.pass_until(world.now + 120_000);
+    world.run_until_millis(world.now + 120_000);
     assert_eq!((serving(&world, DISTRIBUTION), world.groups[&DISTRIBUTION].desired), (NODES as usize, NODES));
-    assert_eq!(world.cut_workers(), Vec::<String>::new());
+    assert_eq!(world.interrupted_workers(), Vec::<String>::new());
 }
 
 #[test]
-fn it_can_be_stopped_and_goes_on_with_those_that_are_left() {
+fn stopped_renewal_continues_with_the_remaining_machines() {
     let mut world = cluster(2, steady);
     let first = instances(&world);
     order(&mut world, "dist-2", RenewalStep::Begin);
-    world.wait("the first machine to be replaced", EACH, |world| left(world, &first) == 2);
+    world.wait("the first machine to be replaced", PER_MACHINE, |world| left(world, &first) == 2);
     order(&mut world, "ing-1", RenewalStep::Stop);
     let stopped = instances(&world);
-    world.pass_until(world.now + 120_000);
+    world.run_until_millis(world.now + 120_000);
     assert!(left(&world, &first) >= 1 && left(&world, &stopped) >= 2, "only a drain in progress may finish");
     let new: BTreeSet<InstanceId> = instances(&world).difference(&first).cloned().collect();
     order(&mut world, "ing-1", RenewalStep::Continue);
-    world.wait("the remaining machines to be replaced", EACH * 3, |world| left(world, &first) == 0);
+    world.wait("the remaining machines to be replaced", PER_MACHINE * 3, |world| left(world, &first) == 0);
     assert!(new.is_subset(&instances(&world)), "the new ones stay");
 }
 
@@ -148,11 +148,11 @@ fn images(world: &World) -> Vec<&str> {
 }
 
 #[test]
-fn with_an_image_those_go_too_that_were_made_ready_of_the_old_one_and_it_ends_there() {
+fn renewal_to_an_image_also_replaces_warm_pool_machines_with_the_old_image() {
     let mut world = cluster(3, from_a_warm_pool);
     order_image(&mut world, "ing-1", RenewalStep::Begin, Some("ami-new"));
     let renewed = |world: &World| images(world) == ["ami-new"; NODES as usize];
-    world.wait("all to have the new image", EACH * 5, renewed);
+    world.wait("all to have the new image", PER_MACHINE * 5, renewed);
     let launched = world.groups[&DISTRIBUTION].launched;
     assert_eq!(launched, NODES * 2 + 1, "each once, and one from the pool");
     // An old-image machine that leaves the pool later is replaced too. A machine with an even newer image is left
@@ -160,24 +160,26 @@ fn with_an_image_those_go_too_that_were_made_ready_of_the_old_one_and_it_ends_th
     world.configure = of_old_image;
     let node = world.groups[&DISTRIBUTION].instances.values().next().expect("there are three").node.clone();
     world.crash(node.as_str());
-    world.wait("a replacement with the old image", EACH, |world| images(world).contains(&OLD));
+    world.wait("a replacement with the old image", PER_MACHINE, |world| images(world).contains(&OLD));
     world.configure = |name, role| of_image(steady(name, role), "ami-newer");
-    world.wait("the old-image machine to be replaced", EACH * 2, |world| !images(world).contains(&OLD) && images(world).len() == NODES as usize);
+    world.wait("the old-image machine to be replaced", PER_MACHINE * 2, |world| {
+        !images(world).contains(&OLD) && images(world).len() == NODES as usize
+    });
     let launched = world.groups[&DISTRIBUTION].launched;
-    world.pass_until(world.now + 300_000);
+    world.run_until_millis(world.now + 300_000);
     assert_eq!(world.groups[&DISTRIBUTION].launched, launched);
-    assert!(images(&world).contains(&"ami-newer") && all_read(&world));
+    assert!(images(&world).contains(&"ami-newer") && all_workers_connected(&world));
 }
 
 #[test]
-fn where_the_group_has_no_other_image_each_machine_is_replaced_once_and_the_decisions_say_why() {
+fn renewal_to_an_unavailable_image_replaces_each_machine_once_and_says_why() {
     let mut world = cluster(4, of_old_image);
     let first = instances(&world);
     order_image(&mut world, "ing-1", RenewalStep::Begin, Some("ami-nwe"));
-    world.wait("all to be replaced", EACH * 4, |world| left(world, &first) == 0);
-    world.pass_until(world.now + 300_000);
+    world.wait("all to be replaced", PER_MACHINE * 4, |world| left(world, &first) == 0);
+    world.run_until_millis(world.now + 300_000);
     assert_eq!(world.groups[&DISTRIBUTION].launched, NODES * 2);
-    assert!(world.says(DISTRIBUTION, "has the old image ami-old"));
+    assert!(world.decision_mentions(DISTRIBUTION, "has the old image ami-old"));
 }
 
 /// Creates a fleet that is held at two ingestion nodes, with the given number of publishing cameras.
@@ -201,34 +203,38 @@ fn cameras(seed: u64, cameras: u32) -> World {
 }
 
 #[test]
-fn a_machine_whose_camera_does_not_come_back_is_said_to_be_left_and_goes_when_it_is_ordered_anew() {
+fn machine_whose_camera_does_not_reconnect_is_skipped_until_the_next_renewal() {
     let mut world = cameras(5, 12);
     let first: BTreeSet<InstanceId> = world.groups[&INGESTION].instances.keys().cloned().collect();
-    world.cameras.values_mut().take(1).for_each(|camera| camera.stays_away = true);
+    world.cameras.values_mut().take(1).for_each(|camera| camera.never_reconnects = true);
     let renew = |world: &mut World| {
         let order =
-            RenewalOrder { role: INGESTION, step: RenewalStep::Begin, image: None, why: "a new image".to_owned() };
-        world.tell(&id("dist-1"), Event::RenewalOrdered { order });
+            RenewalCommand { role: INGESTION, step: RenewalStep::Begin, image: None, why: "a new image".to_owned() };
+        world.deliver(&id("dist-1"), Event::RenewalRequested { order });
     };
     let left = |world: &World| world.groups[&INGESTION].instances.keys().filter(|id| first.contains(id)).count();
     renew(&mut world);
-    world.wait("one to be replaced", EACH * 4, |world| left(world) == 1);
-    world.wait("the other's drain to be given up", EACH * 4, |world| world.says(INGESTION, "is left for later"));
-    world.wait("one machine to remain", EACH, |world| world.says(INGESTION, "1 machine(s) are left"));
-    world.pass_until(world.now + 300_000);
+    world.wait("one to be replaced", PER_MACHINE * 4, |world| left(world) == 1);
+    world.wait("the other's drain to be given up", PER_MACHINE * 4, |world| {
+        world.decision_mentions(INGESTION, "is left for later")
+    });
+    world.wait("one machine to remain", PER_MACHINE, |world| {
+        world.decision_mentions(INGESTION, "1 machine(s) are left")
+    });
+    world.run_until_millis(world.now + 300_000);
     let launched = world.groups[&INGESTION].launched;
     assert_eq!((left(&world), serving(&world, INGESTION), launched), (1, 3, 4), "the replacement machine stays");
     renew(&mut world);
-    world.wait("the last to be replaced", EACH * 4, |world| left(world) == 0);
+    world.wait("the last to be replaced", PER_MACHINE * 4, |world| left(world) == 0);
 }
 
 #[test]
-fn the_next_machine_is_asked_for_without_the_place_of_the_one_that_ends_at_that_moment() {
+fn renewal_does_not_overlaunch_while_an_instance_is_terminating() {
     for seed in 0..8 {
         let mut world = cameras(seed, 4);
-        let order = RenewalOrder { role: INGESTION, step: RenewalStep::Begin, image: None, why: String::new() };
-        world.tell(&id("dist-1"), Event::RenewalOrdered { order });
-        world.pass_until(world.now + 400_000);
+        let order = RenewalCommand { role: INGESTION, step: RenewalStep::Begin, image: None, why: String::new() };
+        world.deliver(&id("dist-1"), Event::RenewalRequested { order });
+        world.run_until_millis(world.now + 400_000);
         let group = &world.groups[&INGESTION];
         assert_eq!((group.launched, group.desired, group.present()), (4, 2, 2), "seed {seed}");
     }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use mtxfleet_leader::placement;
 use mtxfleet_wire::{NodeId, Role, StreamName};
 
-use super::{DISTRIBUTION, INGESTION, NodeSettings, World, all_read, names, orchestrator, policy, serving};
+use super::{
+    DISTRIBUTION, INGESTION, NodeSettings, World, all_workers_connected, names, orchestrator, policy, serving,
+};
 
 const WITHIN: u64 = 120;
 const MANY: [&str; 6] = ["cam1", "cam2", "cam3", "cam4", "cam5", "cam6"];
@@ -15,9 +17,9 @@ const FEW: [&str; 2] = ["cam1", "cam2"];
 
 /// Returns settings with a capacity of three cameras per ingestion node, or four readers per distribution node.
 fn sized(name: &str, role: Role) -> NodeSettings {
-    let mut settings = if role == INGESTION { World::pulling(name, role) } else { World::in_a_cloud(name, role) };
+    let mut settings = if role == INGESTION { World::pulling(name, role) } else { World::cloud_settings(name, role) };
     let (per_node, minimum) = if role == INGESTION { (3.0, 1) } else { (4.0, 2) };
-    settings.cloud = World::in_a_cloud(name, role).cloud;
+    settings.cloud = World::cloud_settings(name, role).cloud;
     settings.exit_when_drained = true;
     settings.minimum = minimum;
     let mut policy = policy(role, per_node, 4, 10);
@@ -53,15 +55,15 @@ fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_by_the
     world.add_group(INGESTION, 1, 2, 1);
     world.add_group(DISTRIBUTION, 2, 4, 2);
     world.add_balancer("lb-1");
-    world.list_cameras(&FEW);
+    world.set_inventory(&FEW);
     let alone = wait_placed(&mut world, &FEW, 1);
     for camera in FEW {
         world.add_worker(&format!("worker-{camera}"), camera);
     }
-    world.wait("the workers to connect", 20, all_read);
+    world.wait("the workers to connect", 20, all_workers_connected);
 
     // Cameras and readers are added at the same time.
-    world.list_cameras(&MANY);
+    world.set_inventory(&MANY);
     for viewer in 0..9 {
         world.add_viewer(viewer, "cam1", 600_000);
     }
@@ -71,32 +73,33 @@ fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_by_the
 
     // The extra cameras and readers are removed at the same time.
     (0..9).for_each(|viewer| world.remove_viewer(viewer));
-    world.list_cameras(&FEW);
+    world.set_inventory(&FEW);
     world.wait("both to shrink", WITHIN, |world| (size(world, INGESTION), size(world, DISTRIBUTION)) == (1, 2));
     wait_placed(&mut world, &FEW, 1);
-    assert!(all_read(&world));
-    assert_eq!(world.cut_workers(), Vec::<String>::new());
+    assert!(all_workers_connected(&world));
+    assert_eq!(world.interrupted_workers(), Vec::<String>::new());
 
     // The agent restarts a hung MediaMTX. There is no other node that could take over its cameras.
     let instance = |world: &World| world.groups[&INGESTION].instances.keys().next().cloned().expect("one is left");
     let (before, node) = (instance(&world), world.in_state(INGESTION, mtxfleet_wire::NodeState::Active));
     world.hang_server(node[0].as_str());
-    let is_broken =
-        |world: &World| world.said(&node[0]).and_then(|peer| peer.load.as_ref()).is_some_and(|load| load.is_broken());
+    let is_broken = |world: &World| {
+        world.published(&node[0]).and_then(|peer| peer.load.as_ref()).is_some_and(|load| load.has_faults())
+    };
     world.wait("the agent to report the fault", WITHIN, is_broken);
     world.wait("MediaMTX to recover", WITHIN, |world| !is_broken(world));
     wait_placed(&mut world, &FEW, 1);
     assert_eq!(instance(&world), before, "a machine must not be replaced when a restart fixes MediaMTX");
-    world.wait("workers to read again", 60, all_read);
+    world.wait("workers to read again", 60, all_workers_connected);
 
     // The last ingestion machine freezes, which leaves no node to lead its cluster.
     world.freeze_machine(node[0].as_str(), true);
     world.wait("another instance in its place", WITHIN, |world| instance(world) != before);
     wait_placed(&mut world, &FEW, 1);
-    world.wait("workers to read again", 60, all_read);
+    world.wait("workers to read again", 60, all_workers_connected);
     let successor = world.in_state(INGESTION, mtxfleet_wire::NodeState::Active);
     world.wait("the new node to lead", 60, |world| {
         world.leader(INGESTION).is_some_and(|leader| successor.contains(&leader.node))
     });
-    world.wait("the new orchestrator to decide", 60, |world| world.says(INGESTION, "ask for 1 node(s)"));
+    world.wait("the new orchestrator to decide", 60, |world| world.decision_mentions(INGESTION, "ask for 1 node(s)"));
 }

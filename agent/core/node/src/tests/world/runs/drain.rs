@@ -33,5 +33,5 @@ fn a_distribution_node_drains_with_workers_and_viewers() {
     let mut world = fleet(1);
     world.at(20, |world| world.drain("dist-2"));
     world.run_until(95);
-    compare("drain", &world.record.finish());
+    compare("drain", &world.transcript.finish());
 }

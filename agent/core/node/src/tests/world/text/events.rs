@@ -10,13 +10,13 @@ use super::words::{any_of, list};
 /// Formats an event as its name, the node that it concerns and its details. That node may differ from the one that
 /// announced the event.
 pub(super) fn event(event: &FleetEvent) -> String {
-    let said = match &event.what {
+    let details = match &event.what {
         EventKind::NodeJoined { role } => role.to_string(),
         EventKind::NodeStateChanged { from, to, why } => format!("{from} to {to}: {why}"),
         EventKind::NodeSuspected => String::new(),
         EventKind::NodeHealth(report) => {
-            let hopeless = if report.hopeless { ", hopeless" } else { "" };
-            format!("{}, restarts {}{hopeless}", list(&report.ills), report.restarts)
+            let hopeless = if report.needs_replacement { ", hopeless" } else { "" };
+            format!("{}, restarts {}{hopeless}", list(&report.faults), report.restarts)
         }
         EventKind::NodeReplaced { instance, why } => format!("{instance}: {why}"),
         EventKind::DrainNotice(notice) => legs(&notice.legs),
@@ -41,7 +41,7 @@ pub(super) fn event(event: &FleetEvent) -> String {
             format!("{}: {}", problem.problem, list(&problem.concerns))
         }
     };
-    format!("{} of {} {said}", event.what.name(), event.node)
+    format!("{} of {} {details}", event.what.name(), event.node)
 }
 
 fn legs(legs: &[LegNotice]) -> String {

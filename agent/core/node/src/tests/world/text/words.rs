@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::cloud::CloudCall;
-use mtxfleet_leader::election::LeaseAsk;
+use mtxfleet_leader::election::LeaseOperation;
 use mtxfleet_leader::plan::Plan;
 use mtxfleet_wire::{
     CamerasReport, Control, DecisionView, DecisionsReport, DrainReport, LoadReport, NodeId, NodeRecord, OutcomeView,
@@ -13,39 +13,39 @@ use mtxfleet_wire::{
 
 use super::events::event;
 use crate::drain::Saved;
-use crate::effect::{BalancerWord, Effect, Projection, PullOrders};
+use crate::effect::{BackendState, DesiredPulls, Effect, Projection};
 
-pub(super) enum Words {
+pub(super) enum Entry {
     /// Always written as a line.
     Line(String),
     /// Written only when `key` differs from its previous value.
-    News { of: String, line: String },
+    OnChange { key: String, line: String },
     /// Written as a line that lists only the streams that changed.
     Streams(Streams),
     /// Counted but never written.
-    Often,
+    CountOnly,
 }
 
 /// For each stream, the text that is compared to detect a change, and extra text that is only displayed.
 pub(super) type Streams = BTreeMap<StreamName, (String, String)>;
 
-fn news(line: String) -> Words {
-    Words::News { of: line.clone(), line }
+fn on_change(line: String) -> Entry {
+    Entry::OnChange { key: line.clone(), line }
 }
 
 /// Returns the effect's name and its transcript entry.
-pub(super) fn words(effect: &Effect) -> (&'static str, Words) {
-    use Words::{Line, Often};
+pub(super) fn words(effect: &Effect) -> (&'static str, Entry) {
+    use Entry::{CountOnly, Line};
     let line = |text: &str| Line(text.to_owned());
     match effect {
-        Effect::Publish(OwnReport::Facts(facts)) => ("PublishFacts", news(format!("{:?}", facts.tls))),
+        Effect::Publish(OwnReport::Facts(facts)) => ("PublishFacts", on_change(format!("{:?}", facts.tls))),
         Effect::Publish(OwnReport::Load(report)) => ("PublishLoad", load(report)),
-        Effect::Publish(OwnReport::Streams(reports)) => ("PublishStreams", Words::Streams(streams(reports))),
+        Effect::Publish(OwnReport::Streams(reports)) => ("PublishStreams", Entry::Streams(streams(reports))),
         Effect::Publish(OwnReport::Drain(report)) => {
-            ("PublishDrain", news(report.as_ref().map_or("none".to_owned(), drain)))
+            ("PublishDrain", on_change(report.as_ref().map_or("none".to_owned(), drain)))
         }
         Effect::Publish(OwnReport::Moves(report)) => {
-            ("PublishMoves", news(report.as_ref().map_or("none".to_owned(), drain)))
+            ("PublishMoves", on_change(report.as_ref().map_or("none".to_owned(), drain)))
         }
         Effect::Publish(OwnReport::Plan(wanted)) => ("PublishPlan", Line(plan(wanted))),
         Effect::Publish(OwnReport::Obeyed(wanted)) => {
@@ -57,8 +57,8 @@ pub(super) fn words(effect: &Effect) -> (&'static str, Words) {
             ("PersistControls", Line(controls(&saved.controls) + protected))
         }
         Effect::Publish(OwnReport::Controls(said)) => ("PublishControls", Line(controls(said))),
-        Effect::Publish(OwnReport::Settings(_)) => ("PublishSettings", Often),
-        Effect::Project(projection) => ("Project", news(project(projection))),
+        Effect::Publish(OwnReport::Settings(_)) => ("PublishSettings", CountOnly),
+        Effect::Project(projection) => ("Project", on_change(project(projection))),
         Effect::Announce(said) => ("Announce", Line(event(said))),
         Effect::Echo(said) => ("Echo", Line(event(said))),
         Effect::Admit { serving, minimum, plan, .. } => {
@@ -66,28 +66,28 @@ pub(super) fn words(effect: &Effect) -> (&'static str, Words) {
             ("Admit", Line(format!("for {by}: {} serve, {minimum} must", list(serving))))
         }
         Effect::ReleaseAdmission { .. } => ("ReleaseAdmission", line("")),
-        Effect::Persist(saved) => ("Persist", news(persisted(saved.as_ref()))),
-        Effect::Lease(order) => match order.ask {
-            LeaseAsk::Take { floor } => ("Lease take", news(format!("{} above {floor}", order.role))),
-            LeaseAsk::Renew { .. } => ("Lease renew", Often),
-            LeaseAsk::Release { epoch } => ("Lease release", Line(format!("{} {epoch}", order.role))),
+        Effect::Persist(saved) => ("Persist", on_change(persisted(saved.as_ref()))),
+        Effect::Lease(order) => match order.operation {
+            LeaseOperation::Take { floor } => ("Lease take", on_change(format!("{} above {floor}", order.role))),
+            LeaseOperation::Renew { .. } => ("Lease renew", CountOnly),
+            LeaseOperation::Release { epoch } => ("Lease release", Line(format!("{} {epoch}", order.role))),
         },
         Effect::WriteFenced(writes) => {
             let said = if writes.decision.is_some() { "append decisions" } else { "" };
             ("WriteFenced", Line(format!("{} {}: {said}", writes.role, writes.token.epoch)))
         }
         Effect::Cloud(ask) => match &ask.call {
-            CloudCall::Describe => ("Cloud describe", Often),
+            CloudCall::Describe => ("Cloud describe", CountOnly),
             CloudCall::SetDesired { desired } => ("Cloud desire", Line(format!("{desired} {}", ask.role))),
             CloudCall::End { instance, decrement } => {
                 let next = if *decrement { "one less" } else { "another in its place" };
                 ("Cloud end", Line(format!("{instance}, {next}")))
             }
         },
-        Effect::AnswerHook(ask) => ("AnswerHook", Line(format!("{:?}: {:?}", ask.hook, ask.word).to_lowercase())),
+        Effect::AnswerHook(ask) => ("AnswerHook", Line(format!("{:?}: {:?}", ask.hook, ask.action).to_lowercase())),
         Effect::SaveTerms(saved) => ("SaveTerms", Line(terms(saved))),
         Effect::Publish(OwnReport::Terms(report)) => ("PublishTerms", Line(terms_report(report))),
-        Effect::BalancerWord(word) => ("BalancerWord", Line(balancer_word(*word))),
+        Effect::BackendState(word) => ("BalancerWord", Line(backend_state(*word))),
         Effect::ServedZones(zones) => ("ServedZones", Line(list(&zones.iter().collect::<Vec<_>>()))),
         Effect::Owners(owners) => {
             let mut of: BTreeMap<&NodeId, Vec<&StreamName>> = BTreeMap::new();
@@ -100,15 +100,15 @@ pub(super) fn words(effect: &Effect) -> (&'static str, Words) {
         Effect::CheckRemovedPaths => ("CheckLetGo", line("")),
         Effect::Pull(orders) => ("Pull", Line(pulls(orders))),
         Effect::CheckPulls => ("CheckPulls", line("")),
-        Effect::AskCamera { camera, .. } => ("AskCamera", line(&camera.name.to_string())),
+        Effect::ProbeCamera { camera, .. } => ("AskCamera", line(&camera.name.to_string())),
         Effect::Publish(OwnReport::Cameras(report)) => ("PublishCameras", Line(cameras(report))),
         Effect::Disconnect { protocol, session, .. } => ("Disconnect", Line(format!("{protocol} {session}"))),
-        Effect::Check(check) if check.silent.is_empty() => ("Check", Often),
+        Effect::Check(check) if check.silent.is_empty() => ("Check", CountOnly),
         Effect::Check(check) => {
-            ("Check silent", news(list(&check.silent.iter().map(|(node, _)| node).collect::<Vec<_>>())))
+            ("Check silent", on_change(list(&check.silent.iter().map(|(node, _)| node).collect::<Vec<_>>())))
         }
         Effect::RestartServer => ("RestartServer", line("")),
-        Effect::KeepAvailability => ("KeepAvailability", Often),
+        Effect::SaveAvailability => ("KeepAvailability", CountOnly),
         Effect::ForwardReport { http, .. } => ("ForwardReport", Line(format!("to {http}"))),
         Effect::Answer { answer, .. } => {
             let said = match answer {
@@ -141,20 +141,22 @@ fn without_ids(text: &str) -> String {
 }
 
 /// Formats a load report. Bitrates are shown, but a change in bitrate alone does not produce a line.
-fn load(load: &LoadReport) -> Words {
+fn load(load: &LoadReport) -> Entry {
     let count = |count: Option<u32>| count.map_or("?".to_owned(), |count| count.to_string());
     let server = match &load.server {
         ServerHealth::Unknown => "server unknown",
         ServerHealth::Up => "server up",
-        ServerHealth::Away(_) => "server away",
-        ServerHealth::Odd(_) => "server odd",
+        ServerHealth::Unreachable(_) => "server away",
+        ServerHealth::UnexpectedResponse(_) => "server odd",
     };
     let (cameras, workers, viewers) = (count(load.cameras), count(load.workers), count(load.viewers));
     let mut of = format!("{}, {server}, {cameras} cameras, {workers} workers, {viewers} viewers", load.state);
     let health = load.health.iter();
-    for health in health.filter(|health| !health.ills.is_empty() || health.hopeless || !health.unreachable.is_empty()) {
-        let hopeless = if health.hopeless { ", hopeless" } else { "" };
-        let (ills, unreachable) = (list(&health.ills), list(&health.unreachable));
+    for health in
+        health.filter(|health| !health.faults.is_empty() || health.needs_replacement || !health.unreachable.is_empty())
+    {
+        let hopeless = if health.needs_replacement { ", hopeless" } else { "" };
+        let (ills, unreachable) = (list(&health.faults), list(&health.unreachable));
         of += &format!(", ills: {ills}{hopeless}, restarts {}, unreachable: {unreachable}", health.restarts);
     }
     if !load.suspects.is_empty() {
@@ -165,7 +167,7 @@ fn load(load: &LoadReport) -> Words {
     of += &load.declines.iter().map(|why| format!(", declines: {why}")).collect::<String>();
     let megabits = |rate: Option<mtxfleet_wire::Bitrate>| rate.map_or("?".to_owned(), |rate| rate.to_string());
     let line = format!("{of}, in {}, out {}", megabits(load.inbound), megabits(load.outbound));
-    Words::News { of, line }
+    Entry::OnChange { key: of, line }
 }
 
 fn streams(reports: &[StreamReport]) -> Streams {
@@ -200,9 +202,9 @@ fn plan(plan: &Plan) -> String {
     format!("{} {}: size {}{drains} ({}: {})", plan.role, plan.id, plan.size, plan.rule, reasons.join("; "))
 }
 
-fn decisions(report: &DecisionsReport) -> Words {
-    let Some(last) = report.decisions.last() else { return Words::Often };
-    Words::News { of: last.number.to_string(), line: decision(last) }
+fn decisions(report: &DecisionsReport) -> Entry {
+    let Some(last) = report.decisions.last() else { return Entry::CountOnly };
+    Entry::OnChange { key: last.number.to_string(), line: decision(last) }
 }
 
 fn decision(view: &DecisionView) -> String {
@@ -252,19 +254,19 @@ fn terms_report(report: &TermsReport) -> String {
     format!("{}, {lease} leads{grows}", terms(&report.known))
 }
 
-fn balancer_word(word: BalancerWord) -> String {
+fn backend_state(word: BackendState) -> String {
     match word {
-        BalancerWord::Up { weight } => format!("up {weight}%"),
-        BalancerWord::Ready { weight } => format!("ready up {weight}%"),
-        BalancerWord::Drain => "drain".to_owned(),
-        BalancerWord::Down => "down".to_owned(),
+        BackendState::Up { weight } => format!("up {weight}%"),
+        BackendState::Ready { weight } => format!("ready up {weight}%"),
+        BackendState::Drain => "drain".to_owned(),
+        BackendState::Down => "down".to_owned(),
     }
 }
 
-fn pulls(orders: &PullOrders) -> String {
+fn pulls(orders: &DesiredPulls) -> String {
     let names: Vec<&StreamName> = orders.pull.iter().map(|camera| &camera.name).collect();
     let keep: Vec<&StreamName> = orders.keep.iter().collect();
-    let asked: Vec<&StreamName> = orders.asked.iter().collect();
+    let asked: Vec<&StreamName> = orders.probing.iter().collect();
     let mut text = list(&names);
     for (what, names) in [("keep", keep), ("asked", asked)].into_iter().filter(|(_, names)| !names.is_empty()) {
         text += &format!(", {what} {}", list(&names));
@@ -277,7 +279,7 @@ fn cameras(report: &CamerasReport) -> String {
     let mut text = format!("{inventory}, {} listed, {} pulled", report.listed, report.pulled);
     let kinds = [
         ("unreachable", &report.unreachable),
-        ("in the way", &report.in_the_way),
+        ("in the way", &report.conflicting),
         ("refused", &report.refused),
         ("wrong", &report.wrong),
     ];

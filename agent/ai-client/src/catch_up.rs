@@ -1,0 +1,82 @@
+//! Detects whether a replay is catching up with the live stream. It does no I/O.
+
+use std::time::Duration;
+
+/// The interval at which progress is evaluated.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A replay is too slow once its backlog exceeds 1.5 times its smallest backlog by this margin.
+const GIVE_UP_MARGIN: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(crate) struct CatchUp {
+    checked_at: Duration,
+    /// The backlog at the last check. `frames` is the number of frames delivered by then.
+    backlog: Duration,
+    frames: u64,
+    is_falling_behind: bool,
+    /// The smallest backlog so far. `kept` is how long the application has blocked the replay since then.
+    best: Duration,
+    kept: Duration,
+}
+
+impl CatchUp {
+    pub(crate) fn begin(&mut self, now: Duration, backlog: Duration, frames: u64) {
+        *self = Self { checked_at: now, backlog, frames, best: backlog, ..Self::default() };
+    }
+
+    /// Records progress. Call this periodically during a replay, with the time `passed` since the last call.
+    pub(crate) fn update(&mut self, now: Duration, passed: Duration, backlog: Duration, frames: u64, is_kept: bool) {
+        self.kept += if is_kept { passed } else { Duration::ZERO };
+        if backlog <= self.best {
+            (self.best, self.kept) = (backlog, Duration::ZERO);
+        }
+        if now.saturating_sub(self.checked_at) >= CHECK_INTERVAL {
+            self.is_falling_behind = frames > self.frames && backlog > self.backlog;
+            (self.checked_at, self.backlog, self.frames) = (now, backlog, frames);
+        }
+    }
+
+    /// Returns whether the backlog grew during the last interval although frames were delivered.
+    pub(crate) const fn is_falling_behind(&self) -> bool {
+        self.is_falling_behind
+    }
+
+    /// Returns whether the recording itself arrives too slowly, even allowing for delays caused by the application.
+    pub(crate) fn is_too_slow(&self) -> bool {
+        self.is_falling_behind && self.backlog > self.best + self.best / 2 + self.kept + GIVE_UP_MARGIN
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates a replay at the given speed for `seconds`, with the application blocking it for the fraction `kept` of
+    /// the time.
+    fn after(seconds: u64, speed: impl Fn(u64) -> f64, kept: f64) -> (bool, bool) {
+        let (mut race, mut backlog, mut frames) = (CatchUp::default(), 300.0, 0.0);
+        race.begin(Duration::ZERO, Duration::from_secs(300), 0);
+        for tenth in 1..=10 * seconds {
+            backlog += 0.1 * (1.0 - speed(tenth / 10));
+            frames += 2.5 * speed(tenth / 10);
+            let (now, backlog) = (Duration::from_millis(100 * tenth), Duration::from_secs_f64(backlog.max(0.0)));
+            let is_kept = (tenth % 100) as f64 / 100.0 < kept;
+            race.update(now, Duration::from_millis(100), backlog, frames as u64, is_kept);
+        }
+        (race.is_falling_behind(), race.is_too_slow())
+    }
+
+    #[test]
+    fn slow_replay_is_abandoned_unless_the_application_is_the_cause() {
+        assert_eq!(after(400, |_| 1.2, 0.0), (false, false));
+        assert_eq!(after(400, |_| 0.5, 0.0), (true, true));
+        assert_eq!(after(400, |_| 0.5, 0.6), (true, false), "a slow application still gets every frame");
+        assert_eq!(after(400, |_| 0.0, 0.0), (false, false), "the camera is off");
+        assert_eq!(
+            after(200, |second| if second < 100 { 2.0 } else { 0.5 }, 0.0),
+            (true, false),
+            "a temporary slowdown is tolerated"
+        );
+    }
+}

@@ -1,0 +1,39 @@
+//! Answers dry-run requests, which preview a drain without starting it.
+
+use mtxfleet_drain::{Action, Drain, Observation};
+use mtxfleet_wire::{DrainCommand, DrainPreview, DrainRefusal, DrainView, Role};
+
+use super::OwnDrain;
+use crate::View;
+use crate::cameras::readers::readers_through;
+
+impl OwnDrain {
+    /// Previews a drain by running the first step of a temporary state machine on the current observation. The registry
+    /// is not asked, because admission would occupy a drain slot.
+    pub(crate) fn dry_run(
+        &self,
+        order: &DrainCommand,
+        seen: &Observation,
+        view: View<'_>,
+    ) -> Result<DrainView, DrainRefusal> {
+        if let Some(refusal) = self.refuses(order, view) {
+            return Err(refusal);
+        }
+        let settings = &view.settings.drain;
+        let shortened = order.within().map(|left| settings.within(left, view.role() == Role::Ingestion));
+        let settings = shortened.unwrap_or_else(|| settings.clone());
+        let order = Self::build_command(order.clone(), true, None, view);
+        let (mut drain, _) = Drain::begin(order, settings.clone(), view.now.mono, view.now.wall);
+        let notified = drain.observe(seen).into_iter().filter_map(|action| match action {
+            Action::Notify(legs) => Some(legs),
+            _ => None,
+        });
+        let preview = DrainPreview {
+            legs: notified.flatten().collect(),
+            readers: seen.readers.len() as u32,
+            readers_elsewhere: seen.ingestion.as_ref().map_or(0, |side| readers_through(view, &side.cameras)),
+            viewer_window: settings.viewer_window.as_secs_f64(),
+        };
+        Ok(DrainView { phase: None, outlook: Some(preview), ..drain.view(view.now.mono) })
+    }
+}

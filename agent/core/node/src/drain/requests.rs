@@ -1,0 +1,214 @@
+//! Requests to drain this node or return it to service. Operators, plans, the cloud and the node itself all go through
+//! the one handler in this module.
+
+use std::time::Duration;
+
+use mtxfleet_leader::Member;
+use mtxfleet_wire::{DrainCommand, DrainId, DrainRefusal, DrainView, NodeState, Phase, PlanId, RequestedBy, Token};
+
+use super::{OwnDrain, log};
+use crate::View;
+use crate::effect::Effect;
+use crate::event::{Admission, Ticket};
+use crate::outbox::Outbox;
+use crate::sizing::Sizing;
+
+/// The delay before retrying a drain for an instance that is being retired. Such a drain is refused if too few nodes
+/// would remain or Redis is down.
+const VACATE_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// A request to take this node out of service or to keep it in service.
+#[derive(Debug)]
+pub enum DrainRequest {
+    /// An operator ran `mtxfleet drain` and waits for the answer.
+    DrainByOperator { ticket: Ticket, order: DrainCommand },
+    /// The registry has answered the admission request of a pending drain.
+    Admission { drain: DrainId, answer: Admission },
+    /// An operator ran `mtxfleet undrain`, or took the instance out of standby. In the second case there is no ticket
+    /// to answer.
+    UndrainByOperator { ticket: Option<Ticket> },
+    /// The current plan names this node for draining.
+    DrainByPlan { plan: PlanId, token: Token, reason: String },
+    /// The plan that started the drain has been replaced by one that does not name this node. This has no effect once
+    /// the drain is in the cleanup phase.
+    CancelByPlan,
+    /// The node should drain as soon as enough other nodes are in service. It is either unhealthy and being replaced,
+    /// or the cloud has scheduled its instance for retirement.
+    Vacate { reason: String },
+    /// The cloud is taking the instance out of service, so the node must drain regardless of the fleet's minimum.
+    /// `left` is the remaining time, if known. `keep` means that the instance is going into standby and must not be
+    /// terminated.
+    DrainByCloud { why: String, left: Option<Duration>, keep: bool },
+    /// The cloud is taking the instance out of service during a drain, so that drain must run to completion.
+    ContinueByCloud { keep: bool },
+    /// The cloud refused to terminate the instance.
+    TerminationRefused { why: String },
+    /// Another node started to drain earlier, and both drains together would leave too few nodes. This happens only
+    /// without a registry, when two drains start within one gossip round. The later drain is cancelled before any
+    /// worker has moved.
+    YieldToEarlierDrain,
+    /// Workers have connected although the node is already drained.
+    DrainAgain,
+}
+
+/// Facts outside the `View` that affect how a drain request is handled.
+#[derive(Debug, Clone, Copy)]
+pub struct Constraints {
+    /// Whether an operator has protected this node from automatic drains.
+    pub is_protected: bool,
+    /// Whether the cloud has the instance in standby or lists it as terminating. If the node returned to service, it
+    /// would be drained again immediately.
+    pub is_withdrawn_by_cloud: bool,
+    /// Whether the cloud is terminating this node's instance or has been asked to.
+    pub is_terminating: bool,
+}
+
+impl OwnDrain {
+    /// Returns the requests that follow from the current plan, the instance's state and other nodes' drains.
+    /// `vacate_reason` is set if the instance is being retired.
+    pub(crate) fn requests(
+        &mut self,
+        view: View<'_>,
+        sizing: &Sizing,
+        vacate_reason: Option<String>,
+    ) -> Vec<DrainRequest> {
+        let (now, role) = (view.now.mono, view.role());
+        let plan = sizing.plans.obeyed(role, &sizing.election).map(|plan| &**plan);
+        let renewal = sizing.controls.renewal(role).filter(|order| !order.stopped).map_or(0, |order| order.version);
+        self.by_plan.pass_time(now, plan, sizing.plans.of(role).map(|plan| plan.id), &view.settings.id, renewal);
+        let is_idle = self.state == NodeState::Active && self.pending.is_none();
+        let by_plan =
+            plan.and_then(|plan| self.by_plan.request(now, plan, &view.settings.id, self.drain.as_ref(), is_idle));
+        let waits = self.asked_to_leave.is_some_and(|asked| now.since(asked) < VACATE_RETRY_DELAY);
+        let vacate_reason = vacate_reason.filter(|_| is_idle && !waits && self.declines().is_none());
+        let vacate_reason = vacate_reason.map(|reason| DrainRequest::Vacate { reason });
+        let for_another = self.must_yield(view).then_some(DrainRequest::YieldToEarlierDrain);
+        by_plan.into_iter().chain(vacate_reason).chain(for_another).collect()
+    }
+
+    fn must_yield(&self, view: View<'_>) -> bool {
+        let Some(drain) = &self.drain else { return false };
+        let in_time = drain.phase() < Phase::WorkerMigration;
+        if view.settings.has_registry || drain.order().forced || !in_time {
+            return false;
+        }
+        let mine = (drain.started(), &view.settings.id);
+        let began_earlier = |member: &Member| {
+            let report = member.peer.drain.as_ref().filter(|_| member.has_role(view.role()));
+            report.is_some_and(|report| (report.started, &member.peer.node) < mine)
+        };
+        let serving = view.fleet.others_serving(view.role()).count() as u32;
+        serving < view.settings.minimum && view.fleet.others().any(began_earlier)
+    }
+
+    /// Handles one request to drain this node or to keep it in service.
+    pub(crate) fn handle(&mut self, request: DrainRequest, view: View<'_>, constraints: Constraints, out: &mut Outbox) {
+        let now = view.now;
+        let because = |reason| DrainCommand { reason, ..DrainCommand::default() };
+        match request {
+            DrainRequest::DrainByOperator { ticket, order } => {
+                self.terminates_at = order.within().map(|left| now.mono + left).or(self.terminates_at);
+                let is_needed = order.keep || order.within_seconds.is_some();
+                if is_needed && order.ordered_by == RequestedBy::Operator {
+                    // The operator's options also apply to a drain that is already running, which a plan may have
+                    // started.
+                    self.pending.iter_mut().for_each(|pending| pending.order.keep(order.keep));
+                    self.drain.iter_mut().for_each(|drain| drain.keep(order.keep));
+                }
+                self.request_drain(Some(ticket), order, None, view, out);
+            }
+            DrainRequest::Admission { drain, answer } => self.admission_answered(&drain, answer, view, out),
+            DrainRequest::DrainByPlan { .. } if constraints.is_protected => {
+                self.by_plan.decline(now.mono, "the node is protected");
+            }
+            DrainRequest::DrainByPlan { plan, token, reason } => {
+                self.request_drain(None, because(reason), Some((plan, token)), view, out);
+            }
+            DrainRequest::Vacate { reason } => {
+                self.asked_to_leave = Some(now.mono);
+                self.request_drain(None, because(reason), None, view, out);
+            }
+            // Force the drain. The instance goes away even if too few nodes remain.
+            DrainRequest::DrainByCloud { why, left, keep } => {
+                if self.state == NodeState::Active {
+                    self.request_drain(None, DrainCommand { force: true, keep, ..because(why) }, None, view, out);
+                }
+                if let Some((drain, left)) = self.drain.as_mut().zip(left) {
+                    drain.limit_time(now.mono, left);
+                }
+            }
+            DrainRequest::ContinueByCloud { keep } => {
+                self.drain.iter_mut().for_each(|drain| drain.leave_to_cloud(keep))
+            }
+            DrainRequest::UndrainByOperator { ticket } => {
+                let answer = self.undrain(view, constraints, out);
+                if let Err(refusal) = &answer {
+                    tracing::warn!("cannot return the node to service as an operator requested: {refusal}");
+                }
+                out.extend(ticket.map(|ticket| Effect::Answer { ticket, answer }));
+            }
+            DrainRequest::CancelByPlan
+            | DrainRequest::YieldToEarlierDrain
+            | DrainRequest::TerminationRefused { .. }
+                if constraints.is_terminating => {}
+            DrainRequest::CancelByPlan => _ = self.cancel("the current plan no longer drains this node", view, out),
+            DrainRequest::YieldToEarlierDrain => {
+                _ = self.cancel("another drain started earlier, and too few nodes would remain", view, out)
+            }
+            DrainRequest::TerminationRefused { .. } if self.state != NodeState::Offline => {}
+            DrainRequest::TerminationRefused { why } if self.was_manual() || constraints.is_withdrawn_by_cloud => {
+                tracing::warn!(
+                    why,
+                    "the cloud refused to terminate this instance; the node stays drained until you run \
+                     `mtxfleet undrain`"
+                );
+                // Continue as if the drain had been requested with `keep`.
+                self.last_record.iter_mut().for_each(|record| record.keep = true);
+            }
+            DrainRequest::TerminationRefused { why } => {
+                let why = format!("the cloud refused to terminate the instance: {why}");
+                // Otherwise the next plan would drain the node again, with the same result.
+                self.by_plan.decline(now.mono, &why);
+                tracing::info!("back in service: {why}");
+                self.change_state(NodeState::Active, &why, out);
+            }
+            DrainRequest::DrainAgain => self.drain_again(view, out),
+        }
+    }
+
+    fn undrain(
+        &mut self,
+        view: View<'_>,
+        constraints: Constraints,
+        out: &mut Outbox,
+    ) -> Result<DrainView, DrainRefusal> {
+        let now = view.now;
+        if let Some(pending) = self.pending.take() {
+            let withdrawn = DrainView::inactive(pending.order.drain.clone(), pending.order.node.clone(), now.wall);
+            self.refuse(pending, DrainRefusal::NotDraining, now.mono, out);
+            self.by_plan.decline(now.mono, "an operator withdrew the drain request");
+            return Ok(withdrawn);
+        }
+        if constraints.is_terminating || constraints.is_withdrawn_by_cloud {
+            return Err(DrainRefusal::InstanceTerminating);
+        }
+        if self.state == NodeState::Offline {
+            tracing::info!("an operator returned the node to service");
+            self.change_state(NodeState::Active, "returned to service", out);
+        } else {
+            self.cancel("an operator returned the node to service", view, out)?;
+        }
+        // Prevent the current plan from restarting the drain immediately.
+        self.by_plan.decline(now.mono, "an operator returned the node to service");
+        self.view(now.mono).ok_or(DrainRefusal::NotDraining)
+    }
+
+    /// Cancels the current drain and logs `why`.
+    fn cancel(&mut self, why: &str, view: View<'_>, out: &mut Outbox) -> Result<(), DrainRefusal> {
+        let drain = self.drain.as_mut().ok_or(DrainRefusal::NotDraining)?;
+        let actions = drain.cancel(view.now.mono, view.now.wall).map_err(|_| DrainRefusal::TooLate)?;
+        self.perform(actions, view, out);
+        self.last_record.iter().for_each(|record| log::ended(record, why));
+        Ok(())
+    }
+}

@@ -1,0 +1,101 @@
+//! Opens HLS streams in advance while a node drains. An HLS player must wait for whole segments if the stream has not
+//! been played on that node for a minute. Requesting the draining node's streams through HAProxy prepares them on the
+//! nodes that will get its viewers.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use mtxfleet_wire::{Mono, StreamName};
+use reqwest::{RequestBuilder, StatusCode};
+use tokio::task::JoinSet;
+
+use crate::settings::Frontends;
+
+/// The delay after a drain starts, by which time HAProxy has stopped sending new clients to the node.
+const BEGIN_AFTER: Duration = Duration::from_secs(2);
+
+/// The interval between requests. MediaMTX closes an HLS stream that has had no player for a minute.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The request timeout, which allows for the wait for a keyframe and a segment.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Debug)]
+pub struct HlsWarmer {
+    client: reqwest::Client,
+    /// The base URL of HAProxy's own HLS frontend.
+    hls: String,
+    /// The query string. Its `warm` parameter tells agents not to count the request as a viewer.
+    query: String,
+    next: Option<Mono>,
+}
+
+impl HlsWarmer {
+    /// Returns `None` if the balancer does not serve HLS.
+    ///
+    /// # Errors
+    /// Fails if the HTTP client cannot be created.
+    pub fn new(frontends: &Frontends) -> Result<Option<Self>, reqwest::Error> {
+        let Some((bind, _)) = frontends.hls else { return Ok(None) };
+        let ip = match bind.ip() {
+            ip if !ip.is_unspecified() => ip,
+            IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        };
+        let scheme = if frontends.tls.is_some() { "https" } else { "http" };
+        // Skip verification, because the certificate is issued for the public name and not for this local address.
+        let client = reqwest::Client::builder().no_proxy().timeout(TIMEOUT).tls_danger_accept_invalid_certs(true);
+        Ok(Some(Self {
+            client: client.build()?,
+            hls: format!("{scheme}://{}", SocketAddr::new(ip, bind.port())),
+            query: format!("warm={}", frontends.name),
+            next: None,
+        }))
+    }
+
+    /// Whether the streams should be requested now. That is shortly after a drain starts, and periodically while it
+    /// lasts.
+    pub fn is_due(&mut self, now: Mono, is_draining: bool) -> bool {
+        if !is_draining {
+            self.next = None;
+            return false;
+        }
+        let is_due = now >= *self.next.get_or_insert(Mono(now.0 + BEGIN_AFTER));
+        if is_due {
+            self.next = Some(Mono(now.0 + REPEAT_INTERVAL));
+        }
+        is_due
+    }
+
+    pub fn open(&self, streams: BTreeSet<StreamName>) {
+        let ask = |stream: StreamName| self.client.get(format!("{}/{stream}/index.m3u8?{}", self.hls, self.query));
+        let mut requests: Vec<_> = streams.into_iter().map(ask).collect();
+        tokio::spawn(async move {
+            // If the first stream requires authentication, the others would be rejected too.
+            let Some(first) = requests.pop() else { return };
+            if first.send().await.is_ok_and(|answer| answer.status() == StatusCode::UNAUTHORIZED) {
+                return;
+            }
+            requests.into_iter().map(RequestBuilder::send).collect::<JoinSet<_>>().join_all().await;
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn streams_are_opened_early_in_a_drain_and_periodically() {
+        _ = rustls::crypto::ring::default_provider().install_default();
+        let hls = Some((SocketAddr::from(([0, 0, 0, 0], 9888)), 8888));
+        let frontends = Frontends { name: "lb-1".to_owned(), hls, ..Frontends::default() };
+        let mut warmer = HlsWarmer::new(&frontends).unwrap().expect("HLS is served");
+        assert_eq!(warmer.hls, "http://127.0.0.1:9888", "a wildcard address is reached through loopback");
+        let mut due = |second, is_draining| warmer.is_due(Mono(Duration::from_secs(second)), is_draining);
+        let due_at: Vec<u64> = (10..100).filter(|second| due(*second, true)).collect();
+        assert_eq!(due_at, [12, 42, 72]);
+        assert!(!due(100, false) && !due(101, true) && due(103, true), "the next drain");
+    }
+}

@@ -1,0 +1,171 @@
+//! Handles a new connection on a camera port until the balancer knows whether it can hold it. Requests and responses
+//! are forwarded unchanged between the client and one node.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use mtxfleet_fanout::message::{Headers as _, interleaved};
+use mtxfleet_rtsp::node::Node;
+use mtxfleet_rtsp::{ConnectionGuard, Slot, Socket, Splice, path, request_bytes, unavailable, user_of};
+use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::{Instant, timeout};
+
+use crate::Publishing;
+use crate::handshake::{self, Connection, Handshake, read_message};
+use crate::held::Held;
+
+/// How long to wait for the client's next request or the node's response. It is long because the node's authentication
+/// server may be slow.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The camera's requests that the node has accepted so far.
+#[derive(Default)]
+struct Accepted {
+    announce: Option<Request<Vec<u8>>>,
+    /// The SETUP requests, each with its interleaved RTP channel.
+    setups: Vec<(Request<Vec<u8>>, u8)>,
+    /// The reason why the session cannot be replayed to another node, if any.
+    cannot_be_held: Option<&'static str>,
+}
+
+pub(crate) async fn serve(
+    publishing: &Arc<Publishing>,
+    mut client: Socket,
+    address: SocketAddr,
+    slot: &Slot,
+) -> io::Result<()> {
+    let splice = async |client: Socket, node: Connection, read: &[&[u8]]| {
+        let splice = Splice { client, node: node.socket, for_node: read.concat()[..].into(), for_client: node.read };
+        splice.run_in(slot, &publishing.settings.successor).await
+    };
+    let mut read = BytesMut::new();
+    // Data that does not parse as RTSP may be RTSP over HTTP, so let a node handle it.
+    let mut message = with_timeout(read_message(&mut client, &mut read)).await;
+    let path = match &message {
+        Ok(Some((Message::Request(request), _))) => path(request).to_owned(),
+        Ok(None) => return Ok(()),
+        _ => String::new(),
+    };
+    let Some((target, mut node)) = connect_to_best(publishing, &path, address).await else {
+        tracing::warn!(client = %address, path, "no ingestion node is reachable");
+        let request = if let Ok(Some((_, bytes))) = &message { bytes } else { &read };
+        return client.write_all(&unavailable(request)).await;
+    };
+    let mut accepted = Accepted::default();
+    let (mut user, mut authenticated) = (String::new(), Instant::now());
+    loop {
+        let (request, bytes) = match message {
+            Ok(Some((Message::Request(request), bytes))) => (request, bytes),
+            Ok(None) => return Ok(()),
+            Ok(Some((_, bytes))) => return splice(client, node, &[&bytes, &read]).await,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                // RTSP over HTTP uses two connections that must reach the same node. They are not counted, because the
+                // first could push the node over its load limit and divert the second.
+                node._counted = ConnectionGuard::default();
+                return splice(client, node, &[&read]).await;
+            }
+            Err(error) => return Err(error),
+        };
+        let is_announced = accepted.announce.is_some();
+        match request.method() {
+            Method::Describe | Method::Play => return splice(client, node, &[&bytes, &read]).await,
+            Method::Setup if !is_announced => return splice(client, node, &[&bytes, &read]).await,
+            _ => {}
+        }
+        // MediaMTX authenticates a publisher only at ANNOUNCE.
+        let is_announce = *request.method() == Method::Announce;
+        let with_ticket = if is_announce { publishing.settings.tickets.apply(&target, &request).await } else { None };
+        let sent = Instant::now();
+        node.socket.write_all(with_ticket.as_ref().map(request_bytes).as_deref().unwrap_or(&bytes)).await?;
+        let answer = loop {
+            match with_timeout(read_message(&mut node.socket, &mut node.read)).await? {
+                Some((Message::Response(answer), bytes)) => {
+                    client.write_all(&bytes).await?;
+                    break answer;
+                }
+                Some((_, bytes)) => client.write_all(&bytes).await?,
+                None => return Ok(()),
+            }
+        };
+        node.note_session(&answer);
+        publishing.settings.logins.record_response(address, &request, answer.status());
+        if answer.status() == StatusCode::Ok {
+            if is_announce {
+                slot.authenticated();
+                (user, authenticated) = (user_of(with_ticket.as_ref().unwrap_or(&request)), sent);
+            }
+            accepted.record_accepted(&request, &answer);
+            if *request.method() == Method::Record {
+                let (Some(announce), None) = (accepted.announce, accepted.cannot_be_held) else {
+                    let why = accepted.cannot_be_held.unwrap_or("the camera sent no ANNOUNCE");
+                    publishing.counters().passed_on += 1;
+                    tracing::info!(client = %address, path, why, "cannot hold this camera, so it will be disconnected when its node drains or fails");
+                    return splice(client, node, &[&read]).await;
+                };
+                let handshake = Handshake {
+                    client: address,
+                    user,
+                    authenticated,
+                    announce,
+                    setups: accepted.setups,
+                    record: request,
+                };
+                Held::new(publishing, client, read, handshake, node).run().await;
+                return Ok(());
+            }
+        }
+        message = loop {
+            tokio::select! {
+                message = with_timeout(read_message(&mut client, &mut read)) => break message,
+                // Watch the node as well, because it closes the connection of a client that it rejects.
+                message = read_message(&mut node.socket, &mut node.read) => match message? {
+                    Some((_, bytes)) => client.write_all(&bytes).await?,
+                    None => return Ok(()),
+                },
+            }
+        };
+    }
+}
+
+impl Accepted {
+    fn record_accepted(&mut self, request: &Request<Vec<u8>>, answer: &Response<Vec<u8>>) {
+        if !handshake::can_be_replayed(request) {
+            self.cannot_be_held = Some("the camera uses Digest authentication");
+        }
+        match request.method() {
+            Method::Announce => (self.announce, self.setups) = (Some(request.clone()), Vec::new()),
+            Method::Setup => {
+                let transport = answer.text(&headers::TRANSPORT).unwrap_or_default();
+                match interleaved(transport) {
+                    Some(Some((rtp, rtcp))) => {
+                        let mut request = request.clone();
+                        let agreed = format!("RTP/AVP/TCP;unicast;interleaved={rtp}-{rtcp};mode=record");
+                        request.insert_header(headers::TRANSPORT, agreed);
+                        self.setups.push((request, rtp));
+                    }
+                    _ => self.cannot_be_held = Some("the camera does not use interleaved TCP transport"),
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+async fn with_timeout<T>(future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(HANDSHAKE_TIMEOUT, future).await?
+}
+
+/// Connects to the most preferred node that is reachable.
+async fn connect_to_best(publishing: &Publishing, path: &str, client: SocketAddr) -> Option<(Node, Connection)> {
+    for node in publishing.ranked(path) {
+        match publishing.connect(&node, client).await {
+            Ok(connection) => return Some((node, connection)),
+            Err(error) => tracing::info!(node = %node.id, %error, "cannot connect to node, trying the next one"),
+        }
+    }
+    None
+}

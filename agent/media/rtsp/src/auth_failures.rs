@@ -1,0 +1,61 @@
+//! Tracks the authentication failures that nodes return to the balancer's clients. MediaMTX does not report which
+//! clients it rejects, but the balancer sees every response.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use mtxfleet_wire::{Attempt, Mono, Refusal, Refusals};
+use rtsp_types::{Method, Request, StatusCode, headers};
+use tokio::time::Instant;
+
+/// Recent authentication failures, by client and stream. Clones share the same state.
+#[derive(Debug, Clone)]
+pub struct AuthFailures(Instant, Arc<Mutex<Refusals>>);
+
+impl Default for AuthFailures {
+    fn default() -> Self {
+        Self(Instant::now(), Arc::default())
+    }
+}
+
+impl AuthFailures {
+    pub fn record_response(&self, client: SocketAddr, request: &Request<Vec<u8>>, status: StatusCode) {
+        let publishes = match request.method() {
+            Method::Announce => true,
+            Method::Describe => false,
+            _ => return,
+        };
+        let address = client.ip().to_canonical().to_string();
+        let stream = crate::path(request);
+        let credentials = request.header(&headers::AUTHORIZATION).map(|encoded| parse_basic_auth(encoded.as_str()));
+        let user =
+            credentials.as_ref().map_or("", |credentials| credentials.as_ref().map_or("somebody", |(user, _)| user));
+        let wrong = (status == StatusCode::Unauthorized).then_some("whose password is wrong or who lacks permission");
+        let mut refusals = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        refusals.record(Mono(self.0.elapsed()), Attempt { address: &address, publishes, stream, user }, wrong);
+    }
+
+    pub fn repeated_failures(&self) -> Vec<Refusal> {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner).repeated(Mono(self.0.elapsed()))
+    }
+}
+
+/// Parses the user name and password from a Basic `Authorization` header (RFC 7617, section 2).
+pub fn parse_basic_auth(authorization: &str) -> Option<(String, String)> {
+    let (scheme, value) = authorization.split_once(' ')?;
+    let encoded = STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    let encoded = String::from_utf8(encoded).ok()?;
+    let (user, password) = encoded.split_once(':')?;
+    Some((user.to_owned(), password.to_owned()))
+}
+
+/// Returns the user name in a request's Basic credentials, or an empty string.
+pub fn user_of(request: &Request<Vec<u8>>) -> String {
+    request
+        .header(&headers::AUTHORIZATION)
+        .and_then(|value| parse_basic_auth(value.as_str()))
+        .map(|(user, _)| user)
+        .unwrap_or_default()
+}

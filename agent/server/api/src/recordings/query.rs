@@ -1,0 +1,147 @@
+//! Parses and validates the query parameters of the recordings and playback routes.
+
+use std::time::Duration;
+
+use mtxfleet_wire::UnixMillis;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::directories::Selection;
+use super::segments::Position;
+use super::{RESPONSE_TIMEOUT, WORKER_LIST_TIMEOUT, rfc3339};
+use crate::error::ApiError;
+
+/// The maximum duration of one playback request, in seconds.
+const MAX_DURATION_SECONDS: f64 = 3600.0;
+
+#[derive(Debug, Default, Deserialize, JsonSchema)]
+pub(crate) struct ListQuery {
+    /// Lists only recordings after this time.
+    #[schemars(extend("format" = "date-time"))]
+    pub(super) start: Option<String>,
+    /// Lists only recordings before this time.
+    #[schemars(extend("format" = "date-time"))]
+    pub(super) end: Option<String>,
+    /// Lists only segments that started about this many seconds ago, by each node's clock. Nodes without such segments
+    /// list spans instead.
+    pub(super) ago: Option<u64>,
+    /// Lists only this node's own recordings.
+    #[serde(default)]
+    pub(super) here: bool,
+}
+
+impl ListQuery {
+    pub(super) fn times(&self) -> (Option<UnixMillis>, UnixMillis) {
+        let time = |text: &Option<String>| text.as_deref().and_then(rfc3339::parse);
+        (time(&self.start), time(&self.end).unwrap_or(UnixMillis(u64::MAX)))
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        if self.ago.is_some() { WORKER_LIST_TIMEOUT } else { RESPONSE_TIMEOUT }
+    }
+
+    pub(super) fn segments(&self, now: UnixMillis) -> Selection {
+        let (from, to) = self.times();
+        let near = |ago: u64| Selection::Near(UnixMillis(now.0.saturating_sub(ago.saturating_mul(1_000))));
+        self.ago.map_or(Selection::Between(from.unwrap_or(UnixMillis(0)), to), near)
+    }
+
+    /// Returns the time range as query parameters. Those that are `None` are omitted from the request.
+    pub(super) fn range(&self) -> [(&'static str, Option<&str>); 2] {
+        [("start", self.start.as_deref()), ("end", self.end.as_deref())]
+    }
+}
+
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(crate) struct PlaybackQuery {
+    /// The node to play from. By default, the node or archive that has the requested time.
+    pub(super) node: Option<String>,
+    /// Plays only from this node's own recordings.
+    #[serde(default)]
+    pub(super) here: bool,
+    /// Playback starts at the last keyframe at or before this time. Not required with `run` and `segment`.
+    #[schemars(required, extend("format" = "date-time"))]
+    pub(super) start: Option<String>,
+    /// The maximum duration in seconds. Not required with `run` and `segment`.
+    #[schemars(required, range(max = MAX_DURATION_SECONDS), extend("exclusiveMinimum" = 0))]
+    duration: Option<f64>,
+    /// Together with `segment`, selects a segment file, or the next one in the same run. Takes precedence over `start`.
+    run: Option<String>,
+    segment: Option<u64>,
+    /// With `segment`, the byte offset at which to resume.
+    #[serde(default)]
+    from: u64,
+    /// With `segment`, returns the segment's frame index as JSON. If `start` is also set, only frames near that time
+    /// are listed.
+    #[serde(default)]
+    index: bool,
+}
+
+/// The requested part of a recording.
+pub(super) enum PlaybackRange {
+    Time { start: String, duration: f64 },
+    Segment(Position),
+}
+
+impl PlaybackRange {
+    /// Returns the part of the range from `since` onwards, if `since` lies within the range.
+    pub(super) fn rest(&self, since: UnixMillis) -> Option<Self> {
+        let Self::Time { start, duration } = self else { return None };
+        let late = since.0.checked_sub(rfc3339::parse(start)?.0).filter(|late| *late > 0)? as f64 / 1e3;
+        (late < *duration).then(|| Self::Time { start: since.to_rfc3339(), duration: duration - late })
+    }
+
+    pub(super) fn of(query: &PlaybackQuery) -> Result<Self, ApiError> {
+        if let (Some(run), Some(segment)) = (&query.run, query.segment) {
+            let near = query.start.as_deref().and_then(rfc3339::parse);
+            let (run, from, index) = (run.clone(), query.from, query.index);
+            return Ok(Self::Segment(Position { run, segment, from, index, near }));
+        }
+        let (Some(start), Some(duration)) = (query.start.clone(), query.duration) else {
+            return Err(ApiError::bad(PLAYBACK_USAGE));
+        };
+        check_time(&start)?;
+        if !(duration > 0.0 && duration <= MAX_DURATION_SECONDS) {
+            return Err(ApiError::bad(format!(
+                "`duration` must be greater than 0 and at most {MAX_DURATION_SECONDS} seconds: use several requests for \
+                 a longer range"
+            )));
+        }
+        Ok(Self::Time { start, duration })
+    }
+
+    /// Returns the list query that covers this range.
+    pub(super) fn list_query(&self) -> ListQuery {
+        let Self::Time { start, duration } = self else { return ListQuery::default() };
+        let end = rfc3339::parse(start).map(|start| UnixMillis(start.0 + (duration * 1e3) as u64).to_rfc3339());
+        ListQuery { start: Some(start.clone()), end, ..ListQuery::default() }
+    }
+
+    pub(super) fn query(&self) -> Vec<(&'static str, String)> {
+        match self {
+            Self::Time { start, duration } => vec![("start", start.clone()), ("duration", duration.to_string())],
+            Self::Segment(Position { run, segment, from, index, near }) => {
+                let near = near.map(|near| ("start", near.to_rfc3339()));
+                let position = [
+                    ("run", run.clone()),
+                    ("segment", segment.to_string()),
+                    ("from", from.to_string()),
+                    ("index", index.to_string()),
+                ];
+                position.into_iter().chain(near).collect()
+            }
+        }
+    }
+}
+
+pub(super) const PLAYBACK_USAGE: &str = "invalid query: use ?start=RFC3339&duration=SECONDS or ?run=RUN&segment=NUMBER, and add &node=ID to \
+     select a node";
+
+pub(super) fn check_time(time: &str) -> Result<(), ApiError> {
+    match rfc3339::is_time(time) {
+        true => Ok(()),
+        false => {
+            Err(ApiError::bad(format!("{time:?} is not a valid time: use RFC 3339, such as 2026-01-31T12:00:00.5Z")))
+        }
+    }
+}

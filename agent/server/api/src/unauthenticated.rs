@@ -1,0 +1,77 @@
+//! Finds the clients that are connected to this node's MediaMTX but would be rejected if they reconnected.
+
+use mtxfleet_auth::{AuthRequest, Authenticator};
+use mtxfleet_config_reader::FLEET_USER;
+use mtxfleet_mediamtx::{ClientSession, MediaMtx};
+use mtxfleet_node::server::sample::{Protocol, ServerProblem, SessionState};
+use mtxfleet_wire::{UnauthenticatedClientView, split_ticket_user};
+
+/// Lists the currently connected clients that lack valid credentials.
+///
+/// # Errors
+/// Fails if MediaMTX's client list cannot be fetched.
+pub async fn list(
+    mediamtx: &MediaMtx,
+    authenticator: &Authenticator,
+) -> Result<Vec<UnauthenticatedClientView>, ServerProblem> {
+    Ok(mediamtx
+        .clients()
+        .await?
+        .into_iter()
+        .filter_map(|session| without_credentials(session, authenticator))
+        .collect())
+}
+
+fn without_credentials(session: ClientSession, doorman: &Authenticator) -> Option<UnauthenticatedClientView> {
+    let publishes = session.state == SessionState::Publish;
+    // MediaMTX does not list the `Authorization: Bearer` header, so a client over HTTP may always have sent a token.
+    let unlisted_token = matches!(session.protocol, Protocol::Hls | Protocol::WebRtc).then(|| "unlisted".to_owned());
+    let question = AuthRequest {
+        ip: session.ip().map(|ip| ip.to_string()).unwrap_or_default(),
+        user: split_ticket_user(&session.user).0.to_owned(),
+        token: session.parameter("token").or_else(|| session.parameter("jwt")).or(unlisted_token).unwrap_or_default(),
+        action: if publishes { "publish" } else { "read" }.to_owned(),
+        path: session.stream,
+        ..AuthRequest::default()
+    };
+    if session.state == SessionState::Idle || session.user == FLEET_USER || doorman.knows(&question) {
+        return None;
+    }
+    let (protocol, address) = (session.protocol.to_string(), session.address);
+    Some(UnauthenticatedClientView { stream: question.path, publishes, protocol, address, user: question.user })
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_auth::Access;
+    use mtxfleet_wire::UnixMillis;
+
+    use super::*;
+
+    #[test]
+    fn client_with_a_token_is_reported_only_where_tokens_are_not_accepted() {
+        mtxfleet_sys::tls::install_crypto();
+        let closed = Access { users: Vec::new(), ..Access::allow_all() };
+        let external = Access { http: Some("http://127.0.0.1:1/".parse().unwrap()), ..closed.clone() };
+        let [closed, external] =
+            [closed, external].map(|access| Authenticator::new(Some(&access), Vec::new()).unwrap());
+        let is_reported = |doorman: &Authenticator, protocol, query: &str| {
+            let session = ClientSession {
+                protocol,
+                id: "1".to_owned(),
+                created: UnixMillis(0),
+                state: SessionState::Read,
+                stream: "cam1".to_owned(),
+                query: query.to_owned(),
+                user: String::new(),
+                address: "10.0.0.9:5000".to_owned(),
+            };
+            without_credentials(session, doorman).is_some()
+        };
+        for (protocol, query) in [(Protocol::Rtsp, "worker=a&token=x"), (Protocol::Rtmp, "jwt=x"), (Protocol::Hls, "")]
+        {
+            assert!(!is_reported(&external, protocol, query) && is_reported(&closed, protocol, query), "{query}");
+        }
+        assert!(is_reported(&external, Protocol::Rtsp, "worker=token"));
+    }
+}

@@ -1,0 +1,80 @@
+//! Plays a time range of a stream from the archive, joining as many segments as necessary into one MP4.
+
+use std::collections::VecDeque;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::Stream;
+use mtxfleet_ai_client::segment::Cut;
+use mtxfleet_wire::{StreamName, UnixMillis};
+use reqwest::Response;
+
+use super::Archive;
+
+/// The overlap to include when playback continues after a camera changed nodes. The client aligns the second run with
+/// the last frames of the first, and that video may end slightly before its audio.
+const RUN_OVERLAP: Duration = Duration::from_secs(1);
+
+struct Playback {
+    archive: Archive,
+    /// The object keys of the remaining segments.
+    left: VecDeque<String>,
+    segment: Option<Response>,
+    cut: Cut,
+    ready: VecDeque<Bytes>,
+}
+
+impl Archive {
+    /// Returns an MP4 that starts at the keyframe before `start`, as MediaMTX's playback server does. It ends with the
+    /// recording run, so request again for what follows.
+    ///
+    /// `since` is the start of the recordings that are available elsewhere. Returns `None` if the archive has nothing
+    /// in the range that begins before it.
+    ///
+    /// # Errors
+    /// Fails if the storage cannot be listed.
+    pub async fn play(
+        &self,
+        stream: &StreamName,
+        start: UnixMillis,
+        duration: Duration,
+        since: UnixMillis,
+    ) -> Result<Option<impl Stream<Item = io::Result<Bytes>> + Send + use<>>, String> {
+        let end = UnixMillis(start.0 + duration.as_millis() as u64);
+        let before = UnixMillis(start.0.saturating_sub(RUN_OVERLAP.as_millis() as u64));
+        let mut segments = self.segments(stream, before, end).await.map_err(|error| error.to_string())?.found;
+        let first = segments.iter().find(|segment| segment.end > start).filter(|first| first.begin < since);
+        let Some(run) = first.map(|first| first.run.clone()) else { return Ok(None) };
+        let has_changed = segments.iter().any(|segment| segment.run != run && segment.end <= start);
+        let from = if has_changed { before } else { start };
+        segments.retain(|segment| segment.run == run && segment.end > from);
+        let left = segments.iter().map(|segment| segment.key(stream)).collect();
+        let playing =
+            Playback { archive: self.clone(), left, segment: None, cut: Cut::new(from, end), ready: VecDeque::new() };
+        Ok(Some(futures::stream::try_unfold(playing, Playback::next)))
+    }
+}
+
+impl Playback {
+    async fn next(mut self) -> io::Result<Option<(Bytes, Self)>> {
+        loop {
+            if let Some(piece) = self.ready.pop_front() {
+                return Ok(Some((piece, self)));
+            }
+            if self.cut.is_over() {
+                return Ok(None);
+            }
+            let Some(segment) = &mut self.segment else {
+                let Some(key) = self.left.pop_front() else { return Ok(None) };
+                self.segment = self.archive.storage.get(&key).await.map_err(io::Error::other)?;
+                self.cut.next_segment();
+                continue;
+            };
+            match segment.chunk().await.map_err(|error| io::Error::other(error.without_url()))? {
+                Some(piece) => self.ready.extend(self.cut.push(&piece)?),
+                None => self.segment = None,
+            }
+        }
+    }
+}

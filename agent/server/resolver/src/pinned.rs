@@ -1,0 +1,39 @@
+//! TLS connections to an owner, with the certificate pinned to the fingerprint that the owner advertises in gossip.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use mtxfleet_ai_client::{Tls, Trust, open_tunnel};
+use mtxfleet_node::effect::StreamOwner;
+use tokio::net::TcpStream;
+use tokio_util::io::InspectReader;
+
+/// A machine that is down does not refuse connections, so only a timeout detects it.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(super) struct PinnedServer {
+    /// The `host:port` of the owner's RTSPS server.
+    pub address: String,
+    fingerprint: String,
+}
+
+impl PinnedServer {
+    pub(super) fn of(owner: &StreamOwner) -> Option<Self> {
+        let ((host, _), rtsps) = owner.rtsp.rsplit_once(':').zip(owner.rtsps.as_ref())?;
+        Some(Self { address: format!("{host}:{}", rtsps.port), fingerprint: rtsps.fingerprint.clone() })
+    }
+
+    pub(super) fn tls(&self) -> io::Result<Tls> {
+        Tls::new(&Trust::Certificate(self.fingerprint.clone()), "localhost").map_err(io::Error::other)
+    }
+
+    /// Opens a local port that tunnels one plain connection to the owner over TLS. `guard` is dropped when the tunnel
+    /// closes.
+    pub(super) async fn tunnel(&self, guard: impl Send + Unpin + 'static) -> io::Result<SocketAddr> {
+        let server = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.address)).await??;
+        server.set_nodelay(true)?;
+        open_tunnel(InspectReader::new(self.tls()?.wrap(server).await?, move |_| _ = &guard)).await
+    }
+}

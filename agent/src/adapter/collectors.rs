@@ -1,0 +1,135 @@
+//! Exports the counters of gossip, the resolver and the agent-check responder as Prometheus metrics. Those crates only
+//! count, and do not define metrics themselves.
+
+use std::sync::Arc;
+
+use super::gossip::{Gossip, GossipCounters};
+use super::http::Metrics;
+use super::http::metrics::{Collector, Sample};
+use super::load_balancer::AgentCheck;
+use super::resolver::Resolver;
+use mtxfleet_sys::metrics;
+
+metrics! {
+    METRICS;
+    counter DATAGRAMS = "mtxfleet_gossip_datagrams_total", "Gossip datagrams received and sent. Labels: `direction`: `in`, `out`.";
+    counter BYTES = "mtxfleet_gossip_bytes_total", "Gossip bytes received and sent. Labels: `direction`: `in`, `out`.";
+    counter REFUSED = "mtxfleet_gossip_refused_datagrams_total",
+        "Gossip datagrams rejected before parsing. Labels: `reason`: `forged`, `other_cluster`, `replayed`, `truncated`, \
+         `oversize`, `own_name`, `id_twice`, `reassembly`, `unreadable`.";
+    counter PROBES = "mtxfleet_gossip_probes_total",
+        "Liveness probes and probe responses.";
+    counter DOUBTS = "mtxfleet_gossip_doubts_total",
+        "Times that this node asked all peers to probe a node that did not respond.";
+    counter OLD_KEY = "mtxfleet_gossip_opened_with_old_key_total",
+        "Datagrams that could only be decrypted with the second cluster key. This increases until a key \
+         rotation is complete.";
+    counter FAILURES = "mtxfleet_gossip_failures_total",
+        "Gossip errors. Labels: `kind`: `send`, `receive`, `unreadable_value`, `oversize_value`, \
+         `seed_lookup`.";
+    counter REDIRECTS = "mtxfleet_resolver_redirects_total", "MediaMTX requests that the resolver redirected to the stream's owner.";
+    counter UNKNOWN = "mtxfleet_resolver_unknown_total",
+        "MediaMTX requests that timed out because the stream had no known owner.";
+    counter RESOLVER_REFUSED = "mtxfleet_resolver_refused_total",
+        "Connections and requests that the resolver rejected. Labels: `reason`: `own_address`, `connections`, `held_questions`, \
+         `garbage`, `oversize`, `slow`.";
+    counter RELAYED = "mtxfleet_relay_opened_total", "MediaMTX requests that the resolver served by relaying the stream.";
+    counter RELAY_FULL = "mtxfleet_relay_overflow_total",
+        "Streams that were redirected instead of relayed because `relay_max_streams` was reached.";
+    counter RELAY_NOT_OPENED = "mtxfleet_relay_not_opened_total", "Streams that the relay could not open on their owner.";
+    counter RELAY_PACKETS = "mtxfleet_relay_packets_total", "RTP packets relayed to MediaMTX.";
+    counter RELAY_DISCARDED = "mtxfleet_relay_discarded_packets_total",
+        "RTP packets dropped because MediaMTX read too slowly.";
+    counter RELAY_HANDOVERS = "mtxfleet_relay_handovers_total",
+        "Owner changes of relayed streams. The label is `false` if the relay could not prove that no packet \
+         was lost. Labels: `proven`.";
+    counter RELAY_LOST = "mtxfleet_relay_lost_packets_total", "RTP packets that the relay never received from any owner, for example after a crash.";
+    counter POLLS = "mtxfleet_agent_check_polls_total",
+        "Agent checks received from load balancers. Labels: `outcome`: `answered`, `refused`, `broken`.";
+    gauge NOT_GOSSIPED = "mtxfleet_gossip_streams_not_gossiped",
+        "Streams that are omitted from this node's gossip report, or listed without all of their workers, \
+         because the report is full.";
+    gauge HOLDING = "mtxfleet_resolver_held_questions", "MediaMTX requests that are waiting for the stream's owner to become known.";
+    gauge RELAY_STREAMS = "mtxfleet_relay_streams",
+        "Streams that are being relayed to this node's MediaMTX (`distribution.source = \"relay\"`).";
+}
+
+/// Registers the collectors, so that `/metrics` includes their counters.
+pub fn register(metrics: &Metrics, gossip: &Gossip, resolver: Option<&Arc<Resolver>>, check: &Arc<AgentCheck>) {
+    metrics.register_collector(gossip_collector(gossip.counters()));
+    if let Some(resolver) = resolver {
+        metrics.register_collector(resolver_collector(Arc::clone(resolver)));
+    }
+    metrics.register_collector(agent_check_collector(Arc::clone(check)));
+}
+
+fn gossip_collector(counters: Arc<GossipCounters>) -> Collector {
+    Box::new(move || {
+        let seen = counters.snapshot();
+        let mut samples = vec![
+            DATAGRAMS.labelled(&[("direction", "in")], seen.datagrams_in as f64),
+            DATAGRAMS.labelled(&[("direction", "out")], seen.datagrams_out as f64),
+            BYTES.labelled(&[("direction", "in")], seen.bytes_in as f64),
+            BYTES.labelled(&[("direction", "out")], seen.bytes_out as f64),
+            PROBES.sample(seen.probes as f64),
+            DOUBTS.sample(seen.indirect_probes as f64),
+            OLD_KEY.sample(seen.opened_with_old_key as f64),
+            FAILURES.labelled(&[("kind", "send")], seen.send_failures as f64),
+            FAILURES.labelled(&[("kind", "receive")], seen.receive_failures as f64),
+            FAILURES.labelled(&[("kind", "unreadable_value")], seen.unreadable_values as f64),
+            FAILURES.labelled(&[("kind", "oversize_value")], seen.oversize_values as f64),
+            FAILURES.labelled(&[("kind", "seed_lookup")], seen.seed_lookup_failures as f64),
+            NOT_GOSSIPED.sample(seen.streams_not_gossiped as f64),
+        ];
+        let refused = |(reason, count): &(super::gossip::RejectReason, u64)| -> Sample {
+            REFUSED.labelled(&[("reason", reason.as_str())], *count as f64)
+        };
+        samples.extend(seen.refused.iter().map(refused));
+        samples
+    })
+}
+
+fn resolver_collector(resolver: Arc<Resolver>) -> Collector {
+    Box::new(move || {
+        let seen = resolver.counters();
+        let refused = |reason: &str, count: u64| RESOLVER_REFUSED.labelled(&[("reason", reason)], count as f64);
+        let mut samples = vec![
+            REDIRECTS.sample(seen.redirects as f64),
+            UNKNOWN.sample(seen.unknown as f64),
+            HOLDING.sample(seen.holding as f64),
+            refused("own_address", seen.own),
+            refused("connections", seen.refused_connections),
+            refused("held_questions", seen.refused_held),
+            refused("garbage", seen.refused_garbage),
+            refused("oversize", seen.refused_oversize),
+            refused("slow", seen.refused_slow),
+        ];
+        if let Some(totals) = resolver.relayed() {
+            let proven = totals.handovers.saturating_sub(totals.unproven_handovers);
+            let handovers = |proven: &str, count: u64| RELAY_HANDOVERS.labelled(&[("proven", proven)], count as f64);
+            samples.extend([
+                RELAY_STREAMS.sample(totals.streams as f64),
+                RELAYED.sample(seen.relayed as f64),
+                RELAY_FULL.sample(seen.relay_full as f64),
+                RELAY_NOT_OPENED.sample(totals.not_opened as f64),
+                RELAY_PACKETS.sample(totals.packets as f64),
+                RELAY_DISCARDED.sample(totals.discarded_packets as f64),
+                handovers("true", proven),
+                handovers("false", totals.unproven_handovers),
+                RELAY_LOST.sample(totals.lost_packets as f64),
+            ]);
+        }
+        samples
+    })
+}
+
+fn agent_check_collector(check: Arc<AgentCheck>) -> Collector {
+    Box::new(move || {
+        let seen = check.counters();
+        let polls = |outcome: &str, count: u64| POLLS.labelled(&[("outcome", outcome)], count as f64);
+        vec![polls("answered", seen.answered), polls("refused", seen.refused), polls("broken", seen.broken)]
+    })
+}
+
+#[cfg(test)]
+mod tests;

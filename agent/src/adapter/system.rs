@@ -1,0 +1,135 @@
+//! Samples the machine's CPU and memory use with sysinfo, and its free disk space with `statvfs`. It does not list
+//! processes or devices, which keeps sampling cheap.
+
+use std::path::PathBuf;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use mtxfleet_sys::disk::free_space;
+use sysinfo::{MemoryRefreshKind, System};
+
+use crate::node::server::sample::MachineSample;
+
+/// Free space becomes unknown after this many samples without a response from the disk.
+const MAX_UNANSWERED: u32 = 5;
+
+/// Takes a [`MachineSample`] in tens of microseconds. It is meant to be called once per second, and sysinfo does not
+/// refresh CPU usage more often than every 200 ms.
+#[derive(Debug)]
+pub struct MachineSampler {
+    system: Option<System>,
+    recordings: Option<Disk>,
+    /// False until the first sample. CPU usage is the difference between two samples, so the first one has none.
+    has_sampled: bool,
+}
+
+impl MachineSampler {
+    /// `recording_dir` does not have to exist yet. The sampler measures the file system that would contain it.
+    pub fn new(recording_dir: Option<PathBuf>) -> Self {
+        let system = System::new()
+            .inspect_err(|error| tracing::warn!(%error, "cannot read this machine's CPU and memory usage"))
+            .ok();
+        Self { system, recordings: recording_dir.map(Disk::new), has_sampled: false }
+    }
+
+    /// Takes a sample. Values that cannot be read are `None`.
+    pub fn sample(&mut self) -> MachineSample {
+        let (cpu, memory) = match &mut self.system {
+            Some(system) => {
+                system.refresh_cpu_usage();
+                system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
+                (cpu_usage(system).filter(|_| self.has_sampled), memory_in_use(system))
+            }
+            None => (None, None),
+        };
+        self.has_sampled = true;
+        MachineSample { cpu, memory, disk_free: self.recordings.as_mut().and_then(Disk::free) }
+    }
+}
+
+/// Measures free space on a dedicated thread, because `statvfs` can block forever on a network file system whose server
+/// is down.
+#[derive(Debug)]
+struct Disk {
+    requests: mpsc::Sender<()>,
+    found: mpsc::Receiver<Option<u64>>,
+    free: Option<u64>,
+    unanswered: u32,
+}
+
+impl Disk {
+    fn new(dir: PathBuf) -> Self {
+        let ((requests, asked), (answers, found)) = (mpsc::channel(), mpsc::channel());
+        std::thread::spawn(move || while asked.recv().is_ok() && answers.send(free_space(&dir)).is_ok() {});
+        let _ = requests.send(());
+        let free = found.recv_timeout(Duration::from_secs(1));
+        let _ = free.is_ok().then(|| requests.send(()));
+        Self { requests, found, free: free.unwrap_or_default(), unanswered: 0 }
+    }
+
+    /// Returns the latest measurement, or `None` if the disk has stopped responding.
+    fn free(&mut self) -> Option<u64> {
+        match self.found.try_recv() {
+            Ok(free) => {
+                (self.free, self.unanswered) = (free, 0);
+                let _ = self.requests.send(());
+            }
+            Err(_) => self.unanswered = self.unanswered.saturating_add(1),
+        }
+        if self.unanswered == MAX_UNANSWERED {
+            tracing::warn!("the disk of mediamtx.recording_dir is not responding, so its free space is unknown");
+        }
+        self.free.filter(|_| self.unanswered < MAX_UNANSWERED)
+    }
+}
+
+fn cpu_usage(system: &System) -> Option<f32> {
+    let share = system.global_cpu_usage() / 100.0;
+    // Without /proc, sysinfo finds no CPUs and reports 0 % usage.
+    (!system.cpus().is_empty() && share.is_finite()).then(|| share.clamp(0.0, 1.0))
+}
+
+fn memory_in_use(system: &System) -> Option<f32> {
+    let total = system.total_memory();
+    let used = total.saturating_sub(system.available_memory());
+    (total > 0).then(|| (used as f64 / total as f64) as f32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_sample_has_everything_except_cpu_usage() {
+        let mut sampler = MachineSampler::new(Some("/".into()));
+        let first = sampler.sample();
+        assert_eq!(first.cpu, None);
+        assert!(first.memory.is_some_and(|share| share > 0.0 && share < 1.0), "{first:?}");
+        assert!(first.disk_free.is_some());
+        let second = sampler.sample();
+        assert!(second.cpu.is_some_and(|share| (0.0..=1.0).contains(&share)), "{second:?}");
+    }
+
+    #[test]
+    fn missing_directory_uses_its_parents_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let free_at = |path: PathBuf| MachineSampler::new(Some(path)).sample().disk_free.unwrap();
+        let parent = free_at(dir.path().into());
+        let child = free_at(dir.path().join("not/yet"));
+        // Allow for other processes that write to this disk.
+        assert!(parent.abs_diff(child) < (1 << 30), "{parent} {child}");
+    }
+
+    #[test]
+    fn unresponsive_disk_does_not_block_and_becomes_unknown() {
+        let ((requests, _asked), (_answers, found)) = (mpsc::channel(), mpsc::channel());
+        let mut disk = Disk { requests, found, free: Some(7), unanswered: 0 };
+        let seen: Vec<Option<u64>> = (0..6).map(|_| disk.free()).collect();
+        assert_eq!(seen, [Some(7), Some(7), Some(7), Some(7), None, None]);
+    }
+
+    #[test]
+    fn without_a_recording_directory_the_disk_is_unknown() {
+        assert_eq!(MachineSampler::new(None).sample().disk_free, None);
+    }
+}

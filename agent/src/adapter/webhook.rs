@@ -1,0 +1,367 @@
+//! Delivers fleet events to webhooks according to the Standard Webhooks specification
+//! (<https://github.com/standard-webhooks/standard-webhooks/blob/main/spec/standard-webhooks.md>).
+//!
+//! Each hook has its own task and bounded queue, so a slow receiver does not delay the others. `docs/ref/events.md`
+//! describes the format for receivers.
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hmac::{Hmac, KeyInit, Mac};
+use mtxfleet_config_reader::Secret;
+use mtxfleet_config_reader::addresses::http_url;
+use mtxfleet_config_reader::section::Section;
+use mtxfleet_sys::metrics;
+use mtxfleet_wire::{EventKind, FleetEvent, NodeId};
+use reqwest::StatusCode;
+use sha2::Sha256;
+use tokio::sync::{mpsc, oneshot};
+use url::Url;
+
+use super::clock::Clock;
+use super::diagnostics::Finder;
+use super::http::metrics::Collector;
+use super::last_error::LastError;
+use super::tls::install_crypto;
+use crate::node::problems::kinds;
+
+/// The maximum number of queued events per hook. Further events are dropped and counted.
+const QUEUE_CAPACITY: usize = 1_000;
+
+/// One `[[webhook]]` table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WebhookSettings {
+    pub url: Url,
+    pub secret: Secret,
+    pub events: Vec<String>,
+}
+
+/// Reads one `[[webhook]]` table.
+pub fn webhook(section: &Section<'_>) -> Option<WebhookSettings> {
+    section.about("A receiver for [events](events.md#webhooks). Each node sends its own events.");
+    let url = section.key("url", "URL that events are posted to.").required("https://hooks.example/mtxfleet", http_url);
+    let secret = section
+        .key(
+            "secret",
+            "Secret for signing events: `whsec_` followed by 24 to 64 bytes in base64. Generate one with \
+             `echo whsec_$(openssl rand -base64 32)`.",
+        )
+        .required("whsec_...", |text| {
+            let wrong = "must be whsec_ followed by 24 to 64 bytes in base64; generate one with: echo \
+                 whsec_$(openssl rand -base64 32)";
+            key_of(text).map(|_| Secret::new(text)).ok_or_else(|| wrong.to_owned())
+        });
+    let events = section
+        .key("events", "The [event types](http-api.md#fleetevent) to send. An empty list sends all events.")
+        .list(&["drain.*", "node.state"], |text| {
+            if EventKind::NAMES.iter().any(|event| matches(text, event)) {
+                Ok(text.to_owned())
+            } else {
+                Err(format!("{text:?} is not an event type; choose from {}", EventKind::NAMES.join(", ")))
+            }
+        });
+    Some(WebhookSettings { url: url?, secret: secret?, events })
+}
+
+/// Decodes the signing key. Returns `None` if the secret is malformed.
+fn key_of(secret: &str) -> Option<Vec<u8>> {
+    STANDARD.decode(secret.strip_prefix("whsec_")?).ok().filter(|key| (24..=64).contains(&key.len()))
+}
+
+/// The timeouts and retry schedule of a delivery.
+#[derive(Debug, Clone)]
+struct Retries {
+    /// The timeout of one attempt, from connecting until the response headers arrive.
+    attempt: Duration,
+    /// The delay before each retry.
+    pauses: Vec<Duration>,
+    /// The maximum delay that `Retry-After` may request. It is also the interval at which a failed receiver is probed.
+    max_delay: Duration,
+}
+
+impl Default for Retries {
+    fn default() -> Self {
+        Self {
+            attempt: Duration::from_secs(10),
+            pauses: [1, 5, 30, 120].map(Duration::from_secs).to_vec(),
+            max_delay: Duration::from_secs(300),
+        }
+    }
+}
+
+/// Queues events for all hooks. The hook tasks end when the last clone is dropped.
+#[derive(Debug, Clone, Default)]
+pub struct Webhooks {
+    hooks: Arc<Mutex<Vec<Running>>>,
+    retries: Retries,
+}
+
+type Running = (mpsc::Sender<Message>, Arc<Hook>);
+
+#[derive(Debug)]
+enum Message {
+    Event(Delivery),
+    Flush(oneshot::Sender<()>),
+}
+
+#[derive(Debug, Clone)]
+struct Delivery {
+    id: String,
+    body: axum::body::Bytes,
+}
+
+impl Webhooks {
+    /// Replaces the set of hooks. An unchanged hook keeps its task and its queued events.
+    pub fn follow(&self, settings: &[WebhookSettings]) {
+        let mut hooks = self.hooks.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = |(at, settings): (usize, &WebhookSettings)| {
+            let hook = Hook::new(at + 1, settings.clone());
+            let same = hooks.iter().find(|(_, old)| old.name == hook.name && old.settings == hook.settings);
+            same.cloned().unwrap_or_else(|| {
+                let (hook, (queue, messages)) = (Arc::new(hook), mpsc::channel(QUEUE_CAPACITY));
+                tokio::spawn(run(Arc::clone(&hook), messages, self.retries.clone()));
+                (queue, hook)
+            })
+        };
+        *hooks = settings.iter().enumerate().map(running).collect();
+    }
+
+    fn hooks(&self) -> Vec<Running> {
+        self.hooks.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Queues the event for every hook that subscribes to it. Does not block.
+    pub fn send(&self, event: &FleetEvent) {
+        let mut delivery = None;
+        for (queue, hook) in self.hooks().iter().filter(|(_, hook)| hook.wants(event.what.name())) {
+            let delivery = delivery.get_or_insert_with(|| Delivery {
+                id: event.id.as_str().to_owned(),
+                body: serde_json::to_vec(event).unwrap_or_default().into(),
+            });
+            // Increment before sending, because the hook's task may decrement immediately.
+            hook.waiting.fetch_add(1, Relaxed);
+            if queue.try_send(Message::Event(delivery.clone())).is_err() {
+                hook.waiting.fetch_sub(1, Relaxed);
+                hook.dropped.fetch_add(1, Relaxed);
+            }
+        }
+    }
+
+    /// Waits until all queued events have been delivered or dropped. Returns false if `timeout` elapses first.
+    pub async fn flush(&self, timeout: Duration) -> bool {
+        let flushed = self.hooks().into_iter().map(async |(queue, _)| {
+            let (done, wait) = oneshot::channel();
+            queue.send(Message::Flush(done)).await.is_ok() && wait.await.is_ok()
+        });
+        let all = futures::future::join_all(flushed);
+        tokio::time::timeout(timeout, all).await.is_ok_and(|flushed| flushed.into_iter().all(|done| done))
+    }
+
+    /// Returns a problem finder for [`super::diagnostics::Diagnostics`] that reports failing hooks.
+    pub fn finder(&self, node: NodeId) -> Finder {
+        let all = self.clone();
+        Box::new(move || {
+            kinds::WEBHOOK_FAILS
+                .found_for(&node, all.hooks().iter().filter_map(|(_, hook)| hook.fails()))
+                .into_iter()
+                .collect()
+        })
+    }
+
+    /// Returns a collector for [`super::http::Metrics::register_collector`].
+    pub fn collector(&self) -> Collector {
+        let all = self.clone();
+        Box::new(move || {
+            let of = |hook: &Hook| {
+                let label = [("hook", hook.name.as_str())];
+                [
+                    (&DELIVERED, &hook.delivered),
+                    (&FAILED, &hook.failed),
+                    (&DROPPED, &hook.dropped),
+                    (&QUEUED, &hook.waiting),
+                ]
+                .map(|(metric, count)| metric.labelled(&label, count.load(Relaxed) as f64))
+            };
+            all.hooks().iter().flat_map(|(_, hook)| of(hook)).collect()
+        })
+    }
+}
+
+metrics! {
+    METRICS;
+    counter DELIVERED = "mtxfleet_webhook_delivered_total", "Events that the receiver accepted with a 2xx status. Labels: `hook`.";
+    counter FAILED = "mtxfleet_webhook_failed_attempts_total", "Failed delivery attempts. Labels: `hook`.";
+    counter DROPPED = "mtxfleet_webhook_dropped_total",
+        "Events dropped after five failed attempts, because the queue was full, or because the receiver \
+         returned 410 Gone. Labels: `hook`.";
+    gauge QUEUED = "mtxfleet_webhook_waiting", "Events queued for delivery. Labels: `hook`.";
+}
+/// The settings and counters of one webhook receiver.
+struct Hook {
+    /// The host and position of the hook, for logs and metrics. The rest of the URL often contains a secret.
+    name: String,
+    settings: WebhookSettings,
+    key: Vec<u8>,
+    delivered: AtomicU64,
+    failed: AtomicU64,
+    dropped: AtomicU64,
+    waiting: AtomicU64,
+    /// True once the receiver has returned `410 Gone`.
+    stopped: AtomicBool,
+    /// The error of the most recent delivery, if it failed.
+    last_error: LastError,
+}
+
+impl std::fmt::Debug for Hook {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Hook").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+/// A failed attempt that may be retried.
+#[derive(Debug)]
+struct Failure {
+    why: String,
+    retry_after: Option<Duration>,
+}
+
+impl Hook {
+    fn new(number: usize, settings: WebhookSettings) -> Self {
+        Self {
+            name: format!("{}#{number}", settings.url.host_str().unwrap_or_default()),
+            key: key_of(settings.secret.expose()).unwrap_or_default(),
+            settings,
+            delivered: AtomicU64::new(0),
+            failed: AtomicU64::new(0),
+            dropped: AtomicU64::new(0),
+            waiting: AtomicU64::new(0),
+            stopped: AtomicBool::new(false),
+            last_error: LastError::default(),
+        }
+    }
+
+    fn wants(&self, event: &str) -> bool {
+        self.settings.events.is_empty() || self.settings.events.iter().any(|wanted| matches(wanted, event))
+    }
+
+    /// Returns the reason why events are not reaching the receiver, if they are not.
+    fn fails(&self) -> Option<String> {
+        let is_stopped = self.stopped.load(Relaxed);
+        let gone = is_stopped.then(|| "the receiver returned 410 Gone, so no more events are sent".to_owned());
+        Some(format!("{}: {}", self.name, gone.or_else(|| self.last_error.recent(Duration::MAX))?))
+    }
+
+    /// Tries to deliver the event, retrying after each of `pauses`. Returns false if every attempt failed.
+    async fn deliver(
+        &self,
+        client: &reqwest::Client,
+        delivery: &Delivery,
+        pauses: &[Duration],
+        max_delay: Duration,
+    ) -> bool {
+        let mut pauses = pauses.iter();
+        while let Err(Failure { why, retry_after }) = self.attempt(client, delivery).await {
+            self.failed.fetch_add(1, Relaxed);
+            let Some(&pause) = pauses.next() else {
+                tracing::warn!(
+                    hook = self.name,
+                    event = delivery.id,
+                    why,
+                    "dropping a webhook event after repeated failures"
+                );
+                self.last_error.note(Some(why));
+                return false;
+            };
+            tokio::time::sleep(retry_after.map_or(pause, |asked| asked.clamp(pause, max_delay))).await;
+        }
+        self.last_error.note(None);
+        true
+    }
+
+    /// Makes one delivery attempt. A stopped hook sends nothing and reports success.
+    async fn attempt(&self, client: &reqwest::Client, delivery: &Delivery) -> Result<(), Failure> {
+        if self.stopped.load(Relaxed) {
+            return Ok(());
+        }
+        let timestamp = Clock::wall().0 / 1_000;
+        let request = client
+            .post(self.settings.url.clone())
+            .header("content-type", "application/json")
+            .header("webhook-id", &delivery.id)
+            .header("webhook-timestamp", timestamp)
+            .header("webhook-signature", signature(&self.key, &delivery.id, timestamp, &delivery.body))
+            .body(delivery.body.clone());
+        // Omit the URL from the error, because it may contain a secret.
+        let unsent = |error: reqwest::Error| Failure { why: error.without_url().to_string(), retry_after: None };
+        let answer = request.send().await.map_err(unsent)?;
+        match answer.status() {
+            status if status.is_success() => _ = self.delivered.fetch_add(1, Relaxed),
+            StatusCode::GONE => {
+                tracing::warn!(hook = self.name, "the webhook receiver returned 410 Gone; disabling the hook");
+                self.stopped.store(true, Relaxed);
+            }
+            status => {
+                let waits = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&status);
+                let after = answer.headers().get("retry-after").and_then(|value| value.to_str().ok()?.parse().ok());
+                let retry_after = after.filter(|_| waits).map(Duration::from_secs);
+                return Err(Failure { why: format!("the receiver returned {status}"), retry_after });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if the event name matches `wanted`, which is either a full name or a prefix followed by `*`.
+pub(crate) fn matches(wanted: &str, event: &str) -> bool {
+    match wanted.strip_suffix('*') {
+        Some(prefix) => event.starts_with(prefix),
+        None => wanted == event,
+    }
+}
+
+/// Computes the `webhook-signature` header: version 1, an HMAC-SHA256 of the ID, timestamp and body.
+fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
+    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes a key of any length");
+    mac.update(format!("{id}.{timestamp}.").as_bytes());
+    mac.update(body);
+    format!("v1,{}", STANDARD.encode(mac.finalize().into_bytes()))
+}
+
+async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, retries: Retries) {
+    install_crypto();
+    // Do not follow redirects, because the signed event is meant only for the configured URL.
+    let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(retries.attempt);
+    let client = match client.user_agent(concat!("mtxfleet/", env!("CARGO_PKG_VERSION"))).build() {
+        Ok(client) => client,
+        Err(error) => return hook.last_error.note(Some(format!("cannot create an HTTP client: {error}"))),
+    };
+    // The last dropped event is retried periodically. The next event may be days away, and the receiver would be
+    // reported as failing until then.
+    let mut lost: Option<Delivery> = None;
+    loop {
+        match (tokio::time::timeout(retries.max_delay, messages.recv()).await, &lost) {
+            (Ok(Some(Message::Event(delivery))), _) => {
+                let is_answered = hook.deliver(&client, &delivery, &retries.pauses, retries.max_delay).await;
+                if !is_answered || hook.stopped.load(Relaxed) {
+                    hook.dropped.fetch_add(1, Relaxed);
+                }
+                hook.waiting.fetch_sub(1, Relaxed);
+                lost = (!is_answered).then_some(delivery);
+            }
+            (Ok(Some(Message::Flush(done))), _) => _ = done.send(()),
+            (Ok(None), _) => return,
+            (Err(_), Some(delivery)) => {
+                if hook.deliver(&client, delivery, &[], retries.max_delay).await {
+                    lost = None;
+                }
+            }
+            (Err(_), None) => {}
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Helpers for commands that change the fleet settings. A change reads the current version, edits it, submits it, and
+//! waits until every node has applied it.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use mtxfleet_wire::{MemberView, SettingsCommand, SettingsId, SettingsView};
+use tokio::time::Instant;
+use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
+
+use super::api::{Api, live_members};
+
+/// How many times a change is attempted when it conflicts with concurrent changes.
+const MAX_ATTEMPTS: usize = 8;
+/// How long to wait for all nodes to apply a change. A change reaches 30 nodes within 5 s.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Applies `edit` to the fleet settings, and retries if a concurrent change comes first. Returns the result of `edit`
+/// and a sentence that says which nodes have applied the change.
+///
+/// # Errors
+/// Fails if `edit` fails, or if the edited settings are invalid.
+pub async fn change<T>(
+    api: &Api,
+    why: &str,
+    edit: impl Fn(&SettingsView, &mut DocumentMut) -> anyhow::Result<T>,
+) -> anyhow::Result<(T, String)> {
+    let mut settles = Vec::new();
+    for _ in 0..MAX_ATTEMPTS {
+        let current = api.settings(None).await?;
+        let mut document = document(&current)?;
+        let result = edit(&current, &mut document)?;
+        let from = current.version.map(|version| version.version);
+        let request = SettingsCommand {
+            from,
+            text: document.to_string(),
+            by: author(),
+            why: why.to_owned(),
+            settles: settles.clone(),
+        };
+        let Some(made) = api.update_settings(&request).await? else { continue };
+        match wait_for_rollout(api, &made.version).await? {
+            Some(rollout) => return Ok((result, rollout)),
+            // A simultaneous change on another node won. The next attempt marks this version as resolved.
+            None => settles.push(made.version),
+        }
+    }
+    bail!("the fleet settings keep changing concurrently; try again")
+}
+
+/// Waits for all nodes to apply `version`, and describes the outcome. Returns `None` if the version lost to a
+/// concurrent change.
+pub async fn wait_for_rollout(api: &Api, version: &SettingsId) -> anyhow::Result<Option<String>> {
+    let until = Instant::now() + ROLLOUT_TIMEOUT;
+    loop {
+        let fleet = api.fleet().await?;
+        // Ignore errors, because the change may have revoked the token that this command uses.
+        let history = api.settings_history().await.unwrap_or_default();
+        // A version that descends from this one also contains the change.
+        let mut descendants = vec![version];
+        for later in history.iter().rev() {
+            if later.from.as_ref().is_some_and(|from| descendants.contains(&from)) {
+                descendants.push(&later.version);
+            }
+        }
+        if history.first().is_some_and(|newest| !descendants.contains(&&newest.version)) {
+            return Ok(None);
+        }
+        let pending: Vec<String> =
+            live_members(&fleet).filter_map(|member| pending_reason(member, &descendants)).collect();
+        if pending.is_empty() {
+            return Ok(Some(format!("In effect on {}.", super::output::counted(live_members(&fleet).count(), "node"))));
+        }
+        if Instant::now() >= until {
+            return Ok(Some(format!("Not yet in effect on {}.", pending.join(", "))));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the node's name and the reason, if none of `versions` is in effect on the node.
+fn pending_reason(member: &MemberView, versions: &[&SettingsId]) -> Option<String> {
+    let why = match &member.settings {
+        None => "its agent runs an older release",
+        Some(settings) if settings.version.as_ref().is_none_or(|has| !versions.contains(&has)) => {
+            "has not received the change"
+        }
+        Some(settings) if settings.refused => "the change conflicts with its agent.toml; see `mtxfleet status`",
+        Some(settings) if settings.unwritten => "its mediamtx.yml is not updated yet; see `mtxfleet status`",
+        Some(_) => return None,
+    };
+    Some(format!("{} ({why})", member.node))
+}
+
+/// Returns `user@host`, which the settings history records as the author.
+pub fn author() -> String {
+    let name = |key: &str| std::env::var(key).ok().filter(|name| !name.is_empty());
+    let user = name("SUDO_USER").or_else(|| name("USER")).unwrap_or_else(|| "unknown".to_owned());
+    format!("{user}@{}", sysinfo::System::host_name().unwrap_or_default())
+}
+
+/// Parses the settings text into an editable document.
+pub fn document(settings: &SettingsView) -> anyhow::Result<DocumentMut> {
+    settings.text.parse().context("the fleet settings are not valid TOML")
+}
+
+/// Returns the item at a dotted key such as `access.user`, creating any missing parent tables. The item itself may be
+/// empty.
+pub fn item_at<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a mut Item> {
+    let (sections, name) = key.rsplit_once('.').unwrap_or(("", key));
+    let mut table = document.as_table_mut();
+    for section in sections.split_terminator('.') {
+        let mut new = Table::new();
+        new.set_implicit(true);
+        let item = table.entry(section).or_insert(Item::Table(new));
+        table = item.as_table_mut().with_context(|| {
+            format!(
+                "cannot edit [{sections}] because it is not a standard TOML table; rewrite it with `mtxfleet \
+         settings edit`"
+            )
+        })?;
+    }
+    Ok(&mut table[name])
+}
+
+/// Returns the `[[key]]` array of tables, creating it if necessary.
+pub fn tables<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a mut ArrayOfTables> {
+    let item = item_at(document, key)?.or_insert(toml_edit::array());
+    item.as_array_of_tables_mut().with_context(|| {
+        format!("cannot edit {key} because it is not a TOML array of tables; rewrite it with `mtxfleet settings edit`")
+    })
+}
+
+/// Returns the string value of `key` in a user or camera table.
+pub fn text<'a>(table: &'a Table, key: &str) -> Option<&'a str> {
+    table.get(key)?.as_str()
+}
+
+pub fn is_named(table: &Table, name: &str) -> bool {
+    text(table, "name") == Some(name)
+}
+
+pub fn has(tables: &ArrayOfTables, name: &str) -> bool {
+    tables.iter().any(|table| is_named(table, name))
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use axum::http::StatusCode;
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use mtxfleet_wire::{SettingsReport, SettingsVersion, UnixMillis};
+
+    use super::*;
+    use crate::adapter::http::example;
+    use crate::command::api::AgentAccess;
+
+    /// Starts a mock agent for a one-node fleet whose MediaMTX is down. Returns its address and its current settings
+    /// text.
+    pub async fn agent(text: &str) -> (AgentAccess, Arc<Mutex<String>>) {
+        agent_reporting(text, false).await
+    }
+
+    /// Like [`agent`]. `waits` says whether the node reports that it is waiting for the fleet settings.
+    pub async fn agent_reporting(text: &str, waits: bool) -> (AgentAccess, Arc<Mutex<String>>) {
+        let text = Arc::new(Mutex::new(text.to_owned()));
+        let (read, written, version) = (Arc::clone(&text), Arc::clone(&text), SettingsId::new("2-a").expect("valid"));
+        let mut fleet = example::full_snapshot().fleet;
+        fleet.members[0].settings =
+            Some(SettingsReport { version: Some(version.clone()), waits, ..Default::default() });
+        let show = async move || {
+            Json(SettingsView { version: None, text: read.lock().expect("not poisoned").clone(), own: Vec::new() })
+        };
+        let change = async move |Json(SettingsCommand { text, by, why, from, .. })| {
+            *written.lock().expect("not poisoned") = text;
+            Json(SettingsVersion { version, from, at: UnixMillis(1), by, why, lost: false })
+        };
+        let routes = Router::new()
+            .route("/v1/fleet", get(async move || Json(fleet)))
+            .route("/v1/settings", get(show).post(change))
+            .route("/v1/strangers", get(async || StatusCode::SERVICE_UNAVAILABLE));
+        (serve(routes).await, text)
+    }
+
+    async fn serve(routes: Router) -> AgentAccess {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let agent = Some(listener.local_addr().expect("bound").to_string());
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        AgentAccess { agent, token_file: None }
+    }
+
+    /// Waits for the rollout of version `2-a` on a mock agent. `versions` is the agent's history as (version, parent)
+    /// pairs, newest first.
+    async fn rollout_status(versions: &[(&str, &str)], history_status: StatusCode) -> Option<String> {
+        let id = |name: &str| SettingsId::new(name).expect("valid");
+        let version = |(version, from): &(&str, &str)| SettingsVersion {
+            version: id(version),
+            from: Some(id(from)),
+            at: UnixMillis(1),
+            by: String::new(),
+            why: String::new(),
+            lost: false,
+        };
+        let history: Vec<_> = versions.iter().map(version).collect();
+        let mut fleet = example::full_snapshot().fleet;
+        fleet.members[0].settings = Some(SettingsReport { version: Some(id(versions[0].0)), ..Default::default() });
+        let routes = Router::new()
+            .route("/v1/fleet", get(async move || Json(fleet)))
+            .route("/v1/settings/history", get(async move || (history_status, Json(history))));
+        wait_for_rollout(&Api::new(&serve(routes).await).expect("made"), &id("2-a")).await.expect("the agent responds")
+    }
+
+    #[tokio::test]
+    async fn change_that_revokes_its_own_token_succeeds() {
+        let status = rollout_status(&[("2-a", "1-a")], StatusCode::UNAUTHORIZED).await;
+        assert_eq!(status.as_deref(), Some("In effect on 1 node."));
+    }
+
+    #[tokio::test]
+    async fn change_is_in_effect_if_a_descendant_is() {
+        let status = rollout_status(&[("4-b", "3-b"), ("3-b", "2-a"), ("2-a", "1-a")], StatusCode::OK).await;
+        assert_eq!(status.as_deref(), Some("In effect on 1 node."));
+    }
+
+    #[tokio::test]
+    async fn change_is_lost_if_its_whole_branch_lost() {
+        let versions = [("3-b", "2-b"), ("3-a", "2-a"), ("2-b", "1-a"), ("2-a", "1-a")];
+        assert_eq!(rollout_status(&versions, StatusCode::OK).await, None);
+    }
+}

@@ -1,0 +1,90 @@
+//! The handles through which the event loop receives events and performs effects. `command/agent/` starts the adapters
+//! behind them.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+
+use futures::stream::{BoxStream, SelectAll};
+use mtxfleet_wire::{NodeFacts, Terms};
+use tokio::sync::{mpsc, watch};
+
+use crate::adapter::availability_file::AvailabilityFile;
+use crate::adapter::cloud::CloudHandle;
+use crate::adapter::diagnostics::Diagnostics;
+use crate::adapter::forwarder::Forwarder;
+use crate::adapter::gossip::Gossip;
+use crate::adapter::http::{EventFeed, HttpRequest, Snapshot};
+use crate::adapter::inventory;
+use crate::adapter::load_balancer::{LoadBalancer, Poll};
+use crate::adapter::mediamtx::{MediaMtx, Pulls, RemovedPaths, Warmer};
+use crate::adapter::registry::{RegistryEvent, RegistryHandle};
+use crate::adapter::resolver::Resolver;
+use crate::adapter::stable_names::NameMonitor;
+use crate::adapter::state_file::StateFile;
+use crate::adapter::system::MachineSampler;
+use crate::adapter::webhook::Webhooks;
+use crate::config::CameraFields;
+use crate::node::drain::Saved;
+use crate::node::event::{Checked, Event, Peer};
+use crate::node::sizing::controls::SavedControls;
+
+/// The merged stream of events that components send directly to the node.
+pub type Events = SelectAll<BoxStream<'static, Event>>;
+
+pub struct Adapters {
+    pub fleet: Fleet,
+    pub server: Server,
+    pub api: Api,
+    pub files: Files,
+    pub diagnostics: Diagnostics,
+    pub snapshot: watch::Sender<Arc<Snapshot>>,
+    pub events: Events,
+}
+
+/// The adapters that communicate with the rest of the fleet.
+pub struct Fleet {
+    pub facts: NodeFacts,
+    pub gossip: Gossip,
+    pub peers: mpsc::Receiver<Vec<Peer>>,
+    pub registry: Option<RegistryHandle>,
+    pub registry_events: Option<mpsc::Receiver<RegistryEvent>>,
+    pub cloud: Option<CloudHandle>,
+    /// Present on distribution nodes only.
+    pub resolver: Option<Arc<Resolver>>,
+    pub balancers: Vec<Arc<dyn LoadBalancer>>,
+    pub polls: mpsc::Receiver<Poll>,
+    pub names: NameMonitor,
+}
+
+/// The adapters for this node's MediaMTX and machine.
+pub struct Server {
+    pub mediamtx: Arc<MediaMtx>,
+    pub warmer: Warmer,
+    pub removed_paths: RemovedPaths,
+    /// Present on ingestion nodes only.
+    pub pulls: Option<Pulls>,
+    /// Parses the camera inventory when it is stored in Redis.
+    pub inventory: inventory::InventoryReader<CameraFields>,
+    pub machine: MachineSampler,
+    /// The value of `mediamtx.restart_command`, which is empty if unset.
+    pub restart_command: Vec<String>,
+    pub checked: mpsc::Sender<Checked>,
+}
+
+/// The adapters that serve operators and client programs.
+pub struct Api {
+    pub requests: mpsc::Receiver<HttpRequest>,
+    pub feed: EventFeed,
+    pub webhooks: Webhooks,
+    /// The number of responses from this node's recordings that are in progress.
+    pub recordings_fetched: Arc<AtomicU32>,
+    pub forwarder: Forwarder,
+}
+
+/// The files in which the node persists its state.
+pub struct Files {
+    pub drain: StateFile<Saved>,
+    pub terms: StateFile<Terms>,
+    pub controls: StateFile<SavedControls>,
+    pub availability: AvailabilityFile,
+}

@@ -1,0 +1,101 @@
+//! Tracks which nodes are eligible to pull cameras, with hysteresis. A node that leaves service is removed immediately,
+//! a new node is added once it has been healthy for a while, and a briefly unhealthy node keeps its status. Otherwise a
+//! flapping node would move its share of the cameras on every change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use mtxfleet_wire::{Mono, NodeId};
+
+use crate::health::UNHEALTHY_GRACE;
+
+/// A node's current ability to pull cameras.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fitness {
+    /// The node is in service.
+    Fit,
+    /// The node is unresponsive or unhealthy, has no inventory, or cannot reach its MediaMTX. It may recover sooner
+    /// than its cameras could be moved.
+    Uncertain,
+    /// The node is draining, offline or dead.
+    Out,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct EligibleNodes {
+    in_use: BTreeSet<NodeId>,
+    /// Each node's fitness, and since when it has had that fitness.
+    since: BTreeMap<NodeId, (Fitness, Mono)>,
+}
+
+impl EligibleNodes {
+    /// Updates and returns the eligible nodes. `seen` lists every ingestion node including this one, and any node not
+    /// listed is removed. A node must be fit for `settle` before it gets cameras.
+    pub fn update(&mut self, now: Mono, settle: Duration, seen: &BTreeMap<NodeId, Fitness>) -> &BTreeSet<NodeId> {
+        let known = |node: &NodeId| seen.get(node).is_some_and(|fitness| *fitness != Fitness::Out);
+        self.in_use.retain(known);
+        self.since.retain(|node, (fitness, _)| seen.get(node) == Some(fitness));
+        let was_empty = self.in_use.is_empty();
+        for (node, fitness) in seen {
+            let (_, since) = *self.since.entry(node.clone()).or_insert((*fitness, now));
+            match fitness {
+                Fitness::Fit if now.since(since) >= settle => _ = self.in_use.insert(node.clone()),
+                Fitness::Uncertain if now.since(since) >= UNHEALTHY_GRACE => _ = self.in_use.remove(node),
+                _ => {}
+            }
+        }
+        // A newly started agent sees itself slightly before it sees the other nodes. Add all fit nodes together, or it
+        // would briefly take every camera.
+        if was_empty && !self.in_use.is_empty() {
+            let fit = seen.iter().filter(|(_, fitness)| **fitness == Fitness::Fit);
+            self.in_use.extend(fit.map(|(node, _)| node.clone()));
+        }
+        &self.in_use
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SETTLE: Duration = Duration::from_secs(5);
+
+    fn update(eligible: &mut EligibleNodes, seconds: u64, seen: &[(&str, Fitness)]) -> Vec<String> {
+        let seen = seen.iter().map(|(node, fitness)| (NodeId::new(*node).expect("valid"), *fitness)).collect();
+        eligible.update(Mono(Duration::from_secs(seconds)), SETTLE, &seen).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn node_is_added_after_settling_and_removed_immediately() {
+        use Fitness::{Fit, Out};
+        let mut eligible = EligibleNodes::default();
+        assert!(update(&mut eligible, 0, &[("a", Fit)]).is_empty());
+        assert_eq!(update(&mut eligible, 5, &[("a", Fit)]), ["a"]);
+        assert_eq!(update(&mut eligible, 6, &[("a", Fit), ("b", Fit)]), ["a"]);
+        assert_eq!(update(&mut eligible, 11, &[("a", Fit), ("b", Fit)]), ["a", "b"]);
+        assert_eq!(update(&mut eligible, 12, &[("a", Out), ("b", Fit)]), ["b"]);
+        assert_eq!(update(&mut eligible, 13, &[("a", Fit), ("b", Fit)]), ["b"], "the node must settle again");
+        assert_eq!(update(&mut eligible, 18, &[("a", Fit)]), ["a"], "an unlisted node is removed");
+    }
+
+    #[test]
+    fn new_node_does_not_take_cameras_of_peers_that_it_sees_later() {
+        use Fitness::{Fit, Uncertain};
+        let mut eligible = EligibleNodes::default();
+        assert!(update(&mut eligible, 0, &[("new", Fit)]).is_empty());
+        assert!(update(&mut eligible, 1, &[("new", Fit), ("old", Fit), ("ill", Uncertain)]).is_empty());
+        let seen = [("new", Fit), ("old", Fit), ("ill", Uncertain)];
+        assert_eq!(update(&mut eligible, 5, &seen), ["new", "old"]);
+    }
+
+    #[test]
+    fn uncertain_node_keeps_its_status_during_the_grace_period() {
+        use Fitness::{Fit, Uncertain};
+        let mut eligible = EligibleNodes::default();
+        update(&mut eligible, 0, &[("a", Fit)]);
+        assert_eq!(update(&mut eligible, 5, &[("a", Fit), ("b", Uncertain)]), ["a"]);
+        assert_eq!(update(&mut eligible, 6, &[("a", Uncertain), ("b", Uncertain)]), ["a"]);
+        assert_eq!(update(&mut eligible, 20, &[("a", Uncertain)]), ["a"]);
+        assert!(update(&mut eligible, 21, &[("a", Uncertain)]).is_empty());
+    }
+}

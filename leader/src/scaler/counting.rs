@@ -1,0 +1,123 @@
+//! Counts the group's existing, launching and missing instances, and derives the desired size from those counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use mtxfleet_wire::{InstanceId, Mono, NodeId};
+
+use super::{GOAL_TTL, Goal, GroupScaler, Listing};
+use crate::Note;
+use crate::cloud::Group;
+use crate::engine::{Condition, NodeView};
+
+/// An instance still counts as launching for this long, plus one poll interval, after its boot deadline. By then the
+/// orchestrator has decided whether to replace it.
+const REPLACEMENT_DECISION_GRACE: Duration = Duration::from_secs(20);
+
+/// A drained node that has not terminated its instance after this long is assumed to keep it.
+const SELF_TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl GroupScaler {
+    /// Returns a placeholder node for each requested instance whose agent has not joined yet. `known` holds the
+    /// instances of all members in gossip, in any state.
+    pub fn launching(&self, now: Mono, known: &BTreeSet<InstanceId>) -> Vec<NodeView> {
+        let Some(Listing { group, .. }) = &self.listed else { return Vec::new() };
+        let without_node = group.present().filter(|i| !known.contains(&i.id) && !self.outgoing.contains(&i.id));
+        let booting = without_node.filter(|instance| self.may_boot(now, &instance.id)).map(|i| i.zone.clone());
+        let missing = self.pending(now, group) + self.reserved_slots();
+        let missing = std::iter::repeat_n(String::new(), missing as usize);
+        let view = |(number, zone): (usize, String)| NodeView {
+            // This placeholder name belongs to no agent. The node is marked as protected, so no plan names it.
+            node: NodeId::new(format!("launching-{}", number + 1)).expect("letters, a dash and a number are valid"),
+            condition: Condition::Launching,
+            silent: false,
+            loads: BTreeMap::new(),
+            cpu: None,
+            zone,
+            version: String::new(),
+            protected: true,
+            orchestrating: false,
+            outdated: false,
+        };
+        booting.chain(missing).enumerate().map(view).collect()
+    }
+
+    /// Returns the desired size that the goal requires, limited to the group's maximum, or `None` if no increase is
+    /// needed.
+    pub(super) fn wanted(&self, now: Mono, group: &Group, goal: &Goal) -> Option<u32> {
+        self.uncapped(now, group, goal).map(|desired| desired.min(group.max)).filter(|desired| *desired > group.desired)
+    }
+
+    fn uncapped(&self, now: Mono, group: &Group, goal: &Goal) -> Option<u32> {
+        let known: BTreeSet<InstanceId> = goal.members.iter().filter_map(|seat| seat.instance.clone()).collect();
+        let counted = goal.members.iter().filter(|seat| seat.counted).count() + self.launching(now, &known).len();
+        let missing = goal.size.saturating_sub(counted as u32);
+        if missing > 0 {
+            // A drained node decrements the desired size when it terminates, which may have happened since this
+            // listing. Counting it could launch one instance too many. Leaving it out launches one too few at worst,
+            // until the next listing.
+            let ends = |id: &InstanceId| {
+                self.drained.get(id).is_some_and(|since| now.since(*since) < SELF_TERMINATION_TIMEOUT)
+            };
+            let staying = group.present().filter(|instance| !ends(&instance.id)).count() as u32;
+            return Some(staying + self.pending(now, group) + missing);
+        }
+        // A drained instance can stay in the listing for a while after it has terminated itself.
+        let leaves = |id: &InstanceId| {
+            goal.members.iter().any(|seat| seat.instance.as_ref() == Some(id) && !seat.counted && !seat.serves)
+        };
+        let staying = group.present().filter(|instance| !leaves(&instance.id)).count() as u32;
+        // Adopt instances that were launched without a request if the load needs all of them, or if the desired size is
+        // at the minimum so that none could be drained. A temporary surplus, such as during an instance refresh, is not
+        // adopted.
+        let adopted = staying > group.desired && (goal.load_wants >= staying || group.desired <= group.min);
+        adopted.then_some(staying)
+    }
+
+    /// Returns a note if the goal requires more instances than the group's maximum.
+    pub(super) fn max_size_note(&self, now: Mono, listing: &Listing) -> Option<Note> {
+        let wanted = self.uncapped(now, &listing.group, self.goal_on(now, listing)?)?;
+        let max = listing.group.max;
+        (wanted > max).then_some(Note::GroupAtMax { max, wanted })
+    }
+
+    /// Returns the goal if it is recent and was based on this listing.
+    pub(super) fn goal_on(&self, now: Mono, listing: &Listing) -> Option<&Goal> {
+        let is_valid = |goal: &&Goal| now.since(goal.decided) <= GOAL_TTL && goal.listing == Some(listing.number);
+        self.goal.as_ref().filter(is_valid)
+    }
+
+    pub(super) fn reserved_slots(&self) -> u32 {
+        self.listed.as_ref().map_or(0, |listing| self.outgoing.reserved_slots(&listing.group))
+    }
+
+    /// Whether enough other nodes are serving or launching that `instance` needs no replacement. This happens if it was
+    /// unhealthy for so long that another node has already been launched. Returns `None` until a decision has been made
+    /// on the newest listing.
+    pub(super) fn is_already_replaced(&self, now: Mono, listing: &Listing, instance: &InstanceId) -> Option<bool> {
+        if self.goal.is_none() {
+            // Without scaling decisions, no substitute can have been launched.
+            return Some(false);
+        }
+        let (group, seats) = (&listing.group, &self.goal_on(now, listing)?.members);
+        let replaced = |id: &InstanceId| self.outgoing.contains(id);
+        let serve = seats.iter().filter(|seat| seat.counted && !seat.instance.as_ref().is_some_and(replaced)).count();
+        let known: BTreeSet<&InstanceId> = seats.iter().filter_map(|seat| seat.instance.as_ref()).collect();
+        let comes = |id: &InstanceId| !known.contains(id) && !replaced(id) && self.may_boot(now, id);
+        let come = group.present().filter(|instance| comes(&instance.id)).count();
+        let there = (serve + come) as u32 + self.pending(now, group);
+        Some(there >= self.outgoing.size_for(instance)? && group.desired > group.min)
+    }
+
+    /// Returns the number of desired instances that are not listed yet. Returns 0 after the boot deadline, so that a
+    /// cloud that launches nothing is not awaited forever.
+    fn pending(&self, now: Mono, group: &Group) -> u32 {
+        let waits = self.short_since.is_some_and(|since| now.since(since) < self.settings.boot_deadline);
+        if waits { group.desired.saturating_sub(group.present().count() as u32) } else { 0 }
+    }
+
+    fn may_boot(&self, now: Mono, instance: &InstanceId) -> bool {
+        let until = self.settings.boot_deadline + self.settings.poll_interval + REPLACEMENT_DECISION_GRACE;
+        self.launches.age(now, instance).is_some_and(|age| age < until)
+    }
+}
