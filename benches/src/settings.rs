@@ -41,7 +41,7 @@ pub async fn run() -> Result<()> {
         let (edit, began) =
             (["settings", "edit", "--from", &file.display().to_string(), "--agent", &node.agent.url], Instant::now());
         let (_, output) = operator::mtxfleet(&lab.token, &edit).await?;
-        ensure!(output.contains(&format!("In force on {NODES} node(s)")), "{output}");
+        ensure!(output.contains(&format!("In effect on {NODES} nodes")), "{output}");
         longest = longest.max(began.elapsed());
     }
     let what = format!(

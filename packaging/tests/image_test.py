@@ -181,9 +181,7 @@ class OnMachines(unittest.TestCase):
         """Waits until `cam1` can be read from this machine."""
         probe = f"ffprobe -loglevel error -rtsp_transport tcp {self.url('viewer', machine)}/cam1"
         watch = ["ip", "netns", "exec", machines.SWITCH, "timeout", "10", *probe.split()]
-        wait_for(
-            "cam1 to be readable", lambda: subprocess.run(watch, check=False, capture_output=True).returncode == 0
-        )
+        wait_for("cam1 to be readable", lambda: subprocess.run(watch, check=False, capture_output=True).returncode == 0)
 
     def worker(self, name: str, machine: Machine, token: str) -> "Worker":
         """Starts a worker that reads `cam1` from this machine's second node."""
@@ -251,7 +249,9 @@ class Image(OnMachines):
     """Tests of the machine image, which serves every role."""
 
     def test_image_has_no_machine_specific_files(self) -> None:
-        left = [path for path in MACHINE_SPECIFIC_FILES if (file := image / path.lstrip("/")).exists() and file.read_text()]
+        left = [
+            path for path in MACHINE_SPECIFIC_FILES if (file := image / path.lstrip("/")).exists() and file.read_text()
+        ]
         self.assertEqual(left, [])
         machine_id = image / "etc/machine-id"
         self.assertIn(machine_id.read_text().strip() if machine_id.exists() else "", ("", "uninitialized"))
@@ -441,7 +441,7 @@ class Package(OnMachines):
         moves, stays = (self.worker(f"worker-{machine.name}", machine, token) for machine in others)
         drained = run(first, "mtxfleet drain m2-distribution --wait")
         self.assertIn("m2-distribution is out of service", drained)
-        self.assertIn("1 worker leg(s) moved, 0 cut", drained)
+        self.assertIn("1 worker connection moved", drained)
         self.assertEqual(commands, 10)
         moves.wait_for_more(50)
         stays.wait_for_more(50)
@@ -590,7 +590,9 @@ class Package(OnMachines):
             return self.ask(machine, "/v1/health") or "no response, so config_refused is unknown"
 
         reload('[drain]\nnotice = "7s"\n')
-        wait_for("the change to be applied", lambda: "drain.notice" in machine.run("journalctl --unit=mtxfleet --output=cat"))
+        wait_for(
+            "the change to be applied", lambda: "drain.notice" in machine.run("journalctl --unit=mtxfleet --output=cat")
+        )
         self.assertNotIn("config_refused", health())
         reload('[drain]\nnotice = "7 parsecs"\n', is_good=False)
         wait_for("the change to be rejected", lambda: "config_refused" in health())

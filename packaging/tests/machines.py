@@ -172,7 +172,10 @@ class Machine:
     def boot(self) -> float:
         """Boots the machine and returns the start time. The machine is killed if this process is."""
         # Without the prefix, killing nspawn would leave its container running.
-        command = (*DIE_WITH_PARENT, *f"systemd-nspawn --quiet --register=no --keep-unit --machine={self.name} --boot".split())
+        command = (
+            *DIE_WITH_PARENT,
+            *f"systemd-nspawn --quiet --register=no --keep-unit --machine={self.name} --boot".split(),
+        )
         begun = time.monotonic()
         with (self._folder / "console").open("ab") as log:
             self._nspawn = subprocess.Popen(

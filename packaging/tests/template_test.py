@@ -79,7 +79,7 @@ class Template(unittest.TestCase):
         cluster, role, ours = (
             constant("CLUSTER", "groups.rs"),
             constant("ROLE", "groups.rs"),
-            constant("OURS", "hooks.rs"),
+            constant("HOOK_PREFIX", "hooks.rs"),
         )
         for name, value in (("IngestionNodes", "ingestion"), ("DistributionNodes", "distribution")):
             group = resource(name)
@@ -123,7 +123,9 @@ class Template(unittest.TestCase):
         for role in ("ingestion", "distribution"):
             with tempfile.TemporaryDirectory() as folder:
                 machine = WarmMachine(Path(folder), resource(f"{role.capitalize()}Machine"))
-                self.assertEqual(machine.boot(), ["agent.toml", "cluster.key"], "nothing may change while the secret is unavailable")
+                self.assertEqual(
+                    machine.boot(), ["agent.toml", "cluster.key"], "nothing may change while the secret is unavailable"
+                )
                 machine.secret.write_text("[access]")
                 self.assertEqual(machine.boot(), ["init.toml"])
                 self.assertEqual((machine.etc / "init.toml").read_text(), f'role = "{role}"\n[access]\n')

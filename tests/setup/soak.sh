@@ -25,7 +25,7 @@ if [ ${#names[@]} -eq 0 ]; then
         inside && /^ *fn [a-z0-9_]+\(/ { name = $0; sub(/^ *fn /, "", name); sub(/\(.*/, "", name); print name }
         inside && /^ *\}$/ && match($0, /[^ ]/) == margin { inside = 0 }
     ' | sort -u)
-    names+=(whatever_fails_nobody_acts_twice whatever_fails_silence_is_noticed soak::)
+    names+=(election_is_safe_and_live_under_any_faults failures_are_detected_without_false_deaths soak::)
 fi
 
 "$(dirname "$0")/run-tests.sh" "$programs" --workspace --tests -- --nocapture "${names[@]}"

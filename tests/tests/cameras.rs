@@ -131,7 +131,7 @@ async fn camera_lifecycle(server: ServerBinary) -> Result<()> {
 
     // If the file cannot be parsed, the last valid inventory stays in effect.
     replace(&inventory, "[[camera\n")?;
-    wait_inventory_problem(&cluster, "no valid TOML", &left_out).await.context("a truncated file")?;
+    wait_inventory_problem(&cluster, "not valid TOML", &left_out).await.context("a truncated file")?;
     assert_eq!(is_placed(&cluster, &all).await?, placed);
     check_no_password_leak(&cluster).await
 }

@@ -100,7 +100,7 @@ async fn load_step_reaches_the_cloud_within_a_second_of_its_window() {
         .expect("the simulated cloud accepts the faults");
     let mut crowd = viewers(&cluster, 8).await;
     // With an empty Redis, the first leader waits for one lease period before it acts.
-    leadership::wait_reason(&cluster, Role::Distribution, "ask for 2 node(s)", TIMEOUT).await.expect("it decides");
+    leadership::wait_reason(&cluster, Role::Distribution, "need 2 node(s)", TIMEOUT).await.expect("it decides");
     let mut late = Vec::new();
     for size in 3..=6 {
         let step: Vec<_> = (0..PER_NODE).map(|_| cluster.plain_reader("cam1")).collect();
@@ -123,7 +123,7 @@ async fn successor_repeats_a_killed_orchestrators_request_once() {
     // The cloud fails the call, which has the same effect as the caller dying before making it.
     cloud.faults(&json!({ "fail_desired": true })).await.expect("the simulated cloud accepts the faults");
     let crowd = viewers(&cluster, 10).await;
-    leadership::wait_reason(&cluster, Role::Distribution, "the cloud failed", CYCLE).await.expect("the request failed");
+    leadership::wait_reason(&cluster, Role::Distribution, "the cloud request failed", CYCLE).await.expect("the request failed");
     cloud.kill(&leader.id, "agent").expect("it runs");
     cloud.faults(&json!({})).await.expect("the simulated cloud accepts the faults");
     let killed = Instant::now();

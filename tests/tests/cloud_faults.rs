@@ -37,7 +37,7 @@ async fn orchestrator(cluster: &TestCluster) -> Result<OrchestratorView> {
 }
 
 async fn wait_group(cluster: &TestCluster, desired: u32, instances: usize) {
-    let what = format!("{instances} instances where {desired} are desired");
+    let what = format!("{instances} instances, but its desired size is {desired}");
     let there = wait_for(what, TEST_TIMEOUT, async || -> Result<()> {
         let group = cluster.cloud()?.group().await?;
         ensure!((group.desired, group.instances.len()) == (desired, instances), "{group:?}");
@@ -105,9 +105,9 @@ async fn scaling_converges_despite_a_faulty_cloud_and_a_frozen_leader() {
     assert!(followed <= AFTER_FREEZE, "another acted only after {followed:?}");
 
     // The orchestrator must not request anything based on a partial listing.
-    wait_reason(&cluster, ROLE, "does not say that these are all", TEST_TIMEOUT).await.expect("it is reported");
-    wait_reason(&cluster, ROLE, "ask for 4 node(s)", TEST_TIMEOUT).await.expect("it is reported");
-    assert_eq!(cloud.log_lines("told how many").expect("a log"), Vec::<String>::new());
+    wait_reason(&cluster, ROLE, "is not marked as complete", TEST_TIMEOUT).await.expect("it is reported");
+    wait_reason(&cluster, ROLE, "need 4 node(s)", TEST_TIMEOUT).await.expect("it is reported");
+    assert_eq!(cloud.log_lines("setting the desired size").expect("a log"), Vec::<String>::new());
 
     // The cloud accepts the desired capacity but launches nothing. It keeps the frozen instance, so one extra is
     // requested. Then its calls also fail and are throttled.
@@ -118,17 +118,17 @@ async fn scaling_converges_despite_a_faulty_cloud_and_a_frozen_leader() {
         .faults(&and_kept(json!({ "fail": 2, "throttle": 1, "launch_nothing": true })))
         .await
         .expect("the simulated cloud accepts the faults");
-    wait_reason(&cluster, ROLE, "failed, as told", TEST_TIMEOUT).await.expect("it is reported");
-    wait_reason(&cluster, ROLE, "too many calls, as told", TEST_TIMEOUT).await.expect("it is reported");
-    let why = "the cloud has 2 instances where 5 are desired, and has launched none";
+    wait_reason(&cluster, ROLE, "the call failed (injected fault)", TEST_TIMEOUT).await.expect("it is reported");
+    wait_reason(&cluster, ROLE, "too many calls (injected fault)", TEST_TIMEOUT).await.expect("it is reported");
+    let why = "the cloud group has 2 of 5 desired instances and has launched none";
     wait_reason(&cluster, ROLE, why, TEST_TIMEOUT).await.expect("it is reported");
 
     // The cloud launches two instances for each one requested.
     cloud.faults(&and_kept(json!({ "launch_twice": true }))).await.expect("the simulated cloud accepts the faults");
     wait_group(&cluster, WANTED + 1, 8).await;
     cloud.faults(&kept).await.expect("the simulated cloud accepts the faults");
-    wait_reason(&cluster, ROLE, "instances where 5 are desired", TEST_TIMEOUT).await.expect("it is reported");
-    let requests = cloud.log_lines("told how many").expect("a log").len();
+    wait_reason(&cluster, ROLE, "its desired size is 5", TEST_TIMEOUT).await.expect("it is reported");
+    let requests = cloud.log_lines("setting the desired size").expect("a log").len();
     assert!(requests <= 3, "{requests} capacity requests were made");
 
     // The frozen leader's plan belongs to an expired term.
@@ -173,7 +173,7 @@ async fn scaling_converges_despite_a_faulty_cloud_and_a_frozen_leader() {
         .await
         .expect("it runs");
     let text = String::from_utf8_lossy(&shown.stdout);
-    for part in ["does not say that these are all", "it is needed", "has launched none", "where 5 are desired"] {
+    for part in ["is not marked as complete", "it is needed", "has launched none", "its desired size is 5"] {
         assert!(text.contains(part), "{part} in\n{text}{}", String::from_utf8_lossy(&shown.stderr));
     }
     notes::ran(&format!(

@@ -72,7 +72,7 @@ const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
 /// Commands that run until they are stopped, each with output that shows that it works.
 const LONG_RUNNING: [(&str, &str); 5] = [
     ("mtxfleet balancer", "Loading success"),
-    ("mtxfleet relay", "streams are at rtsp://"),
+    ("mtxfleet relay", "serving streams at rtsp://"),
     ("mtxfleet decisions --follow", "distribution"),
     ("ffmpeg -re ", "Output #0"),
     ("ffmpeg -rtsp_transport", "Output #0"),

@@ -73,7 +73,7 @@ async fn problems_are_reported_within_seconds_and_clear_when_fixed() {
     wait_reported(&at, &[]).await;
     let ready = async || Some(check().await).filter(|(_, text)| !text.contains("just started")).ok_or("too early");
     let (healthy, text) = wait_for("a health summary", TIMEOUT, ready).await.expect("soon");
-    assert!(!healthy && text.starts_with("Not well: 1 warning") && text.contains("warning   open_to_all"), "{text}");
+    assert!(!healthy && text.starts_with("Problems found: 1 warning") && text.contains("warning   open_to_all"), "{text}");
     at.wait_known("cam1").await.expect("it publishes");
 
     cluster.cameras[0].process.kill();
@@ -99,11 +99,11 @@ async fn problems_are_reported_within_seconds_and_clear_when_fixed() {
 
     let forget = async || mtxfleet(at.token(), &["forget", "cam1", "--agent", &at.url]).await.expect("it runs");
     let (done, text) = forget().await;
-    assert!(!done && text.contains("cam1 is there, at ingest-1"), "{text}");
+    assert!(!done && text.contains("it is currently live on ingest-1"), "{text}");
     cluster.cameras[0].process.kill();
     wait_reported(&at, &[("camera_gone", "cam1")]).await;
     let (done, text) = forget().await;
-    assert!(done && text.contains("cam1 is forgotten by"), "{text}");
+    assert!(done && text.contains("cam1 was forgotten by"), "{text}");
     wait_reported(&at, &[]).await;
 }
 
@@ -190,7 +190,7 @@ async fn operator_previews_starts_and_waits_for_a_drain() {
     wait_for("the dry run to mention the worker and the viewer", TIMEOUT, async || {
         let (done, text) = run_drain(&["--dry-run"]).await;
         ensure!(done && text.contains("worker anpr-1 on cam1 moves to dist-"), "{text}");
-        ensure!(text.contains("1 viewer(s) have 6 s to leave"), "{text}");
+        ensure!(text.contains("1 viewer would have 6 s to leave"), "{text}");
         Ok(())
     })
     .await
@@ -199,9 +199,9 @@ async fn operator_previews_starts_and_waits_for_a_drain() {
     assert!(done, "{text}");
     let begun: DrainView = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
     let (done, text) = run_drain(&["--wait"]).await;
-    assert!(done && text.contains("is out of service") && text.contains("lost 0 packet(s) by it"), "{text}");
+    assert!(done && text.contains("is out of service") && text.contains("No frames were lost"), "{text}");
     let (done, text) = run_drain(&["--dry-run"]).await;
-    assert!(!done && text.contains("out of service already"), "{text}");
+    assert!(!done && text.contains("already out of service"), "{text}");
     drop((worker, viewer));
     let agent = &cluster.node(&begun.node).expect("it exists").agent;
     let log = std::fs::read_to_string(agent.process.log_path()).expect("its log");
@@ -211,7 +211,7 @@ async fn operator_previews_starts_and_waits_for_a_drain() {
         assert!(of_drain.iter().any(has_reason), "no log line contains {expected:?} and the reason: {of_drain:#?}");
     }
     // `--wait` requested a second drain, which was refused, before it attached to the running one.
-    let parts: [&str; 3] = ["the drain is refused: ", &format!("drain={node}."), "ordered by hand"];
+    let parts: [&str; 3] = ["drain refused: ", &format!("drain={node}."), "ordered by hand"];
     let says_why = |line: &str| parts.iter().all(|part| line.contains(part));
     assert!(log.lines().any(says_why), "no log line names the refused drain and its reason:\n{log}");
 

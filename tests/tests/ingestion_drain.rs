@@ -15,7 +15,7 @@ use mtxfleet_wire::{CameraEnd, CameraSource, DrainOutcome, LegEnd, NodeId, Phase
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The reason that a drain reports while MediaMTX is not responding.
-const SERVER_NOT_RESPONDING: &str = "MediaMTX has not said yet who is connected";
+const SERVER_NOT_RESPONDING: &str = "waiting for MediaMTX to list its sessions";
 
 /// Frames that every worker must receive before and after a drain.
 const SETTLE_FRAMES: usize = 50;

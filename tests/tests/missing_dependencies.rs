@@ -53,7 +53,7 @@ async fn agent_starts_without_dependencies_and_connects_to_each_later() {
     assert_eq!(load.redis, Some(false));
     let (status, reasons) = readiness(&cluster, &id).await;
     assert_eq!(status, reqwest::StatusCode::SERVICE_UNAVAILABLE);
-    assert!(reasons.contains("MediaMTX is away"), "{reasons}");
+    assert!(reasons.contains("MediaMTX is not responding"), "{reasons}");
 
     let server = &mut cluster.node_mut(&id).expect("it exists").server;
     server.process.restart().expect("started");

@@ -157,7 +157,7 @@ async fn orchestrator_dry_runs_pauses_scales_in_and_cancels_a_drain() {
     command(&["resume", "distribution"]).await;
     let first = wait_drained(&cluster, 1).await.expect("drained");
     tokio::time::timeout(TIMEOUT, shown(" drain ")).await.expect("--follow prints the decision");
-    assert!(in_state(&cluster, NodeState::Active).await.expect("it is reported").contains(&kept), "it is protected");
+    assert!(in_state(&cluster, NodeState::Active).await.expect("it is reported").contains(&kept), "the node is protected");
     command(&["unprotect", kept.as_str()]).await;
     assert_eq!(first[0].outcome, DrainOutcome::Completed);
     assert!(first[0].reason.starts_with("plan ") && first[0].phases.len() == 5, "{:#?}", first[0]);
@@ -188,7 +188,7 @@ async fn orchestrator_dry_runs_pauses_scales_in_and_cancels_a_drain() {
     let args = ["decisions", "--role", "distribution", "--last", "100", "--agent", &at];
     let (_, text) = mtxfleet(&token, &args).await.expect("it ends");
     // Check only the heading. Which decisions this agent still has depends on timing, and all were checked above.
-    for part in ["distribution: dist-", "orchestrates, in term"] {
+    for part in ["distribution: dist-", "is the orchestrator (term"] {
         assert!(text.contains(part), "{part} in\n{text}");
     }
     notes::ran(&format!("orchestrated drains and a cancelled one, on {}", cluster.server.kind));

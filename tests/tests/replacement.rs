@@ -156,7 +156,7 @@ async fn machine_with_a_dead_agent_keeps_serving_until_the_boot_deadline() {
     let killed = Instant::now();
     cloud.kill(&alone.id, "agent").expect("it runs");
     wait_liveness(&cluster, &alone.id, Liveness::Dead).await.expect("gossip declares it dead");
-    let why = format!("{} is not replaced yet: its agent alone is away, and its server answers", alone.id);
+    let why = format!("{} is not replaced yet: its agent is down, but its server still responds", alone.id);
     wait_reason(&cluster, ROLE, &why, TEST_TIMEOUT).await.expect("it is reported");
     assert!(instances(&cluster).await.expect("listed").contains(&alone.instance) && reader.receives(), "it serves on");
     wait_gone(&cluster, &alone.instance).await.expect("replaced");
@@ -241,7 +241,7 @@ async fn failed_machines_are_replaced_once_and_a_brief_stall_is_tolerated() {
     cloud.signal_node(&leader.id, libc::SIGKILL).expect("it runs");
     wait_dead_and_replaced(&cluster, &leader).await.expect("replaced by its successor");
     let mute =
-        wait_reason(&cluster, ROLE, "is replaced: no agent speaks for it", TEST_TIMEOUT).await.expect("it is reported");
+        wait_reason(&cluster, ROLE, "no agent has joined", TEST_TIMEOUT).await.expect("it is reported");
     let mute = mute.split(' ').next().and_then(|id| InstanceId::new(id).ok()).expect("it begins with the instance");
     wait_gone(&cluster, &mute).await.expect("replaced");
     replaced += 2;

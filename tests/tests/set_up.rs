@@ -214,7 +214,7 @@ async fn add_hook(fleet: &Fleet) -> Result<()> {
     })
     .await?;
     let applied = tokio::task::block_in_place(|| fleet.run(&["apply"]))?;
-    ensure!(applied.contains("dist-1 has its settings, and is back in service"), "{applied}");
+    ensure!(applied.contains("dist-1 applied its settings and is back in service"), "{applied}");
     let file = &fleet.server_files()?[1];
     ensure!(file.contains("runOnReady"), "{file}");
     Ok(())
@@ -230,7 +230,7 @@ pub async fn drains_without_loss(program: &Path, server: &ServerBinary) -> Resul
     add_hook(&fleet).await?;
     wait_for_frames(&worker).await?;
     let drained = tokio::task::block_in_place(|| fleet.run(&["drain", "dist-2", "--wait"]))?;
-    ensure!(drained.contains("dist-2 is out of service") && drained.contains("1 worker leg(s) moved"), "{drained}");
+    ensure!(drained.contains("dist-2 is out of service") && drained.contains("1 worker connection moved"), "{drained}");
     wait_for_frames(&worker).await?;
     ensure_no_loss(worker).await
 }

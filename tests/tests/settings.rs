@@ -79,16 +79,16 @@ async fn users_replicate_and_concurrent_changes_converge() {
     };
 
     let output = run(&["user", "add", "gate", "--publish", "gate*"], &third).await;
-    assert!(output.contains("In force on 3 node(s)") && output.contains("The fleet is open"), "{output}");
+    assert!(output.contains("In effect on 3 nodes") && output.contains("still accepts clients without credentials"), "{output}");
     let credentials =
         output.split_once("rtsp://").and_then(|(_, url)| url.split_once('@')).expect("a URL").0.to_owned();
     let obstacle = cluster.directory().join(cluster.nodes[1].id.as_str()).join("mediamtx.yml.new");
     std::fs::create_dir(&obstacle).expect("made");
     let output = run(&["user", "add", "yard", "--publish", "yard*"], &third).await;
-    assert!(output.contains(&format!("Not in force yet on {} (its mediamtx.yml", cluster.nodes[1].id)), "{output}");
+    assert!(output.contains(&format!("Not yet in effect on {} (its mediamtx.yml", cluster.nodes[1].id)), "{output}");
     std::fs::remove_dir(obstacle).expect("it exists");
     let output = run(&["close", "--yes"], &second).await;
-    assert!(output.contains("cam1") && output.contains("In force on 3 node(s)"), "{output}");
+    assert!(output.contains("cam1") && output.contains("In effect on 3 nodes"), "{output}");
     wait_converged(&cluster).await.expect("the settings converge");
     has_camera(&cluster, "cam1").await.expect("a connected camera stays connected");
     assert!(
@@ -155,7 +155,7 @@ async fn every_key_takes_effect_without_a_manual_restart() {
         std::fs::write(&file, text).expect("written");
         let args = ["settings", "edit", "--from", file.to_str().expect("text"), "--agent", &at.url];
         let (done, output) = mtxfleet(at.token(), &args).await.expect("it runs");
-        assert!(done && output.contains("In force on 2 node(s)"), "{output}");
+        assert!(done && output.contains("In effect on 2 nodes"), "{output}");
     };
     let wait_orchestrating = async |wanted: bool| {
         let matches = async || {
@@ -180,14 +180,14 @@ async fn every_key_takes_effect_without_a_manual_restart() {
     wait_orchestrating(false).await;
     let output =
         reload(&|text| format!("{text}\n[access]\nhttp = \"http://{url}/\"\ndoorman = \"{auth_fallback}\"\n")).await;
-    assert!(output.contains("access.http is in force"), "{output}");
+    assert!(output.contains("access.http is now in effect"), "{output}");
     tokio::net::TcpStream::connect(auth_fallback).await.expect("the authentication fallback is listening");
     assert_eq!(started().await, first, "these changes must not restart the agent");
 
     let output = reload(&|text| text.replace("[gossip]", "[gossip]\ninterval = \"150ms\"")).await;
-    assert!(output.contains("gossip.interval is in force"), "{output}");
+    assert!(output.contains("gossip.interval is now in effect"), "{output}");
     assert!(started().await > first, "this change must restart the agent");
-    assert!(reload(&|text| text).await.contains("nothing has changed"));
+    assert!(reload(&|text| text).await.contains("no changes"));
     tokio::time::timeout(TIMEOUT, receiver.accept())
         .await
         .expect("the webhook is called when the node rejoins")

@@ -444,13 +444,13 @@ mod tests {
             ..StreamConfig::new("", "a worker", "rtsp://live.example/cam1", "lab")
         };
         let faults = CheckedConfig::try_from(bad).err().expect("refused");
-        let tls = "redis_authority: an authority is for TLS";
+        let tls = "redis_authority: a certificate authority requires TLS";
         for part in ["stream name", "worker id", "no path", tls, "ftp://x", "buffer", "silence_timeout"] {
             assert!(faults.contains(part), "{part} is missing in:\n{faults}");
         }
         let no_url =
             StreamConfig { redis: Some("not a url".into()), ..StreamConfig::new("cam1", "w", "rtsp://h", "lab") };
-        assert!(CheckedConfig::try_from(no_url).is_err_and(|faults| faults.contains("redis: it is no Redis address")));
+        assert!(CheckedConfig::try_from(no_url).is_err_and(|faults| faults.contains("redis: it is not a Redis URL")));
         let endless =
             StreamConfig { buffer: usize::MAX, ..StreamConfig::new("cam1", "w", "rtsp://live.example", "lab") };
         assert!(CheckedConfig::try_from(endless).is_err(), "the buffer size is limited");

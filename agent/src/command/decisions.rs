@@ -247,7 +247,7 @@ TIME (UTC)  ROLE          OUTCOME            RULE    NODES                  WANT
             plan: Some(PlanView {
                 id: PlanId { epoch: 7, number: 3 },
                 size: 3,
-                drains: vec![PlannedDrain { node: decision().by, why: "it is not healthy".into() }],
+                drains: vec![PlannedDrain { node: decision().by, why: "it is unhealthy".into() }],
                 rule: "load".into(),
                 reasons: Vec::new(),
             }),

@@ -33,7 +33,7 @@ mod tests {
             seen_by: NodeId::new("d1").expect("valid"),
             at: UnixMillis(1),
             healthy: problems.is_empty(),
-            summary: if problems.is_empty() { "All well." } else { "Not well: 1 critical." }.to_owned(),
+            summary: if problems.is_empty() { "All well." } else { "Problems found: 1 critical." }.to_owned(),
             problems,
         }
     }
@@ -51,7 +51,7 @@ mod tests {
             remedy: "mtxfleet streams".to_owned(),
             since: UnixMillis(1),
         };
-        let expected = "Not well: 1 critical.\n\n\
+        let expected = "Problems found: 1 critical.\n\n\
                         critical  camera_gone: cam1, cam2, cam3, cam4, cam5, cam6, cam7 and 3 more\n          \
                         No node has the camera.\n          -> mtxfleet streams\n";
         assert_eq!(render(&view(vec![problem])), expected);

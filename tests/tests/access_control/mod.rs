@@ -210,7 +210,7 @@ async fn direct_camera_with_a_wrong_password_is_reported_on_mediamtx() {
             camera.process.restart()?;
         }
         let summary = serde_json::to_string(&cluster.nodes[1].agent.health().await?)?;
-        ensure!(summary.contains("login_refused") && summary.contains("wants to publish at ingest-1"), "{summary}");
+        ensure!(summary.contains("login_refused") && summary.contains("is trying to publish to ingest-1"), "{summary}");
         Ok(summary)
     });
     assert!(named.await.expect("the problem is reported").contains("cam1"));
@@ -285,7 +285,7 @@ async fn external_authentication_keeps_working_while_agents_are_down_on_mediamtx
     let mut second = spec.args(["doorman", "--config", &config]).start(&cluster.logs()).expect("it starts");
     wait_for("the authentication fallback to start", TIMEOUT, async || {
         second.check_alive()?;
-        ensure!(second.log_tail().contains("doorman started"), "not yet");
+        ensure!(second.log_tail().contains("authentication fallback started"), "not yet");
         Ok(())
     })
     .await

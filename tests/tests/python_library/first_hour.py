@@ -107,7 +107,7 @@ def decoder_slower_than_the_camera():
         time.sleep(0.1)
         return decode(self, frame)
 
-    with mock.patch.object(Decoder, "_decode", slowly), mock.patch("mtxfleet.pictures._CATCHES_UP_WITHIN", 0.2):
+    with mock.patch.object(Decoder, "_decode", slowly), mock.patch("mtxfleet.pictures._CATCH_UP_TIMEOUT", 0.2):
         assert len(take(3, latest=True)) == 3
 
 
@@ -176,9 +176,9 @@ def mistakes():
     try:
         nowhere.open()
     except mtxfleet.NotOpened as error:
-        assert "nobody publishes cam99" in str(error), error
+        assert "stream cam99 is not published" in str(error), error
     assert nowhere.state == "closed", nowhere
-    delay = logged("nobody publishes cam99", within=0) - begun
+    delay = logged("stream cam99 is not published", within=0) - begun
     assert delay < 2, delay
 
     try:
@@ -238,9 +238,9 @@ def an_outage():
         logs.clear()
         line.cut()
         logged("cam1: a leg has ended", within=30, level=logging.INFO)
-        logged("cam1", "no frames come any more", within=30)
+        logged("cam1", "frames have stopped arriving", within=30)
         line.open = True
-        logged("cam1", "frames come again", within=30)
+        logged("cam1", "frames are arriving again", within=30)
 
 
 STEPS = (

@@ -75,7 +75,7 @@ async fn worker_gets_every_frame(server: ServerBinary) -> Result<()> {
     let found = compare::compare(&reference, &both.frames, started)?;
     ensure!((found.lost, found.foreign) == (0, 0) && found.duplicated <= MAX_OVERLAP, "{found:#?}");
     ensure!(both.gaps.is_empty() && both.errors.len() == 1, "{:?} {:?}", both.gaps, both.errors);
-    ensure!(both.errors[0].contains("another copy of worker anpr-1"), "{:?}", both.errors);
+    ensure!(both.errors[0].contains("another instance of worker anpr-1"), "{:?}", both.errors);
 
     let found = compare::compare(&reference, &alone.frames, started)?;
     ensure!((found.lost, found.duplicated, found.out_of_order, found.foreign) == (0, 0, 0, 0), "{found:#?} {alone:?}");

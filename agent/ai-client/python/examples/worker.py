@@ -120,7 +120,9 @@ def main() -> None:
     options.add_argument("--cluster")
     options.add_argument("--database", required=True)
     options.add_argument("--keep-video", action="store_true", help="also store the encoded frames")
-    options.add_argument("--decode", action="store_true", help="store the brightness of each picture (needs mtxfleet[av])")
+    options.add_argument(
+        "--decode", action="store_true", help="store the brightness of each picture (needs mtxfleet[av])"
+    )
     options.add_argument("--asyncio", action="store_true")
     options.add_argument("--redundancy", type=int, default=1)
     options.add_argument("--metrics", type=int, help="serve Prometheus metrics on this port")

@@ -102,7 +102,7 @@ impl Worker {
     /// Waits for a leg other than `old` and returns it.
     ///
     /// # Errors
-    /// Fails if the old leg is still delivering after [`PATIENCE`].
+    /// Fails if the old leg is still delivering after [`TIMEOUT`].
     pub async fn leg_after(&mut self, old: &LegId) -> Result<LegId> {
         let other = |status: &Status| status.leg.as_ref().is_some_and(|leg| leg != old);
         let waited = tokio::time::timeout(TIMEOUT, self.status.wait_for(other)).await;

@@ -226,7 +226,7 @@ async fn tls_moves_lose_nothing_and_failures_are_clear() -> Result<()> {
         refusal(plain_port),
     )?;
     assert!(untrusted.contains("certificate") && untrusted.contains("UnknownIssuer"), "{untrusted}");
-    assert!(other.contains("another certificate"), "{other}");
+    assert!(other.contains("does not match the pinned fingerprint"), "{other}");
     assert!(wrong.contains("rejected the user and password"), "{wrong}");
     assert!(anonymous.contains("requires a user and password"), "{anonymous}");
     assert!(plain_port.contains("did not respond to the TLS handshake"), "{plain_port}");

@@ -142,7 +142,7 @@ impl Authenticator {
         Ok(authenticator)
     }
 
-    /// Answers by these from now on; without `[access]` everybody is a user.
+    /// Replaces the users and the fleet credentials. Without an `[access]` section, every client is accepted.
     pub fn reconfigure(&self, access: Option<&Access>, fleet: Vec<Credentials>) {
         let (has_access_section, open, before) = (access.is_some(), Access::allow_all(), self.rules());
         let access = access.unwrap_or(&open);

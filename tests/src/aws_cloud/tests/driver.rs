@@ -175,7 +175,7 @@ async fn missing_permission_is_named_in_the_error() {
     let fixture = Fixture::of(group(1)).await;
     fixture.server.cloud().faults.denied.insert("SetDesiredCapacity".to_owned());
     let answer = fixture.aws.call(Role::Distribution, &CloudCall::SetDesired { desired: 2 }).await;
-    let named = |why: &str| why.contains("no right to autoscaling:SetDesiredCapacity");
+    let named = |why: &str| why.contains("lacks the permission autoscaling:SetDesiredCapacity");
     assert!(matches!(&answer, Err(CloudError::Refused(why)) if named(why)), "{answer:?}");
 }
 

@@ -296,7 +296,9 @@ class Crew:
                 complained = True
             else:
                 complained = False
-                self._update_cameras({name for name in listed if any(fnmatchcase(name, pattern) for pattern in self._patterns)})
+                self._update_cameras(
+                    {name for name in listed if any(fnmatchcase(name, pattern) for pattern in self._patterns)}
+                )
 
     def _update_cameras(self, listed: set[str]) -> None:
         now, gone = time.monotonic(), set()

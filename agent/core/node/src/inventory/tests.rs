@@ -283,7 +283,7 @@ fn the_example_is_valid_and_has_every_key() {
 fn a_password_without_quotes_is_not_repeated() {
     let message = errors(&camera("user = \"u\"\npassword = 4711\n"));
     assert!(
-        message.contains("camera.password: is a number; write a text in quotes") && !message.contains("4711"),
+        message.contains("camera.password: is a number; expected a quoted string") && !message.contains("4711"),
         "{message}"
     );
 }

@@ -210,8 +210,8 @@ fn machine_with_only_its_agent_down_is_replaced_after_the_boot_deadline() {
     let World { node, now } = &played.world;
     let notes = node.sizing.cloud.as_ref().expect("set").silent.notes(now.mono, &node.fleet);
     let note = notes[0].to_string();
-    assert!(note.starts_with("d is not replaced yet: its agent alone is away"), "{note}");
-    assert!(note.contains("nobody uploads what it records"), "{note}");
+    assert!(note.starts_with("d is not replaced yet: its agent is down"), "{note}");
+    assert!(note.contains("its recordings are not being uploaded"), "{note}");
     played.run(30);
     assert_eq!(
         played.terminated,
@@ -505,7 +505,7 @@ fn network_failure_between_nodes_is_reported_in_the_decisions() {
     played.peers[0].load.as_mut().expect("the peer has a load report").health = Some(report);
     played.run(5);
     let last = played.world.node.decision_views(Role::Distribution).pop().expect("decided");
-    let expected = "d is well, and 1 node(s) do not reach its RTSP port (b): the network is broken, not it";
+    let expected = "d is healthy, but 1 node(s), including b, cannot reach its RTSP port; check the network";
     assert!(last.reasons.iter().any(|reason| reason == expected), "{last:#?}");
 }
 

@@ -43,7 +43,7 @@ async fn second_balancer_does_not_take_the_ports() {
     balancer.wait_until("dist-1 serves", async || balancer.serving_nodes().await == ["dist-1"]).await;
     let refused = harness.refusal(&balancer, &haproxy).await;
     assert!(
-        refused.contains("is taken, perhaps by the HAProxy of a `mtxfleet balancer` with another --dir"),
+        refused.contains("is already in use. If it belongs to a `mtxfleet balancer` with a different --dir"),
         "{refused}"
     );
 }

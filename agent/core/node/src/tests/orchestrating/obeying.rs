@@ -203,7 +203,7 @@ fn drain_below_minimum_is_retried_then_declined() {
     assert_eq!(fleet.world.node.load(fleet.world.now).declines, None, "the refusal may be temporary");
     fleet.pass(15);
     let why = fleet.world.node.load(fleet.world.now).declines.expect("the plan is declined");
-    assert!(why.contains("would be left"), "{why}");
+    assert!(why.contains("would remain"), "{why}");
     assert_eq!(fleet.state(), NodeState::Active);
 }
 

@@ -67,7 +67,7 @@ impl Faults {
     fn refuse(&mut self, call: &CloudCall) -> Option<CloudError> {
         match call {
             CloudCall::Describe if self.listing_incomplete => {
-                return Some(CloudError::Incomplete("it does not say that these are all".to_owned()));
+                return Some(CloudError::Incomplete("the listing is not marked as complete".to_owned()));
             }
             CloudCall::End { instance, .. } if self.refuses_to_terminate.as_ref() == Some(instance) => {
                 return Some(CloudError::Refused("it is needed".to_owned()));

@@ -23,7 +23,7 @@ fn four_readers(name: &str, role: Role) -> NodeSettings {
 }
 
 fn wait_group(world: &mut World, desired: u32, instances: usize) {
-    let what = format!("{instances} instances where {desired} are desired");
+    let what = format!("{instances} instances, but its desired size is {desired}");
     world.wait(&what, WITHIN, |world| {
         let group = &world.groups[&DISTRIBUTION];
         (group.desired, group.instances.len()) == (desired, instances)
@@ -86,8 +86,8 @@ fn cluster_reaches_the_right_size_despite_cloud_faults_and_a_frozen_leader() {
     assert!(followed <= 7.5 && other.epoch > old_plan.epoch, "{other:?} acts only after {followed} s");
 
     // The orchestrator does not change the desired size while the listing is incomplete.
-    wait_for_reason(&mut world, "does not say that these are all");
-    wait_for_reason(&mut world, "ask for 4 node(s)");
+    wait_for_reason(&mut world, "is not marked as complete");
+    wait_for_reason(&mut world, "need 4 node(s)");
     assert_eq!(world.groups[&DISTRIBUTION].set_desired_calls, 0);
 
     // The cloud accepts the desired size but launches nothing. It still refuses to terminate the frozen instance, so
@@ -99,14 +99,14 @@ fn cluster_reaches_the_right_size_despite_cloud_faults_and_a_frozen_leader() {
     (world.faults(DISTRIBUTION).calls_to_fail, world.faults(DISTRIBUTION).calls_to_throttle) = (2, 1);
     wait_for_reason(&mut world, "injected failure");
     wait_for_reason(&mut world, "injected throttling");
-    wait_for_reason(&mut world, "the cloud has 2 instances where 5 are desired, and has launched none");
+    wait_for_reason(&mut world, "the cloud group has 2 of 5 desired instances and has launched none");
 
     // The cloud launches two instances for each missing one.
     let faults = world.faults(DISTRIBUTION);
     (faults.launches_nothing, faults.launches_twice) = (false, true);
     wait_group(&mut world, WANTED + 1, 8);
     world.faults(DISTRIBUTION).launches_twice = false;
-    wait_for_reason(&mut world, "instances where 5 are desired");
+    wait_for_reason(&mut world, "its desired size is 5");
     let calls = world.groups[&DISTRIBUTION].set_desired_calls;
     assert!(calls <= 3, "{calls} calls to set the desired size");
 

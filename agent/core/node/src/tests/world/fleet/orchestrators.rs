@@ -91,7 +91,7 @@ fn orchestrator_honours_dry_run_and_pause_then_scales_in_and_cancels_a_drain_und
     // After it is resumed, the orchestrator drains one node.
     world.pause("dist-2", DISTRIBUTION, false);
     world.wait("a drained node", SOON, |world| world.in_state(DISTRIBUTION, NodeState::Offline).len() == 1);
-    assert_eq!(world.state(&kept), NodeState::Active, "it is protected");
+    assert_eq!(world.state(&kept), NodeState::Active, "the node is protected");
     let first = world.in_state(DISTRIBUTION, NodeState::Offline).pop().expect("one");
     world.deliver(&kept, Event::ProtectRequested { protected: false });
     let record = world.drain_record(first.as_str()).expect("it drained");

@@ -216,10 +216,10 @@ fn machine_whose_camera_does_not_reconnect_is_skipped_until_the_next_renewal() {
     renew(&mut world);
     world.wait("one to be replaced", PER_MACHINE * 4, |world| left(world) == 1);
     world.wait("the other's drain to be given up", PER_MACHINE * 4, |world| {
-        world.decision_mentions(INGESTION, "is left for later")
+        world.decision_mentions(INGESTION, "is postponed")
     });
     world.wait("one machine to remain", PER_MACHINE, |world| {
-        world.decision_mentions(INGESTION, "1 machine(s) are left")
+        world.decision_mentions(INGESTION, "1 machine(s) remain")
     });
     world.run_until_millis(world.now + 300_000);
     let launched = world.groups[&INGESTION].launched;

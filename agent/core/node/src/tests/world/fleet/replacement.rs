@@ -77,7 +77,7 @@ fn machine_with_a_dead_agent_keeps_serving_until_the_boot_deadline() {
     let killed = world.now;
     world.kill_agent(alone);
     world.wait("gossip to mark the node dead", WITHIN, |world| world.liveness("ing-1", alone) == Some(Liveness::Dead));
-    let why = format!("{alone} is not replaced yet: its agent alone is away, and its server answers");
+    let why = format!("{alone} is not replaced yet: its agent is down, but its server still responds");
     world.wait("the decision to give the reason", WITHIN, |world| world.decision_mentions(DISTRIBUTION, &why));
     assert!(instances(&world).contains(&instance_of(alone)));
     assert_eq!(world.watches_at(1), Some(id(alone)), "the node keeps serving");
@@ -163,7 +163,7 @@ fn each_failed_machine_is_replaced_once_and_a_brief_stall_is_tolerated() {
     world.crash(leader.as_str());
     wait_dead_and_replaced(&mut world, leader.as_str());
     world.wait("the machine without an agent to be replaced", WITHIN, |world| {
-        world.decision_mentions(DISTRIBUTION, "is replaced: no agent speaks for it")
+        world.decision_mentions(DISTRIBUTION, "no agent has joined")
     });
 
     world.wait("the cluster to be whole again", WITHIN, |world| {
