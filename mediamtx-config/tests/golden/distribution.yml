@@ -1,8 +1,8 @@
-# Distribution node of mtxfleet, for MediaMTX 1.20. Rendered: edit its settings instead.
+# Distribution node of mtxfleet, for MediaMTX 1.20. Generated file, do not edit.
 logLevel: "info"
 readTimeout: "15s"
 writeTimeout: "10s"
-# Alike on every node of the fleet: a relay that splits packets renumbers them.
+# Must be the same on every node, because a server that splits packets renumbers them.
 writeQueueSize: 2048
 udpMaxPayloadSize: 1452
 authMethod: "internal"
@@ -53,8 +53,8 @@ hls: false
 webrtc: false
 paths:
   "~^(.+)$":
-    # The agent answers 302 with the owner's address, or with the stream itself (distribution.source). The
-    # credential is kept across the redirect, the query is not: the owner's address brings its own.
+    # The agent redirects to the stream's owner or relays the stream (distribution.source). A redirect keeps the
+    # credentials but not the query string, so the agent adds that to the owner's address.
     source: "rtsp://fleet:0123456789abcdef0123456789abcdef@127.0.0.1:8700/$G1?pull=dist-1"
     sourceOnDemand: true
     sourceOnDemandStartTimeout: "10s"

@@ -1,8 +1,8 @@
-# Ingestion node of mtxfleet, for MediaMTX 1.20. Rendered: edit its settings instead.
+# Ingestion node of mtxfleet, for MediaMTX 1.20. Generated file, do not edit.
 logLevel: "info"
 readTimeout: "25s"
 writeTimeout: "10s"
-# Alike on every node of the fleet: a relay that splits packets renumbers them.
+# Must be the same on every node, because a server that splits packets renumbers them.
 writeQueueSize: 2048
 udpMaxPayloadSize: 1452
 authMethod: "internal"
