@@ -123,7 +123,9 @@ async fn successor_repeats_a_killed_orchestrators_request_once() {
     // The cloud fails the call, which has the same effect as the caller dying before making it.
     cloud.faults(&json!({ "fail_desired": true })).await.expect("the simulated cloud accepts the faults");
     let crowd = viewers(&cluster, 10).await;
-    leadership::wait_reason(&cluster, Role::Distribution, "the cloud request failed", CYCLE).await.expect("the request failed");
+    leadership::wait_reason(&cluster, Role::Distribution, "the cloud request failed", CYCLE)
+        .await
+        .expect("the request failed");
     cloud.kill(&leader.id, "agent").expect("it runs");
     cloud.faults(&json!({})).await.expect("the simulated cloud accepts the faults");
     let killed = Instant::now();

@@ -73,7 +73,10 @@ async fn problems_are_reported_within_seconds_and_clear_when_fixed() {
     wait_reported(&at, &[]).await;
     let ready = async || Some(check().await).filter(|(_, text)| !text.contains("just started")).ok_or("too early");
     let (healthy, text) = wait_for("a health summary", TIMEOUT, ready).await.expect("soon");
-    assert!(!healthy && text.starts_with("Problems found: 1 warning") && text.contains("warning   open_to_all"), "{text}");
+    assert!(
+        !healthy && text.starts_with("Problems found: 1 warning") && text.contains("warning   open_to_all"),
+        "{text}"
+    );
     at.wait_known("cam1").await.expect("it publishes");
 
     cluster.cameras[0].process.kill();

@@ -157,7 +157,10 @@ async fn orchestrator_dry_runs_pauses_scales_in_and_cancels_a_drain() {
     command(&["resume", "distribution"]).await;
     let first = wait_drained(&cluster, 1).await.expect("drained");
     tokio::time::timeout(TIMEOUT, shown(" drain ")).await.expect("--follow prints the decision");
-    assert!(in_state(&cluster, NodeState::Active).await.expect("it is reported").contains(&kept), "the node is protected");
+    assert!(
+        in_state(&cluster, NodeState::Active).await.expect("it is reported").contains(&kept),
+        "the node is protected"
+    );
     command(&["unprotect", kept.as_str()]).await;
     assert_eq!(first[0].outcome, DrainOutcome::Completed);
     assert!(first[0].reason.starts_with("plan ") && first[0].phases.len() == 5, "{:#?}", first[0]);

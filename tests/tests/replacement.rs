@@ -240,8 +240,7 @@ async fn failed_machines_are_replaced_once_and_a_brief_stall_is_tolerated() {
     // Kill the orchestrator. Its successor replaces it, and also the instance whose agent never started.
     cloud.signal_node(&leader.id, libc::SIGKILL).expect("it runs");
     wait_dead_and_replaced(&cluster, &leader).await.expect("replaced by its successor");
-    let mute =
-        wait_reason(&cluster, ROLE, "no agent has joined", TEST_TIMEOUT).await.expect("it is reported");
+    let mute = wait_reason(&cluster, ROLE, "no agent has joined", TEST_TIMEOUT).await.expect("it is reported");
     let mute = mute.split(' ').next().and_then(|id| InstanceId::new(id).ok()).expect("it begins with the instance");
     wait_gone(&cluster, &mute).await.expect("replaced");
     replaced += 2;

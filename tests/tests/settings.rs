@@ -79,7 +79,10 @@ async fn users_replicate_and_concurrent_changes_converge() {
     };
 
     let output = run(&["user", "add", "gate", "--publish", "gate*"], &third).await;
-    assert!(output.contains("In effect on 3 nodes") && output.contains("still accepts clients without credentials"), "{output}");
+    assert!(
+        output.contains("In effect on 3 nodes") && output.contains("still accepts clients without credentials"),
+        "{output}"
+    );
     let credentials =
         output.split_once("rtsp://").and_then(|(_, url)| url.split_once('@')).expect("a URL").0.to_owned();
     let obstacle = cluster.directory().join(cluster.nodes[1].id.as_str()).join("mediamtx.yml.new");
