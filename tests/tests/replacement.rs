@@ -118,7 +118,7 @@ async fn wait_broken_and_replaced(cluster: &TestCluster, node: &CloudNode, fault
         Ok(())
     })
     .await?;
-    let why = format!("{} is replaced: {} asks to be replaced ({}", node.instance, node.id, fault.as_str());
+    let why = format!("replacing {}: {} asks to be replaced ({}", node.instance, node.id, fault.as_str());
     wait_reason(cluster, ROLE, &why, TEST_TIMEOUT).await?;
     wait_gone(cluster, &node.instance).await?;
     Ok(began.elapsed())

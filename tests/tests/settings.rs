@@ -108,7 +108,7 @@ async fn users_replicate_and_concurrent_changes_converge() {
     wait_for("the health summary to name the camera without credentials", TIMEOUT, async || {
         ensure!(Publisher::start(balancer.ingest, "gate3", &[VIDEO]).await.is_err(), "the camera was accepted");
         let (_, output) = mtxfleet(first.token(), &["status", "--agent", &first.url]).await?;
-        ensure!(output.contains("gate3 (127.0.0.1 wants to publish it without a login)"), "{output}");
+        ensure!(output.contains("gate3 (127.0.0.1 wants to publish it without credentials)"), "{output}");
         Ok(())
     })
     .await

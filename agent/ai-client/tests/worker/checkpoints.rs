@@ -125,7 +125,7 @@ async fn invalid_record_is_an_error_and_is_left_unchanged() -> Result<()> {
     let mut redis = server.connect().await?;
     let config = StreamConfig { redis: Some(server.url.clone()), checkpoints: Some(often()), ..scene.config.clone() };
     for (record, expected) in
-        [("{\"schema\":1,\"do", "damaged"), ("{\"schema\":7}", "newer version"), ("null", "damaged")]
+        [("{\"schema\":1,\"do", "corrupt"), ("{\"schema\":7}", "newer version"), ("null", "corrupt")]
     {
         let _: () = redis.hset_multiple(key(), &[("epoch", "3"), ("holder", "x"), ("record", record)]).await?;
         let error = Stream::open(config.clone()).await.err().context("it opened")?;

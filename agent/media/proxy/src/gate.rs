@@ -375,7 +375,7 @@ mod tests {
         for _ in 0..4 {
             ask(&mut client, describe, REFUSAL).await;
         }
-        assert_eq!(gate.logins.repeated_failures()[0].why, "127.0.0.1 wants to watch it without a login");
+        assert_eq!(gate.logins.repeated_failures()[0].why, "127.0.0.1 wants to watch it without credentials");
         ask(&mut client, &format!("{describe}\r\nAuthorization: Basic YW5uOnM="), DESCRIPTION).await;
         assert_eq!((gate.totals.passed.load(Relaxed), gate.logins.repeated_failures()), (1, Vec::new()));
     }

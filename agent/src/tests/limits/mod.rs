@@ -13,12 +13,12 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
             include_str!("../../../server/api/src/serve.rs"),
             include_str!("../../../server/api/src/client_limit.rs")
         ),
-        &["connections: 1536,", "self.all.div_ceil(2)"],
+        &["connections: 1536,", "self.capacity.div_ceil(2)"],
     ),
     (
         "over 64 KiB that clients take at a time | 128 MiB |",
         concat!(include_str!("../../../server/api/src/serve.rs"), include_str!("../../../server/api/src/budget.rs")),
-        &["answers: 128 << 20,", "const MIN_COUNTED_BYTES: usize = 64 * 1024;"],
+        &["response_budget: 128 << 20,", "const MIN_COUNTED_BYTES: usize = 64 * 1024;"],
     ),
     (
         "slowly | 15 s for each 64 KiB |",
@@ -109,7 +109,7 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     (
         "an inventory of cameras, in a file or in Redis | 20,000 cameras, 16 MiB |",
         include_str!("../../../core/node/src/inventory.rs"),
-        &["const LONGEST_INVENTORY: usize = 16 << 20;", "const MOST_CAMERAS: usize = 20_000;"],
+        &["const MAX_INVENTORY_BYTES: usize = 16 << 20;", "const MAX_CAMERAS: usize = 20_000;"],
     ),
     (
         "why they deliver nothing | 8 |",

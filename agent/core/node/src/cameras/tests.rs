@@ -366,7 +366,7 @@ fn cameras_stay_on_node_whose_agent_restarts() {
     assert_eq!(site.paths, before);
     site.peers.get_mut("a").expect("there").cameras = None;
     site.pass(17);
-    assert_eq!(site.paths, site.share("the peer has no inventory", [id("b"), id("me")].into()), "it has none");
+    assert_eq!(site.paths, site.share("me", [id("b"), id("me")].into()), "the peer has no inventory");
 }
 
 #[test]

@@ -30,11 +30,11 @@ fn all_errors_are_reported_with_lines_and_without_passwords() {
         "cameras.toml:6: camera.url: is not a valid camera URL",
         "cameras.toml:7: camera.user: is set without password",
         "cameras.toml:9: camera.name: \"all_others\" cannot be a path",
-        "cameras.toml:11: camera.urll: is no known key; did you mean \"url\"?",
+        "cameras.toml:11: camera.urll: unknown key; did you mean \"url\"?",
         "cameras.toml:12: camera.url: is missing",
         "cameras.toml:15: camera.name: \"a//b\" cannot be a path",
         "cameras.toml:17: camera.password: is set without user",
-        "cameras.toml:18: camera.transport: \"quic\" is not known",
+        "cameras.toml:18: camera.transport: \"quic\" is not valid",
     ] {
         assert!(message.contains(expected), "no {expected:?} in:\n{message}");
     }
@@ -191,7 +191,7 @@ fn empty_password_file_is_an_error() {
     let file = directory.path().join("cameras.toml");
     let text = camera("user = \"u\"\npassword_file = \"gate.password\"\n");
     let inventory = Inventory::parse(&text, file.to_str().unwrap(), &KEY).unwrap();
-    assert!(inventory.problems.to_string().contains("begins with an empty line"), "{}", inventory.problems);
+    assert!(inventory.problems.to_string().contains("gate.password is empty"), "{}", inventory.problems);
 }
 
 #[test]

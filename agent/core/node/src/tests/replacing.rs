@@ -487,7 +487,7 @@ fn incomplete_listing_prevents_scale_in_and_the_decision_says_why() {
     played.run(100);
     let last = played.world.node.decision_views(Role::Distribution).pop().expect("decided");
     assert!(played.drained.is_empty(), "{last:#?}");
-    assert!(last.reasons.iter().any(|reason| reason.contains("not complete: 2 instance(s)")), "{last:#?}");
+    assert!(last.reasons.iter().any(|reason| reason.contains("incomplete: 2 instance(s)")), "{last:#?}");
     played.listing_incomplete = false;
     // The orchestrator retries the listing after a back-off of up to one minute.
     played.run(90);
@@ -520,6 +520,6 @@ fn failing_cloud_is_reported_as_a_problem_until_it_recovers() {
         of_cloud.map(|concerned| concerned.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(problems_after(false, 45), [] as [&str; 0]);
-    assert_eq!(problems_after(true, 45), ["distribution (the cloud's listing is not complete: 2 instance(s))"]);
+    assert_eq!(problems_after(true, 45), ["distribution (the cloud's instance listing is incomplete: 2 instance(s))"]);
     assert_eq!(problems_after(false, 75), [] as [&str; 0]);
 }

@@ -100,7 +100,7 @@ async fn redis_timeout_is_cached_and_reads_recover() {
     let workers = alone(Some(registry.worker_records()));
     workers.read().await.expect("read");
     redis.freeze();
-    until(&workers, "a timeout error", |found| found.as_ref().is_err_and(|why| why.contains("did not answer"))).await;
+    until(&workers, "a timeout error", |found| found.as_ref().is_err_and(|why| why.contains("did not respond"))).await;
     let asked = Instant::now();
     let all = futures::future::join_all((0..50).map(|_| workers.read())).await;
     assert!(all.iter().all(Result::is_err), "{all:?}");

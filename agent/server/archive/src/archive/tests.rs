@@ -65,7 +65,7 @@ async fn recordings_are_uploaded_once_and_play_after_local_deletion() {
     std::fs::write(stream_dir.join("empty.mp4"), []).expect("a file");
     store.bucket().refuses = true;
     let mut events = archive.upload_by(dir.path().to_owned(), SOON);
-    let denied = "s3:ListBucket: the storage answers 403 Forbidden AccessDenied";
+    let denied = "s3:ListBucket: the object store returned 403 Forbidden AccessDenied";
     until(&mut events, |archived| archived.left == 5 && archived.why.as_deref() == Some(denied)).await;
     store.bucket().refuses = false;
     until(&mut events, |archived| archived.left == 0 && archived.why.is_none()).await;

@@ -118,7 +118,7 @@ fn wait_broken_and_replaced(world: &mut World, node: &str, fault: HealthFault) {
             load.has_faults() && load.health.as_ref().is_some_and(|health| health.faults.contains(&fault))
         })
     });
-    let why = format!("{} is replaced: {node} asks to be replaced ({}", instance_of(node), fault.as_str());
+    let why = format!("replacing {}: {node} asks to be replaced ({}", instance_of(node), fault.as_str());
     world.wait(&why, WITHIN, |world| world.decision_mentions(DISTRIBUTION, &why));
     wait_gone(world, node);
 }
