@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::{CommandFactory as _, Parser};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
 use crate::adapter::{cloud, http, tls};
 use crate::command::api::{Listing, NodeArgs};
@@ -19,17 +19,21 @@ use crate::command::{
 use crate::config::ConfigErrors;
 use crate::terminal::output::{print_json, print_text};
 
-/// Take MediaMTX servers out of service without losing a video frame.
+mod help;
+
+/// Run a fleet of MediaMTX servers, and take any of them out of service without losing a video frame.
 #[derive(Debug, Parser)]
 #[command(version)]
 pub(crate) enum Command {
     /// Set this machine up as a node by writing its configuration, secrets and mediamtx.yml.
     Init(init::Init),
-    /// Print the configuration and secrets that another machine passes to `mtxfleet init --from -` to join this fleet.
+    /// Print an invitation with which another machine joins this fleet.
+    ///
+    /// Pass the output to `mtxfleet init --from -`. It contains the fleet's secrets.
     Invite(init::Invite),
     /// Run the agent for the MediaMTX server on this machine.
     Agent(agent::Agent),
-    /// Move a node's cameras and readers to other nodes and take it out of service.
+    /// Move a node's cameras, viewers and workers to other nodes and take it out of service.
     Drain(drain::Drain),
     /// Cancel a drain, or return a drained node to service.
     Undrain(NodeArgs),
@@ -100,7 +104,8 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Camera(camera::Camera),
     /// Require authentication for all new connections.
-    Close(close::Close),
+    #[command(alias = "close")]
+    RequireAuth(close::Close),
     /// Reload an agent's configuration.
     Reload(NodeArgs),
     /// Print a shell completion script.
@@ -112,14 +117,16 @@ pub(crate) enum Command {
     OpenApi,
     /// Hash a camera's or viewer's password for use in agent.toml.
     HashPassword,
-    /// Run the authentication fallback, which authenticates clients for MediaMTX while the agent is down.
-    Doorman(auth_fallback::AuthFallback),
+    /// Authenticate clients for MediaMTX while the agent is down.
+    #[command(alias = "doorman")]
+    AuthFallback(auth_fallback::AuthFallback),
 }
 
 /// Runs the command on a single-threaded runtime, which is enough for an agent and keeps its footprint small.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> ExitCode {
-    ExitCode::from(exit_code(run(Command::parse()).await))
+    let command = Command::from_arg_matches(&help::program().get_matches()).unwrap_or_else(|error| error.exit());
+    ExitCode::from(exit_code(run(command).await))
 }
 
 async fn run(command: Command) -> anyhow::Result<()> {
@@ -158,17 +165,17 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Settings(settings) => settings.run().await,
         Command::User(user) => user.run().await,
         Command::Camera(camera) => camera.run().await,
-        Command::Close(close) => close.run().await,
+        Command::RequireAuth(close) => close.run().await,
         Command::Reload(flags) => reload::run(flags).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Command::command(), "mtxfleet", &mut script);
             print_text(String::from_utf8(script)?)
         }
-        Command::Man(man) => man.run(Command::command()),
+        Command::Man(man) => man.run(help::program()),
         Command::OpenApi => print_json(&http::document()),
         Command::HashPassword => user::hash_password(),
-        Command::Doorman(doorman) => doorman.run().await,
+        Command::AuthFallback(fallback) => fallback.run().await,
     }
 }
 

@@ -64,7 +64,7 @@ fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclu
         .key("time_zone", "Time zone of `cron`, such as `Europe/Berlin`. Daylight saving time is taken into account.")
         .text("UTC", text);
     let lasts = section
-        .key("lasts", "How long the schedule stays active after each start, from 1m to 31d.")
+        .key("duration", "How long the schedule stays active after each start, from 1m to 31d.")
         .required("6h", units::duration);
     // Unset keys keep the policy's values.
     let min = section

@@ -25,7 +25,7 @@ pub async fn clients_survive_upgrade_and_events(server: ServerBinary, events: &[
     let mut scenario = Scenario::start(server, &[25]).await?;
     scenario.balancer.upgrade(&scenario.cluster).await?;
     // The new process must report that it has taken over both clients.
-    for (command, expected) in [("status", "lb-1 1 1"), ("streams", "camera at lb-1, 1 watching at lb-1")] {
+    for (command, expected) in [("status", "lb-1 1 1"), ("streams", "camera via lb-1, 1 viewer via lb-1")] {
         wait_for(format!("`{command}` to say `{expected}`"), TIMEOUT, async || -> Result<()> {
             let (_, printed) = operator::mtxfleet(
                 &scenario.cluster.token,

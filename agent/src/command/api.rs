@@ -202,7 +202,9 @@ impl Api {
     /// Fails if the token is not the operator token, or if the version does not exist.
     pub async fn settings(&self, version: Option<&str>) -> anyhow::Result<SettingsView> {
         let query: Vec<(&str, &str)> = version.map(|version| ("version", version)).into_iter().collect();
-        read(self.authorised(self.client.get(self.url("/v1/settings")).query(&query)).await?).await
+        let stored: SettingsView =
+            read(self.authorised(self.client.get(self.url("/v1/settings")).query(&query)).await?).await?;
+        Ok(SettingsView { text: mtxfleet_config_reader::renamed::to_current(&stored.text), ..stored })
     }
 
     /// Returns the versions of the fleet settings, newest first.
@@ -215,7 +217,9 @@ impl Api {
     /// # Errors
     /// Fails with every validation error. The settings are then unchanged.
     pub async fn update_settings(&self, order: &SettingsCommand) -> anyhow::Result<Option<SettingsVersion>> {
-        let response = self.authorised(self.client.post(self.url("/v1/settings")).json(order)).await?;
+        // The agent may be of an earlier release.
+        let order = SettingsCommand { text: mtxfleet_config_reader::renamed::to_former(&order.text), ..order.clone() };
+        let response = self.authorised(self.client.post(self.url("/v1/settings")).json(&order)).await?;
         match response.status() {
             StatusCode::CONFLICT => Ok(None),
             StatusCode::UNPROCESSABLE_ENTITY => {

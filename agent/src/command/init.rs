@@ -75,7 +75,7 @@ pub struct Init {
     directory: PathBuf,
     /// Add a second node to this machine, in the same fleet as the node in --directory. Its files go in a subdirectory
     /// named after its role, and its ports are the defaults plus 1000.
-    #[arg(long, requires = "role", conflicts_with_all = ["from", "join"])]
+    #[arg(long = "second-node", alias = "beside", requires = "role", conflicts_with_all = ["from", "join"])]
     beside: bool,
     /// Create a fleet in which anyone can publish and watch without authentication. For testing only.
     #[arg(long, conflicts_with_all = ["join", "beside"])]
@@ -201,10 +201,10 @@ impl Init {
 /// Derives a second node's fleet, address, name and RTSP listener from the existing node in `directory`.
 fn second_node_keys(directory: &Path) -> anyhow::Result<InitKeys> {
     let (mut settings, config) = invite::invitation(&directory.join(AGENT_TOML))
-        .context("--beside adds a second node, so this machine must already have one")?;
+        .context("--second-node adds a second node, so this machine must already have one")?;
     ensure!(
         !uses_instance_metadata(&settings),
-        "--beside is not supported on AWS, where each instance belongs to one role's group; launch another \
+        "--second-node is not supported on AWS, where each instance belongs to one role's group; launch another \
      instance for this role"
     );
     settings.set("node.advertise", config.node.advertise)?;
@@ -389,6 +389,7 @@ impl Plan {
             }
         };
         let _ = writeln!(text, "\n\nStart the node:\n  {next}");
+        let _ = writeln!(text, "Then open the status page:\n  {}", self.config.http.advertise);
         text.extend(self.first.as_ref().map(|first| first.instructions(&self.config)));
         if !matches!(&self.config.cloud, Some(Cloud { driver: CloudDriver::Aws(_), .. })) {
             let config = if default { String::new() } else { format!(" --config {}", shown(AGENT_TOML)) };

@@ -30,7 +30,9 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         .column("READY", |view| yes(view.stream.ready))
         .column("FLOWING", |view| yes(view.stream.flowing))
         .column("BITRATE", |view| or_dash(view.stream.bitrate))
-        .column("WORKERS", |view| view.stream.legs.len())
+        .column("WORKERS", |view| {
+            view.stream.legs.iter().filter(|leg| leg.worker.balancer_among(&balancers).is_none()).count()
+        })
         .column("READERS", |view| view.stream.readers)
         .column("AGE", |view| or_dash((view.stream.since.0 > 0).then(|| age(now.since(view.stream.since)))))
         .column("BALANCERS", |view| or_dash(through(view)))

@@ -55,11 +55,11 @@ pub(super) fn cameras(
         )
         .text("passwords", |text| path(text).map(|path| section.dir().join(path)));
     let settle = section
-        .key("settle", "How long a new node must be in service before it takes over cameras.")
+        .key("rebalance_delay", "How long a new node must be in service before it takes over cameras.")
         .duration("5s", "0s"..="10m");
     let release_after = section
         .key(
-            "let_go_after",
+            "release_delay",
             "How long the new owner must receive a camera before the old owner disconnects. The new owner \
              records from its first keyframe, so set this longer than the keyframe interval.",
         )

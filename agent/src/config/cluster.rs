@@ -173,20 +173,20 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
         .integer(2, 0..=1000) as u32;
     let starts_closed = section
         .key(
-            "starts_closed",
+            "require_auth_at_start",
             "Require authentication until this node has received the fleet settings. `mtxfleet init` sets this.",
         )
         .flag(false);
     let starts_strict = section
         .key(
-            "starts_strict",
+            "strict_by_default",
             "Default value of `strict`. `mtxfleet init` sets this for a new fleet unless you pass `--open`, \
              and `mtxfleet invite` copies it to new nodes.",
         )
         .flag(false);
     let strict = section
         .key("strict", "Enforce the [stricter security rules](../security.md#a-strict-fleet) that new fleets use.")
-        .otherwise("`starts_strict`")
+        .otherwise("`strict_by_default`")
         .optional_flag()
         .unwrap_or(starts_strict);
     let tls = section

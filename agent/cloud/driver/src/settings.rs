@@ -115,14 +115,14 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
         .key("grow", "Program and arguments that set a group's size, for the `exec` driver.")
         .list(&["/usr/local/bin/grow"], argument);
     let end = section
-        .key("end", "Program and arguments that terminate an instance, for the `exec` driver.")
+        .key("terminate", "Program and arguments that terminate an instance, for the `exec` driver.")
         .list(&["/usr/local/bin/end"], argument);
     let poll_every = section
-        .key("poll_every", "How often the orchestrator lists its group. With the `aws` driver the default is 15 s.")
+        .key("poll_interval", "How often the orchestrator lists its group. With the `aws` driver the default is 15 s.")
         .duration("5s", "100ms"..="10m");
     // Poll less often on AWS, whose rate limits apply to the whole account. The group is always listed again before it
     // grows.
-    let poll_every = if is_aws && !section.has("poll_every") { AWS_POLL_INTERVAL } else { poll_every };
+    let poll_every = if is_aws && !section.has("poll_interval") { AWS_POLL_INTERVAL } else { poll_every };
     let boot_deadline = section
         .key(
             "boot_deadline",
@@ -131,7 +131,7 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
         .duration("10m", "1s"..="1d");
     let at_most = section
         .key(
-            "replace_at_most",
+            "max_replacements",
             "Maximum number of instances to replace in ten minutes. If more fail, new instances are unlikely to \
          fix the cause.",
         )
@@ -213,7 +213,7 @@ fn aws(section: &Section<'_>, machine: Option<&Machine>) -> AwsCloud {
 
 const AWS_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-const COMMANDS: [&str; 3] = ["list", "grow", "end"];
+const COMMANDS: [&str; 3] = ["list", "grow", "terminate"];
 
 fn argument(text: &str) -> Result<String, String> {
     if text.is_empty() {

@@ -16,6 +16,7 @@ mod execution;
 mod log;
 mod requests;
 mod strays;
+pub mod summary;
 pub mod totals;
 
 use mtxfleet_drain::Drain;

@@ -19,7 +19,7 @@ use std::time::Duration;
 use mtxfleet_leader::Member;
 use mtxfleet_wire::{
     EventKind, HealthView, Mono, NodeFacts, NodeId, NodeState, Problem, ProblemReport, Role, SCHEMA, Severity,
-    StreamName, Subject, UnixMillis,
+    StreamName, Subject, UnixMillis, counted,
 };
 
 use super::View;
@@ -123,7 +123,7 @@ impl ProblemTracker {
                 (false, ..) => "This agent has just started. Try again in a few seconds.".to_owned(),
                 (true, false, _) => problem_counts(&problems),
                 (true, true, false) => "This agent has just started and has not reached MediaMTX yet.".to_owned(),
-                (true, true, true) => all_well(view),
+                (true, true, true) => healthy_summary(view),
             },
             problems,
         }
@@ -179,22 +179,24 @@ fn adapt_remedy(remedy: &str, NodeFacts { unit, config, .. }: &NodeFacts) -> Str
     if config.is_empty() { remedy } else { remedy.replace(&format!("{directory}agent.toml"), config) }
 }
 
-fn all_well(view: View<'_>) -> String {
+fn healthy_summary(view: View<'_>) -> String {
     let serving = |role| view.fleet.everyone().filter(|member| member.serves(role)).count();
     let owned = view.fleet.everyone().flat_map(Member::streams).filter(|stream| stream.owned);
     let (ingestion, distribution) = (serving(Role::Ingestion), serving(Role::Distribution));
     let cameras = owned.filter(|stream| stream.ready).count();
     format!(
-        "All well: {ingestion} ingestion and {distribution} distribution node(s) in service, {cameras} \
-         camera(s) streaming."
+        "Healthy: {} and {} in service, {} streaming.",
+        counted(ingestion, "ingestion node"),
+        counted(distribution, "distribution node"),
+        counted(cameras, "camera")
     )
 }
 
 fn problem_counts(problems: &[Problem]) -> String {
     let of = |severity| problems.iter().filter(|problem| problem.severity == severity).count();
-    let counts = [(of(Severity::Critical), "critical"), (of(Severity::Warning), "warning(s)")];
-    let parts = counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
-    format!("Problems found: {}.", parts.collect::<Vec<_>>().join(", "))
+    let counts = [(of(Severity::Critical), "critical problem"), (of(Severity::Warning), "warning")];
+    let parts = counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| counted(count, what));
+    format!("Needs attention: {}.", parts.collect::<Vec<_>>().join(" and "))
 }
 
 /// Returns the `/v1/health` response for an agent that has not processed any event yet.

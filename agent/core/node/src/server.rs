@@ -133,11 +133,13 @@ impl Server {
         let sessions = played_to.map(|session| (self.readers.players.get(session).copied(), self.sessions[session]));
         let elsewhere =
             fleet.others_alive().flat_map(|member| &member.peer.load).flat_map(|load| load.arrived.iter().copied());
+        let mut players = players::count(at, sessions, elsewhere);
+        players.viewers += self.readers.balancer_streams();
         let ours = |stream: &&StreamReport| stream.owned && stream.ready;
         Carried {
             cameras: self.streams.iter().filter(ours).count() as u32,
             workers: self.readers.workers(),
-            players: players::count(at, sessions, elsewhere),
+            players,
             inbound: self.inbound(role),
         }
     }

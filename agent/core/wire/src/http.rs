@@ -185,8 +185,9 @@ impl<'a> BalancerClients<'a> {
 /// Formats the clients of a single stream.
 impl std::fmt::Display for BalancerClients<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let cameras = self.cameras.keys().map(|balancer| format!("camera at {balancer}"));
-        let viewers = self.viewers.iter().map(|(balancer, count)| format!("{count} watching at {balancer}"));
+        let cameras = self.cameras.keys().map(|balancer| format!("camera via {balancer}"));
+        let viewers =
+            self.viewers.iter().map(|(balancer, count)| format!("{} via {balancer}", crate::counted(count, "viewer")));
         f.pad(&cameras.chain(viewers).collect::<Vec<_>>().join(", "))
     }
 }
@@ -267,8 +268,9 @@ pub enum DrainRefusal {
     AlreadyOffline,
     /// Too few nodes of this role would remain in service.
     #[error(
-        "only {serving} {role} node(s) would remain, and the minimum is {minimum}; start another node first, or \
-     use --force"
+        "{} would remain in service, but cluster.min_{role} is {minimum}; add a node, lower that setting with \
+         `mtxfleet settings edit`, or use --force",
+        crate::counted(serving, &format!("{role} node"))
     )]
     BelowMinimum { role: crate::Role, serving: u32, minimum: u32 },
     /// Redis is unreachable, so concurrent drains cannot be checked against the minimum number of nodes.

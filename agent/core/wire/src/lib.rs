@@ -5,6 +5,7 @@
 //! node can add fields. Increase [`SCHEMA`] only when an older reader would misinterpret a record.
 
 mod access;
+mod balancer_worker;
 mod cameras;
 mod causes;
 mod checkpoint;
@@ -15,6 +16,7 @@ mod ids;
 mod notice;
 mod orchestration;
 mod playback;
+mod plural;
 mod refusals;
 mod registry;
 mod rendezvous;
@@ -26,6 +28,7 @@ mod text;
 mod units;
 
 pub use access::*;
+pub use balancer_worker::*;
 pub use cameras::*;
 pub use causes::*;
 pub use checkpoint::*;
@@ -36,6 +39,7 @@ pub use ids::*;
 pub use notice::*;
 pub use orchestration::*;
 pub use playback::*;
+pub use plural::*;
 pub use refusals::*;
 pub use registry::*;
 pub use rendezvous::*;

@@ -202,6 +202,7 @@ pub struct LoadReport {
     pub cameras: Option<u32>,
     /// The number of AI workers that read from this node. A worker with several connections counts once.
     pub workers: Option<u32>,
+    /// The number of viewer connections. A load balancer has one for each stream, however many viewers share it.
     pub viewers: Option<u32>,
     /// Web players that have just opened their next session on this node and should no longer be counted on their
     /// previous node. Each entry is a hash of the player's name and the session number.

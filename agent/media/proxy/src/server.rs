@@ -271,7 +271,7 @@ fn upstream(
     url: String,
 ) -> Box<mtxfleet_fanout::Upstream> {
     // Include the process ID, because the old and the new process both read during a handover.
-    let prefix = format!("{}-{}", settings.name, std::process::id());
+    let prefix = mtxfleet_wire::balancer_worker_prefix(&settings.name, std::process::id());
     let (token, nodes, viewers) = (settings.worker_token_file.clone(), Arc::clone(nodes), Arc::clone(viewers));
     Box::new(move |stream: &StreamName| {
         Some(StreamConfig {

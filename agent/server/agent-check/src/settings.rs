@@ -55,7 +55,7 @@ pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Balancer {
             .list(&["lb-1/distribution_rtsp/dist-1"], poller),
         quiet: section
             .key(
-                "quiet",
+                "quiet_period",
                 "After all load balancers have polled, phase 2 waits until no new session has arrived for this long.",
             )
             .duration("1s", "0s"..="10m"),

@@ -93,10 +93,10 @@ impl ApiError {
         Self::conflict(refusal.to_string()).with(&refusal)
     }
 
-    /// A 503 response without `Retry-After`, because the condition is not expected to clear within seconds.
+    /// A 503 response that lists the reasons. Its `Retry-After` is longer, because a start or a drain takes a while.
     pub(super) fn not_ready(reasons: &[String]) -> Self {
         let fields = NotReady { ready: false, reasons: reasons.to_vec() };
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, reasons.join("; ")).with(&fields)
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, reasons.join("; ")).with_header("retry-after", "5").with(&fields)
     }
 
     pub(super) fn with_header(mut self, name: &'static str, value: &'static str) -> Self {

@@ -85,6 +85,10 @@ pub(super) fn add_to(api: &mut Routes) {
         .needs(RequiredAuth::Operator)
         .returns::<Vec<SettingsVersion>>();
     api.get("/v1/strangers", unauthenticated_clients)
+        .summary("The former name of `GET /v1/unauthenticated-clients`.")
+        .needs(RequiredAuth::Operator)
+        .returns::<Vec<UnauthenticatedClientView>>();
+    api.get("/v1/unauthenticated-clients", unauthenticated_clients)
         .summary("Lists the clients connected to this node that would be rejected if they reconnected.")
         .needs(RequiredAuth::Operator)
         .returns::<Vec<UnauthenticatedClientView>>();

@@ -33,6 +33,7 @@ mod events;
 pub mod example;
 mod feed;
 pub mod fleet_settings;
+mod former_metrics;
 pub mod metrics;
 mod openapi;
 mod page;
@@ -249,7 +250,7 @@ impl HttpServer {
         let budget = budget::Budget::new(limits.response_budget);
         let client = settings.playback.agent_login.client().build().map_err(std::io::Error::other)?;
         let recordings = recordings::Recordings::new(settings.playback, budget.clone());
-        let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client);
+        let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client.clone());
         let days = Days::default();
         let mut tasks = vec![tokio::spawn(days.clone().record(snapshot.clone()))];
         let router = routes::router(routes::App {

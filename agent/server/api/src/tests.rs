@@ -272,6 +272,8 @@ async fn reads_serve_the_latest_snapshot() {
     let (status, body) = api.get("/readyz").await;
     assert_eq!(status, 503);
     assert!(body.contains("the agent is starting"), "{body}");
+    let not_ready = api.client.get(api.url("/readyz")).timeout(LIMIT).send().await.expect("a response");
+    assert_eq!(not_ready.headers()["retry-after"], "5");
     assert_eq!(api.get("/v1/drain").await.0, 404);
 
     let mut snapshot = full_snapshot();
@@ -454,8 +456,10 @@ async fn reports_accept_any_valid_token_and_are_counted() {
     for (answer, by, door) in
         [("allowed", "worker", "reports"), ("allowed", "operator", "reports"), ("refused", "worker", "orders")]
     {
-        let line = format!("mtxfleet_http_logins_total{{door=\"{door}\",as=\"{by}\",answer=\"{answer}\"}} 1");
-        assert!(metrics_text.contains(&line), "{line} is not in:\n{metrics_text}");
+        for (name, label) in [("mtxfleet_http_auth_requests_total", "scope"), ("mtxfleet_http_logins_total", "door")] {
+            let line = format!("{name}{{{label}=\"{door}\",as=\"{by}\",answer=\"{answer}\"}} 1");
+            assert!(metrics_text.contains(&line), "{line} is not in:\n{metrics_text}");
+        }
     }
 }
 

@@ -157,7 +157,7 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         .text("mediamtx_permissions", text);
     let auth_listen = section
         .key(
-            "doorman",
+            "auth_listen",
             "Loopback address on which the agent receives MediaMTX's authentication requests. Used only with `http` \
      or `jwks`.",
         )

@@ -107,7 +107,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
     }
     let sample_every = section
         .key(
-            "sample_every",
+            "poll_interval",
             "The interval between polls of MediaMTX. Values above 3 s are treated as 3 s, because other \
              nodes discard metrics after 10 s.",
         )
@@ -156,7 +156,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
         )
         .duration("30s", "100ms"..="10m");
     let disk_patience = section
-        .key("disk_patience", "How long the recordings disk may stay full before the node asks to be replaced.")
+        .key("disk_full_timeout", "How long the recordings disk may stay full before the node asks to be replaced.")
         .duration("10m", "1s"..="1d");
     MediaMtxSection {
         api,

@@ -70,7 +70,7 @@ pub fn resolver(section: &Section<'_>) -> ResolverSection {
         .text("127.0.0.1:8700", on_loopback);
     let hold = section
         .key(
-            "hold",
+            "owner_timeout",
             "How long a request waits for a stream that has no owner yet. MediaMTX itself gives up after 10 s.",
         )
         .duration("8s", "0s"..="9500ms");

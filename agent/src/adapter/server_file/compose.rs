@@ -1,5 +1,5 @@
 //! Builds the `mediamtx.yml` document from the agent's configuration and the operator's additional MediaMTX settings
-//! (`mediamtx.own_settings`).
+//! (`mediamtx.overrides`).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

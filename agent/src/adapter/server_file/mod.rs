@@ -227,7 +227,7 @@ impl ServerFileWriter {
             tracing::warn!(
                 kept = %kept.display(),
                 "replaced a hand-written mediamtx.yml and kept a backup; move any settings that you still \
-                 need to mediamtx.own_settings"
+                 need to mediamtx.overrides"
             );
         }
         tracing::info!(file = %self.file.display(), "updated MediaMTX's configuration file");
@@ -336,7 +336,7 @@ fn with_cameras(document: &Document, cameras: &[(String, String)]) -> anyhow::Re
 async fn read_existing(file: &Path) -> anyhow::Result<Option<Document>> {
     match tokio::fs::read_to_string(file).await {
         Ok(text) => Document::parse(&text).map(Some).map_err(|why| {
-            let advice = "move it elsewhere and put your own settings in mediamtx.own_settings";
+            let advice = "move it elsewhere and put your own settings in mediamtx.overrides";
             anyhow::anyhow!("cannot parse the existing file ({why}); {advice}")
         }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),

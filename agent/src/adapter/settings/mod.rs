@@ -192,7 +192,7 @@ impl SettingsReplicator {
             return Err(SettingsRefusal::Invalid(why.to_owned()));
         }
         let current = if self.is_waiting() { closed::NO_USERS } else { self.saved.text().unwrap_or_default() };
-        let text = closed::keep_closed(current, text);
+        let text = closed::keep_closed(current, mtxfleet_config_reader::renamed::to_former(&text));
         let mut history = self.saved.history.clone();
         let change = Change { from, text: text.clone(), by, why, settles };
         let version = history.change(change, random(), Clock::wall()).map_err(SettingsRefusal::Outdated)?;
@@ -261,7 +261,7 @@ impl SettingsReplicator {
             let marker = self.initial_file.with_file_name(disk::CLOSED_MARKER);
             if let Err(error) = tokio::fs::write(&marker, "").await {
                 let file = marker.display();
-                tracing::warn!(%file, %error, "cannot record that the fleet is closed; set cluster.starts_closed = true");
+                tracing::warn!(%file, %error, "cannot record that the fleet is closed; set cluster.require_auth_at_start = true");
             }
         }
         self.text.send_replace(self.saved.text().map(Arc::from));

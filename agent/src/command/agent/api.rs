@@ -44,7 +44,7 @@ impl Api {
         if auth.servers.iter().any(|server| !server.is_shared) {
             tracing::warn!(
                 "no authentication fallback is running on this machine, so MediaMTX rejects new connections \
-                 whenever the agent is down; run `mtxfleet doorman` alongside the agent"
+                 whenever the agent is down; run `mtxfleet auth-fallback` alongside the agent"
             );
         }
         let authenticator = &auth.authenticator;

@@ -53,7 +53,7 @@ fn config_file(path: &Path) -> String {
     if is_default { String::new() } else { absolute.display().to_string() }
 }
 
-/// Returns the systemd instance name, or an empty string for the default unit. `mtxfleet init --beside` puts a
+/// Returns the systemd instance name, or an empty string for the default unit. `mtxfleet init --second-node` puts a
 /// machine's second node in a subdirectory with that name.
 fn unit(path: &Path) -> String {
     let unit = path.strip_prefix("/etc/mtxfleet").ok().and_then(Path::parent);

@@ -202,7 +202,7 @@ fn both_roles_share_a_machine() {
     let alone = refused(folder.path(), "--role distribution --beside");
     assert!(alone.contains("this machine must already have one"), "{alone}");
     init(folder.path(), "--role ingestion --advertise 127.77.0.1 --set node.id=m1").expect("set up");
-    let plan = init(folder.path(), "--role distribution --beside").expect("the second node is set up");
+    let plan = init(folder.path(), "--role distribution --second-node").expect("the second node is set up");
     let (one, two) = (load(folder.path()), load(&folder.path().join("distribution")));
     assert_eq!((two.node.id.as_str(), &two.node.advertise), ("m1-distribution", &one.node.advertise));
     let listens = |config: &Config| {

@@ -99,7 +99,7 @@ fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
         let tried = match (health.needs_replacement, health.restarts) {
             (true, _) => "the node has asked to be replaced".to_owned(),
             (false, 0) => String::new(),
-            (false, restarts) => format!("MediaMTX was restarted {restarts} time(s)"),
+            (false, restarts) => format!("MediaMTX was restarted {}", mtxfleet_wire::counted(restarts, "time")),
         };
         let kind = Kind::for_fault(*fault);
         // MediaMTX may just be running with its old settings, and a restart would disconnect all clients.

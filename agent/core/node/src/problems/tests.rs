@@ -85,7 +85,7 @@ fn healthy_fleet_is_reported_only_after_startup() {
     advance(&mut world, 10, &fleet());
     let view = health(&world);
     assert!(view.healthy, "{view:?}");
-    assert_eq!(view.summary, "All well: 2 ingestion and 2 distribution node(s) in service, 0 camera(s) streaming.");
+    assert_eq!(view.summary, "Healthy: 2 ingestion nodes and 2 distribution nodes in service, 0 cameras streaming.");
 }
 
 #[test]

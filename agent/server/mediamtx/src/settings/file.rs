@@ -43,14 +43,14 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
         .optional("/etc/mtxfleet/mediamtx.yml", relative_path);
     let own_settings = section
         .key(
-            "own_settings",
+            "overrides",
             "A file with your own MediaMTX settings, in the format of `mediamtx.yml`. They are merged into the \
          generated file.",
         )
         .optional("/etc/mtxfleet/own.yml", relative_path);
     if file.is_some() && file == own_settings {
         section.refuse(
-            "own_settings",
+            "overrides",
             "is the same file that the agent generates: put your own settings in a different file",
         );
     }
@@ -114,7 +114,7 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
             .key(
                 "record",
                 "Whether ingestion nodes keep a rolling recording, from which workers recover the frames \
-                 that they missed in a crash. If `own_settings` turns recording off, set this to `false` as \
+                 that they missed in a crash. If `overrides` turns recording off, set this to `false` as \
                  well.",
             )
             .flag(true),

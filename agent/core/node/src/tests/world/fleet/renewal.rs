@@ -218,7 +218,7 @@ fn machine_whose_camera_does_not_reconnect_is_skipped_until_the_next_renewal() {
     world.wait("the other's drain to be given up", PER_MACHINE * 4, |world| {
         world.decision_mentions(INGESTION, "is postponed")
     });
-    world.wait("one machine to remain", PER_MACHINE, |world| world.decision_mentions(INGESTION, "1 machine(s) remain"));
+    world.wait("one machine to remain", PER_MACHINE, |world| world.decision_mentions(INGESTION, "1 machine remains"));
     world.run_until_millis(world.now + 300_000);
     let launched = world.groups[&INGESTION].launched;
     assert_eq!((left(&world), serving(&world, INGESTION), launched), (1, 3, 4), "the replacement machine stays");
