@@ -253,6 +253,7 @@ impl HttpServer {
         let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client.clone());
         let days = Days::default();
         let mut tasks = vec![tokio::spawn(days.clone().record(snapshot.clone()))];
+        tasks.push(tokio::spawn(days.drains.clone().record(snapshot.clone(), workers.clone(), client)));
         let router = routes::router(routes::App {
             snapshot,
             requests,
