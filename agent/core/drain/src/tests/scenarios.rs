@@ -566,9 +566,6 @@ fn terminated_machine_records_its_unarchived_recordings() {
         let record = world.run();
         let ended = world.now.as_secs_f64();
         assert!((54.0..56.0).contains(&ended), "the drain should end as late as possible: {ended} of 60 s");
-        assert!(
-            record.phases[4].timed_out && record.phases[4].waiting_for[0].contains("3 recordings"),
-            "{record:#?}"
-        );
+        assert!(record.phases[4].timed_out && record.phases[4].waiting_for[0].contains("3 recordings"), "{record:#?}");
     }
 }
