@@ -31,6 +31,8 @@ pub(crate) struct Handshake {
     /// The SETUP requests, rewritten to ask for the negotiated channels, each with its RTP channel.
     pub setups: Vec<(Request<Vec<u8>>, u8)>,
     pub record: Request<Vec<u8>>,
+    /// The camera sends SRTP, and would reject the unencrypted receiver reports of a node.
+    pub is_srtp: bool,
 }
 
 /// A connection to a node, with the bytes that have been received but not yet parsed.

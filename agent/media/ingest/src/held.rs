@@ -291,6 +291,7 @@ impl Held {
     fn on_leg_event(&mut self, index: usize, event: LegEvent) {
         let is_owner = self.plan.owner() == Some(self.legs[index].id);
         match event {
+            LegEvent::Data(_) if self.handshake.is_srtp => {}
             LegEvent::Data(data) if is_owner && self.answers.len() + data.len() <= MAX_OUTGOING_BYTES => {
                 self.answers.extend_from_slice(&data);
             }

@@ -38,4 +38,6 @@ mod video;
 
 mod choice;
 
+mod srtp;
+
 pub use publishing::{PublishSettings, Publishing, Status};

@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout};
 use crate::Publishing;
 use crate::handshake::{self, Connection, Handshake, read_message};
 use crate::held::Held;
+use crate::srtp::{Decrypting, SecureSetup};
 
 /// How long to wait for the client's next request or the node's response. It is long because the node's authentication
 /// server may be slow.
@@ -56,6 +57,7 @@ pub(crate) async fn serve(
         return client.write_all(&unavailable(request)).await;
     };
     let mut accepted = Accepted::default();
+    let mut srtp_tracks = Vec::new();
     let (mut user, mut authenticated) = (String::new(), Instant::now());
     loop {
         let (request, bytes) = match message {
@@ -71,6 +73,12 @@ pub(crate) async fn serve(
             Err(error) => return Err(error),
         };
         let is_announced = accepted.announce.is_some();
+        // Like MediaMTX, the balancer accepts SRTP only inside TLS, because the request contains the key.
+        let mut secure = SecureSetup::of(&request).filter(|_| is_announced && matches!(client, Socket::Right(_)));
+        let (request, bytes) = match &secure {
+            Some(setup) => (setup.for_node.clone(), request_bytes(&setup.for_node)[..].into()),
+            None => (request, bytes),
+        };
         match request.method() {
             Method::Describe | Method::Play => return splice(client, node, &[&bytes, &read]).await,
             Method::Setup if !is_announced => return splice(client, node, &[&bytes, &read]).await,
@@ -84,7 +92,8 @@ pub(crate) async fn serve(
         let answer = loop {
             match with_timeout(read_message(&mut node.socket, &mut node.read)).await? {
                 Some((Message::Response(answer), bytes)) => {
-                    client.write_all(&bytes).await?;
+                    let for_srtp = secure.take().and_then(|setup| setup.accept(&answer, &mut srtp_tracks));
+                    client.write_all(for_srtp.as_deref().unwrap_or(&bytes)).await?;
                     break answer;
                 }
                 Some((_, bytes)) => client.write_all(&bytes).await?,
@@ -100,6 +109,10 @@ pub(crate) async fn serve(
             }
             accepted.record_accepted(&request, &answer);
             if *request.method() == Method::Record {
+                let is_srtp = !srtp_tracks.is_empty();
+                if is_srtp {
+                    client = Decrypting::wrap(client, srtp_tracks, read.split());
+                }
                 let (Some(announce), None) = (accepted.announce, accepted.cannot_be_held) else {
                     let why = accepted.cannot_be_held.unwrap_or("the camera sent no ANNOUNCE");
                     publishing.counters().passed_on += 1;
@@ -113,6 +126,7 @@ pub(crate) async fn serve(
                     announce,
                     setups: accepted.setups,
                     record: request,
+                    is_srtp,
                 };
                 Held::new(publishing, client, read, handshake, node).run().await;
                 return Ok(());

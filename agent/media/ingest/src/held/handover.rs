@@ -89,6 +89,8 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: HandoverCo
         announce,
         setups: setups.collect::<io::Result<_>>()?,
         record: request(&handover.record)?,
+        // SRTP arrives inside TLS, and such a connection is never handed over.
+        is_srtp: false,
     };
     if publishing.holds(path(&handshake.announce)) {
         return Err(io::Error::other("a newer camera is already publishing to this path"));

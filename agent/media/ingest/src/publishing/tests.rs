@@ -214,3 +214,37 @@ async fn next_node_receives_packets_that_a_frozen_node_did_not_read() {
     timeout(Duration::from_secs(10), all).await.expect("test timed out");
     assert_eq!(publishing.status().rescued, 1);
 }
+
+#[tokio::test]
+async fn camera_that_offers_srtp_is_held_and_its_node_receives_plain_rtp() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let nodes = watch::channel(Arc::new(vec![example_node(1, listener.local_addr().unwrap())])).1;
+    let (publishing, mut camera, _served) = connect_among(nodes);
+    let node = async {
+        let (mut socket, mut read) = (listener.accept().await.unwrap().0, BytesMut::new());
+        loop {
+            let (message, bytes) = read_message(&mut socket, &mut read).await.unwrap().unwrap();
+            if let Message::Data(_) = message {
+                return bytes;
+            }
+            assert!(!String::from_utf8_lossy(&bytes).contains("SAVP"));
+            socket.write_all(format!("RTSP/1.0 {ACCEPTS}\r\n\r\n").as_bytes()).await.unwrap();
+        }
+    };
+    let (encrypted, plain) = crate::srtp::tests::packet(7);
+    let publish = async {
+        ask(&mut camera, "ANNOUNCE").await;
+        let (transport, key) =
+            ("Transport: RTP/SAVP/TCP;unicast;interleaved=0-1", crate::srtp::tests::key_mgmt_header());
+        let setup =
+            format!("SETUP rtsps://127.0.0.1/cam1 RTSP/1.0\r\nCSeq: 1\r\n{transport}\r\nKeyMgmt: {key}\r\n\r\n");
+        camera.write_all(setup.as_bytes()).await.unwrap();
+        let (_, response) = read_message(&mut camera, &mut BytesMut::new()).await.unwrap().unwrap();
+        let response = String::from_utf8_lossy(&response).into_owned();
+        assert!(response.contains(transport) && response.contains("KeyMgmt: prot=mikey"), "{response}");
+        ask(&mut camera, "RECORD").await;
+        camera.write_all(&encrypted).await.unwrap();
+    };
+    let (received, ()) = timeout(Duration::from_secs(10), async { tokio::join!(node, publish) }).await.unwrap();
+    assert_eq!((&received[..], publishing.status().passed_on), (&plain[..], 0));
+}
