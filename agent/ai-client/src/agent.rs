@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mtxfleet_tls::{Trusted, trusting};
 use mtxfleet_wire::CLIENT_IDLE_TIMEOUT;
 use serde::de::DeserializeOwned;
 use url::Url;
@@ -27,16 +28,15 @@ const MAX_REASON_CHARS: usize = 300;
 pub(crate) fn http_client(trust: &Trust) -> reqwest::Result<reqwest::Client> {
     // Another provider may have been installed by the application; either will do.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let own = match trust {
-        // Configuration checking has just read this file, so errors are not expected.
-        Trust::Authorities(file) => {
-            reqwest::Certificate::from_pem_bundle(&mtxfleet_wire::decode_pem(std::fs::read(file).unwrap_or_default()))?
-        }
-        Trust::Machine | Trust::Certificate(_) => Vec::new(),
-    };
     let builder = || {
         reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(CLIENT_IDLE_TIMEOUT)
     };
+    let Trust::Authorities(file) = trust else {
+        // Every stream builds a client. This configuration loads the system's root certificates once, on first use.
+        return builder().tls_backend_preconfigured(trusting(Trusted::Also(Vec::new()))).build();
+    };
+    let own =
+        reqwest::Certificate::from_pem_bundle(&mtxfleet_wire::decode_pem(std::fs::read(file).unwrap_or_default()))?;
     // A minimal container has no system CA certificates, and plain HTTP does not need them.
     builder().tls_certs_merge(own).build().or_else(|_| builder().tls_certs_only([]).build())
 }
