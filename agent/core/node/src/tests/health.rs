@@ -131,3 +131,16 @@ fn launch_and_termination_do_not_count_as_downtime() {
     launched.alive = false;
     assert_eq!(run(&launched, 60), Some((available, watched)));
 }
+
+#[test]
+fn tls_only_server_announces_its_certificate_even_without_cluster_tls() {
+    for tls_only_at in [None, Some(8322)] {
+        let mut world = World::serving(Role::Ingestion);
+        let at = world.after(1_000).now.mono;
+        let rtsps = Some(mtxfleet_wire::Rtsps { port: 8322, fingerprint: "ab".repeat(32) });
+        let own_file = Arc::new(OwnFile { tls_only_at, rtsps, ..OwnFile::default() });
+        world.apply(Event::Server(Ok(ServerSample { at, own_file, ..ServerSample::default() })));
+        let announced = world.node.member_view().facts.and_then(|facts| facts.tls.rtsps);
+        assert_eq!(announced.map(|rtsps| rtsps.fingerprint), tls_only_at.map(|_| "ab".repeat(32)));
+    }
+}
