@@ -11,6 +11,8 @@ use mtxfleet_rtsp::{AgentClient, Sessions};
 use mtxfleet_wire::{BalancerSession, NodeId, SessionCheck, SessionCheckResult};
 use tokio::sync::watch;
 
+const CHECK_PATH: &str = "/v1/revocations/check";
+
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -60,7 +62,7 @@ impl RevocationPoller {
     }
 
     async fn poll(&mut self, node: &Node) -> io::Result<()> {
-        let revision = self.check(node, Vec::new()).await?.revision;
+        let SessionCheckResult { revision, .. } = self.agents.get(node, CHECK_PATH, &(), REQUEST_TIMEOUT).await?;
         if revision == self.revisions.get(&node.id).copied().unwrap_or_default() {
             return Ok(());
         }
@@ -73,7 +75,7 @@ impl RevocationPoller {
             });
             let count = fitting.count().max(1);
             let (sessions, tokens): (Vec<_>, Vec<_>) = remaining.drain(..count).unzip();
-            for index in self.check(node, sessions.clone()).await?.revoked {
+            for index in self.check(node, &sessions).await? {
                 if let Some((session, token)) = sessions.get(index).zip(tokens.get(index)) {
                     tracing::info!(
                         user = session.user,
@@ -88,8 +90,19 @@ impl RevocationPoller {
         Ok(())
     }
 
-    async fn check(&self, node: &Node, sessions: Vec<BalancerSession>) -> io::Result<SessionCheckResult> {
-        let body = SessionCheck { balancer: self.balancer.clone(), sessions };
-        self.agents.post(node, "/v1/revocations/check", &body, REQUEST_TIMEOUT).await
+    /// Returns the indices of the revoked sessions.
+    async fn check(&self, node: &Node, sessions: &[BalancerSession]) -> io::Result<Vec<usize>> {
+        let body = SessionCheck { balancer: self.balancer.clone(), sessions: sessions.to_vec() };
+        if let Ok(SessionCheckResult { revoked, .. }) = self.agents.post(node, CHECK_PATH, &body, REQUEST_TIMEOUT).await
+        {
+            return Ok(revoked);
+        }
+        // Revocation must not depend on a valid worker token. Without one, each session takes a request and is not counted.
+        let mut revoked = Vec::new();
+        for (index, session) in sessions.iter().enumerate() {
+            let result: SessionCheckResult = self.agents.get(node, CHECK_PATH, session, REQUEST_TIMEOUT).await?;
+            revoked.extend(result.revoked.first().map(|_| index));
+        }
+        Ok(revoked)
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mtxfleet_tls::{Trusted, trusting};
 use mtxfleet_wire::decode_text;
+use reqwest::{Method, RequestBuilder};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -43,22 +44,36 @@ impl AgentClient {
         body: &impl Serialize,
         timeout: Duration,
     ) -> io::Result<T> {
+        let file =
+            self.worker_token_file.as_ref().ok_or_else(|| io::Error::other("the balancer has no worker token"))?;
+        // The file is read each time, because the token can be replaced.
+        let tokens = std::fs::read(file).and_then(decode_text)?;
+        let token = tokens.split_whitespace().next().unwrap_or_default();
+        send(self.request(Method::POST, node, path)?.bearer_auth(token).json(body).timeout(timeout)).await
+    }
+
+    /// Sends a GET request without a token, and parses the response.
+    ///
+    /// # Errors
+    /// Fails without the agent's address, and if the agent does not respond within `timeout` or returns an error status.
+    pub async fn get<T: DeserializeOwned>(
+        &self,
+        node: &Node,
+        path: &str,
+        query: &impl Serialize,
+        timeout: Duration,
+    ) -> io::Result<T> {
+        send(self.request(Method::GET, node, path)?.query(query).timeout(timeout)).await
+    }
+
+    fn request(&self, method: Method, node: &Node, path: &str) -> io::Result<RequestBuilder> {
         let (address, encryption) =
             node.agent.as_ref().ok_or_else(|| io::Error::other("the agent's address is unknown"))?;
         let (scheme, fingerprint) = match encryption {
             Encryption::Pinned(pinned) => ("https", pinned.fingerprint.as_str()),
             Encryption::Plain | Encryption::AnyCertificate => ("http", ""),
         };
-        let file =
-            self.worker_token_file.as_ref().ok_or_else(|| io::Error::other("the balancer has no worker token"))?;
-        // The file is read each time, because the token can be replaced.
-        let tokens = std::fs::read(file).and_then(decode_text)?;
-        let token = tokens.split_whitespace().next().unwrap_or_default();
-        let send = async {
-            let request = self.client(fingerprint)?.post(format!("{scheme}://{address}{path}")).json(body);
-            request.bearer_auth(token).timeout(timeout).send().await?.error_for_status()?.json().await
-        };
-        send.await.map_err(io::Error::other)
+        Ok(self.client(fingerprint).map_err(io::Error::other)?.request(method, format!("{scheme}://{address}{path}")))
     }
 
     fn client(&self, fingerprint: &str) -> reqwest::Result<reqwest::Client> {
@@ -75,4 +90,8 @@ impl AgentClient {
         clients.insert(fingerprint.to_owned(), client.clone());
         Ok(client)
     }
+}
+
+async fn send<T: DeserializeOwned>(request: RequestBuilder) -> io::Result<T> {
+    async { request.send().await?.error_for_status()?.json().await }.await.map_err(io::Error::other)
 }

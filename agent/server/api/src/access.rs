@@ -3,23 +3,43 @@
 
 use std::time::Duration;
 
+use axum::extract::Query;
+use axum::extract::rejection::QueryRejection;
 use axum::{Extension, Json};
 use mtxfleet_auth::revocation::Session;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
-    BasicCredentials, EndedSession, RevocationsView, SessionCheck, SessionCheckResult, TicketView, UnixMillis,
-    split_ticket_user,
+    BalancerSession, BasicCredentials, EndedSession, RevocationsView, SessionCheck, SessionCheckResult, TicketView,
+    UnixMillis, split_ticket_user,
 };
 
 use super::api::{RequiredAuth, Routes};
 use super::commands::JsonBody;
+use super::error::ApiError;
 use super::routes::AppState;
 use super::serve::Remote;
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 const MAX_CHECK_BYTES: usize = 256 * 1024;
 
 /// Clients choose the names that are recorded, so longer ones are cut.
 const MAX_NAME_CHARS: usize = 200;
+
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct SessionQuery {
+    /// The session's stream. Without it, only `revision` is of use.
+    stream: Option<String>,
+    /// The user name that the node accepted.
+    user: Option<String>,
+    /// The client's IP address, if the nodes are told it.
+    address: Option<String>,
+    /// Whether the client publishes.
+    publishes: Option<bool>,
+    /// Milliseconds since the client authenticated.
+    age_ms: Option<u64>,
+}
 
 pub(super) fn add_to(api: &mut Routes) {
     api.post("/v1/tickets", ticket)
@@ -36,6 +56,11 @@ pub(super) fn add_to(api: &mut Routes) {
         .details("A balancer polls with an empty list, and sends its sessions when `revision` has changed.")
         .needs(RequiredAuth::Worker)
         .body::<SessionCheck>()
+        .returns::<SessionCheckResult>();
+    api.get("/v1/revocations/check", check_one)
+        .summary("Tells a balancer without the worker token whether one session has lost its access.")
+        .details("`revoked` is `[0]` or empty. The session is not recorded in `/v1/revocations`.")
+        .query::<SessionQuery>()
         .returns::<SessionCheckResult>();
     api.get("/v1/revocations", ended)
         .summary("Lists the sessions that were disconnected because their access was revoked.")
@@ -59,11 +84,42 @@ async fn check(
     remote: Option<Extension<Remote>>,
     JsonBody(SessionCheck { balancer, sessions }): JsonBody<SessionCheck, MAX_CHECK_BYTES>,
 ) -> Json<SessionCheckResult> {
-    let (revocations, now) = (&app.settings.revocations, Clock::wall());
-    let balancer_address = remote.map(|Extension(Remote(address))| address.to_canonical());
+    let result = find_revoked(&app, remote, &sessions);
     let short = |name: &str| name.chars().take(MAX_NAME_CHARS).collect::<String>();
-    let mut result = SessionCheckResult { revision: revocations.ledger().revision(now), revoked: Vec::new() };
-    for (index, reported) in sessions.iter().enumerate() {
+    for session in result.revoked.iter().map(|index| &sessions[*index]) {
+        app.settings.revocations.record_ended(EndedSession {
+            at: Clock::wall(),
+            user: short(split_ticket_user(&session.user).0),
+            stream: short(&session.stream),
+            publishes: session.publishes,
+            balancer: Some(short(&balancer)),
+            worker: None,
+        });
+    }
+    Json(result)
+}
+
+async fn check_one(
+    app: AppState,
+    remote: Option<Extension<Remote>>,
+    query: Result<Query<SessionQuery>, QueryRejection>,
+) -> Result<Json<SessionCheckResult>, ApiError> {
+    let Query(query) =
+        query.map_err(|_| ApiError::bad("the parameters are `stream`, `user`, `address`, `publishes` and `age_ms`"))?;
+    let session = query.stream.map(|stream| BalancerSession {
+        stream,
+        user: query.user.unwrap_or_default(),
+        address: query.address.unwrap_or_default(),
+        publishes: query.publishes.unwrap_or_default(),
+        age_ms: query.age_ms.unwrap_or_default(),
+    });
+    Ok(Json(find_revoked(&app, remote, session.as_slice())))
+}
+
+fn find_revoked(app: &AppState, remote: Option<Extension<Remote>>, sessions: &[BalancerSession]) -> SessionCheckResult {
+    let (ledger, now) = (app.settings.revocations.ledger(), Clock::wall());
+    let balancer_address = remote.map(|Extension(Remote(address))| address.to_canonical());
+    let is_revoked = |reported: &BalancerSession| {
         let session = Session {
             user: &reported.user,
             address: reported.address.parse().ok().or(balancer_address),
@@ -71,19 +127,10 @@ async fn check(
             stream: &reported.stream,
             started: UnixMillis(now.0.saturating_sub(reported.age_ms)),
         };
-        if revocations.ledger().is_revoked(&session, now, Duration::ZERO) {
-            result.revoked.push(index);
-            revocations.record_ended(EndedSession {
-                at: now,
-                user: short(split_ticket_user(session.user).0),
-                stream: short(session.stream),
-                publishes: session.publishes,
-                balancer: Some(short(&balancer)),
-                worker: None,
-            });
-        }
-    }
-    Json(result)
+        ledger.is_revoked(&session, now, Duration::ZERO)
+    };
+    let revoked = (0..sessions.len()).filter(|index| is_revoked(&sessions[*index])).collect();
+    SessionCheckResult { revision: ledger.revision(now), revoked }
 }
 
 async fn ended(app: AppState) -> Json<RevocationsView> {

@@ -336,7 +336,7 @@ fn documented_stream_name_pattern_matches_validation() {
 #[test]
 fn only_listed_read_routes_are_public() {
     let shown = "availability availability/record decisions drain events fleet health node openapi.json orchestrators \
-        streams worker-records workers";
+        revocations/check streams worker-records workers";
     for open in routes::api().operations.iter().filter(|operation| operation.needs.is_none()) {
         assert_eq!(open.method, "GET", "{}", open.path);
         let is_listed = open.path.strip_prefix("/v1/").is_none_or(|path| shown.split(' ').any(|of| of == path));
