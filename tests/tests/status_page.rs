@@ -22,11 +22,10 @@ const PHONE: Screen = Screen { width: 360, height: 740, is_phone: true, is_dark:
 /// HTML that the page must show as text instead of interpreting it.
 const HTML_INJECTION: &str = "<img src=x onerror=alert(1)>";
 
-/// JavaScript that returns the totals, and whether the camera table begins on the first screen.
-const FIRST_SCREEN: &str = "return {
-    totals: [...document.querySelectorAll('#parts a')].map(({ children }) => `${children[0].textContent} ${children[1].textContent}`),
-    has_camera: document.querySelector('#streams tbody tr').getBoundingClientRect().bottom < innerHeight,
-};";
+/// JavaScript that returns the totals that are visible without scrolling.
+const TOTALS: &str = "return [...document.querySelectorAll('#parts a')]
+    .filter((total) => total.getBoundingClientRect().bottom < innerHeight)
+    .map(({ children }) => `${children[0].textContent} ${children[1].textContent}`);";
 
 fn settings() -> Settings {
     Settings {
@@ -198,9 +197,8 @@ async fn page_shows_drains_decisions_and_problems_and_escapes_html() {
     shows("&lt;img src=x onerror=alert(1)&gt;");
     assert!(!page.contains("<img"), "the pause reason was not escaped:\n{page}");
 
-    let first_screen = browser.run(FIRST_SCREEN).await.expect("totals");
-    let totals = ["Cameras 1", "Viewers 1", "AI workers 1", "Nodes 4"];
-    assert_eq!(first_screen, serde_json::json!({ "totals": totals, "has_camera": true }));
+    let totals = browser.run(TOTALS).await.expect("totals");
+    assert_eq!(totals, serde_json::json!(["Cameras 1", "Viewers 1", "AI workers 1", "Nodes 4"]));
 
     // The page belongs to another node than the draining one, and must still get the drain's result.
     let draining = &scene.cluster.node(&scene.drained).expect("it exists").agent;

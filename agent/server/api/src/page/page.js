@@ -162,7 +162,7 @@ let copied = { command: "", until: 0 };
 
 /** What helps is a command, with where to run it before it, and what it needs behind it. */
 function help(text) {
-  const [, place, command, rest] = /^(?:on ([^:]+): )?((?:mtxfleet|systemctl|journalctl|timedatectl|redis-cli|df|grep|dig|nft|scp|sed|certbot) .*?)(, (?:with|for) .*)?$/
+  const [, place, command, rest] = /^(?:on ([^:]+): )?((?:mtxfleet|systemctl|journalctl|timedatectl|redis-cli|df|grep|dig|nft|scp|sed|certbot) .*?)(, (?:with|for|to) .*)?$/
     .exec(text) ?? [];
   if (!command) return make("p", "next", make("b", null, "Next step: "), text);
   return make("p", "next", make("b", null, "Run"), place ? [" on ", strong(place)] : "", ": ", make("code", null, command),
@@ -209,7 +209,7 @@ const SILENT = { password: "wrong or missing password", forbidden: "the camera d
   sends_nothing: "connected, but no video", other: "see the agent's log" };
 const silence = (why) => SILENT[why] ?? words(why);
 
-function notes({ liveness, load, cameras }, discarded) {
+function notes({ liveness, load, cameras, role }, discarded) {
   const last = load?.old ? `, last report ${span(load.old)} ago` : "";
   if (liveness === "dead") return `confirmed down by a second node${last}`;
   if (liveness === "suspect") return `not responding to other nodes${last}`;
@@ -233,7 +233,8 @@ function notes({ liveness, load, cameras }, discarded) {
     const why = (camera) => (name === "unreachable" && cameras.why?.[camera] ? ` (${silence(cameras.why[camera])})` : "");
     found.push(count > 0 && `${several(count, "camera")} ${what}: ${first.slice(0, 3).map((camera) => camera + why(camera)).join(", ")}`);
   }
-  found.push(declines && `autoscaling cannot drain it: ${declines}`, load.anybody_publishes && "accepts publishers without authentication",
+  const scaling = lines.get(`role/${role}`);
+  found.push(declines && scaling && !scaling.off && `autoscaling cannot drain it: ${declines}`, load.anybody_publishes && "accepts publishers without authentication",
     discarded > 0 && `${several(discarded, "packet")} discarded for slow readers`);
   return found.filter(Boolean).join("; ");
 }
@@ -298,7 +299,7 @@ function lastDay(role) {
   const { step, slots, decided } = lines.get(`day/${role}`) ?? { slots: [] };
   if (slots.length === 0) return [];
   const end = now;
-  const begin = Math.max(end - 86400000, Math.min(slots[0][0], end - 3600000));
+  const begin = Math.max(end - 86400000, Math.min(slots[0][0], end - 900000));
   const x = (ms) => (1000 * (Math.min(Math.max(ms, begin), end) - begin) / (end - begin)).toFixed(1);
   const isSized = slots.some(([, , , need]) => need !== null);
   const most = (of) => Math.max(...slots.map(of));
@@ -446,7 +447,7 @@ function longTable(name, what, columns, rows) {
   const drawn = found.slice(0, shown[name]).map(([, , row]) => row());
   const isPart = !all && count > few;
   const told = sought ? `${found.length} of ${several(count, what)} found`
-    : `${several(count, what)}${ailing > 0 ? `, ${attention(ailing)}` : ""}`;
+    : `${count.toLocaleString("en")} in total${ailing > 0 ? `, ${attention(ailing)}` : ""}`;
   put(section.querySelector(".shown"), why || `${told}${drawn.length < count ? `, ${drawn.length} shown` : ""}`);
   if (drawn.length > 0) table(section.querySelector(".table"), name === "streams" ? "Cameras" : "AI workers", columns, drawn);
   else put(section.querySelector(".table"), name === "streams" && count === 0 && make("p", "empty", "Publish a stream to an ingestion node, or run ",
@@ -520,7 +521,7 @@ function draw() {
     part("streams", "Cameras", cameras.count, ...(cameras.ailing > 0 ? ["bad", `${cameras.ailing} not streaming`]
       : cameras.count > 0 ? ["good", "all streaming"] : ["faint", "none added yet"])),
     part("distribution", "Viewers", totals.viewers, "faint",
-      viaBalancers > 0 ? `${viaBalancers} via load balancers` : totals.viewers > 0 ? "connected now" : "none connected"),
+      viaBalancers > 0 ? `${viaBalancers} via balancers` : totals.viewers > 0 ? "connected now" : "none connected"),
     part("workers", "AI workers", reading, ...(reporting?.ailing > 0 ? ["warn", attention(reporting.ailing)]
       : reporting?.count > 0 ? ["good", "all healthy"] : ["faint", reading > 0 ? "connected now" : "none connected"])),
     part("ingestion", "Nodes", total, how, said));
