@@ -66,6 +66,11 @@ test: lint ## Run the checks required before a merge (15 minutes on two cores)
 reference: ## Regenerate the reference pages of the manual from the source code
 	@MTXFLEET_WRITE_REFERENCE=1 $(CARGO) test --locked --quiet -p mtxfleet --lib reference::
 
+.PHONY: manual
+manual: build ## Run the guides on simulated machines, and update their command output and the screenshot (slow)
+	@tests/setup/install-missing.sh chromium iproute2:ip curl
+	tests/guides/run.py --write --mtxfleet "$(TARGET)/debug/mtxfleet"
+
 .PHONY: soak
 soak: TESTS_NEED = chromium chromium-driver:chromedriver gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-good prometheus npm
 soak: lint ## Run all tests with new seeds and many cases, plus the failure scenarios (slow)

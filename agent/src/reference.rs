@@ -22,7 +22,7 @@ fn pages() -> [(&'static str, String); 6] {
         ("ref/options.md", options::page(&<crate::command_line::Command as clap::CommandFactory>::command())),
         ("ref/http-api.md", http::reference(&http::document())),
         ("ref/metrics.md", metrics()),
-        ("guide/runbook.md", runbook::page()),
+        ("operate/runbook.md", runbook::page()),
     ]
 }
 

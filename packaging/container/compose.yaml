@@ -1,4 +1,4 @@
-# An mtxfleet node, consisting of the agent and MediaMTX on the host network. See docs/guide/images.md.
+# An mtxfleet node, consisting of the agent and MediaMTX on the host network. See docs/deploy/containers.md.
 name: mtxfleet
 
 services:

@@ -35,7 +35,7 @@ pub(super) fn cameras(
     in_fleet_settings: bool,
 ) -> Option<Cameras> {
     section.about(
-        "Where the inventory of [pulled cameras](../guide/cameras.md) is stored, and how cameras move \
+        "Where the inventory of [pulled cameras](../connect/cameras.md) is stored, and how cameras move \
          between nodes. Ingestion nodes only.",
     );
     let file = section
@@ -46,7 +46,7 @@ pub(super) fn cameras(
         )
         .optional("/etc/mtxfleet/cameras.toml", |text| path(text).map(|path| section.dir().join(path)));
     let redis = section
-        .key("redis", "Read the inventory [from Redis](cameras.md#in-redis) instead of from the fleet settings.")
+        .key("redis", "Read the inventory [from Redis](cameras.md#inventory-in-redis) instead of from the fleet settings.")
         .flag(false);
     let password_dir = section
         .key(

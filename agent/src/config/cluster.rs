@@ -155,7 +155,7 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
         );
     }
     let next_key = section
-        .key("next_key", "A second key that is accepted during a [key rotation](../security.md#replace-a-credential).")
+        .key("next_key", "A second key that is accepted during a [key rotation](../operate/users.md#rotate-the-cluster-key).")
         .secret("next_key_file", "8f3a...", ClusterKey::from_hex);
     let min_ingestion = section
         .key(
@@ -185,14 +185,14 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
         )
         .flag(false);
     let strict = section
-        .key("strict", "Enforce the [stricter security rules](../security.md#a-strict-fleet) that new fleets use.")
+        .key("strict", "Enforce the [stricter security rules](security.md#strict-mode) that new fleets use.")
         .otherwise("`strict_by_default`")
         .optional_flag()
         .unwrap_or(starts_strict);
     let tls = section
         .key(
             "tls",
-            "Use [TLS between machines](../security.md#tls-between-machines). `on` covers RTSP and the \
+            "Use [TLS between machines](../operate/tls.md#tls-between-machines). `on` covers RTSP and the \
              agent API. `all` also covers HLS, WHEP and RTMP, which only `mtxfleet balancer` can then \
              reach.",
         )

@@ -13,7 +13,7 @@ pub(super) struct DrainSection {
 
 pub(super) fn drain(section: &Section<'_>) -> DrainSection {
     section.about(
-        "Timeouts and rate limits of the [five drain phases](../guide/drain.md#phases). Changes do not \
+        "Timeouts and rate limits of the [five drain phases](../operate/drain.md#phases). Changes do not \
          affect a drain in progress.",
     );
     let settings = DrainSettings {
@@ -43,7 +43,7 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
             .key(
                 "viewer_window",
                 "How long phase 4 gives viewers to leave, including `viewer_disconnect_period`. Viewers on [the \
-                 balancer's web page](../guide/players.md) need 20 s.",
+                 balancer's web page](../connect/browsers.md) need 20 s.",
             )
             .duration("60s", "0s"..="1d"),
         viewer_cut: section
@@ -72,7 +72,7 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
                 "camera_deadline",
                 "Timeout for moving cameras, in phase 3 of an ingestion node or any other handover. If no \
                  camera moves for this long, the remaining cameras are \
-                 [disconnected](../guide/drain.md#an-ingestion-node).",
+                 [disconnected](../operate/drain.md#drain-an-ingestion-node).",
             )
             .duration("5m", "1s"..="1d"),
         recording_grace: section

@@ -24,7 +24,7 @@ pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Balancer {
             "names",
             "DNS names at which cameras and viewers reach the fleet. They are resolved every minute, and a \
              name that does not point to a load balancer is reported as [a \
-             problem](../guide/runbook.md#name_astray).",
+             problem](../operate/runbook.md#name_astray).",
         )
         .list(&["live.example"], host_name);
     let addresses = section

@@ -19,7 +19,7 @@ pub struct Archive {
 pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Option<Archive> {
     section.about(
         "S3-compatible object storage, which lets [recordings outlive their \
-         machine](../guide/cameras.md#recordings-that-outlive-their-machine). Use the same values on every \
+         machine](../connect/recordings.md#archive-to-object-storage). Use the same values on every \
          node.",
     );
     let example = "https://s3.eu-central-1.amazonaws.com/recordings";

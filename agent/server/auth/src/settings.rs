@@ -110,7 +110,7 @@ impl Access {
 pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     section.about(
         "Authentication: who may publish, watch and play recordings. Without this section, [anyone who can \
-         reach the ports](../security.md) may publish and watch. Set the whole section either in the fleet \
+         reach the ports](../operate/users.md) may publish and watch. Set the whole section either in the fleet \
          settings or in a node's own file.",
     );
     let http_url = |text: &str| match http_url(text)? {
@@ -132,14 +132,14 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         .key(
             "balancers",
             "Addresses of load balancers that [forward their clients' \
-             addresses](../guide/balancers.md#client-addresses). Required if any user has `networks`. Use \
+             addresses](../operate/balancers.md#client-addresses). Required if any user has `networks`. Use \
              `[]` if there are none.",
         )
         .list(&["10.0.0.3"], |text| text.parse::<Network>());
     let http = section
         .key(
             "http",
-            "URL of an [authentication server](../security.md#your-own-login-server) that implements \
+            "URL of an [authentication server](../operate/users.md#external-authentication) that implements \
              MediaMTX's HTTP authentication. It decides on clients that match no user in this section.",
         )
         .optional("https://login.example/mediamtx", http_url);

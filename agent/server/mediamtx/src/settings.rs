@@ -143,7 +143,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
     let restart_command = section
         .key(
             "restart_command",
-            "The command that restarts MediaMTX when it is [unhealthy](../guide/health.md#ill-nodes). It \
+            "The command that restarts MediaMTX when it is [unhealthy](../operate/health.md#unhealthy-nodes). It \
              runs as the agent's user, without a shell, with a timeout of 25 s.",
         )
         .list(&["systemctl", "restart", "mediamtx"], not_empty);

@@ -89,7 +89,7 @@ pub fn distribution(section: &Section<'_>) -> Distribution {
         .key(
             "source",
             "Whether MediaMTX pulls each stream directly from its owner, or the agent relays it. See [which \
-             to choose](../guide/cameras.md#redirected-or-relayed). Nodes may use different values.",
+             to choose](../operate/drain.md#redirect-or-relay-mode). Nodes may use different values.",
         )
         .choice(&[("redirect", Source::Redirect), ("relay", Source::Relay)]);
     let relay_max_streams = section

@@ -37,7 +37,7 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
         .key(
             "file",
             "The path of `mediamtx.yml`. If set, the agent [generates this file \
-             automatically](../guide/configure.md#mediamtxs-own-settings). `mtxfleet init` sets it. \
+             automatically](../operate/settings.md#mediamtx-settings). `mtxfleet init` sets it. \
              Otherwise, generate the file with `mtxfleet render mediamtx`.",
         )
         .optional("/etc/mtxfleet/mediamtx.yml", relative_path);
@@ -105,7 +105,7 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
                 "rtmp",
                 "0.0.0.0:1935",
                 "The address for RTMP, which also works [through the \
-                 balancer](../guide/balancers.md#rtmp-srt-moq).",
+                 balancer](../operate/balancers.md#rtmp-srt-and-moq).",
             ),
             srt: address("srt", "0.0.0.0:8890", "The UDP address for SRT."),
             moq: address("moq", "0.0.0.0:8892", "The TCP and UDP address for MoQ. Plain QUIC uses the next port."),
