@@ -110,7 +110,10 @@ pub fn every_command_in_the_manual_has_a_test() {
         );
     }
     for page in manual::commands(Path::new(ROOT)).iter().filter(|line| is_of_aws(line)).map(|line| &line.page) {
-        assert!(read(page).contains("never in a real AWS account"), "{page} does not say that AWS's commands were never run");
+        assert!(
+            read(page).contains("never in a real AWS account"),
+            "{page} does not say that AWS's commands were never run"
+        );
     }
 }
 

@@ -46,7 +46,10 @@ pub(super) fn cameras(
         )
         .optional("/etc/mtxfleet/cameras.toml", |text| path(text).map(|path| section.dir().join(path)));
     let redis = section
-        .key("redis", "Read the inventory [from Redis](cameras.md#inventory-in-redis) instead of from the fleet settings.")
+        .key(
+            "redis",
+            "Read the inventory [from Redis](cameras.md#inventory-in-redis) instead of from the fleet settings.",
+        )
         .flag(false);
     let password_dir = section
         .key(

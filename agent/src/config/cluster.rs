@@ -155,7 +155,10 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
         );
     }
     let next_key = section
-        .key("next_key", "A second key that is accepted during a [key rotation](../operate/users.md#rotate-the-cluster-key).")
+        .key(
+            "next_key",
+            "A second key that is accepted during a [key rotation](../operate/users.md#rotate-the-cluster-key).",
+        )
         .secret("next_key_file", "8f3a...", ClusterKey::from_hex);
     let min_ingestion = section
         .key(

@@ -19,8 +19,14 @@ uses the units `mtxfleet@distribution` and `mediamtx@distribution`, and the dire
 ";
 
 const SECTIONS: [(Severity, &str); 3] = [
-    (Severity::Critical, "Critical problems\n\nA critical problem means that video is being lost, or that clients cannot connect."),
-    (Severity::Warning, "Warnings\n\nA warning means that the fleet works now, but the next crash or drain may cause an outage."),
+    (
+        Severity::Critical,
+        "Critical problems\n\nA critical problem means that video is being lost, or that clients cannot connect.",
+    ),
+    (
+        Severity::Warning,
+        "Warnings\n\nA warning means that the fleet works now, but the next crash or drain may cause an outage.",
+    ),
     (Severity::Note, "Notes\n\nA note reports a condition that may be intentional."),
 ];
 

@@ -240,9 +240,13 @@ async fn opens(endpoints: &Endpoints, endpoint: &str, name: &str, presented: &Cr
         "Watch a stream over RTSPS, RTMP, SRT or MoQ" => endpoints.to_watch.open(false, "cam1", presented).await,
         "Watch a stream over HLS" => mediamtx(get, format!("http://{}/cam1/index.m3u8", web.hls)).await,
         "Watch a stream over WebRTC" => mediamtx(Method::OPTIONS, format!("http://{}/cam1/whep", web.whep)).await,
-        "Use the MediaMTX control API" => mediamtx(get, format!("http://{}/v3/config/global/get", ingestion.server.at.api)).await,
+        "Use the MediaMTX control API" => {
+            mediamtx(get, format!("http://{}/v3/config/global/get", ingestion.server.at.api)).await
+        }
         "Read the MediaMTX metrics" => mediamtx(get, format!("http://{}/metrics", ingestion.server.at.metrics)).await,
-        "Use the MediaMTX playback server" => mediamtx(get, format!("http://{}/list?path=cam1", ingestion.server.at.playback)).await,
+        "Use the MediaMTX playback server" => {
+            mediamtx(get, format!("http://{}/list?path=cam1", ingestion.server.at.playback)).await
+        }
         "Read the status page, events and metrics" => {
             let pages = ["/", "/v1/fleet", "/metrics", "/v1/events?replay=0"];
             Ok(try_join_all(pages.map(|path| agent(get.clone(), path))).await?.iter().all(|opens| *opens))

@@ -45,7 +45,11 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
         include_str!("../../../server/api/src/feed/frame.rs"),
         &["const MAX_LEGS_PER_EVENT: usize = 400;"],
     ),
-    ("Events queued for a slow subscriber | 256 |", include_str!("../../../server/api/src/feed.rs"), &["const MAX_LAG: usize = 256;"]),
+    (
+        "Events queued for a slow subscriber | 256 |",
+        include_str!("../../../server/api/src/feed.rs"),
+        &["const MAX_LAG: usize = 256;"],
+    ),
     (
         "Concurrent downloads of recordings | 128 |",
         include_str!("../../../server/api/src/recordings.rs"),
