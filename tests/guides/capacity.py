@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the CPU, memory, disk and network use of MediaMTX per camera and per viewer, for docs/operate/capacity.md.
+"""Measures the CPU, memory, disk and network use of MediaMTX per camera, for docs/operate/capacity.md.
 
 Usage: capacity.py MTXFLEET
 
@@ -16,7 +16,7 @@ from pathlib import Path
 import machines
 from machines import Machine
 
-CAMERAS, VIEWERS, SECONDS = 20, 40, 30
+CAMERAS, SECONDS = 20, 30
 CAMERA = """
 echo '{rtspAddress: ":554", rtspTransports: [tcp], paths: {all_others: {}}}' >camera.yml
 ffmpeg -v error -f lavfi -i testsrc2=size=640x360:rate=25 -t 10 -c:v libx264 -preset ultrafast -g 50 \
@@ -60,20 +60,14 @@ def main(mtxfleet, work):
     m2.run(f"ssh root@10.0.0.5 mtxfleet invite | mtxfleet init --from - --role distribution; {start}")
     password = m1.run("mtxfleet user add anna --watch '*'").split("anna:")[1].split("@")[0]
 
-    def watch(names):
-        for number, name in enumerate(names):
-            url = f"rtsp://anna:{password}@10.0.0.6:8554/{name}"
-            laptop.start(f"ffmpeg -v error -rtsp_transport tcp -i {url} -c copy -f null -", work / f"{number}.log")
-            time.sleep(0.5)
-
     measure("idle", [m1, m2])
     m1.run(f"for n in $(seq {CAMERAS}); do mtxfleet camera add cam$n rtsp://10.1.1.20/stream </dev/null; done")
     measure(f"{CAMERAS} cameras", [m1])
-    names = [f"cam{number + 1}" for number in range(CAMERAS)]
-    watch(names)
-    measure(f"{CAMERAS} cameras, {CAMERAS} viewers", [m1, m2])
-    watch(names[number % CAMERAS] for number in range(VIEWERS - CAMERAS))
-    measure(f"{CAMERAS} cameras, {VIEWERS} viewers", [m1, m2])
+    for number in range(1, CAMERAS + 1):
+        url = f"rtsp://anna:{password}@10.0.0.6:8554/cam{number}"
+        laptop.start(f"ffmpeg -v error -rtsp_transport tcp -i {url} -c copy -f null -", work / f"{number}.log")
+        time.sleep(0.5)
+    measure(f"{CAMERAS} cameras with one viewer each", [m1, m2])
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ ADDRESSES = {
 }
 HOSTS = "127.0.0.1 localhost\n10.0.0.3 live.example\n"
 # Stopping the first process of a PID namespace stops all the others, so nothing outlives the run.
-ISOLATE = "unshare --user --map-root-user --net --mount --pid --fork --kill-child --mount-proc".split()
+ISOLATE = ["unshare", "--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 SKIPPED = 77
 PR_SET_PDEATHSIG = 1
 
@@ -31,9 +31,8 @@ PR_SET_PDEATHSIG = 1
 def isolate():
     """Restarts this program in new namespaces, and creates the bridge there."""
     if os.getpid() != 1 or not os.environ.get("GUIDES_ISOLATED"):
-        probe = subprocess.run([*ISOLATE, "ip", "link", "add", "br0", "type", "bridge"], capture_output=True, text=True)
-        if probe.returncode:
-            print(f"cannot create network namespaces: {probe.stderr}", file=sys.stderr)
+        if subprocess.call([*ISOLATE, "ip", "link", "add", "br0", "type", "bridge"]):
+            print("cannot create network namespaces on this machine", file=sys.stderr)
             sys.exit(SKIPPED)
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         os.execvpe("unshare", [*ISOLATE, sys.executable, *sys.argv], {**os.environ, "GUIDES_ISOLATED": "1"})
@@ -59,7 +58,7 @@ class Machine:
             (self.directory / path).mkdir(parents=True)
         etc = self.directory / "etc"
         # Files that only the real root can read are left out.
-        subprocess.run(["cp", "-R", "/etc", etc], stderr=subprocess.DEVNULL)
+        subprocess.call(["cp", "-R", "/etc", etc], stderr=subprocess.DEVNULL)
         for path in "mtxfleet", "mtxfleet-lb":
             shutil.rmtree(etc / path, ignore_errors=True)
             (etc / path).mkdir()

@@ -43,12 +43,12 @@ SCENARIOS = {
         "../README.md",
         "operate/drain.md",
         "operate/troubleshooting.md",
-        "operate/autoscaling.md",
         "operate/upgrade.md",
         "operate/balancers.md",
         "operate/tls.md",
         "operate/backup.md",
     ],
+    "autoscaling": ["start/production.md", "operate/autoscaling.md"],
     "migrate": ["start/migrate.md"],
     "local-cloud": ["operate/local-cloud.md"],
     "simulate": ["ref/simulate.md"],
@@ -150,12 +150,14 @@ def main():
     if not arguments.mediamtx:
         parser.error("MediaMTX is not on the PATH; set --mediamtx")
     listed = {(ROOT / "docs" / page).resolve() for pages in SCENARIOS.values() for page in pages}
-    if unlisted := [str(page) for page in ROOT.glob("docs/**/*.md") if STEP.search(page.read_text()) and page not in listed]:
+    if unlisted := [
+        str(page) for page in ROOT.glob("docs/**/*.md") if STEP.search(page.read_text()) and page not in listed
+    ]:
         sys.exit(f"these pages have steps but belong to no scenario: {', '.join(unlisted)}")
     for name in arguments.scenarios or SCENARIOS:
         work = tempfile.mkdtemp(prefix="guides-")
         options = ["--work", work, "--mtxfleet", arguments.mtxfleet, "--mediamtx", arguments.mediamtx]
-        status = subprocess.run([sys.executable, __file__, *options, *["--write"] * arguments.write, name]).returncode
+        status = subprocess.call([sys.executable, __file__, *options, *["--write"] * arguments.write, name])
         if status not in (0, machines.SKIPPED):
             sys.exit(f"the scenario {name} failed; its logs are in {work}")
         shutil.rmtree(work, ignore_errors=True)
