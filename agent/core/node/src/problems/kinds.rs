@@ -94,7 +94,7 @@ kinds! {
     /// $ mtxfleet undrain NODE
     NOBODY_SERVES = "nobody_serves", Critical, 3,
         "No node of this role is in service.",
-        "mtxfleet status, to see the state of each node";
+        "mtxfleet status, for the state of each node";
     /// The node's agent has stopped responding, and a second node has confirmed the failure.
     /// Impact: The node gets no new connections, and the fleet has less capacity. Other ingestion nodes take over its
     /// pulled cameras.
@@ -202,7 +202,7 @@ kinds! {
     /// $ mtxfleet forget NAME
     CAMERA_GONE = "camera_gone", Critical, 6,
         "A camera has stopped publishing.",
-        "mtxfleet forget NAME, if the camera was removed permanently";
+        "mtxfleet forget NAME, for a camera that you removed permanently";
     /// The fleet has received no data from the camera for 12 seconds, and keeps retrying.
     /// Impact: The camera's stream is unavailable and is not being recorded.
     /// Diagnosis: The stream list shows the reason, such as a wrong password or an unreachable host. For a camera that
@@ -212,7 +212,7 @@ kinds! {
     /// or its entry in the fleet settings.
     CAMERA_SILENT = "camera_silent", Critical, 0,
         "A pulled camera is sending no data.",
-        "mtxfleet streams, to see the state of the cameras in the inventory";
+        "mtxfleet streams, for the state of each camera";
     /// The camera's entry is invalid or duplicated, or `mediamtx.yml` already has a path with the same name.
     /// Impact: The camera's stream is unavailable.
     /// Diagnosis: Check the configuration on an ingestion node.
@@ -238,8 +238,7 @@ kinds! {
     /// 8780 of the agents.
     WORKER_DEAF = "worker_deaf", Warning, 3,
         "A worker is not in contact with the fleet.",
-        "mtxfleet workers, to list the workers in contact; check the cluster, Redis, agents and \
-         worker_token settings of NAME";
+        "mtxfleet workers, for a list of the workers that are still in contact";
     /// The disk that holds the recordings has less free space than `mediamtx.min_disk_free`.
     /// Impact: The node gets no new connections. After ten minutes, the node asks to be replaced.
     /// Diagnosis: Check the free space and the size of the recordings.
@@ -277,7 +276,7 @@ kinds! {
     /// $ systemctl restart mtxfleet
     SEEDS_SILENT = "seeds_silent", Warning, 10,
         "A node cannot reach its gossip seeds.",
-        "on NAME: systemctl restart mtxfleet, after correcting gossip.seeds in /etc/mtxfleet/agent.toml";
+        "on NAME: systemctl restart mtxfleet, with the corrected gossip.seeds in /etc/mtxfleet/agent.toml";
     /// No other node has confirmed that the silent node is down.
     /// Impact: The two nodes may be unable to exchange streams, and they disagree about the state of the fleet.
     /// Diagnosis: The network may be partitioned, or one machine may be overloaded. Run these commands on both machines
@@ -295,7 +294,7 @@ kinds! {
     /// Fix: Allow TCP ports 8554 and 8322 between all nodes.
     NODE_UNREACHABLE = "node_unreachable", Warning, 25,
         "Some nodes cannot reach a node's RTSP port.",
-        "on NAME: nft list ruleset, to check the firewall rules";
+        "on NAME: nft list ruleset, for the firewall rules";
     /// Impact: The fleet does not launch, drain or replace nodes of this role automatically. Running nodes continue to
     /// serve video.
     /// Diagnosis: The usual cause is that [Redis is unavailable](#redis_away), because the orchestrator election needs
@@ -323,7 +322,7 @@ kinds! {
     /// Fix: Restore Redis, or correct `registry.url`. The agents reconnect and rewrite their data automatically.
     REDIS_AWAY = "redis_away", Warning, 3,
         "Nodes cannot write to Redis.",
-        "redis-cli -u URL info, where URL is registry.url";
+        "redis-cli -u URL info, with the value of registry.url as the URL";
     /// Impact: Drains start late, and a role may be left without an orchestrator.
     /// Diagnosis: Measure the latency of Redis and list its slow commands. Replace URL with the value of
     /// `registry.url`.
@@ -332,7 +331,7 @@ kinds! {
     /// Fix: Stop the client that runs slow commands, or reduce the load on the Redis machine and its network.
     REDIS_SLOW = "redis_slow", Warning, 10,
         "Redis is responding slowly.",
-        "redis-cli -u URL --latency, where URL is registry.url";
+        "redis-cli -u URL --latency, with the value of registry.url as the URL";
     /// Impact: The load balancer will not notice when this node is drained, and it may send no clients to the node.
     /// Diagnosis: On the balancer's machine, check that the service is running. Also check that the balancer can reach
     /// port 8790 of the node.
@@ -353,7 +352,7 @@ kinds! {
     /// $ mtxfleet settings edit
     CLIENTS_HIDDEN = "clients_hidden", Warning, 0,
         "Clients behind a load balancer can bypass a network restriction.",
-        "mtxfleet settings edit, and add NAME to access.balancers";
+        "mtxfleet settings edit, for adding NAME to access.balancers";
     /// The node's clock differs from the median of the fleet's clocks by more than 10 seconds.
     /// Impact: The node's events, recordings and logs have wrong timestamps, and the node may reject valid JSON Web
     /// Tokens.
@@ -371,7 +370,7 @@ kinds! {
     /// Fix: Write the renewed certificate and key to the same files. The node loads them without a restart.
     CERTIFICATE_EXPIRES = "certificate_expires", Warning, 0,
         "A TLS certificate has expired or expires soon.",
-        "on NAME: certbot renew, if certbot issued the certificate; otherwise replace the certificate file";
+        "on NAME: certbot renew, for a certificate from certbot; otherwise replace the certificate file";
     /// The host sends gossip messages that are encrypted with a different `cluster.key`.
     /// Impact: The host cannot join this fleet. The other nodes are not affected.
     /// Diagnosis: `mtxfleet status` shows the host's address. If the host is yours, it was probably reinstalled and
@@ -400,7 +399,7 @@ kinds! {
     /// $ mtxfleet settings edit
     WEBHOOK_FAILS = "webhook_fails", Warning, 0,
         "Webhook delivery is failing.",
-        "mtxfleet settings edit, to correct the url in [[webhook]]";
+        "mtxfleet settings edit, for correcting the url in [[webhook]]";
     /// The agent rejected its new configuration and is still running with the previous one.
     /// Impact: Your changes are not in effect, and the agent will fail to start at its next restart.
     /// Diagnosis: List the errors with their line numbers.
@@ -420,7 +419,7 @@ kinds! {
     /// settings and clear the warning, run `mtxfleet settings settle`.
     SETTINGS_LOST = "settings_lost", Warning, 0,
         "A change to the fleet settings was lost in a conflict.",
-        "mtxfleet settings restore NAME, to apply the lost change";
+        "mtxfleet settings restore NAME, for applying the lost change";
     /// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
     /// stream.
     /// Diagnosis: Check which users exist, and [create one for each camera and viewer](users.md#add-a-user).
@@ -439,7 +438,7 @@ kinds! {
     /// $ mtxfleet user add camera-2 --publish NAME
     NO_LOGIN = "no_login", Warning, 0,
         "A client is still connected without credentials.",
-        "mtxfleet user add camera-2 --publish NAME, which prints the URL to enter in the camera";
+        "mtxfleet user add camera-2 --publish NAME, for a new URL to enter in the camera";
     /// A camera, recorder or worker keeps connecting with wrong or missing credentials.
     /// Impact: The client cannot publish or watch.
     /// Diagnosis: Compare the client's user name and stream with the permissions of the users. Unless you use an
@@ -450,7 +449,7 @@ kinds! {
     /// $ mtxfleet user password NAME
     LOGIN_REFUSED = "login_refused", Warning, 0,
         "A client is repeatedly failing authentication.",
-        "mtxfleet user list, to see users and their permissions";
+        "mtxfleet user list, for the users and their permissions";
     /// Impact: This node uses the values in its own `agent.toml`, and ignores changes to the same keys in the fleet
     /// settings.
     /// Diagnosis: The status output lists the overridden keys.
@@ -496,7 +495,7 @@ kinds! {
     /// $ mtxfleet apply
     MEDIAMTX_SETTINGS = "mediamtx_settings", Warning, 0,
         "MediaMTX's configuration needs attention.",
-        "mtxfleet apply, for pending settings; otherwise on NAME: mtxfleet check-config /etc/mtxfleet/agent.toml";
+        "mtxfleet apply, for settings that are pending on NAME";
     /// An operator ran `mtxfleet pause`.
     /// Impact: The orchestrator still records its decisions, but does not launch, drain or replace nodes.
     /// Diagnosis: The list of decisions shows what the orchestrator would do.
