@@ -416,7 +416,7 @@ kinds! {
     /// this example.
     /// $ mtxfleet settings show 7
     /// Fix: To apply the discarded change, restore its version with `mtxfleet settings restore 7`. To keep the current
-    /// settings and clear the warning, run `mtxfleet settings settle`.
+    /// settings and clear the warning, run `mtxfleet settings discard-lost`.
     SETTINGS_LOST = "settings_lost", Warning, 0,
         "A change to the fleet settings was lost in a conflict.",
         "mtxfleet settings restore NAME, for applying the lost change";
@@ -426,10 +426,10 @@ kinds! {
     /// $ mtxfleet user list
     /// Fix: Require authentication on all nodes. The command first lists the clients that are connected without
     /// credentials.
-    /// $ mtxfleet close
+    /// $ mtxfleet require-auth
     OPEN_TO_ALL = "open_to_all", Warning, 0,
         "Anyone can publish without authentication.",
-        "mtxfleet close";
+        "mtxfleet require-auth";
     /// The client connected before the fleet started to require authentication.
     /// Impact: The client will be refused when it reconnects.
     /// Diagnosis: The status output lists the affected clients.
