@@ -33,10 +33,10 @@ pub(crate) enum Command {
     Invite(init::Invite),
     /// Run the agent for the MediaMTX server on this machine.
     Agent(agent::Agent),
-    /// Move a node's cameras, viewers and workers to other nodes and take it out of service.
+    /// Move the clients of a node or balancer elsewhere and take it out of service.
     Drain(drain::Drain),
-    /// Cancel a drain, or return a drained node to service.
-    Undrain(NodeArgs),
+    /// Cancel a drain, or return a drained node or balancer to service.
+    Undrain(undrain::Undrain),
     /// Apply pending MediaMTX settings by draining and undraining one node at a time.
     Apply(apply::Apply),
     /// Show the health of the fleet and its nodes.
@@ -64,7 +64,7 @@ pub(crate) enum Command {
     /// Run a local RTSP server whose streams continue through drains, for clients such as ffmpeg or OpenCV.
     Relay(relay::Relay),
     /// Run a load balancer that keeps RTSP clients connected while nodes join, drain or fail.
-    Balancer(balancer::Balancer),
+    Balancer(Box<balancer::Balancer>),
     #[command(hide = true)]
     BalancerRtsp(balancer::BalancerRtsp),
     /// Generate mediamtx.yml or haproxy.cfg.
@@ -136,7 +136,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Invite(invite) => invite.run().await,
         Command::Agent(agent) => agent.run().await,
         Command::Drain(drain) => drain.run().await,
-        Command::Undrain(flags) => undrain::run(flags).await,
+        Command::Undrain(undrain) => undrain.run().await,
         Command::Apply(apply) => apply.run().await,
         Command::Status(status) => status.run().await,
         Command::Streams(flags) => streams::run(flags).await,

@@ -80,6 +80,10 @@ async fn becomes_strict(server: ServerBinary) -> Result<()> {
         Ok(())
     })
     .await?;
+    // The connections to the nodes now use TLS. The second upgrade hands over those that the first one resumed.
+    for _ in 0..2 {
+        scenario.balancer.upgrade(&scenario.cluster).await?;
+    }
     for event in [Event::Drain, Event::Kill, Event::Freeze] {
         for role in [Role::Ingestion, Role::Distribution] {
             scenario.disrupt(event, role, "cam1").await?;

@@ -20,6 +20,7 @@ mod soak {
     pub mod archive;
     pub mod aws;
     pub mod aws_contract;
+    pub mod balancer_maintenance;
     pub mod balancers;
     pub mod camera_moves;
     pub mod cameras;

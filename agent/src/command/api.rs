@@ -128,6 +128,11 @@ impl Api {
         self.get::<WorkersView>("/v1/workers").await.map(|view| view.balancers).unwrap_or_default()
     }
 
+    /// Returns the balancers that report their state, or an empty list if the request fails.
+    pub async fn balancer_states(&self) -> Vec<mtxfleet_wire::BalancerView> {
+        self.get("/v1/balancers").await.unwrap_or_default()
+    }
+
     /// Returns the current or latest drain, or `None` if there has been none since the agent started.
     pub async fn drain(&self) -> anyhow::Result<Option<DrainView>> {
         let response = self.send(self.client.get(self.url("/v1/drain"))).await?;

@@ -1,14 +1,16 @@
-//! `mtxfleet drain` asks a node to drain, and can preview the drain or follow its five phases.
+//! `mtxfleet drain` asks a node to drain, and can preview the drain or follow its five phases. Balancers are handled
+//! by [`super::balancer_drain`].
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_wire::{
-    BalancerRecord, CameraEnd, CameraOutcome, CameraSource, DrainCommand, DrainId, DrainOutcome, DrainPreview,
-    DrainRecord, DrainRefusal, DrainView, MoveReason, NodeId, Phase,
+    BalancerDrainCommand, BalancerRecord, CameraEnd, CameraOutcome, CameraSource, DrainCommand, DrainId, DrainOutcome,
+    DrainPreview, DrainRecord, DrainRefusal, DrainView, MoveReason, NodeId, Phase,
 };
 
 use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, wait_for};
+use super::balancer_drain::Balancer;
 use super::exit::Exit;
 use super::output::{counted, print_json, print_result, print_text};
 use crate::config::units;
@@ -19,9 +21,12 @@ const POLLS_PER_REPEAT: u32 = 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Drain {
-    /// The node to drain [default: the node of the agent that is contacted].
+    /// The node or balancer to drain [default: the node of the agent that is contacted].
     node: Option<NodeId>,
-    /// Drain even if too few nodes would remain or Redis is unreachable.
+    /// The name refers to a balancer. Needed only if a node has the same name.
+    #[arg(long, requires = "node")]
+    balancer: bool,
+    /// Drain even if too few nodes or no balancer would remain, or if Redis is unreachable.
     #[arg(long)]
     force: bool,
     /// Keep the drained machine until `mtxfleet undrain`. Otherwise a cloud instance terminates itself. Also applies to
@@ -50,9 +55,15 @@ pub struct Drain {
 
 impl Drain {
     pub async fn run(self) -> anyhow::Result<()> {
-        let node = Api::new(&self.access)?.for_node(self.node.as_ref()).await?;
+        let api = Api::new(&self.access)?;
         let (force, keep, dry_run, reason) = (self.force, self.keep, self.dry_run, self.reason);
         let within_seconds = self.within.map(|within| within.as_secs().try_into().unwrap_or(u32::MAX));
+        if let Some(balancer) = Balancer::find(&api, self.node.as_ref(), self.balancer).await? {
+            let command =
+                BalancerDrainCommand { force, dry_run, reason, within_seconds, ..BalancerDrainCommand::default() };
+            return balancer.drain(command, self.wait, self.json).await;
+        }
+        let node = api.for_node(self.node.as_ref()).await?;
         let mut what = "has started";
         let request = DrainCommand { force, keep, reason, dry_run, within_seconds, ..DrainCommand::default() };
         let view = match node.request_drain(&request).await? {

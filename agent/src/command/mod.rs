@@ -10,6 +10,7 @@ mod auth;
 pub mod auth_fallback;
 pub mod availability;
 pub mod balancer;
+mod balancer_drain;
 pub mod camera;
 pub mod check_config;
 pub mod close;

@@ -105,6 +105,11 @@ pub enum Event {
         poller: String,
         state: BackendState,
     },
+    /// `mtxfleet balancer` sent its own state with a poll.
+    BalancerReported {
+        poller: String,
+        state: mtxfleet_wire::BalancerState,
+    },
     /// A worker's progress report, which may concern any node's drain.
     WorkerReport {
         report: WorkerReport,

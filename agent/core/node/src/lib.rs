@@ -185,7 +185,7 @@ impl Node {
                 self.server.update(now.mono, sample, settings, fleet, is_claimed);
                 self.refresh_streams();
                 let of_drain = self.drain.drain.iter().flat_map(Drain::cameras);
-                self.cameras.note_readers(view!(self, now), of_drain);
+                self.cameras.note_readers(view!(self, now), of_drain, &self.publishing.balancers);
                 Cameras::disconnect_placeholder_pulls(view!(self, now), &mut self.out);
                 self.cameras.mark_dirty();
             }
@@ -231,6 +231,9 @@ impl Node {
                 self.cameras.camera_probed(now.mono, &stream, &hash, answer);
             }
             Event::BalancerPolled { poller, state } => self.publishing.balancers.polled(now.mono, poller, state),
+            Event::BalancerReported { poller, state } => {
+                self.publishing.balancers.state_reported(now.mono, &poller, state)
+            }
             Event::WorkerReport { report, via } => self.worker_reported(report, via),
             Event::DrainRequested { ticket, order } if order.dry_run => {
                 let answer = self.drain.dry_run(&order, &self.observation(now), self.view(now));

@@ -5,6 +5,7 @@
 //! node can add fields. Increase [`SCHEMA`] only when an older reader would misinterpret a record.
 
 mod access;
+mod balancer;
 mod balancer_worker;
 mod cameras;
 mod causes;
@@ -28,6 +29,7 @@ mod text;
 mod units;
 
 pub use access::*;
+pub use balancer::*;
 pub use balancer_worker::*;
 pub use cameras::*;
 pub use causes::*;

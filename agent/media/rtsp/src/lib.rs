@@ -20,13 +20,23 @@ mod successor;
 
 mod tickets;
 
+mod keyframe_clock;
+
+mod node_tls;
+
+pub mod threads;
+
+pub mod transfer;
+
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 pub use admission::{Admission, ClientKind, HANDSHAKE_TIMEOUT, Slot};
 pub use agent_client::AgentClient;
 pub use auth_failures::{AuthFailures, parse_basic_auth, user_of};
+pub use keyframe_clock::KeyframeClock;
 pub use load::{ConnectionGuard, Load};
+pub use node_tls::TlsSnapshot;
 pub use sessions::{Registration, SessionInfo, Sessions};
 pub use splice::Splice;
 pub use successor::{HandoverConnection, HandoverKind, Successor};
@@ -55,14 +65,14 @@ pub fn request_bytes(request: &rtsp_types::Request<Vec<u8>>) -> Vec<u8> {
     bytes
 }
 
-pub trait Duplex: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin {}
-impl<T: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin> Duplex for T {}
+pub trait Duplex: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin + std::any::Any {}
+impl<T: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin + 'static> Duplex for T {}
 
 /// A plain TCP connection (left) or a TLS connection (right).
 pub type Socket = Either<TcpStream, Box<dyn Duplex>>;
 
 /// Returns the file descriptor of a plain TCP connection, which can be passed to another process. Returns `None` for
-/// TLS connections, because their session state cannot be passed along.
+/// TLS connections, which need [`transfer`].
 pub fn plain_fd(socket: &Socket) -> Option<BorrowedFd<'_>> {
     match socket {
         Either::Left(plain) => Some(plain.as_fd()),

@@ -108,6 +108,7 @@ pub(super) async fn forget(
     if let Some((node, _)) = app.now().streams.iter().find(has_it) {
         return Err(ApiError::conflict(format!("cannot forget {stream}, because it is currently live on {node}")));
     }
+    app.balancers.forget(stream.as_str());
     send_to_event_loop(&app, |answer| HttpRequest::Forget { stream, answer }).await.map(Json)
 }
 

@@ -21,6 +21,7 @@ mod amplification;
 mod api;
 mod auth;
 pub mod backfill;
+mod balancers;
 mod budget;
 mod cache;
 mod certificate;
@@ -255,6 +256,7 @@ impl HttpServer {
         let mut tasks = vec![tokio::spawn(days.clone().record(snapshot.clone()))];
         tasks.push(tokio::spawn(days.drains.clone().record(snapshot.clone(), workers.clone(), client)));
         let router = routes::router(routes::App {
+            balancers: balancers::Balancers::default(),
             snapshot,
             requests,
             reloads: settings.reloads,

@@ -40,6 +40,7 @@ pub(super) struct App {
     pub auth: Arc<Auth>,
     pub recordings: Recordings,
     pub workers: WorkerRecords,
+    pub balancers: super::balancers::Balancers,
     pub record: Arc<CachedFile>,
     pub answers: ResponseCache,
     pub live: Arc<Live>,
@@ -251,6 +252,7 @@ pub(super) fn api() -> Routes {
         .returns::<serde_json::Value>();
     fleet_settings::add_to(&mut api);
     super::access::add_to(&mut api);
+    super::balancers::add_to(&mut api);
     page::add_to(&mut api);
     api
 }

@@ -130,6 +130,7 @@ fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequ
     let workers = WorkerRecords::new(None, snapshot.clone(), Arc::clone(&auth), reqwest::Client::new());
     let budget = Budget::new(Limits::default().response_budget);
     routes::App {
+        balancers: Default::default(),
         snapshot,
         requests,
         reloads: mpsc::channel(1).0,

@@ -332,7 +332,20 @@ kinds! {
     REDIS_SLOW = "redis_slow", Warning, 10,
         "Redis is responding slowly.",
         "redis-cli -u URL --latency, with the value of registry.url as the URL";
-    /// Impact: The load balancer will not notice when this node is drained, and it may send no clients to the node.
+/// A `mtxfleet balancer` has stopped polling the agents without being drained first. Its clients were disconnected,
+    /// and new ones fail if they are still sent to it. Check its machine and its network. It is reported for up to a
+    /// day, or until a newly started balancer replaces it. If you removed it permanently, run `mtxfleet forget lb-1`
+    /// with its name.
+    BALANCER_DOWN = "balancer_down", Warning, 3,
+        "A balancer is down.",
+        "on NAME: systemctl status mtxfleet-lb";
+/// `mtxfleet balancer` was stopped, but its child processes still accept and serve clients, so that a restart
+    /// disconnects no client. They are not restarted if they fail, and HAProxy does not learn of new nodes. Start the
+    /// balancer again, or drain it. Its processes exit once it is drained.
+    BALANCER_STOPPED = "balancer_stopped", Warning, 5,
+        "A balancer is stopped but still serves clients.",
+        "mtxfleet drain NAME --balancer --wait";
+/// Impact: The load balancer will not notice when this node is drained, and it may send no clients to the node.
     /// Diagnosis: On the balancer's machine, check that the service is running. Also check that the balancer can reach
     /// port 8790 of the node.
     /// $ systemctl status mtxfleet-lb

@@ -61,6 +61,7 @@ impl ProblemTracker {
         let is_isolated = if has_no_peers { view.settings.expected.others && !self.is_last } else { view.is_cut_off() };
         let mut found = Vec::from_iter(is_isolated.then(|| kinds::HEARS_NOBODY.found(me, "")));
         // If two reports have the same kind and subject, the first one is used.
+        found.extend(balancers.problems(now));
         let silent = balancers.missing(view);
         if !silent.is_empty() {
             found.push(kinds::BALANCER_SILENT.found(me, format!("no polls from {}", silent.join(", "))));

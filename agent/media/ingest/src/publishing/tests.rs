@@ -159,9 +159,9 @@ async fn http_tunnel_connection_does_not_change_node_ranking() {
 async fn later_camera_supersedes_the_earlier_one_on_a_path() {
     let (publishing, ..) = connect(ACCEPTS).await;
     let (earlier, later) = (publishing.claim("cam1"), publishing.claim("cam1"));
-    assert!(earlier.superseded.is_cancelled());
+    assert!(earlier.state.superseded.is_cancelled());
     drop(earlier);
-    assert!(publishing.holds("cam1") && !later.superseded.is_cancelled());
+    assert!(publishing.holds("cam1") && !later.state.superseded.is_cancelled());
     drop(later);
     assert!(!publishing.holds("cam1"));
 }
@@ -247,4 +247,29 @@ async fn camera_that_offers_srtp_is_held_and_its_node_receives_plain_rtp() {
     };
     let (received, ()) = timeout(Duration::from_secs(10), async { tokio::join!(node, publish) }).await.unwrap();
     assert_eq!((&received[..], publishing.status().passed_on), (&plain[..], 0));
+}
+
+#[tokio::test]
+async fn silent_camera_is_not_published_to_another_node_until_it_sends_again() {
+    let (first, next) = (node(ACCEPTS).await, Node { id: NodeId::new("ingest-2").unwrap(), ..node(ACCEPTS).await });
+    let (nodes, known) = watch::channel(Arc::new(vec![first.clone()]));
+    let (publishing, mut camera, _served) = connect_among(known);
+    let until = async |condition: &dyn Fn() -> bool| {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let all = async {
+        for method in ["ANNOUNCE", "SETUP", "RECORD"] {
+            ask(&mut camera, method).await;
+        }
+        until(&|| !publishing.silent_cameras().is_empty()).await;
+        nodes.send_replace(Arc::new(vec![Node { is_open: false, ..first }, next]));
+        ask(&mut camera, "OPTIONS").await;
+        let has_moved = || publishing.status().moved > 0;
+        assert!(timeout(Duration::from_millis(500), until(&has_moved)).await.is_err(), "a keep-alive is not video");
+        camera.write_all(b"$\0\0\x01a").await.unwrap();
+        until(&has_moved).await;
+    };
+    timeout(Duration::from_secs(20), all).await.expect("test timed out");
 }
