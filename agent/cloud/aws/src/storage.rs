@@ -33,6 +33,8 @@ const STALL: Duration = Duration::from_secs(10);
 pub enum Keys {
     /// The credentials of the instance's IAM role.
     InstanceRole(Aws),
+    /// The identity of the Kubernetes pod.
+    Pod(Box<crate::PodIdentity>),
     Fixed {
         id: String,
         secret: String,
@@ -227,6 +229,7 @@ impl Storage {
 
     async fn signed(&self, method: Method, url: &str) -> Result<RequestBuilder, StorageError> {
         let credentials = match &self.keys {
+            Keys::Pod(identity) => identity.credentials((self.wall)()).await.map_err(StorageError::NoCredentials)?,
             Keys::Fixed { id, secret } => Credentials::new(id, secret, None, None, "configuration"),
             Keys::InstanceRole(aws) => {
                 aws.credentials().await.map_err(|error| StorageError::NoCredentials(error.to_string()))?
