@@ -33,7 +33,9 @@ pub(crate) enum Command {
     Invite(init::Invite),
     /// Run the agent for the MediaMTX server on this machine.
     Agent(agent::Agent),
-    /// Move the clients of a node or balancer elsewhere and take it out of service.
+/// Run MediaMTX in a container of its own, and restart it when the agent requests that.
+    RunMediamtx(crate::command::run_mediamtx::RunMediamtx),
+/// Move the clients of a node or balancer elsewhere and take it out of service.
     Drain(drain::Drain),
     /// Cancel a drain, or return a drained node or balancer to service.
     Undrain(undrain::Undrain),
@@ -135,6 +137,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Init(init) => init.run(),
         Command::Invite(invite) => invite.run().await,
         Command::Agent(agent) => agent.run().await,
+        Command::RunMediamtx(mediamtx) => mediamtx.run().await,
         Command::Drain(drain) => drain.run().await,
         Command::Undrain(undrain) => undrain.run().await,
         Command::Apply(apply) => apply.run().await,

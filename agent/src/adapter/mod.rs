@@ -4,6 +4,7 @@
 //! Larger adapters are separate crates, which this module re-exports.
 
 pub mod certificates;
+pub mod cgroup;
 pub mod collectors;
 pub mod diagnostics;
 pub mod forwarder;

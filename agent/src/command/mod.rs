@@ -31,6 +31,7 @@ pub mod reload;
 mod reloader;
 pub mod render;
 mod revoked;
+pub mod run_mediamtx;
 pub mod settings;
 mod settings_change;
 pub mod status;

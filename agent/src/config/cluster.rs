@@ -7,6 +7,7 @@ use mtxfleet_wire::{ClusterName, InstanceId, NodeId, Role};
 
 use super::ClusterKey;
 use super::cloud::{INSTANCE, Machine};
+use super::container::from_env;
 use super::section::{Section, parsed};
 
 /// The `[node]` section.
@@ -71,24 +72,34 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
             "Name of the node. It must be unique in the fleet and stable across restarts. Up to 128 characters \
          from `A-Z a-z 0-9 . _ - ~`.",
         )
-        .otherwise("the host name")
+        .otherwise("the environment variable `MTXFLEET_NODE_ID`, or else the host name")
         .optional("dist-1", parsed::<NodeId>);
-    let id = if section.has("id") { id } else { default_node_id(section, machine) };
+    let id = if section.has("id") {
+        id
+    } else {
+        from_env(section, "id", "MTXFLEET_NODE_ID", parsed::<NodeId>).or_else(|| default_node_id(section, machine))
+    };
     let role = section
         .key("role", "Cameras publish to ingestion nodes. Viewers and workers read from distribution nodes.")
         .required_choice(&[("distribution", Role::Distribution), ("ingestion", Role::Ingestion)]);
     let zone = section
-        .key("zone", "Availability zone or rack of this node. Leave it empty if unknown.")
+        .key(
+            "zone",
+            "Availability zone or rack of this node. Leave it empty if unknown. If this key is absent, \
+             the environment variable `MTXFLEET_ZONE` is used.",
+        )
         .text("", |text| Ok(text.to_owned()));
+    let zone = from_env(section, "zone", "MTXFLEET_ZONE", |text| Ok(text.to_owned())).unwrap_or(zone);
     let state_dir = state_dir(section);
     let advertise = section.key(
         "advertise",
         "IP address or host name at which other nodes, workers and load balancers reach this node. A host \
          name must not resolve to loopback on the node itself, as a machine's own name does by default on \
-         Debian.",
+         Debian. If this key is absent, the environment variable `MTXFLEET_ADVERTISE` is used.",
     );
-    let advertise = match machine {
-        Some(machine) => advertise.optional("10.0.0.7", host).or_else(|| Some(machine.address.clone())),
+    let default = from_env(section, "advertise", "MTXFLEET_ADVERTISE", host);
+    let advertise = match default.or_else(|| Some(machine?.address.clone())) {
+        Some(default) => advertise.optional("10.0.0.7", host).or(Some(default)),
         None => advertise.required("10.0.0.7", host),
     };
     let default = "the environment variable `MTXFLEET_INSTANCE`";

@@ -95,7 +95,9 @@ fn example_file_is_valid_and_explicit_defaults_change_nothing() {
     let (mut written, mut is_left_out) = (String::new(), false);
     for line in file().lines().skip(FILE_HEADER.lines().count()) {
         if line.trim_start_matches("# ").starts_with('[') {
-            is_left_out = ["[[", "[access]", "[archive]", "[cloud.aws]"].iter().any(|begins| line.contains(begins));
+            is_left_out = ["[[", "[access]", "[archive]", "[cloud.aws]", "[kubernetes]"]
+                .iter()
+                .any(|begins| line.contains(begins));
         }
         let stays = is_left_out || line.ends_with("an example");
         _ = writeln!(written, "{}", if stays { line } else { line.trim_start_matches("# ") });

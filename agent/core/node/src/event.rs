@@ -77,6 +77,8 @@ pub enum Event {
     TerminationNotice(Option<TerminationNotice>),
     /// Whether this instance is in standby. Sent when the cloud first reports it and on every change.
     Standby(bool),
+    /// The agent must exit within this time, and is to drain the node first.
+    ShutdownRequested(std::time::Duration),
     /// Load balancers that have received `drain` may keep sending new clients here for this long.
     NewClientsExpected(Duration),
     /// The result of the [`super::effect::Effect::AnswerHook`] call with this number.

@@ -150,6 +150,9 @@ impl Node {
         self.step_drain(now);
         self.refresh_drain(now);
         self.manage_instances(now);
+        if self.drain.is_shut_down(now.mono) {
+            self.out.push(Effect::Exit);
+        }
         if self.cameras.is_due() {
             self.cameras.reconcile(view!(self, now), &self.drain, &mut self.out);
             self.refresh_cameras();
@@ -221,6 +224,9 @@ impl Node {
             }
             Event::Archived(archived) => self.archived = Some(archived),
             Event::TerminationNotice(notice) => self.machine.lifecycle.update(now.mono, notice),
+            Event::ShutdownRequested(timeout) => {
+                requested = Some(DrainRequest::ShutDown { deadline: now.mono + timeout })
+            }
             Event::Standby(is_in_standby) => self.machine.is_in_standby = Some(is_in_standby),
             Event::NewClientsExpected(left) => self.machine.new_clients_until = Some(now.mono + left),
             Event::HookAnswered { number, answer } => self.machine.lifecycle.answered(now.mono, number, &answer),
@@ -335,6 +341,9 @@ impl Node {
                 keep: false,
             });
         }
+        // A drain that was waiting for admission when the shutdown began may have been refused since.
+        let shutdown = self.drain.shutdown_deadline().filter(|_| self.drain.state == NodeState::Active);
+        drain_requests.extend(shutdown.map(|deadline| DrainRequest::ShutDown { deadline }));
         drain_requests.extend(self.machine.drain_request(view!(self, now), self.drain.is_kept_by_cloud()));
         drain_requests
     }
@@ -345,7 +354,8 @@ impl Node {
             let constraints = Constraints {
                 is_protected: self.sizing.controls.is_protected(),
                 is_withdrawn_by_cloud: self.machine.is_in_standby == Some(true) || self.is_listed_as_terminating(),
-                is_terminating: self.sizing.cloud.as_ref().is_some_and(Cloud::is_terminating)
+                is_terminating: self.is_shutting_down()
+                    || self.sizing.cloud.as_ref().is_some_and(Cloud::is_terminating)
                     || self.machine.is_leaving(),
             };
             self.drain.handle(request, view!(self, now), constraints, &mut self.out);
@@ -437,7 +447,7 @@ impl Node {
     fn when_drained(&self) -> WhenDrained {
         let is_protected = self.sizing.controls.is_protected() && !self.drain.was_manual();
         let stays = is_protected || self.drain.keeps_machine() || self.is_replaced() || self.shares_instance();
-        if stays { WhenDrained::Keep } else { WhenDrained::Terminate }
+        if stays || self.is_shutting_down() { WhenDrained::Keep } else { WhenDrained::Terminate }
     }
 
     /// Whether a reader that connects now would receive frames.
@@ -459,6 +469,10 @@ impl Node {
         self.publishing.publish(view!(self, now), parts, &mut self.out);
         self.sizing.controls.publish(&mut self.out);
         self.out.take()
+    }
+
+    fn is_shutting_down(&self) -> bool {
+        self.drain.shutdown_deadline().is_some()
     }
 
     const fn view(&self, now: Now) -> View<'_> {

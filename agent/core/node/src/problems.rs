@@ -11,6 +11,7 @@ pub mod detect;
 pub mod kinds;
 pub mod names;
 pub mod own;
+mod supervisor;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use super::publishing::Parts;
 use super::tracking::is_due;
 use kinds::Kind;
 use names::StableNames;
+pub use supervisor::Supervisor;
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(900);
 /// A problem is resolved only after it has been absent for this long, because a report may be late.
@@ -149,7 +151,12 @@ fn problem(kind: &Kind, of: &[&OpenProblem], view: View<'_>) -> Problem {
     let remedy = of.first().map_or(kind.remedy, |known| known.remedy.as_ref());
     // If the subject is not a node, adapt the remedy to this agent's own installation.
     let facts = NodeId::new(first).ok().and_then(|node| view.fleet.get(&node)?.peer.facts.as_ref());
-    let remedy = adapt_remedy(remedy, facts.unwrap_or(&view.settings.facts));
+    // Nodes do not gossip their supervisor, so assume that they all have this node's.
+    let remedy = view
+        .settings
+        .supervisor
+        .translate(remedy)
+        .unwrap_or_else(|| adapt_remedy(remedy, facts.unwrap_or(&view.settings.facts)));
     Problem {
         problem: kind.id.to_owned(),
         severity: kind.severity,

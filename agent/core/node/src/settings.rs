@@ -59,6 +59,7 @@ pub struct NodeSettings {
     /// The rules for replacing failed instances, used while this node is the orchestrator.
     pub replace: ReplaceSettings,
     pub expected: Expected,
+    pub supervisor: crate::problems::Supervisor,
     /// The networks that `[access]` users may connect from, excluding the load balancers that it lists.
     pub client_networks: Vec<Network>,
 }

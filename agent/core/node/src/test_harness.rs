@@ -67,6 +67,7 @@ pub fn settings(role: Role) -> NodeSettings {
             writes_file: true,
             two_keys: false,
         },
+        supervisor: crate::problems::Supervisor::Systemd,
         client_networks: Vec::new(),
     }
 }

@@ -67,7 +67,10 @@ impl Server {
         let pace = wiring.pace.subscribe();
         tokio::spawn(poll_server(Arc::clone(&mediamtx), wiring.clock, interval, needs_quick_polls, pace, samples));
 
-        let machine = MachineSampler::new(config.mediamtx.recording_dir.clone());
+        let mut machine = MachineSampler::new(config.mediamtx.recording_dir.clone());
+        if config.container.supervisor != crate::node::problems::Supervisor::Systemd {
+            machine = machine.in_container(config.container.mediamtx_usage_file.clone());
+        }
         let (restart_command, checked) =
             (config.mediamtx.restart_command.clone(), wiring.event_sender(8, Event::Checked));
         Ok(Self { mediamtx, warmer, removed_paths, pulls, inventory, machine, restart_command, checked })

@@ -107,6 +107,7 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
             writes_file: config.mediamtx.rendered.file.is_some(),
             two_keys: config.cluster.next_key.is_some(),
         },
+        supervisor: config.container.supervisor.clone(),
         client_networks: config.access.iter().flat_map(Access::networks).collect(),
     }
 }

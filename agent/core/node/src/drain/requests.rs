@@ -49,6 +49,8 @@ pub enum DrainRequest {
     YieldToEarlierDrain,
     /// Workers have connected although the node is already drained.
     DrainAgain,
+    /// The agent must exit by this time, and drains the node first.
+    ShutDown { deadline: mtxfleet_wire::Mono },
 }
 
 /// Facts outside the `View` that affect how a drain request is handled.
@@ -173,6 +175,7 @@ impl OwnDrain {
                 self.change_state(NodeState::Active, &why, out);
             }
             DrainRequest::DrainAgain => self.drain_again(view, out),
+            DrainRequest::ShutDown { deadline } => self.shut_down(deadline, view, out),
         }
     }
 

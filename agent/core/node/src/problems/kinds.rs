@@ -314,7 +314,13 @@ kinds! {
     CLOUD_FAILS = "cloud_fails", Warning, 30,
         "Cloud requests are failing.",
         "mtxfleet decisions";
-    /// Impact: Drains require `--force`, and autoscaling removes no nodes. Cameras and viewers are not affected.
+/// The agent cannot read or write the Secret in `kubernetes.settings_secret`. Video and drains continue. Changes to the
+    /// fleet settings are stored when the Secret is available again, and would be lost with all pods until then. The
+    /// health summary shows the error. Check the API server, the agent's Role, and that the Secret exists.
+    KUBERNETES_API = "kubernetes_api", Warning, 10,
+        "Requests to the Kubernetes API server are failing.",
+        "kubectl get --raw /readyz";
+/// Impact: Drains require `--force`, and autoscaling removes no nodes. Cameras and viewers are not affected.
     /// Diagnosis: `mtxfleet status` shows the error from Redis. Redis may be down, out of memory or a read-only
     /// replica, or it may reject the agents' credentials. In this command, replace URL with the value of
     /// `registry.url`.
@@ -433,7 +439,14 @@ kinds! {
     SETTINGS_LOST = "settings_lost", Warning, 0,
         "A change to the fleet settings was lost in a conflict.",
         "mtxfleet settings restore NAME, for applying the lost change";
-    /// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
+/// A user, camera or key has one value in the declared settings (`settings.file`, or the Helm values) and another that
+    /// was set with the command line. The declared value is in effect. To keep it, remove the entry with `mtxfleet user
+    /// remove`, `mtxfleet camera remove` or `mtxfleet settings edit`. That deletes only the hidden value. To use the other
+    /// value, remove the entry from the declared settings.
+    SETTINGS_CONFLICT = "settings_conflict", Warning, 0,
+        "A declared setting hides one that was made with the command line.",
+        "mtxfleet settings history, to see who made the change";
+/// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
     /// stream.
     /// Diagnosis: Check which users exist, and [create one for each camera and viewer](users.md#add-a-user).
     /// $ mtxfleet user list

@@ -146,8 +146,11 @@ fn silent_path_reports(view: View<'_>, silent: &BTreeMap<StreamName, Mono>) -> i
         "" => "mediamtx".to_owned(),
         unit => format!("mediamtx@{unit}"),
     };
-    let why =
-        format!("defined in mediamtx.yml on {}; run `journalctl -u {unit}` there for the reason", view.settings.id);
+    let reason = match view.settings.supervisor {
+        super::Supervisor::Systemd => format!("run `journalctl -u {unit}` there for the reason"),
+        _ => "see the log of its mediamtx container for the reason".to_owned(),
+    };
+    let why = format!("defined in mediamtx.yml on {}; {reason}", view.settings.id);
     lasts.take(ProblemReport::MAX_PER_NODE / 2).map(move |(stream, _)| kinds::CAMERA_SILENT.found(stream, why.as_str()))
 }
 

@@ -107,7 +107,8 @@ impl Node {
     fn status(&self, now: Now) -> (NodeState, bool, Option<String>, bool) {
         let drain = &self.drain;
         let is_kept = drain.state == NodeState::Offline && drain.keeps_machine();
-        let leaves = drain.state == NodeState::Active && self.machine.vacate_reason(now.wall).is_some();
+        let leaves = drain.state == NodeState::Active && self.machine.vacate_reason(now.wall).is_some()
+            || drain.state == NodeState::Draining && self.is_shutting_down();
         let is_protected = self.sizing.controls.is_protected() || is_kept;
         (drain.state, is_protected, drain.declines().map(str::to_owned), leaves)
     }
