@@ -19,14 +19,23 @@ use super::aws_contract::{install_moto, start_moto};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
+/// `make k8s-test` runs this script, which runs every command of the Kubernetes guide in a real cluster.
+const KUBERNETES_GUIDE_TEST: &str = "tests/kubernetes/guide.py";
 /// The commands on this page repair faults that a healthy fleet does not have. Another test checks that they parse.
-const RUNBOOK: &str = "docs/operate/runbook.md";
+const RUNBOOK:&str = "docs/operate/runbook.md";
 
 /// Commands that other tests cover: the command's prefix, the test's file, and text that the file must contain. Empty
 /// text means the command itself.
 const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
     ("make demo", "tests/tests/documented.rs", "\"mtxfleet-demo\""),
     ("make test", ".ci/run", "exec make test"),
+    ("make image ", "Makefile", "packaging/container/build.sh"),
+    ("helm ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
+    ("kubectl --namespace video ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
+    ("CAMERA_PASSWORD=$(kubectl ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
+    ("VIEWER_PASSWORD=$(kubectl ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
+    ("ffmpeg -nostdin -loglevel error ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
+    ("make k8s-test", "Makefile", "tests/kubernetes/run.py"),
     ("make deb", "Makefile", "image-test: deb"),
     ("make wheel", "Makefile", "release-test: setup deb wheel"),
     ("python3 -m venv", "tests/src/cluster/python.rs", "[\"-m\", \"venv\"]"),
