@@ -33,9 +33,9 @@ pub(crate) enum Command {
     Invite(init::Invite),
     /// Run the agent for the MediaMTX server on this machine.
     Agent(agent::Agent),
-/// Run MediaMTX in a container of its own, and restart it when the agent requests that.
+    /// Run MediaMTX in a container of its own, and restart it when the agent requests that.
     RunMediamtx(crate::command::run_mediamtx::RunMediamtx),
-/// Move the clients of a node or balancer elsewhere and take it out of service.
+    /// Move the clients of a node or balancer elsewhere and take it out of service.
     Drain(drain::Drain),
     /// Cancel a drain, or return a drained node or balancer to service.
     Undrain(undrain::Undrain),

@@ -22,7 +22,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// `make k8s-test` runs this script, which runs every command of the Kubernetes guide in a real cluster.
 const KUBERNETES_GUIDE_TEST: &str = "tests/kubernetes/guide.py";
 /// The commands on this page repair faults that a healthy fleet does not have. Another test checks that they parse.
-const RUNBOOK:&str = "docs/operate/runbook.md";
+const RUNBOOK: &str = "docs/operate/runbook.md";
 
 /// Commands that other tests cover: the command's prefix, the test's file, and text that the file must contain. Empty
 /// text means the command itself.

@@ -205,7 +205,8 @@ impl SettingsReplicator {
         }
         let current = if self.is_waiting() { closed::NO_USERS } else { self.saved.text().unwrap_or_default() };
         let declared = Arc::clone(&self.declared.borrow());
-        let effective = closed::keep_closed(&declared.apply(current), mtxfleet_config_reader::renamed::to_former(& text));
+        let effective =
+            closed::keep_closed(&declared.apply(current), mtxfleet_config_reader::renamed::to_former(&text));
         let text = declared.subtract(&effective, self.saved.text().unwrap_or_default()).map_err(|entries| {
             let refusal = |entry| format!("{entry} is declared in settings.file or the Helm values; change it there");
             SettingsRefusal::Invalid(entries.into_iter().map(refusal).collect::<Vec<_>>().join("\n"))
