@@ -14,6 +14,7 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use mtxfleet_config_reader::renamed;
 use mtxfleet_wire::decode_text;
 use sha2::{Digest as _, Sha256};
 use toml::{Table, Value};
@@ -62,7 +63,8 @@ impl Declared {
     /// # Errors
     /// Fails if a file is unreadable or the text is not TOML. The error does not quote the text.
     pub fn load(file: &Path) -> Result<Self, String> {
-        let text = read(file)?;
+        // The replicated settings use the former names of renamed keys, and entries are matched by name.
+        let text = renamed::to_former(&read(file)?);
         let table = text.parse::<Table>().map_err(|error| {
             let line =
                 text.bytes().take(error.span().map_or(0, |span| span.start)).filter(|byte| *byte == b'\n').count();
@@ -104,7 +106,9 @@ impl Declared {
     /// Fails with the names of the declared entries that `edited` would change.
     pub fn subtract(&self, edited: &str, replicated: &str) -> Result<String, Vec<String>> {
         // Validation reports syntax errors later.
-        let Some(mut entries) = parse(edited).filter(|_| !self.is_empty()) else { return Ok(edited.to_owned()) };
+        let Some(mut entries) = parse(&renamed::to_former(edited)).filter(|_| !self.is_empty()) else {
+            return Ok(edited.to_owned());
+        };
         let mut hidden = parse(replicated).unwrap_or_default();
         let mut changed = Vec::new();
         for (key, declared) in &self.0 {

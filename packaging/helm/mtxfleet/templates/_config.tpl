@@ -5,7 +5,11 @@
 {{- $domain := printf "%s.svc.%s" .root.Release.Namespace $values.clusterDomain -}}
 {{- $config := dict
   "node" (dict "role" .role "supervisor" "kubernetes")
-  "cluster" (dict "name" $name "key_file" "/run/secrets/mtxfleet/cluster.key" "starts_closed" true "starts_strict" true)
+  "cluster" (dict
+    "name" $name
+    "key_file" "/run/secrets/mtxfleet/cluster.key"
+    "require_auth_at_start" true
+    "strict_by_default" true)
   "gossip" (dict "seeds" (list (printf "%s-gossip.%s.:7946" $name $domain)) "seed_refresh" "2s")
   "http" (dict
     "listen" "0.0.0.0:8780"

@@ -42,6 +42,8 @@ spec:
             - --ingestion-bind=0.0.0.0:8554
             - --distribution-bind=0.0.0.0:9554
             - --metrics=0.0.0.0:9100
+            - --health-bind=0.0.0.0:8781
+            - --drain-on-stop={{ sub $values.terminationGracePeriodSeconds 5 }}s
             {{- if .Values.hls.enabled }}
             - --hls-bind=0.0.0.0:9888
             {{- end }}
@@ -62,9 +64,19 @@ spec:
             - {name: publish, containerPort: 8554}
             - {name: watch, containerPort: 9554}
             - {name: metrics, containerPort: 9100}
+            - {name: health, containerPort: 8781}
+          startupProbe:
+            httpGet: {path: /livez, port: health}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 120
           readinessProbe:
-            tcpSocket: {port: watch}
+            httpGet: {path: /readyz, port: health}
             periodSeconds: 2
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: {path: /livez, port: health}
+            periodSeconds: 10
             timeoutSeconds: 5
           volumeMounts:
             - {name: credentials, mountPath: /run/secrets/mtxfleet, readOnly: true}

@@ -314,13 +314,16 @@ kinds! {
     CLOUD_FAILS = "cloud_fails", Warning, 30,
         "Cloud requests are failing.",
         "mtxfleet decisions";
-/// The agent cannot read or write the Secret in `kubernetes.settings_secret`. Video and drains continue. Changes to the
-    /// fleet settings are stored when the Secret is available again, and would be lost with all pods until then. The
-    /// health summary shows the error. Check the API server, the agent's Role, and that the Secret exists.
+    /// Impact: The agent cannot read or write the Secret in `kubernetes.settings_secret`. Video and drains continue. Until
+    /// the Secret is available again, changes to the fleet settings would be lost with all pods.
+    /// Diagnosis: `mtxfleet status` shows the error. Check that the API server responds.
+    /// $ kubectl get --raw /readyz
+    /// Fix: If the error is 403, restore the chart's Role and RoleBinding. If it is 404, run `helm upgrade` to create the
+    /// Secret again. The agents then store their settings in it.
     KUBERNETES_API = "kubernetes_api", Warning, 10,
         "Requests to the Kubernetes API server are failing.",
         "kubectl get --raw /readyz";
-/// Impact: Drains require `--force`, and autoscaling removes no nodes. Cameras and viewers are not affected.
+    /// Impact: Drains require `--force`, and autoscaling removes no nodes. Cameras and viewers are not affected.
     /// Diagnosis: `mtxfleet status` shows the error from Redis. Redis may be down, out of memory or a read-only
     /// replica, or it may reject the agents' credentials. In this command, replace URL with the value of
     /// `registry.url`.
@@ -439,14 +442,17 @@ kinds! {
     SETTINGS_LOST = "settings_lost", Warning, 0,
         "A change to the fleet settings was lost in a conflict.",
         "mtxfleet settings restore NAME, for applying the lost change";
-/// A user, camera or key has one value in the declared settings (`settings.file`, or the Helm values) and another that
-    /// was set with the command line. The declared value is in effect. To keep it, remove the entry with `mtxfleet user
-    /// remove`, `mtxfleet camera remove` or `mtxfleet settings edit`. That deletes only the hidden value. To use the other
-    /// value, remove the entry from the declared settings.
+    /// Impact: A user, camera or key has one value in the declared settings (`settings.file`, or the Helm values) and
+    /// another that was set with the command line. The declared value is in effect.
+    /// Diagnosis: `mtxfleet status` names the entries. The history shows who changed the settings.
+    /// $ mtxfleet settings history
+    /// Fix: To keep the declared value, remove the entry with `mtxfleet user remove NAME`, `mtxfleet camera remove NAME`
+    /// or `mtxfleet settings edit`. That deletes only the hidden value. To use the hidden value, remove the entry from
+    /// the declared settings.
     SETTINGS_CONFLICT = "settings_conflict", Warning, 0,
         "A declared setting hides one that was made with the command line.",
-        "mtxfleet settings history, to see who made the change";
-/// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
+        "mtxfleet settings history, for the author of the change";
+    /// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
     /// stream.
     /// Diagnosis: Check which users exist, and [create one for each camera and viewer](users.md#add-a-user).
     /// $ mtxfleet user list

@@ -94,7 +94,7 @@ mod tests {
     fn no_remedy_for_a_container_mentions_systemd() {
         let kubernetes = Supervisor::Kubernetes { namespace: "video".to_owned() };
         for kind in kinds::ALL {
-            let is_about_balancer = kind.remedy.starts_with("on the balancer");
+            let is_about_balancer = kind.remedy.contains("mtxfleet-lb");
             for supervisor in [&kubernetes].into_iter().chain((!is_about_balancer).then_some(&Supervisor::Compose)) {
                 let remedy = supervisor.translate(kind.remedy).unwrap_or_else(|| kind.remedy.to_owned());
                 assert!(!remedy.contains("systemctl") && !remedy.contains("journalctl"), "{}: {remedy}", kind.id);

@@ -87,3 +87,10 @@ fn errors_locate_the_problem_without_quoting_the_file() {
     assert!(load(&format!("{GATE}password_file = \"absent\"")).unwrap_err().starts_with("camera gate: cannot read "));
     assert_eq!(load("[[access.user]]\nname = \"a\"\npassword = \"\"").unwrap_err(), "user a: the password is empty");
 }
+
+#[test]
+fn renamed_key_is_one_entry_under_both_names() {
+    let declared = load("[drain]\nwarmup_timeout = \"9s\"").unwrap();
+    assert_eq!(declared.conflicts("[drain]\nwarm_patience = \"1s\"").len(), 1);
+    assert_eq!(declared.subtract(&declared.apply(""), ""), Ok(String::new()));
+}
