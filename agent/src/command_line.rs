@@ -13,8 +13,9 @@ use crate::adapter::{cloud, http, tls};
 use crate::command::api::{Listing, NodeArgs};
 use crate::command::exit::{self, ExitError};
 use crate::command::{
-    agent, apply, auth_fallback, availability, balancer, camera, check_config, close, control, decisions, drain,
-    forget, init, local_cloud, man, relay, reload, render, settings, simulate, status, streams, undrain, user, workers,
+    agent, apply, auth_fallback, availability, balancer, camera, check_config, clip, close, control, decisions, drain,
+    forget, init, local_cloud, man, recordings, relay, reload, render, settings, simulate, status, streams, undrain,
+    user, workers,
 };
 use crate::config::ConfigErrors;
 use crate::terminal::output::{print_json, print_text};
@@ -45,6 +46,10 @@ pub(crate) enum Command {
     Status(status::Status),
     /// List streams with their owners and readers.
     Streams(Listing),
+    /// List when a stream was recorded, on which nodes, and where the gaps are.
+    Recordings(recordings::Recordings),
+    /// Save a time range of a stream's recordings as an MP4 file.
+    Clip(clip::Clip),
     /// List AI workers with their handovers, lost frames and backlog.
     Workers(Listing),
     /// Show recent autoscaling decisions and their reasons.
@@ -143,6 +148,8 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Apply(apply) => apply.run().await,
         Command::Status(status) => status.run().await,
         Command::Streams(flags) => streams::run(flags).await,
+        Command::Recordings(recordings) => recordings.run().await,
+        Command::Clip(clip) => clip.run().await,
         Command::Workers(flags) => workers::run(flags).await,
         Command::Decisions(decisions) => decisions.run().await,
         Command::Pause(flags) => control::pause(flags).await,

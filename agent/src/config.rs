@@ -8,7 +8,7 @@
 
 use std::path::{Path, PathBuf};
 
-use mediamtx_config::Action;
+use mediamtx_config::{Action, RecordingPolicy};
 use mtxfleet_agent_check::settings::{self as balancer, Balancer};
 use mtxfleet_api::settings::{self as http, HttpSection};
 use mtxfleet_archive::settings as archive;
@@ -76,6 +76,7 @@ pub struct Config {
     pub cloud: Option<Cloud>,
     /// The `[archive]` section. Without it, recordings exist only on the node's disk until MediaMTX deletes them.
     pub archive: Option<Archive>,
+    pub recording: RecordingPolicy,
     pub orchestrator: OrchestratorSection,
     /// The scaling policies from `[ingestion]` and `[distribution]`, with `orchestrator.dry_run` applied.
     pub policies: Policies,
@@ -327,6 +328,7 @@ fn sections(
     let role = node.as_ref().map(|node| node.role);
     let has_recordings = role != Some(Role::Ingestion) || mediamtx_table.has("recording_dir");
     let archive = archive::archive(&root.table("archive"), machine.is_some() || kubernetes.is_some(), has_recordings);
+    let recording = mediamtx::recording::recording(&root.table("recording"));
     if cloud.is_some() {
         registry::lease_outlasts_calls(&registry_table, &registry);
     }
@@ -379,6 +381,7 @@ fn sections(
         balancer,
         cloud,
         archive,
+        recording,
         orchestrator,
         policies,
         cameras,

@@ -7,11 +7,11 @@ use std::path::Path;
 use futures::FutureExt as _;
 pub use mtxfleet_agent_check::fuzzing::balancer;
 pub use mtxfleet_ai_client::fuzzing::{events, playback, rtp};
-use mtxfleet_ai_client::segment;
 pub use mtxfleet_auth::fuzzing::tokens;
 use mtxfleet_fanout::message::MessageReader;
 pub use mtxfleet_gossip::fuzzing::gossip;
 pub use mtxfleet_mediamtx::fuzzing::camera;
+use mtxfleet_mp4::segment;
 pub use mtxfleet_resolver::fuzzing::resolver;
 use mtxfleet_wire::{
     Checkpoint, FleetEvent, LegRecord, NodeRecord, StreamRecord, UnixMillis, WorkerRecord, WorkerReport,
@@ -90,7 +90,7 @@ mod tests {
         include_bytes!("../../fuzz/seeds/camera/described"),
         include_bytes!("../../fuzz/seeds/tokens/read"),
         include_bytes!("../../fuzz/seeds/rtp/two-legs"),
-        include_bytes!("../ai-client/tests/data/two-seconds.mp4"),
+        include_bytes!("../media/mp4/tests/data/two-seconds.mp4"),
         include_bytes!("../../fuzz/seeds/events/notice"),
         include_bytes!("../../fuzz/seeds/registry/checkpoint.json"),
         include_bytes!("../../fuzz/seeds/gossip/unsealed"),

@@ -1,9 +1,11 @@
 //! A complete `mediamtx.yml` as a tree of settings. This module merges the operator's settings into a rendered file,
 //! and determines which changes between two files would disconnect clients.
 
+use crate::retention::overridden_stream;
 use crate::yaml::{self, Map, Yaml};
 
 mod needs;
+mod recording;
 
 pub use needs::Need;
 
@@ -52,7 +54,7 @@ const RPI_CAMERA_CHANGED_IN_PLACE: [&str; 18] = [
     "Shutter", "Metering", "Gain", "EV", "FPS", "TextOverlayEnable", "TextOverlay", "IDRPeriod", "Bitrate",
 ];
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Document {
     heading: &'static str,
     settings: Map,
@@ -98,7 +100,9 @@ impl Document {
         for (name, settings) in new {
             // Never replace one of the operator's own paths.
             if paths.get(&name).is_none() {
-                paths.put(&name, Yaml::Map(yaml::parse(&settings)?));
+                let mut path = yaml::parse(&settings)?;
+                recording::apply_override(self.settings.map("paths"), &name, &mut path);
+                paths.put(&name, Yaml::Map(path));
             }
         }
         self.settings.set("paths", Yaml::Map(paths));
@@ -150,7 +154,12 @@ impl Document {
             let closes = |path: &str| {
                 let stays = is_there(before, path) && is_there(after, path);
                 let is_of_many = path.starts_with('~') || matches!(path, "all" | "all_others");
-                closing(before.map(path), after.map(path)).next().is_some() && (stays || is_of_many || is_live(path))
+                // Without a recording override, its stream uses the catch-all path.
+                let [old, new] = [before, after].map(|paths| {
+                    let falls_back = !is_there(paths, path) && overridden_stream(path).is_some();
+                    paths.map(if falls_back { recording::CATCH_ALL } else { path })
+                });
+                closing(old, new).next().is_some() && (stays || is_of_many || is_live(path))
             };
             let within: Vec<&str> = match key {
                 // Changing the users does not disconnect clients. Removing the list is deferred, because MediaMTX's

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfig, TrackId};
 
-use crate::fmp4::Parser;
 use crate::sse::SseParser;
+use mtxfleet_mp4::fmp4::Parser;
 
 /// More legs would only slow the fuzzer down.
 const MAX_LEGS: usize = 4;

@@ -47,7 +47,7 @@ pub mod metrics;
 pub mod newest;
 /// Used by the agent to serve recording segments. Not part of the public API.
 #[doc(hidden)]
-pub mod segment;
+pub use mtxfleet_mp4::segment;
 
 mod access;
 mod agent;
@@ -56,7 +56,6 @@ mod budget;
 mod catch_up;
 mod clock;
 mod connector;
-mod fmp4;
 mod following;
 mod items;
 mod journal;

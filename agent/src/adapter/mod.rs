@@ -12,6 +12,7 @@ pub mod frames_lost;
 pub mod inventory;
 pub mod revocation;
 pub mod server_file;
+pub mod server_version;
 pub mod settings;
 pub mod stable_names;
 pub mod system;

@@ -24,6 +24,9 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a command waits for a restarting agent.
 pub const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The limit for one download, which is at most an hour of video. The agent aborts it earlier if a source stalls.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+
 /// Flags that select an agent and authenticate to it.
 #[derive(Debug, Clone, clap::Args)]
 pub struct AgentAccess {
@@ -245,6 +248,12 @@ impl Api {
         read(self.authorised(self.client.request(method, self.url(path))).await?).await
     }
 
+    /// Sends an authenticated GET request whose response may take long to arrive, and returns it if it is successful.
+    pub async fn download(&self, path: &str, query: &impl Serialize) -> anyhow::Result<Response> {
+        let request = self.client.get(self.url(path)).query(query).timeout(DOWNLOAD_TIMEOUT);
+        successful(self.authorised(request).await?).await
+    }
+
     /// Sends an authenticated POST request with a JSON body and parses the response.
     pub async fn post<T: DeserializeOwned>(&self, path: &str, post: &impl Serialize) -> anyhow::Result<T> {
         read(self.authorised(self.client.post(self.url(path)).json(post)).await?).await
@@ -332,16 +341,18 @@ async fn read_drain_response(response: Response) -> anyhow::Result<Result<DrainV
     Ok(Ok(read(response).await?))
 }
 
-/// Parses the response body, or returns the error that it contains. A refusal and a temporary outage each get their own
-/// exit code.
+/// Parses the response body, or returns the error that it contains.
 async fn read<T: DeserializeOwned>(response: Response) -> anyhow::Result<T> {
+    let hint = "cannot parse the agent's response; check that the agent runs the same version as this command";
+    successful(response).await?.json().await.context(hint)
+}
+
+/// Turns an error response into an error. A refusal and a temporary outage each get their own exit code.
+async fn successful(response: Response) -> anyhow::Result<Response> {
     let status = response.status();
     let is_temporary = status == StatusCode::SERVICE_UNAVAILABLE && response.headers().contains_key(RETRY_AFTER);
     if status.is_success() {
-        return response
-            .json()
-            .await
-            .context("cannot parse the agent's response; check that the agent runs the same version as this command");
+        return Ok(response);
     }
     let text = response.text().await.unwrap_or_default();
     let error = serde_json::from_str::<serde_json::Value>(&text).ok();

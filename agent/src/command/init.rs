@@ -19,6 +19,7 @@ use super::input;
 use super::output::print_text;
 use super::render::render_mediamtx;
 use crate::adapter::mediamtx::settings::FLEET_PEM;
+use crate::adapter::mediamtx::version::{self, Support};
 use crate::adapter::settings::disk::INITIAL_FILE;
 use crate::config::{Cloud, CloudDriver, ClusterTls, Config};
 
@@ -98,6 +99,12 @@ impl Init {
     /// Fails without writing anything if the configuration is invalid or a file already exists.
     pub fn run(self) -> anyhow::Result<()> {
         let plan = self.plan(machine::has_units())?;
+        if let Some(version) = version::installed(&plan.config.mediamtx.rendered.program)
+            && let Some(problem) = version.problem()
+        {
+            ensure!(version.support() != Support::CannotStart, "{problem}. Nothing was written");
+            eprintln!("mtxfleet: warning: {problem}");
+        }
         let new = config_dir::write(&plan.dir, &plan.files)?;
         print_text(plan.summary(&new, machine::has_units()))
     }

@@ -33,7 +33,7 @@ type ApplyFn = fn(&mut Config, &Config);
 ///
 /// Architecture invariant: every key of the fleet settings is listed here. Otherwise one change would restart all
 /// agents simultaneously.
-const LIVE_KEYS: [(&[&str], ApplyFn); 10] = [
+const LIVE_KEYS: [(&[&str], ApplyFn); 11] = [
     (&["access"], |live, new| live.access.clone_from(&new.access)),
     (&["balancer.addresses", "balancer.names"], |live, new| {
         live.balancer.names.clone_from(&new.balancer.names);
@@ -84,6 +84,7 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 10] = [
             live.mediamtx.rtsp_readers = new.mediamtx.rtsp_readers;
         },
     ),
+    (&["recording"], |live, new| live.recording.clone_from(&new.recording)),
     (&["webhook"], |live, new| live.webhooks.clone_from(&new.webhooks)),
 ];
 

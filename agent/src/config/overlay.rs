@@ -11,7 +11,7 @@ use super::section::{Reader, plain};
 ///
 /// Architecture invariant: none of these keys names a program or a file. Otherwise anyone who can change the settings
 /// could run commands on every machine, or exfiltrate any file that the agent can read.
-pub const FLEET_KEYS: [&str; 30] = [
+pub const FLEET_KEYS: [&str; 31] = [
     "access.balancers",
     "access.http",
     "access.jwks",
@@ -41,6 +41,7 @@ pub const FLEET_KEYS: [&str; 30] = [
     "mediamtx.capacity",
     "mediamtx.rtsp_readers",
     "orchestrator",
+    "recording",
     "webhook",
 ];
 

@@ -29,6 +29,8 @@ pub enum Event {
     /// A sample of MediaMTX's state, or the reason why sampling failed.
     Server(Result<ServerSample, ServerProblem>),
     Machine(MachineSample),
+    /// The recordings on this node's disk, or `None` if they cannot be read.
+    Stored(Option<std::collections::BTreeMap<StreamName, super::server::retention::StoredStream>>),
     /// The complete list of problems that the adapters currently detect on this node.
     Diagnostics(Vec<ProblemReport>),
     /// The addresses that the fleet's DNS names resolve to, and the addresses that load balancers poll from.

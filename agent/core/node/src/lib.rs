@@ -193,6 +193,10 @@ impl Node {
                 self.cameras.mark_dirty();
             }
             Event::Machine(sample) => self.server.machine = sample,
+            Event::Stored(stored) => {
+                self.server.stored = stored;
+                self.server.update_kept(&self.settings);
+            }
             Event::Diagnostics(reports) => {
                 self.health.probing.update_diagnostics(&reports);
                 self.problems.diagnostics = reports;
@@ -245,8 +249,18 @@ impl Node {
                 let answer = self.drain.dry_run(&order, &self.observation(now), self.view(now));
                 self.out.push(Effect::Answer { ticket, answer });
             }
-            Event::DrainRequested { ticket, order } => {
-                requested = Some(DrainRequest::DrainByOperator { ticket, order })
+            Event::DrainRequested { ticket, mut order } => {
+                // A drained instance terminates itself, which must not discard recordings without `--force`.
+                let is_planned_stop = order.ordered_by.is_operator() && order.within_seconds.is_none();
+                let is_instance = self.settings.facts.instance.is_some();
+                if is_planned_stop && is_instance && !order.force && !order.keep && self.must_keep_recordings() {
+                    tracing::warn!(
+                        "the instance is kept after this drain, because {}",
+                        server::retention::HOLDS_RECORDINGS
+                    );
+                    order.keep = true;
+                }
+                requested = Some(DrainRequest::DrainByOperator { ticket, order });
             }
             Event::UndrainRequested { ticket } => {
                 requested = Some(DrainRequest::UndrainByOperator { ticket: Some(ticket) })
@@ -261,6 +275,7 @@ impl Node {
             Event::ProtectRequested { protected } => self.sizing.controls.protect(protected),
             Event::ForgetRequested { stream } => {
                 self.health.availability.forget(&stream);
+                self.problems.recordings.forget(stream.as_str());
                 self.publishing.balancers.forget(now.mono, stream.as_str());
                 self.out.push(Effect::SaveAvailability);
             }
@@ -352,6 +367,7 @@ impl Node {
     fn handle_drain_requests(&mut self, now: Now, drain_requests: impl IntoIterator<Item = DrainRequest>) {
         for request in drain_requests {
             let constraints = Constraints {
+                holds_recordings: self.must_keep_recordings(),
                 is_protected: self.sizing.controls.is_protected(),
                 is_withdrawn_by_cloud: self.machine.is_in_standby == Some(true) || self.is_listed_as_terminating(),
                 is_terminating: self.is_shutting_down()
@@ -431,6 +447,14 @@ impl Node {
         let is_kept = |member: &Member| member.peer.load.as_ref().is_some_and(|load| load.protected);
         let needs_it = |member: &Member| !member.is_in(NodeState::Offline) || is_kept(member);
         own.is_some() && self.fleet.others().any(|member| member.instance() == own && needs_it(member))
+    }
+
+    /// Whether this node holds the only copy of recordings that an operator asked to keep. That no longer counts once
+    /// an operator has forced a renewal, or the cloud is taking the instance away regardless.
+    fn must_keep_recordings(&self) -> bool {
+        self.server.kept.is_some()
+            && !self.machine.is_leaving()
+            && !self.sizing.controls.is_renewed_by_force(&self.settings.facts)
     }
 
     fn unarchived(&self) -> u32 {

@@ -12,6 +12,7 @@ pub mod kinds;
 pub mod names;
 pub mod own;
 mod supervisor;
+mod recordings;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -39,6 +40,7 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct ProblemTracker {
+    pub recordings: recordings::RecordingHolders,
     updated_at: Option<Mono>,
     /// The problems that this node's adapters have detected.
     pub diagnostics: Vec<ProblemReport>,
@@ -73,7 +75,7 @@ impl ProblemTracker {
     /// Called about once per second.
     pub fn update(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let now = view.now;
-        for (key, (kind, subject, remedy)) in detect::all(view, of) {
+        for (key, (kind, subject, remedy)) in detect::all(view, of, &self.recordings.problems(view)) {
             let known = self.known.remove(&key);
             let (since, reported) = known.map_or(((now.mono, now.wall), false), |known| (known.since, known.reported));
             self.known.insert(key, OpenProblem { kind, subject, remedy, since, seen: now.mono, reported });

@@ -40,6 +40,8 @@ pub struct NodeSettings {
     pub recording_dir: Option<PathBuf>,
     /// Whether recordings must be uploaded to the archive before the instance is terminated.
     pub archives: bool,
+    /// Whether `[recording]` sets a retention for any camera.
+    pub has_retention: bool,
     /// Whether the agent exits when a drain completes.
     pub exit_when_drained: bool,
     /// A peer that is silent for this long is considered dead.

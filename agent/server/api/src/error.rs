@@ -63,6 +63,10 @@ impl ApiError {
         Self { status, text: text.into(), extra: None, headers: Vec::new() }
     }
 
+    pub(super) fn is_not_found(&self) -> bool {
+        self.status == StatusCode::NOT_FOUND
+    }
+
     pub(super) fn bad(text: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
@@ -127,6 +131,12 @@ impl ApiError {
 }
 
 /// Leaves the body empty. [`render_errors`] fills it in, because the body needs the request path.
+impl std::fmt::Display for ApiError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         (self.status, AppendHeaders(self.headers.clone()), Extension(self)).into_response()

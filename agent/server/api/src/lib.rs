@@ -56,7 +56,7 @@ pub use feed::EventFeed;
 pub use metrics::{Metrics, metric_definitions};
 pub use openapi::document;
 pub use page::live::Days;
-pub use recordings::PlaybackSettings;
+pub use recordings::{PlaybackSettings, timeline};
 pub use reference::page as reference;
 
 use std::net::SocketAddr;
@@ -250,7 +250,7 @@ impl HttpServer {
         metrics.register_collector(auth.collector());
         let budget = budget::Budget::new(limits.response_budget);
         let client = settings.playback.agent_login.client().build().map_err(std::io::Error::other)?;
-        let recordings = recordings::Recordings::new(settings.playback, budget.clone());
+        let recordings = Arc::new( recordings::Recordings::new(settings.playback, budget.clone()));
         let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client.clone());
         let days = Days::default();
         let mut tasks = vec![tokio::spawn(days.clone().record(snapshot.clone()))];

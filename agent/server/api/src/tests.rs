@@ -138,7 +138,7 @@ fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequ
         metrics: Arc::default(),
         workers,
         auth,
-        recordings: super::recordings::Recordings::new(no_playback(), budget.clone()),
+        recordings: Arc::new(super::recordings::Recordings::new(no_playback(), budget.clone())),
         record: Arc::new(CachedFile::new(PathBuf::from("/nowhere"), budget.clone())),
         live: Arc::new(super::page::live::Live::new(super::Days::default(), budget.clone())),
         answers: ResponseCache::new(budget),
@@ -376,6 +376,20 @@ async fn renewal_with_an_image_requires_machines_that_report_theirs() {
         let (status, body) = api.send(reqwest::Method::POST, "/v1/renew", Some("secret"), order).await;
         assert!(status == 409 && body["error"].as_str().is_some_and(|text| text.contains(why)), "{body}");
     }
+}
+
+#[tokio::test]
+async fn renewal_that_would_lose_recordings_asks_for_force() {
+    let (api, mut snapshot) = (api().await, full_snapshot());
+    let mut machine = snapshot.node.clone();
+    machine.facts.as_mut().expect("set").instance = mtxfleet_wire::InstanceId::new("i-1").ok();
+    let recording = mtxfleet_wire::RecordingReport { kept: Some(Default::default()), ..Default::default() };
+    machine.load.as_mut().expect("set").recording = Some(recording);
+    snapshot.fleet.members = vec![machine];
+    api.snapshot.send_replace(Arc::new(snapshot));
+    let (status, body) =
+        api.send(reqwest::Method::POST, "/v1/renew", Some("secret"), r#"{"role":"distribution"}"#).await;
+    assert!(status == 409 && body["error"].as_str().is_some_and(|text| text.contains("--force")), "{body}");
 }
 
 #[tokio::test]

@@ -55,7 +55,7 @@ impl Archive {
         _: &StreamName,
         _: UnixMillis,
         _: Duration,
-        _: UnixMillis,
+        _: Duration,
     ) -> Result<Option<Empty<io::Result<Bytes>>>, String> {
         match *self {}
     }

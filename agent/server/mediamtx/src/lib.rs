@@ -15,6 +15,7 @@ mod client;
 mod clients;
 mod closing;
 mod commands;
+mod disabled;
 pub mod file;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -27,6 +28,8 @@ mod removed_paths;
 pub mod rtsp;
 mod security;
 pub mod settings;
+pub mod stored;
+pub mod version;
 mod warm_reader;
 mod warmer;
 
@@ -50,7 +53,7 @@ pub use mtxfleet_sys::rfc3339;
 pub use paths_by_file::PathsByFile;
 pub use poller::poll_server;
 pub use pulls::{MARK, MARK_KEY, Pulls, camera_path};
-pub use recorded::{Deletable, MAX_RETENTION};
+pub use recorded::Deletable;
 pub use removed_paths::{Configurations, RemovedPaths};
 pub use warmer::{Warmer, WarmerSettings};
 
@@ -246,10 +249,9 @@ impl Poller {
             self.off_until = Default::default();
             (self.configured_until, self.own_file) = (None, Arc::default());
         }
-        let mut sessions = Vec::new();
+        let (mut sessions, mut unlisted) = (Vec::new(), Vec::new());
         for protocol in PROTOCOLS {
-            let off_until = &mut self.off_until[protocol as usize];
-            if off_until.is_some_and(|until| at < until) {
+            if self.off_until[protocol as usize].is_some_and(|until| at < until) {
                 continue;
             }
             match listing::sessions(&mut self.client, protocol).await? {
@@ -257,8 +259,12 @@ impl Poller {
                     self.counts[protocol as usize] = of_kind.len();
                     sessions.append(&mut of_kind);
                 }
-                None => *off_until = Some(at + DISABLED_PROTOCOL_RETRY),
+                None => unlisted.push(protocol),
             }
+        }
+        disabled::confirm(&mut self.client, &unlisted).await?;
+        for protocol in unlisted {
+            self.off_until[protocol as usize] = Some(at + DISABLED_PROTOCOL_RETRY);
         }
         if self.configured_until.is_none_or(|until| at >= until) {
             self.read_configuration(at, &paths).await?;

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use mediamtx_config::override_path;
 use mtxfleet_node::effect::DesiredPulls;
 use mtxfleet_node::event::{Event, PullsReport};
 use mtxfleet_node::inventory::Camera;
@@ -92,10 +93,11 @@ impl Pulls {
 
 /// Returns the name of a pulled camera's path, and its settings as a JSON object.
 pub fn camera_path(camera: &Camera) -> (String, String) {
-    (
-        camera.name.to_string(),
-        camera.path_settings(&format!("{MARK}{} {}", camera.hash, camera.settings_hash)).to_string(),
-    )
+    (camera.name.to_string(), camera.path_settings(&mark_of(camera)).to_string())
+}
+
+fn mark_of(camera: &Camera) -> String {
+    format!("{MARK}{} {}", camera.hash, camera.settings_hash)
 }
 
 async fn reconcile_forever(
@@ -238,7 +240,8 @@ impl MediaMtx {
             if is_outdated() {
                 return Ok(None);
             }
-            match self.put_path(verb, &camera.name, &camera_path(camera).1).await.map_err(without_urls) {
+            let settings = self.with_recording_override(camera, &present).await?;
+            match self.put_path(verb, &camera.name, &settings).await.map_err(without_urls) {
                 Ok(true) => {
                     tracing::info!(stream = %camera.name, "started pulling camera");
                     report.ours.insert(camera.name.clone());
@@ -255,6 +258,21 @@ impl MediaMtx {
             self.wait_until_listed(&report.ours).await?;
         }
         Ok(Some(report))
+    }
+
+    /// Returns the settings of a camera's path, including its override from `[[recording.camera]]`. MediaMTX uses only
+    /// the most specific path, so the values must be copied from the override's path.
+    async fn with_recording_override(&self, camera: &Camera, present: &Marks) -> Result<String, ServerProblem> {
+        let (mut settings, name) = (camera.path_settings(&mark_of(camera)), override_path(camera.name.as_str()));
+        if present.contains_key(&name)
+            && let Some(path) = self.configured().await?.into_iter().find(|path| path.name == name)
+        {
+            // The API reports a retention of zero as an empty string.
+            let retention = Some(path.record_delete_after).filter(|text| !text.is_empty());
+            settings["recordDeleteAfter"] = retention.as_deref().unwrap_or("0s").into();
+            settings["recordSegmentDuration"] = path.record_segment_duration.into();
+        }
+        Ok(settings.to_string())
     }
 
     /// Waits until MediaMTX's lists reflect the changes, which happens after it has acknowledged them. Reconciling
@@ -361,6 +379,27 @@ mod tests {
             assert_eq!((report.ours.len(), report.unordered.len()), (ours, unordered), "{report:?}");
             known = report.ours;
         }
+    }
+
+    #[tokio::test]
+    async fn pulled_camera_gets_its_recording_override() {
+        let file =
+            format!("paths:\n  '{}': {{recordDeleteAfter: 0s, recordSegmentDuration: 10m}}\n", override_path("gate"));
+        let Some(server) = RealServer::start("a recording override", &file).await else { return };
+        let text = ["gate", "yard"].map(|name| format!("[[camera]]\nname = '{name}'\nurl = 'rtsp://127.0.0.1:1/a'\n"));
+        let key = mtxfleet_config_reader::ClusterKey::new([7; 32]);
+        let inventory =
+            mtxfleet_node::inventory::Inventory::parse(&text.concat(), "cameras.toml", &key).expect("valid");
+        let desired = DesiredPulls { pull: inventory.cameras.into_values().collect(), ..DesiredPulls::default() };
+        let mediamtx = mediamtx(&server);
+        mediamtx.reconcile(Some(&desired), None, &BTreeSet::new(), || false).await.expect("reconciled");
+        let paths = mediamtx.configured().await.expect("listed");
+        let settings = |name: &str| {
+            let path = paths.iter().find(|path| path.name == name).expect("the camera was added");
+            [&path.record_delete_after, &path.record_segment_duration]
+                .map(|text| mediamtx_config::Retention::of_mediamtx(text).expect("a duration").to_string())
+        };
+        assert_eq!([settings("gate"), settings("yard")], [["forever", "10m"], ["1d", "1h"]]);
     }
 
     #[test]

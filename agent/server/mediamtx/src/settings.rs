@@ -1,6 +1,7 @@
 //! Reads the `[mediamtx]` section of the agent's configuration, which describes the local MediaMTX server.
 
 mod file;
+pub mod recording;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -74,6 +74,7 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
         records: config.mediamtx.rendered.record,
         recording_dir: config.mediamtx.recording_dir.clone(),
         archives: config.archive.is_some() && config.node.role == Role::Ingestion,
+        has_retention: config.recording.has_retention(),
         exit_when_drained: config.exit_when_drained,
         dead_after: config.gossip.dead_after,
         cameras: config.cameras.as_ref().map(|cameras| cameras.settings),

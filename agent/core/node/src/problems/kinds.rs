@@ -108,7 +108,12 @@ kinds! {
     NODE_DEAD = "node_dead", Critical, 0,
         "A node is down.",
         "on NAME: systemctl restart mtxfleet";
-    /// The agent cannot connect to the MediaMTX API on its node.
+/// The installed MediaMTX does not know some keys of the generated `mediamtx.yml`, so it exits immediately. Install
+    /// one of the supported versions, which the health summary names. Then restart MediaMTX.
+    MEDIAMTX_TOO_OLD = "mediamtx_too_old", Critical, 0,
+        "MediaMTX is too old to start.",
+        "on NAME: systemctl restart mediamtx, after installing a supported version";
+/// The agent cannot connect to the MediaMTX API on its node.
     /// Impact: The node gets no new connections.
     /// Diagnosis: Read the MediaMTX log. Common causes are a port that is already in use and an invalid configuration
     /// file.
@@ -239,7 +244,30 @@ kinds! {
     WORKER_DEAF = "worker_deaf", Warning, 3,
         "A worker is not in contact with the fleet.",
         "mtxfleet workers, for a list of the workers that are still in contact";
-    /// The disk that holds the recordings has less free space than `mediamtx.min_disk_free`.
+/// A cloud instance is gone, and its recordings were not in an archive. The health summary shows the streams and
+    /// the period. This happens when the cloud terminates an instance, when an instance fails and is replaced, and after
+    /// `--force`. To prevent it, configure an [archive](../ref/config.md#archive). The problem is reported for a day,
+    /// or until the node returns.
+    RECORDINGS_LOST = "recordings_lost", Warning, 0,
+        "Recordings were lost with an instance.",
+        "mtxfleet forget NAME, to acknowledge the loss";
+/// Recordings of a camera that moves to this node are deleted earlier than on other nodes. Set
+    /// [`recording.retention`](../ref/config.md#recording) for the whole fleet, and remove `recordDeleteAfter` from
+    /// each node's `own.yml`. If the node runs an older release, upgrade it.
+    RETENTION_DIFFERS = "retention_differs", Warning, 15,
+        "Ingestion nodes keep recordings for different times.",
+        "mtxfleet settings set recording.retention 7d, with the time that you want";
+/// At the current bitrate of the node's cameras, its disk fills up before the oldest recordings expire. The node
+    /// then takes no new cameras. Enlarge the disk, add an ingestion node, or shorten the retention.
+    RETENTION_TOO_LONG = "retention_too_long", Warning, 30,
+        "A disk cannot hold the recordings for the configured retention.",
+        "on NAME: df -h";
+/// Two nodes of the same role have different settings in `mediamtx.own_settings`, so a stream behaves differently
+    /// after it moves. Copy the same file to all of them. Addresses and paths with a `source` are not compared.
+    OWN_SETTINGS_DIFFER = "own_settings_differ", Warning, 30,
+        "Nodes of the same role have different own.yml files.",
+        "on NAME: cat /etc/mtxfleet/own.yml, and compare it with the other nodes";
+/// The disk that holds the recordings has less free space than `mediamtx.min_disk_free`.
     /// Impact: The node gets no new connections. After ten minutes, the node asks to be replaced.
     /// Diagnosis: Check the free space and the size of the recordings.
     /// $ df -h /var/lib/mediamtx
@@ -528,7 +556,18 @@ kinds! {
     MEDIAMTX_SETTINGS = "mediamtx_settings", Warning, 0,
         "MediaMTX's configuration needs attention.",
         "mtxfleet apply, for settings that are pending on NAME";
-    /// An operator ran `mtxfleet pause`.
+/// A retention is set and there is no archive, so these nodes hold the only copy of some recordings. Autoscaling
+    /// neither drains nor replaces them while they are running, and `mtxfleet renew` requires `--force`. Configure an
+    /// [archive](../ref/config.md#archive) on every node to let the cluster shrink.
+    RECORDINGS_PIN_NODE = "recordings_pin_node", Note, 0,
+        "Ingestion nodes are not scaled in, because their recordings are not archived.",
+        "on NAME: editor /etc/mtxfleet/agent.toml, and add an [archive] section";
+/// The node's MediaMTX is newer than any that this release of mtxfleet was tested with. It may work. Try a drain
+    /// before you upgrade the other nodes, or upgrade mtxfleet too.
+    MEDIAMTX_UNTESTED = "mediamtx_untested", Note, 0,
+        "MediaMTX is newer than the tested versions.",
+        "mtxfleet drain NAME --keep --wait, to try a drain";
+/// An operator ran `mtxfleet pause`.
     /// Impact: The orchestrator still records its decisions, but does not launch, drain or replace nodes.
     /// Diagnosis: The list of decisions shows what the orchestrator would do.
     /// $ mtxfleet decisions

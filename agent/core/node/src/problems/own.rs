@@ -17,6 +17,7 @@ use crate::cameras::UNREACHABLE_AFTER;
 use crate::publishing::Parts;
 use crate::publishing::balancers::Balancers;
 use crate::server::sample::AnonymousAccess;
+use crate::server::version::{Support, Version};
 use crate::tracking::present_since;
 
 /// How long after a drain a worker that did not acknowledge it is reported. Whether the worker was fixed is unknown
@@ -75,6 +76,9 @@ impl ProblemTracker {
         found.extend(is_apart.then(|| kinds::SEEDS_SILENT.found(me, "")));
         found.extend(archive_fails.map(|why| kinds::ARCHIVE_FAILS.found(me, why)));
         found.extend(disk(view, &of.health.report));
+        found.extend(view.server.disk_shortage(view.settings).map(|why| kinds::RETENTION_TOO_LONG.found(me, why)));
+        let untested = Version::parse(&view.server.own_file.version).filter(|it| it.support() == Support::Untested);
+        found.extend(untested.and_then(Version::problem).map(|why| kinds::MEDIAMTX_UNTESTED.found(me, why)));
         found
             .extend(of.sizing.cloud.iter().filter_map(|cloud| refused_by_cloud(view.role(), cloud.growing.notes(now))));
         found.extend(silent_path_reports(view, &self.silent_paths));

@@ -66,7 +66,7 @@ fn order(world: &mut World, by: &str, step: RenewalStep) {
 
 fn order_image(world: &mut World, by: &str, step: RenewalStep, image: Option<&str>) {
     let image = image.map(|image| ImageId::new(image).expect("valid"));
-    let order = RenewalCommand { role: DISTRIBUTION, step, image, why: "a new image".to_owned() };
+    let order = RenewalCommand { role: DISTRIBUTION, step, image, force: false, why: "a new image".to_owned() };
     world.deliver(&id(by), Event::RenewalRequested { order });
 }
 
@@ -208,8 +208,13 @@ fn machine_whose_camera_does_not_reconnect_is_skipped_until_the_next_renewal() {
     let first: BTreeSet<InstanceId> = world.groups[&INGESTION].instances.keys().cloned().collect();
     world.cameras.values_mut().take(1).for_each(|camera| camera.never_reconnects = true);
     let renew = |world: &mut World| {
-        let order =
-            RenewalCommand { role: INGESTION, step: RenewalStep::Begin, image: None, why: "a new image".to_owned() };
+        let order = RenewalCommand {
+            role: INGESTION,
+            step: RenewalStep::Begin,
+            image: None,
+            force: false,
+            why: "a new image".to_owned(),
+        };
         world.deliver(&id("dist-1"), Event::RenewalRequested { order });
     };
     let left = |world: &World| world.groups[&INGESTION].instances.keys().filter(|id| first.contains(id)).count();
@@ -230,7 +235,8 @@ fn machine_whose_camera_does_not_reconnect_is_skipped_until_the_next_renewal() {
 fn renewal_does_not_overlaunch_while_an_instance_is_terminating() {
     for seed in 0..8 {
         let mut world = cameras(seed, 4);
-        let order = RenewalCommand { role: INGESTION, step: RenewalStep::Begin, image: None, why: String::new() };
+        let order =
+            RenewalCommand { role: INGESTION, step: RenewalStep::Begin, image: None, force: false, why: String::new() };
         world.deliver(&id("dist-1"), Event::RenewalRequested { order });
         world.run_until_millis(world.now + 400_000);
         let group = &world.groups[&INGESTION];

@@ -8,23 +8,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use mp4_atom::{Atom as _, Codec as SampleEntry, DecodeMaybe as _, FourCC, Header, Moof, Moov, Traf, Trak, TrunEntry};
+use bytes::{Buf as _, Bytes, BytesMut};
+use mp4_atom::{Atom as _, Codec as SampleEntry, FourCC, Moof, Moov, Traf, Trak, TrunEntry};
 use mtxfleet_stitch::Codec;
 use mtxfleet_wire::UnixMillis;
 
-use crate::clock::millis;
-
-/// The maximum box size in bytes. MediaMTX writes one fragment per second, so real boxes are much smaller.
-const MAX_BOX_BYTES: usize = 64 << 20;
+use crate::boxes::{MDAT, NON_SYNC, boxes, next_box, track_samples, without_user_data};
 
 /// The maximum number of samples examined per track and fragment. A one-second fragment has a few hundred at most.
 const MAX_SAMPLES: usize = 100_000;
 
-const NON_SYNC: u32 = 1 << 16;
-
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Fmp4Error {
+pub enum Fmp4Error {
     #[error("invalid MP4: {0}")]
     Malformed(#[from] mp4_atom::Error),
     #[error("a box of {0} bytes exceeds the size limit")]
@@ -37,7 +32,7 @@ pub(crate) enum Fmp4Error {
 
 /// One access unit of the first video track.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Sample {
+pub struct Sample {
     /// The decode time in track ticks, relative to the requested start or, for a segment file, to the start of its
     /// recording run.
     pub dts: i64,
@@ -55,7 +50,7 @@ pub(crate) struct Sample {
 
 /// The segment metadata that MediaMTX writes into each recording file (box `mtxi`, see its `internal/recordstore`).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Segment {
+pub struct Segment {
     /// The hexadecimal ID of the recording run. It changes whenever recording restarts.
     pub run: String,
     /// The index of the segment within its run. Consecutive segments are contiguous.
@@ -68,12 +63,14 @@ pub(crate) struct Segment {
 
 impl Segment {
     /// Converts a decode time to a capture time since the Unix epoch.
-    pub(crate) fn wall(&self, dts: i64, timescale: u32) -> Duration {
+    pub fn wall(&self, dts: i64, timescale: u32) -> Duration {
         let since = i128::from(dts) * 1_000_000_000 / i128::from(timescale.max(1)) - i128::from(self.dts);
         Duration::from_nanos(u64::try_from(i128::from(self.ntp) + since).unwrap_or_default())
     }
 
-    fn parse(body: &[u8]) -> Option<Self> {
+    /// Finds the segment metadata in the body of a `udta` box.
+    pub(crate) fn of_user_data(user_data: &[u8]) -> Option<Self> {
+        let (_, body) = boxes(user_data).find(|(kind, _)| kind == b"mtxi")?;
         // Skip the version and flags.
         let mut body = body.get(4..44)?;
         let run = format!("{:032x}", body.get_u128());
@@ -82,16 +79,16 @@ impl Segment {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct VideoTrack {
+pub struct VideoTrack {
     id: u32,
     pub codec: Codec,
     pub timescale: u32,
     /// The size of a NAL unit's length prefix, 1 to 4 bytes.
-    length_size: usize,
+    pub(crate) length_size: usize,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Parser {
+pub struct Parser {
     buffer: BytesMut,
     video: Option<VideoTrack>,
     /// The ID of the first video track of any codec, or of the first track if there is no video.
@@ -114,7 +111,7 @@ pub(crate) struct Parser {
 impl Parser {
     /// Creates a parser for a partial download of segment `number`: its header, followed by the file from offset `at`.
     /// Any other segment is parsed as a complete file.
-    pub(crate) fn resuming(number: u64, at: u64) -> Self {
+    pub fn resuming(number: u64, at: u64) -> Self {
         Self { resumes_at: Some((number, at)), ..Self::default() }
     }
 
@@ -122,9 +119,9 @@ impl Parser {
     ///
     /// # Errors
     /// Fails if the input is malformed. Parsing cannot continue, but earlier samples remain valid.
-    pub(crate) fn push(&mut self, piece: &[u8]) -> Result<(), Fmp4Error> {
+    pub fn push(&mut self, piece: &[u8]) -> Result<(), Fmp4Error> {
         self.buffer.extend_from_slice(piece);
-        while let Some((kind, header_len, body)) = self.next_box()? {
+        while let Some((kind, header_len, body)) = next_box(&mut self.buffer)? {
             let size = header_len + body.len();
             let at = self.at;
             self.at += size as u64;
@@ -137,8 +134,7 @@ impl Parser {
                     let main = moov.trak.iter().find(is_video).or(moov.trak.first());
                     self.main = main.map(|trak| trak.tkhd.track_id);
                     self.timescales = moov.trak.iter().map(|it| (it.tkhd.track_id, it.mdia.mdhd.timescale)).collect();
-                    self.segment =
-                        boxes(&user_data).find(|(kind, _)| kind == b"mtxi").and_then(|(_, b)| Segment::parse(b));
+                    self.segment = Segment::of_user_data(&user_data);
                     self.described = true;
                     let number = self.segment.as_ref().map(|segment| segment.number);
                     let resumes_at = self.resumes_at.filter(|(of, _)| Some(*of) == number);
@@ -146,7 +142,7 @@ impl Parser {
                     self.whole = self.at;
                 }
                 Moof::KIND => self.fragment = Some((Moof::decode_body(&mut &body[..])?, at, size)),
-                kind if kind == FourCC::new(b"mdat") => {
+                MDAT => {
                     if !self.described {
                         return Err(Fmp4Error::NoTracks);
                     }
@@ -161,40 +157,35 @@ impl Parser {
         Ok(())
     }
 
-    /// Returns the next access unit of the video track.
-    pub(crate) fn next(&mut self) -> Option<Sample> {
-        self.samples.pop_front()
-    }
-
     /// Returns the first H.264 or H.265 track, once the `moov` box has been parsed.
-    pub(crate) const fn video(&self) -> Option<VideoTrack> {
+    pub const fn video(&self) -> Option<VideoTrack> {
         self.video
     }
 
     /// Returns a track's ticks per second, or 0 for an unknown track.
-    pub(crate) fn timescale(&self, track: u64) -> u32 {
+    pub fn timescale(&self, track: u64) -> u32 {
         u32::try_from(track).ok().and_then(|track| self.timescales.get(&track).copied()).unwrap_or_default()
     }
 
     /// Returns the segment metadata, if the file has any.
-    pub(crate) const fn segment(&self) -> Option<&Segment> {
+    pub const fn segment(&self) -> Option<&Segment> {
         self.segment.as_ref()
     }
 
     /// Returns the start time of the pending fragment, according to the recording node's clock.
-    pub(crate) fn next_begin(&self) -> Option<UnixMillis> {
+    pub fn next_begin(&self) -> Option<UnixMillis> {
         self.times(self.fragment.as_ref()?.0.traf.first()?).map(|times| UnixMillis(millis(times.start)))
     }
 
     /// Returns the latest end time among the tracks of the pending fragment.
-    pub(crate) fn next_end(&self) -> Option<UnixMillis> {
+    pub fn next_end(&self) -> Option<UnixMillis> {
         let tracks = self.fragment.as_ref()?.0.traf.iter();
         tracks.filter_map(|track| self.times(track)).map(|times| UnixMillis(millis(times.end))).max()
     }
 
     /// Returns the time range of a fragment of this segment, and whether it has a keyframe. The range is that of the
     /// main track, or of the first track if the fragment lacks the main track.
-    pub(crate) fn extent(&self, fragment: &[u8]) -> Option<(Range<Duration>, bool)> {
+    pub fn extent(&self, fragment: &[u8]) -> Option<(Range<Duration>, bool)> {
         let (_, moof) = boxes(fragment).find(|(kind, _)| kind == b"moof")?;
         let tracks = Moof::decode_body(&mut &moof[..]).ok()?.traf;
         let main = tracks.iter().find(|track| Some(track.tfhd.track_id) == self.main);
@@ -219,30 +210,13 @@ impl Parser {
     }
 
     /// Returns the file offset of the end of the last complete fragment.
-    pub(crate) const fn whole(&self) -> u64 {
+    pub const fn whole(&self) -> u64 {
         self.whole
     }
 
     /// Returns whether the `moov` box has been parsed, which makes the result of [`Parser::video`] final.
-    pub(crate) const fn is_described(&self) -> bool {
+    pub const fn is_described(&self) -> bool {
         self.described
-    }
-
-    /// Removes the next complete box from the buffer, and returns its type, header length and body.
-    fn next_box(&mut self) -> Result<Option<(FourCC, usize, Bytes)>, Fmp4Error> {
-        let mut ahead = &self.buffer[..];
-        let Some(header) = Header::decode_maybe(&mut ahead)? else { return Ok(None) };
-        let header_len = self.buffer.len() - ahead.len();
-        // A box without a size extends to the end of the file, which never occurs in fragmented MP4.
-        let size = header.size.ok_or(Fmp4Error::TooLarge(usize::MAX))?;
-        if size > MAX_BOX_BYTES {
-            return Err(Fmp4Error::TooLarge(size));
-        }
-        if ahead.len() < size {
-            return Ok(None);
-        }
-        self.buffer.advance(header_len);
-        Ok(Some((header.kind, header_len, self.buffer.split_to(size).freeze())))
     }
 
     /// Queues the video samples of a fragment. `before` is the number of bytes from the start of the `moof` to `data`.
@@ -253,68 +227,35 @@ impl Parser {
             let ticks = i128::from(segment.dts) * i128::from(video.timescale) * 2 / 1_000_000_000;
             (ticks + 1).div_euclid(2) as i64
         });
-        // A 20-byte `trun` box can claim any number of empty samples, so limit the count to the fragment's size.
-        let mut samples_left = before + data.len();
-        for traf in moof.traf.iter().filter(|traf| traf.tfhd.track_id == video.id) {
-            let base = traf.tfdt.as_ref().map_or(0, |tfdt| tfdt.base_media_decode_time);
-            let base = i64::try_from(base).map_err(|_| Fmp4Error::Outside)?;
-            let mut dts = base.checked_add(line).ok_or(Fmp4Error::Outside)?;
-            let mut at = 0;
-            for run in &traf.trun {
-                if let Some(offset) = run.data_offset {
-                    let offset = usize::try_from(offset).ok();
-                    at = offset.and_then(|offset| offset.checked_sub(before)).ok_or(Fmp4Error::Outside)?;
-                }
-                samples_left = samples_left.checked_sub(run.samples.len()).ok_or(Fmp4Error::Outside)?;
-                for entry in run.samples.iter() {
-                    let size = entry.size.or(traf.tfhd.default_sample_size).unwrap_or(0) as usize;
-                    let duration = entry.duration.or(traf.tfhd.default_sample_duration).unwrap_or(0);
-                    let flags = entry.flags.or(traf.tfhd.default_sample_flags).unwrap_or(0);
-                    let end = at.checked_add(size).filter(|end| *end <= data.len()).ok_or(Fmp4Error::Outside)?;
-                    let nals = nal_units(data.slice(at..end), video.length_size)?;
-                    let pts = dts.checked_add(entry.cts.unwrap_or(0)).ok_or(Fmp4Error::Outside)?;
-                    let keyframe = flags & NON_SYNC == 0;
-                    self.samples.push_back(Sample { dts, pts, duration, keyframe, at: begin, nals });
-                    at = end;
-                    dts = dts.checked_add(i64::from(duration)).ok_or(Fmp4Error::Outside)?;
-                }
-            }
+        for sample in track_samples(moof, video.id, before, data)? {
+            let dts = sample.dts.checked_add(line).ok_or(Fmp4Error::Outside)?;
+            let pts = dts.checked_add(sample.composition_offset).ok_or(Fmp4Error::Outside)?;
+            let (duration, keyframe, nals) =
+                (sample.duration, sample.keyframe, nal_units(sample.data, video.length_size)?);
+            self.samples.push_back(Sample { dts, pts, duration, keyframe, at: begin, nals });
         }
         Ok(())
     }
+}
+
+/// Yields the access units of the video track. After `None`, more can follow once more input has been pushed.
+impl Iterator for Parser {
+    type Item = Sample;
+
+    fn next(&mut self) -> Option<Sample> {
+        self.samples.pop_front()
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn samples(track: &Traf) -> impl Iterator<Item = TrunEntry> {
     track.trun.iter().flat_map(|run| run.samples.iter()).take(MAX_SAMPLES)
 }
 
-/// Iterates over the type and body of each child box, stopping at the first incomplete box.
-fn boxes(mut body: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-    std::iter::from_fn(move || {
-        let size = u32::from_be_bytes(*body.first_chunk()?) as usize;
-        let (whole, rest) = body.split_at_checked(size).filter(|_| size >= 8)?;
-        body = rest;
-        Some((&whole[4..8], &whole[8..]))
-    })
-}
-
-/// Splits the `udta` contents out of a `moov` body, because the MP4 library does not know MediaMTX's `mtxi` box.
-fn without_user_data(moov: &[u8]) -> (BytesMut, Vec<u8>) {
-    let (mut rest, mut user_data) = (BytesMut::with_capacity(moov.len()), Vec::new());
-    let mut read = 0;
-    for (kind, body) in boxes(moov) {
-        let whole = &moov[read..read + 8 + body.len()];
-        read += whole.len();
-        match kind {
-            b"udta" => user_data.extend_from_slice(body),
-            _ => rest.put_slice(whole),
-        }
-    }
-    rest.put_slice(&moov[read..]);
-    (rest, user_data)
-}
-
-fn video_track(trak: &Trak) -> Option<VideoTrack> {
+pub(crate) fn video_track(trak: &Trak) -> Option<VideoTrack> {
     let found = trak.mdia.minf.stbl.stsd.codecs.iter().find_map(|entry| match entry {
         SampleEntry::Avc1(avc) => Some((Codec::H264, avc.avcc.length_size)),
         SampleEntry::Avc3(avc) => Some((Codec::H264, avc.avcc.length_size)),
@@ -328,7 +269,7 @@ fn video_track(trak: &Trak) -> Option<VideoTrack> {
 }
 
 /// Splits a sample into its length-prefixed NAL units (ISO/IEC 14496-15), omitting empty ones.
-fn nal_units(mut sample: Bytes, length_size: usize) -> Result<Vec<Bytes>, Fmp4Error> {
+pub(crate) fn nal_units(mut sample: Bytes, length_size: usize) -> Result<Vec<Bytes>, Fmp4Error> {
     let mut nals = Vec::new();
     while !sample.is_empty() {
         if sample.len() < length_size {

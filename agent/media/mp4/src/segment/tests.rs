@@ -1,21 +1,10 @@
 use std::io::Cursor;
 
 use super::*;
+use crate::fixtures::{TWO_SECONDS as FILE, as_segment, cut, run};
 
-/// Two one-second fragments at 25 fps, with B-frames.
-const FILE: &[u8] = include_bytes!("../../tests/data/two-seconds.mp4");
-
-const RUN: [u8; 16] = [0xab; 16];
-
-/// Returns `FILE` as MediaMTX would write it, with an `mtxi` box in the header.
 fn segment(number: u64, dts: i64, ntp: i64) -> Vec<u8> {
-    let numbers = [&number.to_be_bytes()[..], &dts.to_be_bytes(), &ntp.to_be_bytes()].concat();
-    let boxed = |kind: &[u8; 4], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat();
-    let own = boxed(b"udta", &boxed(b"mtxi", &[&[0; 4][..], &RUN, &numbers].concat()));
-    let end = end_of(FILE, b"moov").expect("it has a moov");
-    let begin = FILE[..end].windows(4).position(|bytes| bytes == b"moov").expect("it has one") - 4;
-    let moov = boxed(b"moov", &[&FILE[begin + 8..end], &own].concat());
-    [&FILE[..begin], &moov, &FILE[end..]].concat()
+    as_segment(FILE, 0xab, number, dts, ntp)
 }
 
 #[test]
@@ -122,27 +111,6 @@ fn partial_data_after_the_last_fragment_is_excluded() {
     parser.push(&file[..head as usize]).expect("a description");
     parser.push(&file[second as usize..end as usize]).expect("a fragment");
     assert_eq!((std::iter::from_fn(|| parser.next()).count(), parser.whole()), (25, end));
-}
-
-/// Two consecutive two-second segments, at Unix times 1,000 s and 1,002 s, one hour into their run.
-pub(crate) fn run() -> [Vec<u8>; 2] {
-    let of_number = |number: i64| {
-        let since = number * 2 * 1_000_000_000;
-        segment(number as u64, 3_600_000_000_000 + since, 1_000_000_000_000 + since)
-    };
-    [of_number(0), of_number(1)]
-}
-
-/// Cuts `from..to` out of `segments`, feeding them in chunks of `piece` bytes.
-pub(crate) fn cut(segments: &[Vec<u8>], from: u64, to: u64, piece: usize) -> Vec<u8> {
-    let (mut cut, mut out) = (Cut::new(UnixMillis(from), UnixMillis(to)), Vec::new());
-    for segment in segments {
-        cut.next_segment();
-        for piece in segment.chunks(piece) {
-            out.extend(cut.push(piece).expect("a segment").concat());
-        }
-    }
-    out
 }
 
 #[test]

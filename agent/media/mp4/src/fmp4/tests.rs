@@ -2,17 +2,14 @@ use mp4_atom::{Encode as _, Tfhd, Trun, TrunSamples};
 use proptest::prelude::*;
 
 use super::*;
-
-const FILE: &[u8] = include_bytes!("../../tests/data/two-seconds.mp4");
+use crate::fixtures::TWO_SECONDS as FILE;
 
 /// Parses `file` in chunks of `piece` bytes. Returns the samples and the final result.
 fn parsed(file: &[u8], piece: usize) -> (Vec<Sample>, Result<(), Fmp4Error>) {
     let (mut parser, mut samples) = (Parser::default(), Vec::new());
     for piece in file.chunks(piece.max(1)) {
         let pushed = parser.push(piece);
-        while let Some(sample) = parser.next() {
-            samples.push(sample);
-        }
+        samples.extend(&mut parser);
         if pushed.is_err() {
             return (samples, pushed);
         }

@@ -5,11 +5,12 @@ mod cut;
 
 use std::io::{self, Read, Seek, SeekFrom};
 
+use bytes::Bytes;
+use mtxfleet_stitch::{Codec, RtpPacket};
 use mtxfleet_wire::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use crate::fmp4::{Parser, Sample};
-use crate::packets;
 pub use cut::Cut;
 
 /// An upper bound on the size of a file's header, which is everything before the first fragment.
@@ -201,10 +202,9 @@ impl Index {
 
 fn indexed(parser: &Parser, sample: &Sample) -> Option<Indexed> {
     let (video, segment) = (parser.video()?, parser.segment()?);
-    let whole = packets::of_nal_units(video.codec, &sample.nals, 0, true);
     let wall = u64::try_from(segment.wall(sample.dts, video.timescale).as_millis()).ok()?;
     Some(Indexed {
-        hash: mtxfleet_stitch::content_hash(video.codec, &whole),
+        hash: frame_hash(video.codec, &sample.nals),
         ticks: sample.pts,
         wall: UnixMillis(wall),
         keyframe: sample.keyframe,
@@ -212,5 +212,11 @@ fn indexed(parser: &Parser, sample: &Sample) -> Option<Indexed> {
     })
 }
 
+/// Returns the hash that a worker computes when it receives a frame with these NAL units over RTP.
+pub(crate) fn frame_hash(codec: Codec, units: &[Bytes]) -> u64 {
+    let packet = |unit: &Bytes| RtpPacket { sequence: 0, timestamp: 0, marker: false, payload: unit.clone() };
+    mtxfleet_stitch::content_hash(codec, &units.iter().map(packet).collect::<Vec<_>>())
+}
+
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
