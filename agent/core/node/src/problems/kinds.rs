@@ -109,7 +109,11 @@ kinds! {
         "A node is down.",
         "on NAME: systemctl restart mtxfleet";
 /// The installed MediaMTX does not know some keys of the generated `mediamtx.yml`, so it exits immediately. Install
-    /// one of the supported versions, which the health summary names. Then restart MediaMTX.
+    /// The installed MediaMTX does not know some keys of the generated `mediamtx.yml`, so it exits immediately.
+    /// Impact: The node serves no streams.
+    /// Diagnosis: Check the installed version. The health summary names the supported ones.
+    /// $ mediamtx --version
+    /// Fix: Install a supported version, then restart MediaMTX.
     MEDIAMTX_TOO_OLD = "mediamtx_too_old", Critical, 0,
         "MediaMTX is too old to start.",
         "on NAME: systemctl restart mediamtx, after installing a supported version";
@@ -245,25 +249,39 @@ kinds! {
         "A worker is not in contact with the fleet.",
         "mtxfleet workers, for a list of the workers that are still in contact";
 /// A cloud instance is gone, and its recordings were not in an archive. The health summary shows the streams and
-    /// the period. This happens when the cloud terminates an instance, when an instance fails and is replaced, and after
-    /// `--force`. To prevent it, configure an [archive](../ref/config.md#archive). The problem is reported for a day,
-    /// or until the node returns.
+    /// A cloud instance is gone, and its recordings were not in an archive. The cloud terminated it, it failed, or an
+    /// operator passed `--force`.
+    /// Impact: The recordings cannot be played unless the instance returns.
+    /// Diagnosis: The health summary shows the streams and the period. List what remains of a stream.
+    /// $ mtxfleet recordings STREAM
+    /// Fix: Configure an [archive](../connect/recordings.md#archive-to-object-storage) to prevent further losses. The
+    /// problem is reported for a day, or until you acknowledge it.
     RECORDINGS_LOST = "recordings_lost", Warning, 0,
         "Recordings were lost with an instance.",
         "mtxfleet forget NAME, to acknowledge the loss";
 /// Recordings of a camera that moves to this node are deleted earlier than on other nodes. Set
-    /// [`recording.retention`](../ref/config.md#recording) for the whole fleet, and remove `recordDeleteAfter` from
-    /// each node's `own.yml`. If the node runs an older release, upgrade it.
+    /// A node keeps recordings for less time than another, or runs an older release that ignores `[recording]`.
+    /// Impact: When a camera moves to this node, its new recordings are deleted early.
+    /// Diagnosis: Look for `recordDeleteAfter` in each node's `own.yml`.
+    /// Fix: Set [`recording.retention`](../ref/config.md#recording) for the whole fleet, and remove `recordDeleteAfter`
+    /// from those files. Upgrade nodes that run an older release.
     RETENTION_DIFFERS = "retention_differs", Warning, 15,
         "Ingestion nodes keep recordings for different times.",
         "mtxfleet settings set recording.retention 7d, with the time that you want";
 /// At the current bitrate of the node's cameras, its disk fills up before the oldest recordings expire. The node
-    /// then takes no new cameras. Enlarge the disk, add an ingestion node, or shorten the retention.
+    /// At the current bitrate of the node's cameras, its disk fills up before the oldest recordings expire.
+    /// Impact: Once the disk is nearly full, the node gets no new cameras.
+    /// Diagnosis: The health summary shows the space that is needed and the time that is left.
+    /// Fix: Enlarge the disk, add an ingestion node, or shorten the retention.
     RETENTION_TOO_LONG = "retention_too_long", Warning, 30,
         "A disk cannot hold the recordings for the configured retention.",
         "on NAME: df -h";
 /// Two nodes of the same role have different settings in `mediamtx.own_settings`, so a stream behaves differently
-    /// after it moves. Copy the same file to all of them. Addresses and paths with a `source` are not compared.
+    /// Two nodes of the same role have different settings in `mediamtx.own_settings`. Addresses and paths with a
+    /// `source` are not compared.
+    /// Impact: A stream may behave differently after it moves to another node.
+    /// Diagnosis: Compare the files of the nodes that the health summary names.
+    /// Fix: Copy the same file to all nodes of the role.
     OWN_SETTINGS_DIFFER = "own_settings_differ", Warning, 30,
         "Nodes of the same role have different own.yml files.",
         "on NAME: cat /etc/mtxfleet/own.yml, and compare it with the other nodes";
@@ -557,13 +575,19 @@ kinds! {
         "MediaMTX's configuration needs attention.",
         "mtxfleet apply, for settings that are pending on NAME";
 /// A retention is set and there is no archive, so these nodes hold the only copy of some recordings. Autoscaling
-    /// neither drains nor replaces them while they are running, and `mtxfleet renew` requires `--force`. Configure an
-    /// [archive](../ref/config.md#archive) on every node to let the cluster shrink.
+    /// A retention is set and there is no archive, so these nodes hold the only copy of some recordings.
+    /// Impact: Autoscaling neither drains nor replaces them while they are running, and `mtxfleet renew` requires
+    /// `--force`.
+    /// Diagnosis: The health summary shows the streams on each node.
+    /// Fix: Configure an [archive](../connect/recordings.md#archive-to-object-storage) on every node.
     RECORDINGS_PIN_NODE = "recordings_pin_node", Note, 0,
         "Ingestion nodes are not scaled in, because their recordings are not archived.",
         "on NAME: editor /etc/mtxfleet/agent.toml, and add an [archive] section";
 /// The node's MediaMTX is newer than any that this release of mtxfleet was tested with. It may work. Try a drain
-    /// before you upgrade the other nodes, or upgrade mtxfleet too.
+    /// The node's MediaMTX is newer than any version that this release of mtxfleet was tested with.
+    /// Impact: It may work, but changes in its API or configuration can break drains.
+    /// Diagnosis: Drain and undrain this node before you upgrade the others.
+    /// Fix: Upgrade mtxfleet, or return to a supported version of MediaMTX.
     MEDIAMTX_UNTESTED = "mediamtx_untested", Note, 0,
         "MediaMTX is newer than the tested versions.",
         "mtxfleet drain NAME --keep --wait, to try a drain";
