@@ -11,8 +11,8 @@ pub mod detect;
 pub mod kinds;
 pub mod names;
 pub mod own;
-mod supervisor;
 mod recordings;
+mod supervisor;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -250,7 +250,7 @@ impl HttpServer {
         metrics.register_collector(auth.collector());
         let budget = budget::Budget::new(limits.response_budget);
         let client = settings.playback.agent_login.client().build().map_err(std::io::Error::other)?;
-        let recordings = Arc::new( recordings::Recordings::new(settings.playback, budget.clone()));
+        let recordings = Arc::new(recordings::Recordings::new(settings.playback, budget.clone()));
         let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client.clone());
         let days = Days::default();
         let mut tasks = vec![tokio::spawn(days.clone().record(snapshot.clone()))];

@@ -70,7 +70,8 @@ impl Server {
         if let Some(directory) = config.mediamtx.recording_dir.clone().filter(|_| pulls_here) {
             tokio::spawn(mtxfleet_mediamtx::stored::watch(directory, wiring.event_sender(1, Event::Stored)));
         }
-        wiring.add_problem_source(server_version::watch(rendered.program.clone(), wiring.snapshot.subscribe()));        let mut machine = MachineSampler::new(config.mediamtx.recording_dir.clone());
+        wiring.add_problem_source(server_version::watch(rendered.program.clone(), wiring.snapshot.subscribe()));
+        let mut machine = MachineSampler::new(config.mediamtx.recording_dir.clone());
         if config.container.supervisor != crate::node::problems::Supervisor::Systemd {
             machine = machine.in_container(config.container.mediamtx_usage_file.clone());
         }
