@@ -34,7 +34,7 @@ for _ in $(seq 60); do
     [ -s ingest-1/worker.token ] || sleep 0.5
 done
 mtxfleet balancer --name lb-1 --dir "$trial/lb-1" --agents http://127.0.0.11:8780 --worker-token-file ingest-1/worker.token \
-    --ingestion-bind 127.0.0.1:8554 --distribution-bind 127.0.0.1:9554 >balancer.log 2>&1 &
+    --ingestion-bind 127.0.0.1:8554 --distribution-bind 127.0.0.1:9554 --drain-on-stop 3s >balancer.log 2>&1 &
 
 echo "The fleet is running. Its status page is at http://127.0.0.11:8780/"
 echo "The logs are in $trial. Press Ctrl-C to stop the fleet."

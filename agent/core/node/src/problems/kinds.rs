@@ -108,16 +108,16 @@ kinds! {
     NODE_DEAD = "node_dead", Critical, 0,
         "A node is down.",
         "on NAME: systemctl restart mtxfleet";
-/// The installed MediaMTX does not know some keys of the generated `mediamtx.yml`, so it exits immediately. Install
-    /// The installed MediaMTX does not know some keys of the generated `mediamtx.yml`, so it exits immediately.
+    /// The installed MediaMTX rejects some keys of the generated `mediamtx.yml`, so it exits immediately.
     /// Impact: The node serves no streams.
-    /// Diagnosis: Check the installed version. The health summary names the supported ones.
+    /// Diagnosis: Compare the installed version with the supported versions that `mtxfleet status` names.
     /// $ mediamtx --version
-    /// Fix: Install a supported version, then restart MediaMTX.
+    /// Fix: [Install a supported version](../start/install.md#3-install-mediamtx-or-haproxy), and restart MediaMTX.
+    /// $ systemctl restart mediamtx
     MEDIAMTX_TOO_OLD = "mediamtx_too_old", Critical, 0,
         "MediaMTX is too old to start.",
-        "on NAME: systemctl restart mediamtx, after installing a supported version";
-/// The agent cannot connect to the MediaMTX API on its node.
+        "on NAME: systemctl restart mediamtx, with a supported version installed";
+    /// The agent cannot connect to the MediaMTX API on its node.
     /// Impact: The node gets no new connections.
     /// Diagnosis: Read the MediaMTX log. Common causes are a port that is already in use and an invalid configuration
     /// file.
@@ -248,44 +248,46 @@ kinds! {
     WORKER_DEAF = "worker_deaf", Warning, 3,
         "A worker is not in contact with the fleet.",
         "mtxfleet workers, for a list of the workers that are still in contact";
-/// A cloud instance is gone, and its recordings were not in an archive. The health summary shows the streams and
-    /// A cloud instance is gone, and its recordings were not in an archive. The cloud terminated it, it failed, or an
-    /// operator passed `--force`.
-    /// Impact: The recordings cannot be played unless the instance returns.
-    /// Diagnosis: The health summary shows the streams and the period. List what remains of a stream.
-    /// $ mtxfleet recordings STREAM
+    /// A cloud instance failed or was terminated, and its recordings had not been uploaded to an archive.
+    /// Impact: Those recordings cannot be played unless the instance returns.
+    /// Diagnosis: `mtxfleet status` shows the affected streams and times. List the recordings that remain of a stream.
+    /// $ mtxfleet recordings NAME
     /// Fix: Configure an [archive](../connect/recordings.md#archive-to-object-storage) to prevent further losses. The
-    /// problem is reported for a day, or until you acknowledge it.
+    /// problem is reported for one day, or until you acknowledge it with this command.
+    /// $ mtxfleet forget NODE
     RECORDINGS_LOST = "recordings_lost", Warning, 0,
         "Recordings were lost with an instance.",
-        "mtxfleet forget NAME, to acknowledge the loss";
-/// Recordings of a camera that moves to this node are deleted earlier than on other nodes. Set
-    /// A node keeps recordings for less time than another, or runs an older release that ignores `[recording]`.
-    /// Impact: When a camera moves to this node, its new recordings are deleted early.
-    /// Diagnosis: Look for `recordDeleteAfter` in each node's `own.yml`.
-    /// Fix: Set [`recording.retention`](../ref/config.md#recording) for the whole fleet, and remove `recordDeleteAfter`
-    /// from those files. Upgrade nodes that run an older release.
+        "mtxfleet forget NAME, for acknowledging the loss";
+    /// One node keeps recordings for less time than the others, or runs an older release that ignores the `[recording]`
+    /// settings.
+    /// Impact: When a camera moves to that node, the camera's new recordings are deleted too early.
+    /// Diagnosis: Check whether a node's MediaMTX overrides set their own retention.
+    /// $ grep recordDeleteAfter /etc/mtxfleet/own.yml
+    /// Fix: Set the retention for the whole fleet, and remove `recordDeleteAfter` from the overrides. Upgrade any node
+    /// that runs an older release.
+    /// $ mtxfleet settings set recording.retention 7d
     RETENTION_DIFFERS = "retention_differs", Warning, 15,
         "Ingestion nodes keep recordings for different times.",
         "mtxfleet settings set recording.retention 7d, with the time that you want";
-/// At the current bitrate of the node's cameras, its disk fills up before the oldest recordings expire. The node
-    /// At the current bitrate of the node's cameras, its disk fills up before the oldest recordings expire.
+    /// At the current bitrate of the node's cameras, its disk will be full before the oldest recordings expire.
     /// Impact: Once the disk is nearly full, the node gets no new cameras.
-    /// Diagnosis: The health summary shows the space that is needed and the time that is left.
-    /// Fix: Enlarge the disk, add an ingestion node, or shorten the retention.
+    /// Diagnosis: `mtxfleet status` shows how much space the node needs and how much time is left.
+    /// $ df -h /var/lib/mediamtx
+    /// Fix: Enlarge the disk, add an ingestion node, or [shorten the
+    /// retention](../connect/recordings.md#keep-recordings-for-longer).
     RETENTION_TOO_LONG = "retention_too_long", Warning, 30,
         "A disk cannot hold the recordings for the configured retention.",
         "on NAME: df -h";
-/// Two nodes of the same role have different settings in `mediamtx.own_settings`, so a stream behaves differently
-    /// Two nodes of the same role have different settings in `mediamtx.own_settings`. Addresses and paths with a
-    /// `source` are not compared.
+    /// The files named by `mediamtx.overrides` differ between two nodes of the same role. Listen addresses and paths
+    /// with a `source` are not compared.
     /// Impact: A stream may behave differently after it moves to another node.
-    /// Diagnosis: Compare the files of the nodes that the health summary names.
-    /// Fix: Copy the same file to all nodes of the role.
+    /// Diagnosis: Compare the file on the nodes that `mtxfleet status` names.
+    /// $ cat /etc/mtxfleet/own.yml
+    /// Fix: Copy the same file to all nodes of the role, and run `mtxfleet reload` for each node.
     OWN_SETTINGS_DIFFER = "own_settings_differ", Warning, 30,
         "Nodes of the same role have different own.yml files.",
-        "on NAME: cat /etc/mtxfleet/own.yml, and compare it with the other nodes";
-/// The disk that holds the recordings has less free space than `mediamtx.min_disk_free`.
+        "on NAME: grep -v '^#' /etc/mtxfleet/own.yml, for a comparison with the other nodes";
+    /// The disk that holds the recordings has less free space than `mediamtx.min_disk_free`.
     /// Impact: The node gets no new connections. After ten minutes, the node asks to be replaced.
     /// Diagnosis: Check the free space and the size of the recordings.
     /// $ df -h /var/lib/mediamtx
@@ -360,12 +362,12 @@ kinds! {
     CLOUD_FAILS = "cloud_fails", Warning, 30,
         "Cloud requests are failing.",
         "mtxfleet decisions";
-    /// Impact: The agent cannot read or write the Secret in `kubernetes.settings_secret`. Video and drains continue. Until
-    /// the Secret is available again, changes to the fleet settings would be lost with all pods.
-    /// Diagnosis: `mtxfleet status` shows the error. Check that the API server responds.
+    /// Impact: The agents cannot save the fleet settings in the Kubernetes Secret, so recent changes would be lost if
+    /// all pods were deleted. Video and drains continue.
+    /// Diagnosis: `mtxfleet status` shows the error. Check that the Kubernetes API server responds.
     /// $ kubectl get --raw /readyz
-    /// Fix: If the error is 403, restore the chart's Role and RoleBinding. If it is 404, run `helm upgrade` to create the
-    /// Secret again. The agents then store their settings in it.
+    /// Fix: If the error is 403, restore the chart's Role and RoleBinding. If the error is 404, run `helm upgrade` to
+    /// create the Secret again.
     KUBERNETES_API = "kubernetes_api", Warning, 10,
         "Requests to the Kubernetes API server are failing.",
         "kubectl get --raw /readyz";
@@ -387,20 +389,27 @@ kinds! {
     REDIS_SLOW = "redis_slow", Warning, 10,
         "Redis is responding slowly.",
         "redis-cli -u URL --latency, with the value of registry.url as the URL";
-/// A `mtxfleet balancer` has stopped polling the agents without being drained first. Its clients were disconnected,
-    /// and new ones fail if they are still sent to it. Check its machine and its network. It is reported for up to a
-    /// day, or until a newly started balancer replaces it. If you removed it permanently, run `mtxfleet forget lb-1`
-    /// with its name.
+    /// An `mtxfleet balancer` has stopped polling the agents, and it was not drained first.
+    /// Impact: The balancer's clients were disconnected, and new connections to its address fail.
+    /// Diagnosis: Check the balancer's machine, its network and its service.
+    /// $ systemctl status mtxfleet-lb
+    /// Fix: Start the balancer again. If you removed it permanently, run `mtxfleet forget lb-1` with its name.
+    /// Otherwise, the problem is reported for one day, or until a newly started balancer replaces the missing one.
+    /// $ systemctl start mtxfleet-lb
     BALANCER_DOWN = "balancer_down", Warning, 3,
         "A balancer is down.",
         "on NAME: systemctl status mtxfleet-lb";
-/// `mtxfleet balancer` was stopped, but its child processes still accept and serve clients, so that a restart
-    /// disconnects no client. They are not restarted if they fail, and HAProxy does not learn of new nodes. Start the
-    /// balancer again, or drain it. Its processes exit once it is drained.
+    /// The `mtxfleet balancer` process was stopped. Its helper processes keep serving clients, because they are
+    /// designed to survive restarts.
+    /// Impact: The helper processes are not restarted if they fail, and HAProxy does not learn about new nodes.
+    /// Diagnosis: Check the service on the balancer's machine.
+    /// $ systemctl status mtxfleet-lb
+    /// Fix: Start the service again. To retire the balancer instead, drain it, which makes the helper processes exit.
+    /// $ mtxfleet drain NAME --balancer --wait
     BALANCER_STOPPED = "balancer_stopped", Warning, 5,
         "A balancer is stopped but still serves clients.",
         "mtxfleet drain NAME --balancer --wait";
-/// Impact: The load balancer will not notice when this node is drained, and it may send no clients to the node.
+    /// Impact: The load balancer will not notice when this node is drained, and it may send no clients to the node.
     /// Diagnosis: On the balancer's machine, check that the service is running. Also check that the balancer can reach
     /// port 8790 of the node.
     /// $ systemctl status mtxfleet-lb
@@ -488,13 +497,13 @@ kinds! {
     SETTINGS_LOST = "settings_lost", Warning, 0,
         "A change to the fleet settings was lost in a conflict.",
         "mtxfleet settings restore NAME, for applying the lost change";
-    /// Impact: A user, camera or key has one value in the declared settings (`settings.file`, or the Helm values) and
-    /// another that was set with the command line. The declared value is in effect.
-    /// Diagnosis: `mtxfleet status` names the entries. The history shows who changed the settings.
+    /// A user, camera or key is defined both in the declared settings (`settings.file` or the Helm values) and through
+    /// an `mtxfleet` command.
+    /// Impact: The declared value is in effect, and the value from the command is ignored.
+    /// Diagnosis: `mtxfleet status` names the conflicting entries. The history shows who ran the command.
     /// $ mtxfleet settings history
-    /// Fix: To keep the declared value, remove the entry with `mtxfleet user remove NAME`, `mtxfleet camera remove NAME`
-    /// or `mtxfleet settings edit`. That deletes only the hidden value. To use the hidden value, remove the entry from
-    /// the declared settings.
+    /// Fix: To keep the declared value, delete the other one with `mtxfleet user remove`, `mtxfleet camera remove` or
+    /// `mtxfleet settings edit`. To use the value from the command, remove the entry from the declared settings.
     SETTINGS_CONFLICT = "settings_conflict", Warning, 0,
         "A declared setting hides one that was made with the command line.",
         "mtxfleet settings history, for the author of the change";
@@ -574,24 +583,26 @@ kinds! {
     MEDIAMTX_SETTINGS = "mediamtx_settings", Warning, 0,
         "MediaMTX's configuration needs attention.",
         "mtxfleet apply, for settings that are pending on NAME";
-/// A retention is set and there is no archive, so these nodes hold the only copy of some recordings. Autoscaling
-    /// A retention is set and there is no archive, so these nodes hold the only copy of some recordings.
-    /// Impact: Autoscaling neither drains nor replaces them while they are running, and `mtxfleet renew` requires
-    /// `--force`.
-    /// Diagnosis: The health summary shows the streams on each node.
-    /// Fix: Configure an [archive](../connect/recordings.md#archive-to-object-storage) on every node.
+    /// You have set a recording retention but no archive, so these nodes hold the only copy of some recordings.
+    /// Impact: Autoscaling neither drains nor replaces these nodes while they are running, and `mtxfleet renew`
+    /// requires `--force`.
+    /// Diagnosis: The status output shows which streams each node has recorded.
+    /// $ mtxfleet status
+    /// Fix: If you want autoscaling to remove these nodes, configure an
+    /// [archive](../connect/recordings.md#archive-to-object-storage) on every node.
     RECORDINGS_PIN_NODE = "recordings_pin_node", Note, 0,
         "Ingestion nodes are not scaled in, because their recordings are not archived.",
-        "on NAME: editor /etc/mtxfleet/agent.toml, and add an [archive] section";
-/// The node's MediaMTX is newer than any that this release of mtxfleet was tested with. It may work. Try a drain
-    /// The node's MediaMTX is newer than any version that this release of mtxfleet was tested with.
-    /// Impact: It may work, but changes in its API or configuration can break drains.
-    /// Diagnosis: Drain and undrain this node before you upgrade the others.
-    /// Fix: Upgrade mtxfleet, or return to a supported version of MediaMTX.
+        "on NAME: mtxfleet reload, with an [archive] section added to /etc/mtxfleet/agent.toml";
+    /// The node runs a MediaMTX version that this release of mtxfleet has not been tested with.
+    /// Impact: The node will probably work, but a change in the MediaMTX API or configuration could break drains.
+    /// Diagnosis: Test a drain of this node before you upgrade MediaMTX on the other nodes.
+    /// $ mtxfleet drain NODE --keep --wait
+    /// $ mtxfleet undrain NODE
+    /// Fix: Upgrade mtxfleet, or go back to a supported version of MediaMTX.
     MEDIAMTX_UNTESTED = "mediamtx_untested", Note, 0,
         "MediaMTX is newer than the tested versions.",
-        "mtxfleet drain NAME --keep --wait, to try a drain";
-/// An operator ran `mtxfleet pause`.
+        "mtxfleet drain NAME --keep --wait, for a test drain";
+    /// An operator ran `mtxfleet pause`.
     /// Impact: The orchestrator still records its decisions, but does not launch, drain or replace nodes.
     /// Diagnosis: The list of decisions shows what the orchestrator would do.
     /// $ mtxfleet decisions
