@@ -13,9 +13,9 @@ use crate::adapter::{cloud, http, tls};
 use crate::command::api::{Listing, NodeArgs};
 use crate::command::exit::{self, ExitError};
 use crate::command::{
-    agent, apply, auth_fallback, availability, balancer, camera, check_config, clip, close, control, decisions, drain,
-    forget, init, local_cloud, man, recordings, relay, reload, render, settings, simulate, status, streams, undrain,
-    user, workers,
+    agent, apply, auth_fallback, availability, backup, balancer, camera, check_config, clip, close, control, decisions,
+    drain, forget, import, init, local_cloud, man, recordings, relay, reload, render, restore, settings, simulate,
+    status, streams, undrain, user, workers,
 };
 use crate::config::ConfigErrors;
 use crate::terminal::output::{print_json, print_text};
@@ -32,6 +32,12 @@ pub(crate) enum Command {
     ///
     /// Pass the output to `mtxfleet init --from -`. It contains the fleet's secrets.
     Invite(init::Invite),
+    /// Import cameras, users and retention from a mediamtx.yml, or cameras from a spreadsheet.
+    Import(import::Import),
+    /// Write the fleet's settings and keys to a file from which the fleet can be rebuilt.
+    Backup(backup::BackupArgs),
+    /// Replace the fleet settings with those from a backup.
+    Restore(restore::Restore),
     /// Run the agent for the MediaMTX server on this machine.
     Agent(agent::Agent),
     /// Run MediaMTX in a container of its own, and restart it when the agent requests that.
@@ -141,6 +147,9 @@ async fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Init(init) => init.run(),
         Command::Invite(invite) => invite.run().await,
+        Command::Import(import) => import.run().await,
+        Command::Backup(backup) => backup.run().await,
+        Command::Restore(restore) => restore.run().await,
         Command::Agent(agent) => agent.run().await,
         Command::RunMediamtx(mediamtx) => mediamtx.run().await,
         Command::Drain(drain) => drain.run().await,

@@ -24,7 +24,7 @@ use mtxfleet_resolver::settings::{self as resolver, Distribution, ResolverSectio
 use mtxfleet_wire::{Role, decode_text};
 
 use crate::adapter::settings::declared::Declared;
-use crate::adapter::settings::{closed, disk};
+use crate::adapter::settings::{closed, disk, missing};
 use crate::adapter::webhook::{self, WebhookSettings};
 
 mod cameras;
@@ -274,7 +274,13 @@ fn read(
     fleet_settings: SavedSettings<'_>,
 ) -> Result<Config, ConfigErrors> {
     let dir = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
-    let padded = overlay::pad_after(text, if let SavedSettings::Known(known) = fleet_settings { known } else { "" });
+    let padded = match fleet_settings {
+        SavedSettings::Known(known) => overlay::pad_after(text, known),
+        // The operator needs a token to restore a backup.
+        SavedSettings::Unknown | SavedSettings::Lost => {
+            overlay::pad_after(text, &missing::with_saved_tokens(String::new(), &dir))
+        }
+    };
     let (mut document, syntax) = toml::de::DeTable::parse_recoverable(text);
     let (fleet_document, fleet_syntax) = toml::de::DeTable::parse_recoverable(&padded);
     let reader = Reader::new(text, dir).with_fleet_settings(&padded);

@@ -62,11 +62,13 @@ pub fn inventory(bytes: &[u8]) {
     let _ = Inventory::from_fields(&fields, Path::new("/nowhere"), &ClusterKey::new([1; 32]));
 }
 
-/// Parses an operator's additional MediaMTX settings.
+/// Parses an operator's files: MediaMTX settings, a spreadsheet of cameras, or a backup.
 pub fn settings(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
         let _ = mediamtx_config::Document::parse(text);
+        let _ = crate::command::backup::format::Backup::parse(text);
     }
+    let _ = crate::import::read(bytes, crate::import::mediamtx::Options::default());
 }
 
 #[cfg(test)]

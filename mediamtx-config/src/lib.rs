@@ -40,3 +40,4 @@ pub use network::Network;
 pub use protocols::Protocols;
 pub use retention::{ARCHIVE_BUFFER, RecordingPolicy, RecordingRule, Retention, overridden_stream, override_path};
 pub use setting::InvalidSetting;
+pub use yaml::{Map, Yaml};

@@ -9,6 +9,7 @@ mod merge {
     pub mod every_merge;
     pub mod player_script;
     pub mod purity;
+    pub mod recovery;
     pub mod set_up;
     pub mod settings;
 }

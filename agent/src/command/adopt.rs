@@ -9,7 +9,7 @@ use toml_edit::{DocumentMut, Item, Table};
 
 use super::api::{AgentAccess, Api};
 use super::output::print_text;
-use super::settings_change::{change, item_at};
+use super::settings_change::{change, item_at, same};
 use crate::adapter::server_file::{SECRET_MODE, replace};
 use crate::config::{Config, FLEET_KEYS, Secret};
 
@@ -108,16 +108,6 @@ fn take(own: &mut DocumentMut, config: &Config) -> Vec<(String, Item)> {
 
 fn is_empty(item: &Item) -> bool {
     item.as_table().is_some_and(|table| table.iter().all(|(_, item)| is_empty(item)))
-}
-
-/// Compares two items by value, including nested tables. Formatting, comments and key order are ignored.
-fn same(a: &Item, b: &Item) -> bool {
-    let value_of = |item: &Item| {
-        let mut document = DocumentMut::new();
-        document["item"] = item.clone();
-        document.to_string().parse::<toml::Table>().ok()
-    };
-    value_of(a).is_some_and(|a| Some(a) == value_of(b))
 }
 
 #[cfg(test)]

@@ -238,6 +238,11 @@ impl Api {
         }
     }
 
+    /// Whether the agent serves `path`. Agents of earlier releases lack some routes.
+    pub async fn has_route(&self, path: &str) -> anyhow::Result<bool> {
+        Ok(self.send(self.client.get(self.url(path))).await?.status() != StatusCode::NOT_FOUND)
+    }
+
     /// Sends a GET request without the token.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         read(self.send(self.client.get(self.url(path))).await?).await

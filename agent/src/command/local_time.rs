@@ -15,7 +15,7 @@ const EXAMPLES: &str = "use for example \"10m ago\", \"14:30\", \"yesterday 22:1
 
 #[derive(Debug, Clone)]
 pub struct LocalTime {
-    zone: TimeZone,
+    pub zone: TimeZone,
     pub now: UnixMillis,
 }
 

@@ -20,9 +20,8 @@ use super::output::{print_json, print_text};
 use super::revoked::Ended;
 use super::settings_change::{author, wait_for_rollout};
 use super::table::Table;
+use crate::adapter::http::fleet_settings::MAX_TEXT_BYTES;
 use crate::adapter::settings::closed;
-
-const MAX_READ_BYTES: u64 = crate::adapter::http::fleet_settings::MAX_TEXT_BYTES as u64;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Settings {
@@ -84,7 +83,7 @@ impl Settings {
 async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> anyhow::Result<()> {
     // The input is read first, because it may come from a slow pipe.
 
-    let given = file.map(|file| input::text(&file, MAX_READ_BYTES)).transpose()?;
+    let given = file.map(|file| input::text(&file, MAX_TEXT_BYTES as u64)).transpose()?;
     let current = api.settings(None).await?;
     let SettingsView { version, text, own } = current.clone();
     let from = version.map(|version| version.version);

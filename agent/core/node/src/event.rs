@@ -97,12 +97,8 @@ pub enum Event {
     Inventory(InventoryUpdate),
     /// The camera paths that MediaMTX has. Sent after each comparison with the desired paths.
     PathsCompared(PullsReport),
-    /// The result of probing a camera. `hash` identifies the inventory entry that was probed.
-    CameraProbed {
-        stream: StreamName,
-        hash: String,
-        answer: Result<(), CameraFault>,
-    },
+    /// The results of camera probes. They are batched, because each event makes the node reconsider every camera.
+    CamerasProbed(Vec<ProbeResult>),
     /// A load balancer polled the agent-check and received `state`. `poller` is the name that it sent with
     /// `agent-send`.
     BalancerPolled {
@@ -202,4 +198,13 @@ pub struct Checked {
     pub peers: Vec<(NodeId, bool)>,
     /// Whether the RTSP port of each suspect or dead member responded.
     pub silent: Vec<(NodeId, bool)>,
+}
+
+/// The result of probing one camera.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbeResult {
+    pub stream: StreamName,
+    /// Identifies the inventory entry that was probed.
+    pub hash: String,
+    pub answer: Result<(), CameraFault>,
 }

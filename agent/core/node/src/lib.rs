@@ -237,8 +237,10 @@ impl Node {
             Event::TermsSaved { terms, done } => self.sizing.election.saved(now.mono, terms, done),
             Event::Inventory(news) => self.cameras.update_inventory(news, &mut self.out),
             Event::PathsCompared(paths) => self.cameras.paths_compared(paths),
-            Event::CameraProbed { stream, hash, answer } => {
-                self.cameras.camera_probed(now.mono, &stream, &hash, answer);
+            Event::CamerasProbed(results) => {
+                for result in results {
+                    self.cameras.camera_probed(now.mono, &result.stream, &result.hash, result.answer);
+                }
             }
             Event::BalancerPolled { poller, state } => self.publishing.balancers.polled(now.mono, poller, state),
             Event::BalancerReported { poller, state } => {

@@ -10,6 +10,7 @@
 mod cleanup;
 mod on_disk;
 mod playback;
+mod settings_copy;
 mod upload;
 
 #[cfg(test)]

@@ -60,6 +60,18 @@ impl Archive {
         match *self {}
     }
 
+    /// # Errors
+    /// Never fails.
+    pub async fn load_settings(&self, _: &str) -> anyhow::Result<Option<Vec<u8>>> {
+        match *self {}
+    }
+
+    /// # Errors
+    /// Never fails.
+    pub async fn save_settings(&self, _: &str, _: &std::path::Path, _: u64) -> anyhow::Result<()> {
+        match *self {}
+    }
+
     pub fn follow(
         &self,
         _: PathBuf,

@@ -251,7 +251,7 @@ fn user(section: &Section<'_>, balancers: &[Network], has_balancers_key: bool) -
              is checked, never that of a load balancer in `balancers`.",
         )
         .list(&["10.1.0.0/16"], |text| text.parse::<Network>());
-    let publish = section.key("publish", "Streams that this user may publish.").list(&["gate/*"], streams);
+    let publish = section.key("publish", "Streams that this user may publish. In each list of streams, an entry that starts with `~` is a regular expression.").list(&["gate/*"], streams);
     let watch = section
         .key("watch", "Streams that this user may read. Workers and relays need this permission too.")
         .list(&["*"], streams);
@@ -308,8 +308,16 @@ fn without(networks: &[Network], balancers: &[Network]) -> Vec<Network> {
     })
 }
 
-/// Converts a stream pattern, in which `*` matches any characters, to MediaMTX's path syntax.
-fn streams(pattern: &str) -> Result<String, String> {
+/// Converts a stream pattern, in which `*` matches any characters, to MediaMTX's path syntax. A pattern that starts
+/// with `~` is a regular expression, as in MediaMTX.
+///
+/// # Errors
+/// Fails if the pattern is invalid.
+pub fn streams(pattern: &str) -> Result<String, String> {
+    if let Some(regex) = pattern.strip_prefix('~') {
+        let invalid = |error| format!("{pattern:?} is not a valid regular expression: {error}");
+        return regex_lite::Regex::new(regex).map(|_| pattern.to_owned()).map_err(invalid);
+    }
     let fits = |c: char| c.is_ascii_alphanumeric() || "_-./*".contains(c);
     if pattern.is_empty() || !pattern.chars().all(fits) {
         return Err(format!(
@@ -323,7 +331,11 @@ fn streams(pattern: &str) -> Result<String, String> {
     })
 }
 
-fn name(text: &str) -> Result<String, String> {
+/// Validates a user name.
+///
+/// # Errors
+/// Fails if the name is reserved, or has a character that MediaMTX rejects.
+pub fn name(text: &str) -> Result<String, String> {
     // Accept the same characters as MediaMTX (`conf/credential.go`), but reject names with a special meaning.
     let fits = |c: char| c.is_ascii_alphanumeric() || "!$()*+.;<=>[]^_-{}@#&".contains(c);
     match text {

@@ -36,6 +36,7 @@ mod warmer;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
@@ -98,6 +99,8 @@ pub struct MediaMtx {
     /// Held after a change to the configuration file, for as long as MediaMTX would ignore another change.
     pub reload_cooldown: Arc<Mutex<()>>,
     pub file_status: watch::Sender<FileStatus>,
+    /// The paths that the operator has removed from the configuration file. The end of a drain must not restore them.
+    pub dropped_paths: watch::Sender<BTreeSet<String>>,
     /// Changes whenever the server responds on a new connection, which means that it may have restarted.
     starts: watch::Sender<u64>,
     /// The marks on MediaMTX's paths at the last comparison. Updated when a poll finds different ones.
@@ -151,6 +154,7 @@ impl MediaMtx {
             configuring: Mutex::default(),
             reload_cooldown: Arc::default(),
             file_status: watch::Sender::default(),
+            dropped_paths: watch::Sender::default(),
             starts: watch::Sender::default(),
             marks,
             tls_only_at: Arc::default(),

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use mediamtx_config::override_path;
 use mtxfleet_node::effect::DesiredPulls;
-use mtxfleet_node::event::{Event, PullsReport};
+use mtxfleet_node::event::{Event, ProbeResult, PullsReport};
 use mtxfleet_node::inventory::Camera;
 use mtxfleet_wire::StreamName;
 use tokio::sync::{mpsc, watch};
@@ -44,11 +44,14 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// When an unexpected camera path is found, the node has this long to decide to keep it while its readers move.
 const UNEXPECTED_PATH_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
+/// The minimum time between two batches of probe results.
+const PROBE_BATCH_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A handle to the task that reconciles camera paths. Dropping it stops the task and leaves the paths unchanged.
 #[derive(Debug)]
 pub struct Pulls {
     desired: watch::Sender<Option<DesiredPulls>>,
-    events: mpsc::Sender<Event>,
+    probe_results: mpsc::UnboundedSender<ProbeResult>,
 }
 
 impl Pulls {
@@ -58,7 +61,9 @@ impl Pulls {
         let (orders, wanted) = watch::channel(None);
         let (events, seen) = mpsc::channel(4);
         tokio::spawn(reconcile_forever(mediamtx, by_file, wanted, events.clone()));
-        (Self { desired: orders, events }, seen)
+        let (probe_results, results) = mpsc::unbounded_channel();
+        tokio::spawn(report_probes(results, events));
+        (Self { desired: orders, probe_results }, seen)
     }
 
     /// Replaces the desired set of cameras.
@@ -78,7 +83,7 @@ impl Pulls {
 
     /// Probes a camera after the given delay, to find out why it sends no data.
     pub fn probe(&self, camera: Arc<Camera>, after: Duration) {
-        let events = self.events.clone();
+        let results = self.probe_results.clone();
         tokio::spawn(async move {
             tokio::time::sleep(after).await;
             let answer = camera::probe(&camera).await;
@@ -86,7 +91,7 @@ impl Pulls {
             // Log at debug level, because this repeats while the camera is down and the node reports the reason itself.
             tracing::debug!(stream = %camera.name, result, "probed camera");
             let (stream, hash) = (camera.name.clone(), camera.hash.clone());
-            let _ = events.send(Event::CameraProbed { stream, hash, answer }).await;
+            let _ = results.send(ProbeResult { stream, hash, answer });
         });
     }
 }
@@ -98,6 +103,17 @@ pub fn camera_path(camera: &Camera) -> (String, String) {
 
 fn mark_of(camera: &Camera) -> String {
     format!("{MARK}{} {}", camera.hash, camera.settings_hash)
+}
+
+/// Sends probe results to the node. A lone result is sent immediately, and those that follow it are batched.
+async fn report_probes(mut results: mpsc::UnboundedReceiver<ProbeResult>, events: mpsc::Sender<Event>) {
+    let mut batch = Vec::new();
+    while results.recv_many(&mut batch, usize::MAX).await > 0 {
+        if events.send(Event::CamerasProbed(std::mem::take(&mut batch))).await.is_err() {
+            return;
+        }
+        tokio::time::sleep(PROBE_BATCH_INTERVAL).await;
+    }
 }
 
 async fn reconcile_forever(

@@ -214,22 +214,36 @@ impl ServerFileWriter {
             return Ok(SyncOutcome::AwaitingCameras);
         };
         // Validate the complete file even if some settings will be deferred, so that errors are reported now.
+        let complete = with_cameras(&document, &cameras)?;
+        // Users do not affect paths, so the paths that MediaMTX is running with need not be validated again. With
+        // thousands of cameras, that would take longer than everything else.
+        let differs_in_users_only = |old: &&Document| {
+            without_cameras(old).with_users_of(&document).is_some_and(|old| old.has_settings_of(&document))
+        };
+        let accepted =
+            old.as_ref().filter(|_| matches!(server_state, ServerState::Up(_))).filter(differs_in_users_only);
         if !is_same {
-            self.validate(&with_cameras(&document, &cameras)?).await?;
+            let untested = accepted.map(|old| complete.without_paths_of(old));
+            self.validate(&untested.as_ref().unwrap_or(&complete).to_string()).await?;
         }
-        let mut deferred = Vec::new();
+        let (mut deferred, mut old_paths) = (Vec::new(), Vec::new());
         if let Some(old) = old {
             check_resources(&document, &old, &self.file)?;
             let old = without_cameras(&old);
+            old_paths.extend(old.paths().map(str::to_owned));
             (document, deferred) = defer_disruptive(document, &old, &self.server_state().await, !cameras.is_empty());
             if old.has_settings_of(&document) && !self.needs_rewrite {
                 return Ok(SyncOutcome::Deferred(deferred));
             }
         }
-        let text = with_cameras(&document, &cameras)?;
-        if !is_same {
+        let text = if deferred.is_empty() { complete } else { with_cameras(&document, &cameras)? }.to_string();
+        if !deferred.is_empty() {
             self.validate(&text).await?;
         }
+        self.mediamtx.dropped_paths.send_modify(|dropped| {
+            dropped.extend(old_paths);
+            document.paths().for_each(|kept| _ = dropped.remove(kept));
+        });
         self.write(text).await?;
         self.needs_rewrite = !matches!(server_state, ServerState::Up(_));
         Ok(if deferred.is_empty() { SyncOutcome::Written } else { SyncOutcome::Deferred(deferred) })
@@ -347,10 +361,10 @@ fn join_truncated(all: &[String], between: &str) -> String {
     if all.len() > MAX_LISTED { format!("{named}{between}and {} more", all.len() - MAX_LISTED) } else { named }
 }
 
-fn with_cameras(document: &Document, cameras: &[(String, String)]) -> anyhow::Result<String> {
+fn with_cameras(document: &Document, cameras: &[(String, String)]) -> anyhow::Result<Document> {
     let mut document = document.clone();
     document.add_paths(cameras.iter().cloned()).map_err(anyhow::Error::msg)?;
-    Ok(document.to_string())
+    Ok(document)
 }
 
 /// Reads and parses the current file. Returns `None` if it does not exist.

@@ -12,8 +12,10 @@
 //! the allowed keys.
 
 pub mod closed;
+pub mod copies;
 pub mod declared;
 pub mod disk;
+pub mod missing;
 pub mod secret_store;
 
 use std::collections::BTreeMap;
@@ -92,7 +94,11 @@ struct FetchResult {
 
 impl SettingsReplicator {
     /// Runs until the event loop ends.
-    pub async fn run(mut self, mut changes: mpsc::Receiver<SettingsRequest>) {
+    pub async fn run(
+        mut self,
+        mut changes: mpsc::Receiver<SettingsRequest>,
+        mut copies: mpsc::Receiver<copies::Found>,
+    ) {
         self.begin().await;
         // Only one fetch runs at a time.
         let mut fetches = JoinSet::<FetchResult>::new();
@@ -117,7 +123,7 @@ impl SettingsReplicator {
                         }
                         Ok(versions) => {
                             let before = self.saved.history.digest();
-                            self.take(&fetched.from, versions).await;
+                            self.take(fetched.from.as_str(), versions).await;
                             if self.saved.history.digest() == before {
                                 fruitless.insert(fetched.from, (fetched.known, before));
                             }
@@ -130,6 +136,7 @@ impl SettingsReplicator {
                     self.reload().await;
                     self.report().await;
                 },
+                Some((store, versions)) = copies.recv() => if !self.would_open(&versions) { self.take(store, versions).await },
                 Ok(()) = self.unwritten.changed() => self.report().await,
                 changed = self.snapshots.changed() => if changed.is_err() { return },
                 else => return,
@@ -207,10 +214,14 @@ impl SettingsReplicator {
         let declared = Arc::clone(&self.declared.borrow());
         let effective =
             closed::keep_closed(&declared.apply(current), mtxfleet_config_reader::renamed::to_former(&text));
-        let text = declared.subtract(&effective, self.saved.text().unwrap_or_default()).map_err(|entries| {
+        let mut text = declared.subtract(&effective, self.saved.text().unwrap_or_default()).map_err(|entries| {
             let refusal = |entry| format!("{entry} is declared in settings.file or the Helm values; change it there");
             SettingsRefusal::Invalid(entries.into_iter().map(refusal).collect::<Vec<_>>().join("\n"))
         })?;
+        if self.saved.text().is_none() {
+            // The first change after a loss must not revoke the token that authorized it.
+            text = missing::with_saved_tokens(text, &self.initial_file.with_file_name(""));
+        }
         let mut history = self.saved.history.clone();
         let change = Change { from, text: text.clone(), by, why, settles };
         let version = history.change(change, random(), Clock::wall()).map_err(SettingsRefusal::Outdated)?;
@@ -244,11 +255,11 @@ impl SettingsReplicator {
             && others_are_closed(&self.snapshots.borrow())
     }
 
-    async fn take(&mut self, from: &NodeId, versions: Vec<Arc<Version>>) {
+    async fn take(&mut self, from: &str, versions: Vec<Arc<Version>>) {
         let mut history = self.saved.history.clone();
         if history.merge(versions) {
             let version = history.newest().map(|newest| newest.id.to_string()).unwrap_or_default();
-            tracing::info!(node = %from, version, "received fleet settings from another node");
+            tracing::info!(from, version, "received fleet settings");
             self.put(Saved::of(history, false, &self.cluster.key)).await;
         }
     }
@@ -293,6 +304,9 @@ impl SettingsReplicator {
                 let file = marker.display();
                 tracing::warn!(%file, %error, "cannot record that the fleet is closed; set cluster.require_auth_at_start = true");
             }
+        }
+        if let Some(newest) = self.saved.history.newest() {
+            missing::write_marker(&self.initial_file.with_file_name(missing::MARKER), &newest.text).await;
         }
         self.text.send_replace(effective_text(&self.saved, &self.cluster, &self.declared.borrow()));
         let (answer, answered) = oneshot::channel();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mtxfleet_auth::revocation::Revocations;
 use mtxfleet_cloud::kubernetes::StoredSecret;
 use mtxfleet_fleet_settings::History;
-use mtxfleet_wire::{SettingsReport, Terms};
+use mtxfleet_wire::{Role, SettingsReport, Terms};
 use tokio::sync::{mpsc, watch};
 
 use super::settings::node_settings;
@@ -15,10 +15,11 @@ use crate::adapter::access::Authenticator;
 use crate::adapter::http::ReloadRequest;
 use crate::adapter::http::fleet_settings::{SettingsHandle, SettingsRequest};
 use crate::adapter::mediamtx::MediaMtx;
+use crate::adapter::settings::copies::{Copier, Store};
 use crate::adapter::settings::declared::DeclaredFile;
 use crate::adapter::settings::disk::{self, Saved};
 use crate::adapter::settings::secret_store::{self, SecretStore};
-use crate::adapter::settings::{self, Check, SettingsReplicator};
+use crate::adapter::settings::{self, Check, SettingsReplicator, missing};
 use crate::adapter::state_file::StateFile;
 use crate::command::auth::AuthService;
 use crate::command::reloader::{Reloader, config_problems, machine_of};
@@ -108,6 +109,16 @@ impl Configuration {
             wiring.add_problem_source(problems.subscribe());
             tokio::spawn(SecretStore { secret, node, history, restored: restored_sender, problems }.run());
         }
+        let marker = wiring.path.with_file_name(missing::MARKER);
+        wiring.finders.push(missing::finder(self.history.subscribe(), wiring.snapshot.subscribe(), &marker));
+        let scratch = (config.node.role == Role::Ingestion).then(|| config.node.state_dir.clone());
+        let redis = fleet.registry.as_ref().map(|registry| Store::Redis(registry.settings_copy()));
+        let (found, copies) = mpsc::channel(1);
+        for store in redis.into_iter().chain(api.archive.clone().map(|archive| Store::Archive { archive, scratch })) {
+            let (node, keys) = (config.node.id.clone(), self.cluster.accepted_keys().copied().collect());
+            let copier = Copier { node, store, keys, history: self.history.subscribe(), found: found.clone() };
+            wiring.add_problem_source(copier.start());
+        }
         let keeper = SettingsReplicator {
             declared,
             restored,
@@ -127,7 +138,7 @@ impl Configuration {
             agent_credentials: api.forwarder.agent_credentials.clone(),
             refused: None,
         };
-        tokio::spawn(keeper.run(self.changes));
+        tokio::spawn(keeper.run(self.changes, copies));
         let reloading = Reloader {
             path: wiring.path.clone(),
             running: Config::clone(&config),

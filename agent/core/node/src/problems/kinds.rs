@@ -497,7 +497,26 @@ kinds! {
     SETTINGS_LOST = "settings_lost", Warning, 0,
         "A change to the fleet settings was lost in a conflict.",
         "mtxfleet settings restore NAME, for applying the lost change";
-    /// A user, camera or key is defined both in the declared settings (`settings.file` or the Helm values) and through
+/// No running node has the fleet settings. This happens when every node has lost its `node.state_dir`.
+    /// Impact: The fleet has none of its users or pulled cameras. A fleet that required authentication rejects all
+    /// clients.
+    /// Diagnosis: Check whether a node that still has the settings is down.
+    /// $ mtxfleet status
+    /// Fix: Start that node, if there is one. If Redis or the archive has a copy, the nodes load it as soon as they can
+    /// reach it. Otherwise restore a backup with `mtxfleet restore FILE`. For a new fleet, or to start over, run
+    /// `mtxfleet import` or `mtxfleet user add`.
+    SETTINGS_MISSING = "settings_missing", Critical, 5,
+        "The fleet has no settings, so its users and cameras are missing.",
+        "mtxfleet restore FILE, with the latest backup";
+/// The agent cannot update the encrypted copy of the fleet settings in Redis or in the archive.
+    /// Impact: If every machine were lost now, recent changes to the settings would be lost too.
+    /// Diagnosis: The health summary names the store and shows the error.
+    /// $ mtxfleet status
+    /// Fix: Make the store reachable and writable again. Until then, keep a file from `mtxfleet backup FILE`.
+    SETTINGS_COPY_FAILS = "settings_copy_fails", Warning, 300,
+        "The fleet settings cannot be copied to Redis or the archive.",
+        "mtxfleet backup FILE, for a copy of your own until the error is corrected";
+/// A user, camera or key is defined both in the declared settings (`settings.file` or the Helm values) and through
     /// an `mtxfleet` command.
     /// Impact: The declared value is in effect, and the value from the command is ignored.
     /// Diagnosis: `mtxfleet status` names the conflicting entries. The history shows who ran the command.
@@ -507,7 +526,7 @@ kinds! {
     SETTINGS_CONFLICT = "settings_conflict", Warning, 0,
         "A declared setting hides one that was made with the command line.",
         "mtxfleet settings history, for the author of the change";
-    /// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
+/// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
     /// stream.
     /// Diagnosis: Check which users exist, and [create one for each camera and viewer](users.md#add-a-user).
     /// $ mtxfleet user list
