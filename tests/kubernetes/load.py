@@ -6,6 +6,7 @@ Clients reconnect immediately, as a typical retry loop does. The test controls t
     /stats             the counters since the previous request
     /extra?count=N     run N additional cameras that have no readers
     /api?open=0|1      block or allow the TCP proxy on port 6443, which leads to the Kubernetes API server
+    /objects           the names and sizes of the objects in the mock bucket on port 9000
 """
 
 import asyncio
@@ -179,8 +180,44 @@ class Reader:
             positions[self], self.last_arrival = number, now
 
 
+class Storage:
+    """A mock of an S3 bucket, and of the EKS Pod Identity agent that issues the only credentials it accepts."""
+
+    def __init__(self):
+        self.sizes = {}
+
+    async def handle(self, reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(*FAILURES):
+            head = (await reader.readuntil(b"\r\n\r\n")).decode()
+            length = re.search(r"(?im)^content-length: *(\d+)", head)
+            size = len(await reader.readexactly(int(length[1]) if length else 0))
+            status, body = self.respond(head, size)
+            writer.write(f"HTTP/1.0 {status}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
+
+    def respond(self, head, size):
+        method, target = head.split()[:2]
+        url = urllib.parse.urlsplit(target)
+        if url.path == "/credentials":
+            keys = {"AccessKeyId": "POD", "SecretAccessKey": "s", "Token": "t", "Expiration": "2099-01-01T00:00:00Z"}
+            return "200 OK", json.dumps(keys)
+        if "Credential=POD/" not in head:
+            return "403 Forbidden", "<Error><Code>AccessDenied</Code></Error>"
+        if method == "PUT":
+            self.sizes[url.path.removeprefix("/bucket/")] = size
+            return "200 OK", ""
+        query = dict(urllib.parse.parse_qsl(url.query))
+        if "list-type" not in query:
+            return "404 Not Found", "<Error><Code>NoSuchKey</Code></Error>"
+        keys = [
+            key for key in self.sizes if key.startswith(query.get("prefix", "")) and key > query.get("start-after", "")
+        ]
+        items = "".join(f"<Contents><Key>{key}</Key><Size>{self.sizes[key]}</Size></Contents>" for key in sorted(keys))
+        return "200 OK", f"<ListBucketResult>{items}</ListBucketResult>"
+
+
 class Control:
     def __init__(self):
+        self.storage = Storage()
         self.extra_cameras, self.api_is_open, self.api_connections = [], True, set()
 
     async def handle(self, reader, writer):
@@ -201,6 +238,8 @@ class Control:
             self.api_is_open = query["open"] == "1"
             for connection in self.api_connections:
                 connection.close()
+        elif path == "/objects":
+            return self.storage.sizes
         elif path == "/stats":
             behind = sum(number is None or current_frame() - number > 2 * FPS for number in positions.values())
             stats = {"behind": behind, "counters": dict(counters)}
@@ -227,6 +266,7 @@ async def main():
     control, cameras = Control(), int(os.environ["CAMERAS"])
     await asyncio.start_server(control.handle, port=8000)
     await asyncio.start_server(control.proxy, port=6443)
+    await asyncio.start_server(control.storage.handle, port=9000)
     clients = [keep_connected("camera", f"{os.environ['PUBLISH_URL']}/cam{n}", publish) for n in range(cameras)]
     for kind in ("viewer", "worker"):
         for n in range(int(os.environ[f"{kind.upper()}S"])):

@@ -45,8 +45,12 @@ class Test:
     def install(self):
         cluster = self.cluster
         # The agents reach the API server through the load pod, so that the test can cut them off in any cluster.
-        cluster.create("Service", "api-proxy", spec={"selector": {"app": "load"}, "ports": [{"port": 6443}]})
-        proxy = cluster.kubectl("get", "service", "api-proxy", "--output=jsonpath={.spec.clusterIP}")
+        cluster.create(
+            "Service",
+            "load",
+            spec={"selector": {"app": "load"}, "ports": [{"name": "api", "port": 6443}, {"name": "s3", "port": 9000}]},
+        )
+        proxy = cluster.kubectl("get", "service", "load", "--output=jsonpath={.spec.clusterIP}")
         repository, tag = self.options.image.rsplit(":", 1)
         values = {
             "image": {"repository": repository, "tag": tag},
@@ -153,6 +157,23 @@ class Test:
         credentials = f"viewer:{self.cluster.credential('viewer.password')}"
         size = int(self.cluster.kubectl("exec", "load", "-c", "clients", "--", "python3", "-c", script, credentials))
         self.report("HLS through the Service", size > 0, f"a segment of {size} bytes")
+
+    def archive(self):
+        token = "/var/run/secrets/kubernetes.io/serviceaccount/token"
+        identity = environment(
+            AWS_CONTAINER_CREDENTIALS_FULL_URI="http://load:9000/credentials",
+            AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=token,
+        )
+        self.cluster.helm("upgrade", {"archive": {"url": "http://load:9000/bucket"}, "nodes": {"extraEnv": identity}})
+        self.cluster.wait_until_stable(*ROLES)
+        for pod in self.cluster.pod_names("ingestion"):
+            self.cluster.kubectl("delete", "pod", pod)
+            self.cluster.wait_until_stable("ingestion")
+        objects = [name for name in json.loads(self.load.get("/objects")) if name.endswith(".mp4")]
+        streams = {name.split("/")[0] for name in objects}
+        details = f"{len(objects)} segments of {len(streams)} cameras, signed with the pod's identity"
+        self.report("archive of deleted ingestion pods", len(streams) == self.options.cameras, details)
+        self.report_frames("helm upgrade that enables the archive, and 2 deletions")
 
     def balancers(self):
         self.cluster.kubectl("rollout", "restart", f"deployment/{RELEASE}-balancer")
@@ -263,6 +284,7 @@ SCENARIOS = [
     "scale",
     "force",
     "settings",
+    "archive",
     "balancers",
     "autoscale",
     "outage",
