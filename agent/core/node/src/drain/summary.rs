@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use mtxfleet_wire::{BalancerClients, BalancerRecord, CameraEnd, DrainRecord, LegEnd, LegOutcome, StreamName, counted};
+use mtxfleet_wire::{
+    BalancerClients, BalancerRecord, CameraEnd, CameraOutcome, DrainRecord, LegEnd, LegOutcome, StreamName, counted,
+};
 
 /// Returns how many viewers share a load balancer's connection to a stream. A balancer that sends no records has at
 /// least one.
@@ -16,8 +18,10 @@ pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
     let (workers_cut, viewers_cut) =
         count_legs(record, balancers, |end| matches!(end, LegEnd::Disconnected | LegEnd::CameraLeft));
     let cameras = |end: fn(&CameraEnd) -> bool| record.cameras.iter().filter(|camera| end(&camera.how)).count() as u32;
+    let has_reconnected = |camera: &&CameraOutcome| matches!(camera.how, CameraEnd::At(_)) && camera.away_ms.is_some();
+    let reconnected = record.cameras.iter().filter(has_reconnected).count() as u32;
     let moved = [
-        (cameras(|end| matches!(end, CameraEnd::At(_))), "camera"),
+        (cameras(|end| matches!(end, CameraEnd::At(_))) - reconnected, "camera"),
         (viewers_moved, "viewer"),
         (workers_moved, "worker"),
     ];
@@ -30,9 +34,10 @@ pub fn clients(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
     let is_one = disconnected.iter().map(|(count, _)| u64::from(*count)).sum::<u64>() == 1;
     let sentences = [
         sentence(&moved, "moved"),
+        sentence(&[(reconnected, "camera")], "had to reconnect"),
         sentence(&[(record.viewers_left, "viewer")], "left before the deadline"),
         sentence(&disconnected, if is_one { "was disconnected" } else { "were disconnected" }),
-        losses(&record.legs, disconnected.iter().any(|(count, _)| *count > 0)),
+        losses(&record.legs, reconnected > 0 || disconnected.iter().any(|(count, _)| *count > 0)),
     ];
     let text = sentences.into_iter().flatten().collect::<Vec<_>>().join(" ");
     if text.is_empty() { "No clients were affected.".to_owned() } else { text }
@@ -63,9 +68,10 @@ fn sentence(counts: &[(u32, &str)], verb: &str) -> Option<String> {
 
 /// Only workers and load balancers report losses, so nothing is claimed about clients that were disconnected.
 fn losses(legs: &[LegOutcome], any_disconnected: bool) -> Option<String> {
-    let packets: u64 = legs.iter().filter_map(|leg| leg.lost_packets).sum();
-    let frames: u64 = legs.iter().filter_map(|leg| leg.missed_frames).sum();
-    let unreported = legs.iter().filter(|leg| leg.lost_packets.is_none()).count();
+    let reported: Vec<(u64, u64)> = legs.iter().filter_map(|leg| lost_by(leg, legs)).collect();
+    let packets: u64 = reported.iter().map(|(packets, _)| packets).sum();
+    let frames: u64 = reported.iter().map(|(_, frames)| frames).sum();
+    let unreported = legs.len() - reported.len();
     let lost = (packets > 0 || frames > 0)
         .then(|| format!("Readers lost {} and missed {}.", counted(packets, "packet"), counted(frames, "frame")));
     let unknown = (unreported > 0).then(|| format!("Losses are unknown for {}.", counted(unreported, "connection")));
@@ -76,6 +82,23 @@ fn losses(legs: &[LegOutcome], any_disconnected: bool) -> Option<String> {
         (None, None) => Some("No frames were lost.".to_owned()),
         (lost, unknown) => lost.or(unknown),
     }
+}
+
+/// Returns the packets and frames that one move lost, if that is known.
+fn lost_by(leg: &LegOutcome, legs: &[LegOutcome]) -> Option<(u64, u64)> {
+    if let Some(packets) = leg.lost_packets {
+        return Some((packets, leg.missed_frames.unwrap_or(0)));
+    }
+    // When a camera changes owner, its readers move twice. The second leg has no baseline of its own, but the reader's
+    // counters continue from its first move.
+    let after = leg.counters?;
+    let same_reader = legs.iter().filter(|other| other.worker == leg.worker && other.stream == leg.stream);
+    let earlier = same_reader.filter_map(|other| other.counters).filter(|before| before.handovers < after.handovers);
+    let before = earlier.max_by_key(|before| before.handovers)?;
+    Some((
+        after.lost_packets.saturating_sub(before.lost_packets),
+        after.missed_frames.saturating_sub(before.missed_frames),
+    ))
 }
 
 #[cfg(test)]
@@ -111,6 +134,18 @@ mod tests {
         assert_eq!(summary(&[moved(BALANCER, Some(0))], 0, 1), "1 viewer moved. No frames were lost.");
         let both = [moved(BALANCER, Some(0)), moved("plates", Some(0))];
         assert_eq!(summary(&both, 0, 3), "3 viewers and 1 worker moved. No frames were lost.");
+    }
+
+    #[test]
+    fn second_move_of_a_reader_is_measured_from_its_first() {
+        let with = |baseline, handovers, lost_packets| {
+            let mut leg = moved("plates", baseline);
+            leg["counters"] = json!(mtxfleet_wire::StitchCounters { handovers, lost_packets, ..Default::default() });
+            leg
+        };
+        assert_eq!(summary(&[with(None, 2, 9), with(Some(0), 1, 9)], 0, 0), "1 worker moved. No frames were lost.");
+        let lossy = summary(&[with(None, 2, 12), with(Some(0), 1, 9)], 0, 0);
+        assert_eq!(lossy, "1 worker moved. Readers lost 3 packets and missed 0 frames.");
     }
 
     #[test]
