@@ -103,20 +103,28 @@ impl Declared {
     /// effect. Removing a declared entry removes the replicated entry that it hides, if there is one.
     ///
     /// # Errors
-    /// Fails with the names of the declared entries that `edited` would change.
+    /// Fails with the names of the declared entries that `edited` changes, or removes without any other change.
     pub fn subtract(&self, edited: &str, replicated: &str) -> Result<String, Vec<String>> {
         // Validation reports syntax errors later.
         let Some(mut entries) = parse(&renamed::to_former(edited)).filter(|_| !self.is_empty()) else {
             return Ok(edited.to_owned());
         };
-        let mut hidden = parse(replicated).unwrap_or_default();
-        let mut changed = Vec::new();
+        let before = parse(replicated).unwrap_or_default();
+        let (mut changed, mut removed) = (Vec::new(), Vec::new());
         for (key, declared) in &self.0 {
-            match (entries.remove(key), hidden.remove(key)) {
-                (Some(value), hidden) if value == *declared => entries.extend(hidden.map(|value| (key.clone(), value))),
+            match (entries.remove(key), before.get(key)) {
+                (Some(value), hidden) if value == *declared => {
+                    entries.extend(hidden.map(|value| (key.clone(), value.clone())))
+                }
+                (Some(_), _) => changed.push(key.to_string()),
                 (None, Some(_)) => {}
-                _ => changed.push(key.to_string()),
+                (None, None) => removed.push(key.to_string()),
             }
+        }
+        // A text from elsewhere, such as a backup, need not contain the declared entries. But a request that only removes
+        // them must not appear to succeed.
+        if entries == before {
+            changed.extend(removed);
         }
         if changed.is_empty() { Ok(to_text(entries)) } else { Err(changed) }
     }

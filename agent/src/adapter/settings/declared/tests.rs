@@ -43,6 +43,11 @@ fn declared_entry_cannot_be_changed_or_removed() {
 }
 
 #[test]
+fn text_from_a_backup_need_not_contain_the_declared_entries() {
+    assert_eq!(table(&load(GATE).unwrap().subtract(YARD, "").unwrap()), table(YARD));
+}
+
+#[test]
 fn hidden_entry_survives_other_edits_until_it_is_removed() {
     let declared = load(GATE).unwrap();
     let kept = declared.subtract(&format!("{CLOSED}{GATE}{YARD}"), OTHER_GATE).unwrap();
