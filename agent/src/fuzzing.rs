@@ -8,11 +8,11 @@ use futures::FutureExt as _;
 pub use mtxfleet_agent_check::fuzzing::balancer;
 pub use mtxfleet_ai_client::fuzzing::{events, playback, rtp};
 pub use mtxfleet_auth::fuzzing::tokens;
-use mtxfleet_fanout::message::MessageReader;
 pub use mtxfleet_gossip::fuzzing::gossip;
 pub use mtxfleet_mediamtx::fuzzing::camera;
 use mtxfleet_mp4::segment;
 pub use mtxfleet_resolver::fuzzing::resolver;
+use mtxfleet_rtsp::message::MessageReader;
 use mtxfleet_wire::{
     Checkpoint, FleetEvent, LegRecord, NodeRecord, StreamRecord, UnixMillis, WorkerRecord, WorkerReport,
 };

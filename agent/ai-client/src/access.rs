@@ -13,7 +13,7 @@ use url::Url;
 use crate::Error;
 use crate::agent::{self, REQUEST_TIMEOUT, get, http_client, reason};
 use crate::config::{CheckedConfig, StreamConfig};
-use crate::frame::Track;
+use crate::leg::Described;
 
 /// If a stream has not opened after this long, the worker checks whether it is published. With frequent keyframes, a
 /// node needs about half this time to pull a stream.
@@ -74,8 +74,8 @@ async fn agent(settings: &CheckedConfig, http: &reqwest::Client, agent: &Url) ->
 pub(crate) async fn opened(
     settings: &CheckedConfig,
     http: &reqwest::Client,
-    mut opened: oneshot::Receiver<Result<Vec<Track>, Error>>,
-) -> Result<Vec<Track>, Error> {
+    mut opened: oneshot::Receiver<Result<Described, Error>>,
+) -> Result<Described, Error> {
     let asked = async {
         tokio::time::sleep(ASK_AFTER).await;
         is_published(settings, http).await

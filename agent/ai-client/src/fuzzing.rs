@@ -36,6 +36,7 @@ pub fn rtp(bytes: &[u8]) {
                     timestamp: u32::from_be_bytes([t3, t2, t1, t0]),
                     marker: what & 4 != 0,
                     payload: Bytes::copy_from_slice(payload),
+                    extras: None,
                 };
                 stitch.push(now, legs[place], TrackId(0), packet);
             }

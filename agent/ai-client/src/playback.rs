@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock::wall_now;
 use crate::config::CheckedConfig;
-use crate::packets;
+
 use crate::resume::alignment::FrameSignature;
 use crate::resume::{Entry, Need, Recorded};
 use crate::spawn;
@@ -346,7 +346,8 @@ impl Reader {
         };
         let zero = samples.zero(self.wanted.clock_rate);
         let wall = samples.wall(&sample, timescale);
-        let frame = packets::of_nal_units(self.wanted.codec, &sample.nals, ticks(sample.pts) as u32, !self.wanted.cut);
+        let frame =
+            mtxfleet_codec::packetize(self.wanted.codec, &sample.nals, ticks(sample.pts) as u32, !self.wanted.cut);
         Recorded {
             hash: mtxfleet_stitch::content_hash(self.wanted.codec, &frame),
             ticks: zero + ticks(sample.pts),

@@ -148,8 +148,23 @@ pub struct BalancerRecord {
     pub cameras: BTreeSet<StreamName>,
     /// Clients that the nodes repeatedly reject.
     pub refused: Vec<crate::Refusal>,
+    /// Clients that are connected straight through to one node, and that a drain of that node will disconnect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unprotected: Vec<UnprotectedClients>,
     /// When the record was created, according to the balancer's clock.
     pub updated: UnixMillis,
+}
+
+/// Cameras or viewers of one stream that a balancer cannot protect from a drain, all for the same reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct UnprotectedClients {
+    /// The path that the clients requested. It may be empty, and need not be a valid stream name.
+    pub stream: String,
+    /// True for cameras and false for viewers.
+    pub publishes: bool,
+    pub reason: String,
+    pub count: u32,
 }
 
 /// The number of viewers and cameras that each balancer serves, for one stream or for all streams.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 pub(crate) use handover::take_over;
-use mtxfleet_fanout::message::parse;
+use mtxfleet_rtsp::message::parse;
 use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::threads::{self, MediaThread};
 use mtxfleet_rtsp::{HandoverConnection, SessionInfo, Socket, path};

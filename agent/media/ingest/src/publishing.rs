@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::BytesMut;
 use mtxfleet_rtsp::node::{self, Node};
 use mtxfleet_rtsp::{
-    AuthFailures, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Socket, Successor, Tickets,
+    AuthFailures, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Socket, Successor, Tickets, Unprotected,
 };
 use mtxfleet_wire::{Mono, NodeId};
 use tokio::sync::watch;
@@ -80,6 +80,8 @@ pub struct Publishing {
     pub(crate) settings: PublishSettings,
     pub(crate) began: Instant,
     load: Load<NodeId>,
+    /// The connections that are passed to one node instead of being held.
+    pub unprotected: Unprotected,
     /// The held cameras by path.
     cameras: Mutex<BTreeMap<String, Arc<CameraState>>>,
     /// The counters. The `cameras` field is always empty here.
@@ -88,8 +90,8 @@ pub struct Publishing {
 
 impl Publishing {
     pub fn new(settings: PublishSettings) -> Arc<Self> {
-        let (load, cameras, counters) = Default::default();
-        Arc::new(Self { settings, began: Instant::now(), load, cameras, counters })
+        let (load, unprotected, cameras, counters) = Default::default();
+        Arc::new(Self { settings, began: Instant::now(), load, unprotected, cameras, counters })
     }
 
     /// Serves a connection until it closes or is handed to the successor process.

@@ -49,9 +49,9 @@ const METRICS_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a shared stream stays open after its last viewer leaves.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// A shared stream switches to another node if its node does not respond for this long, for example because the machine
-/// is frozen.
-const LEG_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a node may take to open a stream. It can be slow while many viewers authenticate. A frozen node is detected
+/// much sooner, because it does not answer OPTIONS.
+const LEG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// File descriptors reserved for everything other than client connections.
 const RESERVED_FDS: u64 = 256;
@@ -190,7 +190,17 @@ impl Server {
             tickets: Arc::clone(&nodes.tickets),
             sessions: sessions.clone(),
         });
-        let gate = Gate { nodes, viewers, shared, totals: Totals::default(), successor, logins, sessions };
+        let gate = Gate {
+            nodes,
+            viewers,
+            shared,
+            totals: Totals::default(),
+            successor,
+            logins,
+            sessions,
+            tunnels: Default::default(),
+            unprotected: Default::default(),
+        };
         let admission = Admission::new(max, settings.binds.iter().any(|bind| bind.who == ListenerKind::Cameras));
         Ok(Self {
             gate,
@@ -289,7 +299,7 @@ fn upstream(
         Some(StreamConfig {
             agents: vec![url.clone()],
             worker_token_file: token.clone(),
-            rtp_packets: true,
+            open_timeout: LEG_TIMEOUT,
             leg_timeout: LEG_TIMEOUT,
             connector: Some(viewers.connector(stream)),
             ..StreamConfig::new(stream.as_str(), worker(&prefix, stream), "rtsp://fleet.invalid", nodes.cluster())

@@ -2,6 +2,16 @@
 //! counts the connections to each node, tracks authentication failures, and forwards bytes between a client and a node.
 //! During an upgrade, it also hands open connections to the new balancer process.
 
+pub mod client;
+
+pub mod http_tunnel;
+
+pub mod message;
+
+pub mod sdp;
+
+pub mod target;
+
 pub mod node;
 
 mod admission;
@@ -28,6 +38,8 @@ pub mod threads;
 
 pub mod transfer;
 
+mod unprotected;
+
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
@@ -44,6 +56,7 @@ pub use tickets::Tickets;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
+pub use unprotected::Unprotected;
 
 /// Returns the 503 response for a client that gets no node or no connection slot. `request` is what the client has sent.
 pub fn unavailable(request: &[u8]) -> Vec<u8> {

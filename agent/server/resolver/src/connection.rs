@@ -170,7 +170,7 @@ impl Connection {
         shared.sent.store(true, Ordering::Relaxed);
         let (pinned, is_tls) = (PinnedServer::of(owner), owner.tls || presence == Presence::HasThroughTls);
         if let Some(source) = shared.source().filter(|_| pinned.is_some() || !is_tls) {
-            if let Some(permit) = source.place() {
+            if let Some(permit) = source.permit() {
                 shared.counters().relayed += 1;
                 return Err(End::Relayed(source, permit));
             }

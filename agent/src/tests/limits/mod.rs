@@ -132,7 +132,7 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     ),
     (
         "Queue for one slow viewer of a balancer or relay | 2,048 frames and 16 MiB |",
-        include_str!("../../../media/fanout/src/channel.rs"),
+        include_str!("../../../media/fanout/src/channel/subscriber.rs"),
         &["const QUEUE_ITEMS: usize = 2048;", "const QUEUE_BYTES: usize = 16 << 20;"],
     ),
     (

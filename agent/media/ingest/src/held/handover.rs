@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_fanout::message::parse;
+use mtxfleet_rtsp::message::parse;
 use mtxfleet_rtsp::{HandoverConnection, HandoverKind, TlsSnapshot, path, request_bytes, transfer, user_of};
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Request};

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use mtxfleet_rtsp::message::read_raw;
 use mtxfleet_rtsp::node::Encryption;
 use mtxfleet_wire::Role;
 use rtsp_types::{Message, Method};
@@ -12,7 +13,6 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
-use crate::handshake::read_message;
 
 const ACCEPTS: &str = "200 OK\r\nSession: 1\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
 /// Like `ACCEPTS`, but the mock node never answers probes.
@@ -41,7 +41,7 @@ async fn node(answer: &'static str) -> Node {
         while let Ok((mut camera, _)) = listener.accept().await {
             tokio::spawn(async move {
                 let mut read = BytesMut::new();
-                while let Ok(Some((message, bytes))) = read_message(&mut camera, &mut read).await {
+                while let Ok(Some((message, bytes))) = read_raw(&mut camera, &mut read).await {
                     let Message::Request(request) = message else {
                         _ = camera.write_all(&bytes).await;
                         continue;
