@@ -25,7 +25,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     ("Inspect", &["status", "streams", "workers", "recordings", "clip", "decisions", "availability"]),
     ("Configure", &["camera", "user", "settings", "require-auth", "reload"]),
-    ("Services", &["agent", "balancer", "relay", "auth-fallback", "local-cloud", "send-logs"]),
+    ("Services", &["agent", "balancer", "relay", "auth-fallback", "run-mediamtx", "local-cloud", "send-logs"]),
     ("Tools", &["render", "simulate", "hash-password", "completions", "man", "openapi", "user-data", "secret"]),
 ];
 
@@ -39,6 +39,12 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Add a distribution node to the same machine", "init --role distribution --second-node"),
     ("Join a fleet, with the output of `mtxfleet invite`", "init --role distribution --from invitation.toml"),
     ("Save an invitation for another machine", "invite > invitation.toml"),
+    ("Preview what would be taken over from a single MediaMTX", "import /usr/local/etc/mediamtx.yml --dry-run"),
+    ("Add the cameras of a spreadsheet", "import cameras.csv"),
+    ("Save the settings and keys", "backup fleet.backup"),
+    ("Preview what a backup would change", "restore fleet.backup --dry-run"),
+    ("See when a camera was recorded since 8 o'clock", "recordings gate --start 08:00"),
+    ("Export five minutes of video", "clip gate --start 14:30 --duration 5m --output gate.mp4"),
     ("Check a file before reloading the agent", "check-config /etc/mtxfleet/agent.toml"),
     ("Preview which clients would move", "drain dist-1 --dry-run"),
     ("Drain a node and follow its progress", "drain dist-1 --wait"),

@@ -80,9 +80,9 @@ impl Composed {
         if *policy == RecordingPolicy::default() && !overrides.cameras.is_empty() {
             self.document.add_recording_overrides(&overrides);
             self.warnings.push(format!(
-                "the retention of {} camera(s) is no longer set, but stays in effect so that no recordings are \
+                "the retention of {} is no longer set, but stays in effect so that no recordings are \
                  deleted; restore [[recording.camera]], or set recording.retention",
-                overrides.cameras.len()
+                mtxfleet_wire::counted(overrides.cameras.len(), "camera")
             ));
         }
     }
