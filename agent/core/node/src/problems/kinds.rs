@@ -263,12 +263,12 @@ kinds! {
     /// Impact: When a camera moves to that node, the camera's new recordings are deleted too early.
     /// Diagnosis: Check whether a node's MediaMTX overrides set their own retention.
     /// $ grep recordDeleteAfter /etc/mtxfleet/own.yml
-    /// Fix: Set the retention for the whole fleet, and remove `recordDeleteAfter` from the overrides. Upgrade any node
+    /// Fix: Set `recording.retention` for the fleet, and remove `recordDeleteAfter` from the overrides. Upgrade any node
     /// that runs an older release.
-    /// $ mtxfleet settings set recording.retention 7d
+    /// $ mtxfleet settings edit
     RETENTION_DIFFERS = "retention_differs", Warning, 15,
         "Ingestion nodes keep recordings for different times.",
-        "mtxfleet settings set recording.retention 7d, with the time that you want";
+        "mtxfleet settings edit, for setting recording.retention on all nodes";
     /// At the current bitrate of the node's cameras, its disk will be full before the oldest recordings expire.
     /// Impact: Once the disk is nearly full, the node gets no new cameras.
     /// Diagnosis: `mtxfleet status` shows how much space the node needs and how much time is left.
