@@ -60,3 +60,11 @@ fn entry(kind: &Kind) -> String {
     }
     text
 }
+
+#[test]
+fn every_entry_has_an_impact_a_diagnosis_and_a_fix() {
+    for kind in ALL {
+        let label = |line: &&str| LABELS.into_iter().find(|label| line.trim().starts_with(*label));
+        assert_eq!(kind.more.iter().filter_map(label).collect::<Vec<_>>(), LABELS, "{}", kind.id);
+    }
+}

@@ -497,7 +497,7 @@ kinds! {
     SETTINGS_LOST = "settings_lost", Warning, 0,
         "A change to the fleet settings was lost in a conflict.",
         "mtxfleet settings restore NAME, for applying the lost change";
-/// No running node has the fleet settings. This happens when every node has lost its `node.state_dir`.
+    /// No running node has the fleet settings. This happens when every node has lost its `node.state_dir`.
     /// Impact: The fleet has none of its users or pulled cameras. A fleet that required authentication rejects all
     /// clients.
     /// Diagnosis: Check whether a node that still has the settings is down.
@@ -508,7 +508,7 @@ kinds! {
     SETTINGS_MISSING = "settings_missing", Critical, 5,
         "The fleet has no settings, so its users and cameras are missing.",
         "mtxfleet restore FILE, with the latest backup";
-/// The agent cannot update the encrypted copy of the fleet settings in Redis or in the archive.
+    /// The agent cannot update the encrypted copy of the fleet settings in Redis or in the archive.
     /// Impact: If every machine were lost now, recent changes to the settings would be lost too.
     /// Diagnosis: The health summary names the store and shows the error.
     /// $ mtxfleet status
@@ -516,7 +516,7 @@ kinds! {
     SETTINGS_COPY_FAILS = "settings_copy_fails", Warning, 300,
         "The fleet settings cannot be copied to Redis or the archive.",
         "mtxfleet backup FILE, for a copy of your own until the error is corrected";
-/// A user, camera or key is defined both in the declared settings (`settings.file` or the Helm values) and through
+    /// A user, camera or key is defined both in the declared settings (`settings.file` or the Helm values) and through
     /// an `mtxfleet` command.
     /// Impact: The declared value is in effect, and the value from the command is ignored.
     /// Diagnosis: `mtxfleet status` names the conflicting entries. The history shows who ran the command.
@@ -526,7 +526,7 @@ kinds! {
     SETTINGS_CONFLICT = "settings_conflict", Warning, 0,
         "A declared setting hides one that was made with the command line.",
         "mtxfleet settings history, for the author of the change";
-/// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
+    /// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
     /// stream.
     /// Diagnosis: Check which users exist, and [create one for each camera and viewer](users.md#add-a-user).
     /// $ mtxfleet user list
