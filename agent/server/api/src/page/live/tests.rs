@@ -213,8 +213,15 @@ fn balancer_connections_are_shown_as_viewers_and_not_as_workers() {
         updated: snapshot.fleet.at,
     };
     let (viewers, cameras, refused) = ([(served.name.clone(), 5)].into(), Default::default(), Vec::new());
-    let balancer =
-        BalancerRecord { balancer: "lb-1".to_owned(), process: 77, viewers, cameras, refused, unprotected: Vec::new(), updated: UnixMillis(1) };
+    let balancer = BalancerRecord {
+        balancer: "lb-1".to_owned(),
+        process: 77,
+        viewers,
+        cameras,
+        refused,
+        unprotected: Vec::new(),
+        updated: UnixMillis(1),
+    };
     let records = served.legs.iter().map(record).collect();
     let found = FoundWorkers { records, balancers: vec![balancer], ..FoundWorkers::default() };
     page.live.workers.lock().expect("lock").found = Some(Ok(Arc::new(found)));
