@@ -38,8 +38,3 @@ pub fn present_since<K: Ord>(
     };
     present.map(with_time).collect()
 }
-
-/// Returns the exponential backoff delay. It is `first`, doubled for each earlier failure, up to `longest`.
-pub fn back_off(first: Duration, longest: Duration, failures: u32) -> Duration {
-    (first * 2_u32.pow(failures.min(10))).min(longest)
-}

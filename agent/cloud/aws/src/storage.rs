@@ -1,6 +1,9 @@
 //! A minimal client for S3 and S3-compatible object stores, with put, get and list. The S3 SDK is larger than all the
 //! other AWS crates together, so this module signs and sends the requests itself.
 //!
+//! We do not use `object_store`, because it brings its own credential chain and request signer, which would duplicate
+//! those of this crate and bypass the endpoint checks in `endpoints`.
+//!
 //! A bucket can be addressed by path (`https://HOST/BUCKET/PREFIX`) or by host (`https://BUCKET.HOST/PREFIX`). The URL
 //! does not reveal which style is meant, and some stores support only one. The first listing therefore tries both, and
 //! the style that works is used from then on.

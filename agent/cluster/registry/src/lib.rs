@@ -349,26 +349,19 @@ impl Link {
 /// Exponential backoff between connection attempts. The limit of 2 s ensures that a recovered Redis is found quickly,
 /// and jitter keeps the agents from reconnecting all at once.
 #[derive(Debug)]
-struct Backoff {
-    next: Duration,
-}
+struct Backoff(mtxfleet_wire::Backoff);
 
 impl Backoff {
-    const FIRST: Duration = Duration::from_millis(100);
-    const LAST: Duration = Duration::from_secs(2);
-
     const fn new() -> Self {
-        Self { next: Self::FIRST }
+        Self(mtxfleet_wire::Backoff::new(Duration::from_millis(100), Duration::from_secs(2)))
     }
 
-    fn reset(&mut self) {
-        *self = Self::new();
+    const fn reset(&mut self) {
+        self.0.reset();
     }
 
     fn pause(&mut self) -> Duration {
-        let pause = self.next;
-        self.next = (pause * 2).min(Self::LAST);
         let spread = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 255.0;
-        pause.mul_f64(0.75 + spread / 4.0)
+        self.0.fail().mul_f64(0.75 + spread / 4.0)
     }
 }

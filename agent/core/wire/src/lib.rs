@@ -7,6 +7,7 @@
 mod access;
 mod balancer;
 mod balancer_worker;
+mod backoff;
 mod cameras;
 mod causes;
 mod checkpoint;
@@ -31,6 +32,7 @@ mod units;
 pub use access::*;
 pub use balancer::*;
 pub use balancer_worker::*;
+pub use backoff::*;
 pub use cameras::*;
 pub use causes::*;
 pub use checkpoint::*;
