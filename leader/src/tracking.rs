@@ -1,5 +1,5 @@
-//! Small helpers for tracking state over time: change detection, rate limiting, the start times of conditions, and
-//! retry backoff. The `node` crate uses them too.
+//! Small helpers for tracking state over time: change detection, rate limiting and the start times of conditions. The
+//! `node` crate uses them too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
