@@ -1,9 +1,9 @@
 //! Reads the `[access]` section, which says who may publish, watch and play recordings. Without it, anyone who can
 //! reach the ports may publish and watch.
 //!
-//! Users alone are written to MediaMTX's configuration, so MediaMTX authenticates them without the agent. With an
-//! authentication server or tokens, MediaMTX asks the agent's `Authenticator` instead, because it supports only one
-//! method at a time.
+//! If the section lists only users, they are written to MediaMTX's configuration, and MediaMTX authenticates them
+//! without the agent. MediaMTX supports only one authentication method at a time. If the section also has an
+//! authentication server or tokens, MediaMTX therefore asks the agent's `Authenticator` about every client.
 
 use std::net::SocketAddr;
 

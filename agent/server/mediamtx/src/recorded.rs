@@ -82,8 +82,8 @@ impl MediaMtx {
     }
 }
 
-/// Converts `2026-10-25_02-59-30-123456.mp4` to `2026-10-25T02:59:30.123456Z`. MediaMTX formats the same digits back
-/// into the file name, regardless of its time zone.
+/// Converts `2026-10-25_02-59-30-123456.mp4` to `2026-10-25T02:59:30.123456Z`. The `Z` is safe even if the name is in
+/// local time, because MediaMTX's API uses the digits as given to find the file.
 fn start_of(file: &str) -> Option<String> {
     let (date, time) = file.strip_suffix(".mp4")?.split_once('_')?;
     let [hour, minute, second, micros] = time.split('-').collect::<Vec<_>>().try_into().ok()?;

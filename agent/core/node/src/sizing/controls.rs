@@ -23,7 +23,8 @@ const MAX_REASON_BYTES: usize = 500;
 /// gossip.
 const IMAGES_KEPT: usize = 100;
 
-/// After this long in contact with peers, a new node is assumed to know every command issued before it joined.
+/// The time that gossip needs to bring a new node all earlier operator commands, such as `pause` and `protect`. It
+/// counts from the first contact with a peer.
 const JOINED_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]

@@ -155,8 +155,8 @@ fn renewal_to_an_image_also_replaces_warm_pool_machines_with_the_old_image() {
     world.wait("all to have the new image", PER_MACHINE * 5, renewed);
     let launched = world.groups[&DISTRIBUTION].launched;
     assert_eq!(launched, NODES * 2 + 1, "each once, and one from the pool");
-    // An old-image machine that leaves the pool later is replaced too. A machine with an even newer image is left
-    // alone.
+    // A machine with the old image that enters service from the warm pool later is replaced too. A machine with an
+    // even newer image is left alone.
     world.configure = of_old_image;
     let node = world.groups[&DISTRIBUTION].instances.values().next().expect("there are three").node.clone();
     world.crash(node.as_str());
