@@ -5,9 +5,9 @@
 //! node can add fields. Increase [`SCHEMA`] only when an older reader would misinterpret a record.
 
 mod access;
+mod backoff;
 mod balancer;
 mod balancer_worker;
-mod backoff;
 mod cameras;
 mod causes;
 mod checkpoint;
@@ -30,9 +30,9 @@ mod text;
 mod units;
 
 pub use access::*;
+pub use backoff::*;
 pub use balancer::*;
 pub use balancer_worker::*;
-pub use backoff::*;
 pub use cameras::*;
 pub use causes::*;
 pub use checkpoint::*;
