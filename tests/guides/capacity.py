@@ -21,7 +21,7 @@ CAMERA = """
 echo '{rtspAddress: ":554", rtspTransports: [tcp], paths: {all_others: {}}}' >camera.yml
 ffmpeg -v error -f lavfi -i testsrc2=size=640x360:rate=25 -t 10 -c:v libx264 -preset ultrafast -g 50 \
     -b:v 2M -minrate 2M -maxrate 2M -bufsize 2M -x264-params nal-hrd=cbr video.mp4
-mediamtx camera.yml &
+camera-server camera.yml &
 eventually 'ss -ltn | grep -q :554'
 ffmpeg -v error -re -stream_loop -1 -i video.mp4 -c copy -f rtsp -rtsp_transport tcp rtsp://127.0.0.1/stream
 """

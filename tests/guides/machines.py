@@ -45,6 +45,8 @@ def install_programs(directory, mtxfleet, mediamtx):
     directory.mkdir()
     shutil.copy(mtxfleet, directory / "mtxfleet")
     shutil.copy(mediamtx, directory / "mediamtx")
+    # `mtxfleet init` would take a process named mediamtx on the camera for a server to migrate.
+    (directory / "camera-server").symlink_to("mediamtx")
     for helper in Path(__file__).with_name("bin").iterdir():
         shutil.copy(helper, directory)
 
@@ -60,9 +62,9 @@ class Machine:
         etc = self.directory / "etc"
         # Files that only the real root can read are left out.
         subprocess.call(["cp", "-R", "/etc", etc], stderr=subprocess.DEVNULL)
-        for path in "mtxfleet", "mtxfleet-lb":
+        for path in "mtxfleet", "mtxfleet-lb", "mediamtx", "systemd/system":
             shutil.rmtree(etc / path, ignore_errors=True)
-            (etc / path).mkdir()
+            (etc / path).mkdir(parents=True)
         for file, text in ("hosts", HOSTS), ("resolv.conf", ""):
             (etc / file).unlink(missing_ok=True)
             (etc / file).write_text(text)

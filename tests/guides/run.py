@@ -67,7 +67,7 @@ cat >camera.yml <<END
  authInternalUsers: [{user: admin, pass: secret, permissions: [{action: read}, {action: publish}]}]}
 END
 ffmpeg -v error -f lavfi -i testsrc2=size=320x180:rate=10 -t 10 -c:v libx264 -preset ultrafast -g 10 video.mp4
-mediamtx camera.yml &
+camera-server camera.yml &
 eventually 'ss -ltn | grep -q :554'
 ffmpeg -v error -re -stream_loop -1 -i video.mp4 \
     $(for n in $(seq 12); do echo -c copy -f rtsp -rtsp_transport tcp rtsp://admin:secret@127.0.0.1/stream$n; done)
