@@ -101,7 +101,7 @@ pub use stream::{Error, ReplayStatus, Status, Stream};
 /// Used by the agent to connect to cameras and to its own MediaMTX over `rtsps://`. Not part of the public API.
 #[doc(hidden)]
 pub use tls::Tls;
-/// Used by the load balancer. Not part of the public API.
+/// Used by the agent's resolver. Not part of the public API.
 #[doc(hidden)]
 pub use tunnel::open as open_tunnel;
 

@@ -1,5 +1,5 @@
-//! Splits a TCP stream into RTSP messages and interleaved packets (RFC 2326, section 10.12). Every RTSP client and
-//! server in the project reads through this module, so all of them share one size limit and accept the same input.
+//! Splits a TCP stream into RTSP messages and interleaved packets (RFC 2326, section 10.12). The balancer, the
+//! relay and the workers' client read through this module, so they all accept the same input.
 
 use std::future::poll_fn;
 use std::io;
