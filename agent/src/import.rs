@@ -9,6 +9,7 @@ pub mod camera;
 pub mod mediamtx;
 pub mod plan;
 pub mod recordings;
+pub mod retentions;
 pub mod spreadsheet;
 mod text;
 

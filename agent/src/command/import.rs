@@ -21,6 +21,7 @@ use super::table::Table;
 use super::{camera, input, user};
 use crate::import::mediamtx::Options;
 use crate::import::plan::{self, Change, InvalidEntries};
+use crate::import::retentions::Retentions;
 use crate::import::{self, Source};
 
 /// Far more than the cameras that fit in the fleet settings.
@@ -147,7 +148,9 @@ impl Import {
         let was_open = changes_access
             && user::is_open(current, document)?
             && !fleet.is_some_and(|fleet| user::is_waiting(fleet, current));
-        let (mut changes, mut notes) = (plan::apply(source, document)?, Vec::new());
+        let before = Retentions::of(document);
+        let mut changes = plan::apply(source, document)?;
+        let mut notes = Vec::from_iter(before.warning(&Retentions::of(document)));
         if was_open {
             // As with `user add`, the first users must not lock out clients that have no credentials yet.
             *item_at(document, "access.open")? = value(true);

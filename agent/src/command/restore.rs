@@ -17,6 +17,7 @@ use super::settings_change::change;
 use crate::adapter::settings::closed::keep_closed;
 use crate::adapter::settings::missing;
 use crate::import::plan::Change;
+use crate::import::retentions::Retentions;
 
 #[derive(Debug, clap::Args)]
 pub struct Restore {
@@ -46,6 +47,9 @@ impl Restore {
             return print_text("The fleet already has these settings.\n");
         }
         print_text(format!("\n{}\n{}", changes_table(&changes, self.dry_run), notes(&backup, &current)))?;
+        if let Some(warning) = Retentions::of(&current.text.parse()?).warning(&Retentions::of(&restored)) {
+            print_text(format!("{warning}\n"))?;
+        }
         if self.dry_run {
             return Ok(());
         }

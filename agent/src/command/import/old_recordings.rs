@@ -1,22 +1,21 @@
 //! Decides which recordings of the old server an import links into the local node, and explains it to the operator.
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use mtxfleet_wire::Role;
-use toml_edit::{DocumentMut, Item};
+use toml_edit::DocumentMut;
 
 use super::Import;
 use crate::adapter::clock::Clock;
 use crate::command::local_time::LocalTime;
 use crate::command::output::counted;
-use crate::command::settings_change::text;
-use crate::config::{Config, units};
+use crate::config::Config;
 use crate::import::Source;
 use crate::import::plan::Change;
 use crate::import::recordings::{self, Segment};
+use crate::import::retentions::Retentions;
 
 #[derive(Debug, Default)]
 pub(super) struct OldRecordings {
@@ -117,15 +116,10 @@ impl OldRecordings {
 
 /// Returns a test for segments that MediaMTX would not delete immediately.
 fn is_within_retention(settings: &DocumentMut) -> impl Fn(&Segment) -> bool {
-    let recording = settings.get("recording");
-    let fleet = recording.and_then(|recording| recording.get("retention")).and_then(Item::as_str);
-    let overrides = recording.and_then(|recording| recording.get("camera")).and_then(Item::as_array_of_tables);
-    let overrides: HashMap<&str, &str> =
-        overrides.into_iter().flatten().filter_map(|table| text(table, "name").zip(text(table, "retention"))).collect();
+    let retentions = Retentions::of(settings);
     let now = Clock::wall().0;
     move |segment| {
-        let retention = overrides.get(segment.stream.as_str()).copied().or(fleet);
         let age = Duration::from_millis(now.saturating_sub(segment.start.as_millisecond().max(0) as u64));
-        retention.and_then(|retention| units::duration(retention).ok()).is_none_or(|retention| age < retention)
+        retentions.get(Some(segment.stream.as_str())).is_none_or(|retention| age < retention)
     }
 }
