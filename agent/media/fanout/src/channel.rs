@@ -9,6 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use mtxfleet_ai_client::ParameterSets;
 use mtxfleet_codec::{Codec, fmtp_with_parameter_sets, sdp_parameter_sets};
+use mtxfleet_rtsp::KeyframeClock;
 use mtxfleet_rtsp::sdp::Description;
 use mtxfleet_sys::clock::Clock;
 use subscriber::Subscriber;
@@ -69,6 +70,7 @@ pub(crate) struct Channel {
     pub tracks: Vec<TrackInfo>,
     /// Cancelled when the upstream has ended, which disconnects the viewers.
     pub closed: CancellationToken,
+    pub keyframes: KeyframeClock,
     audience: Audience,
     /// The first video track. Its keyframes start the cache.
     main_track: Option<usize>,
@@ -125,6 +127,7 @@ impl Channel {
             main_track: infos.iter().position(|track| track.is_video),
             tracks: infos,
             closed: CancellationToken::new(),
+            keyframes: KeyframeClock::default(),
             audience,
             state: Mutex::new(state),
         }
@@ -204,7 +207,11 @@ impl Channel {
         unit.is_resume_point |= unit.received - track.last_keyframe > MAX_KEYFRAME_WAIT;
         let unit = Arc::new(unit);
         subscribers.iter_mut().for_each(|subscriber| subscriber.offer(&unit, track, next, unit.received));
-        cache.add(unit, frame.is_keyframe && self.main_track == Some(frame.track));
+        let is_main_keyframe = frame.is_keyframe && self.main_track == Some(frame.track);
+        if is_main_keyframe {
+            self.keyframes.tick();
+        }
+        cache.add(unit, is_main_keyframe);
     }
 
     /// Records that frames are missing before the next frame of `track`. Forwarding continues, as in MediaMTX, but new

@@ -16,8 +16,7 @@
 //! - [`Shared`] serves viewers that `mtxfleet balancer` has authenticated.
 //! - [`Source`] feeds the MediaMTX of a relaying distribution node.
 //!
-//! Each front end spawns its tasks on the runtime that calls it, and instances share no media state. A server can
-//! therefore run one instance per thread, which keeps a stream's upstream and viewers on one thread.
+//! A stream's upstream and its viewers run on one thread ([`mtxfleet_rtsp::threads`]).
 
 mod backlog;
 mod channel;

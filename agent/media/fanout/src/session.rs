@@ -20,7 +20,8 @@ use bytes::BytesMut;
 pub(crate) use handover::Movable;
 use mtxfleet_rtsp::Socket;
 use mtxfleet_rtsp::http_tunnel::Accepted;
-use mtxfleet_rtsp::message::read_raw;
+use mtxfleet_rtsp::message::{parse, read_raw};
+use mtxfleet_rtsp::threads::{self, MediaThread};
 use requests::Reply;
 use rtsp_types::{Message, StatusCode};
 use socket2::SockRef;
@@ -39,9 +40,9 @@ use crate::writer::{self, Inherited, Outgoing};
 /// long as the viewer accepts packets.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The kernel's send buffer is kept small, so that a slow viewer's backlog is in its queue, where it is bounded and
-/// counted. By default the kernel would hold 4 MB.
-const SEND_BUFFER: usize = 128 * 1024;
+/// The limit for data that waits in the kernel without having been sent. It keeps a slow viewer's backlog in its queue,
+/// where it is bounded and counted. Data in flight is exempt, so the kernel can size the buffer for a distant viewer.
+const MAX_UNSENT_BYTES: u32 = 128 * 1024;
 
 /// How long queued data may take to go out after a session has ended.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +50,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Sets the socket options for a viewer's connection.
 pub(crate) fn prepare(socket: &TcpStream) {
     _ = socket.set_nodelay(true);
-    _ = SockRef::from(socket).set_send_buffer_size(SEND_BUFFER);
+    _ = SockRef::from(socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
 }
 
 /// Serves a connection in a new task, which holds `permit` until it ends. `buffer` was already read from the socket.
@@ -104,11 +105,29 @@ impl Connection {
     pub(crate) async fn serve(
         self,
         socket: Socket,
+        buffer: BytesMut,
+        peer: SocketAddr,
+        latest: Option<(Duration, Unread)>,
+        movable: Option<Movable>,
+    ) -> Option<(Socket, BytesMut)> {
+        let thread = match (&self.session.lease, parse(&buffer)) {
+            (Some(lease), _) => MediaThread::of_stream(lease.stream.as_str()),
+            // A viewer names its stream in its first request. A wrong guess only costs some CPU time.
+            (None, Ok(Some((Message::Request(request), _)))) => MediaThread::of_stream(mtxfleet_rtsp::path(&request)),
+            (None, _) => MediaThread::least_busy(),
+        };
+        thread.run(self.serve_here(socket, buffer, peer, latest, movable)).await
+    }
+
+    async fn serve_here(
+        self,
+        mut socket: Socket,
         mut buffer: BytesMut,
         peer: SocketAddr,
         latest: Option<(Duration, Unread)>,
         movable: Option<Movable>,
     ) -> Option<(Socket, BytesMut)> {
+        threads::move_here(&mut socket);
         let Self { mut session, outgoing, inherited } = self;
         let (shutdown, counters) = (session.streams.shutdown.clone(), Arc::clone(&session.sink.counters));
         let shared = (Arc::clone(&counters), Arc::clone(&session.sink.idle));

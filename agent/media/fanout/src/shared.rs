@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use mtxfleet_rtsp::sdp::Description;
-use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Socket, Successor, plain_fd};
+use mtxfleet_rtsp::{HandoverConnection, HandoverKind, KeyframeClock, Socket, Successor, plain_fd};
 use mtxfleet_wire::StreamName;
 use tokio::net::TcpStream;
 
@@ -134,6 +134,11 @@ impl Shared {
     /// The open streams, sorted by name.
     pub fn status(&self) -> Vec<StreamStatus> {
         self.streams.status()
+    }
+
+    /// Returns the keyframe clock of an open stream.
+    pub fn keyframes(&self, stream: &StreamName) -> Option<KeyframeClock> {
+        self.streams.keyframes(stream)
     }
 
     pub fn totals(&self) -> Totals {

@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_ai_client::{Item, Metrics, State, Status, StitchCounters, Stream, StreamConfig};
+use mtxfleet_rtsp::KeyframeClock;
 use mtxfleet_rtsp::http_tunnel::Tunnels;
+use mtxfleet_rtsp::threads::MediaThread;
 use mtxfleet_wire::StreamName;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -191,6 +193,13 @@ impl Streams {
         all
     }
 
+    pub(crate) fn keyframes(&self, stream: &StreamName) -> Option<KeyframeClock> {
+        match &*self.lock().streams.get(stream)?.state.borrow() {
+            Opening::Open(channel, _) => Some(channel.keyframes.clone()),
+            _ => None,
+        }
+    }
+
     pub(crate) fn metrics(&self) -> String {
         metrics::page(&self.totals(), &self.status(), &self.upstreams)
     }
@@ -220,7 +229,8 @@ impl Streams {
         let leases = watch::Sender::new(0);
         let held = LeaseCount::new(&leases);
         open.streams.insert(stream.clone(), Entry { state: state.clone(), leases: leases.clone() });
-        self.tasks.spawn(Arc::clone(self).run(stream.clone(), sender, leases));
+        let upstream = Arc::clone(self).run(stream.clone(), sender, leases);
+        self.tasks.spawn(MediaThread::of_stream(stream.as_str()).run(upstream));
         Ok((state, held))
     }
 

@@ -163,7 +163,8 @@ impl Clients for Server {
         // A camera and its viewers leave together, so that those viewers are interrupted only once.
         sessions.sort_by(|(a, _), (b, _)| a.stream.cmp(&b.stream));
         let client = |(session, disconnect): (BalancerSession, _)| {
-            let keyframes = self.publishing.keyframes(&session.stream);
+            let of_viewers = || self.gate.shared.keyframes(&StreamName::new(session.stream.as_str()).ok()?);
+            let keyframes = self.publishing.keyframes(&session.stream).or_else(of_viewers);
             MediaClient { keyframes: keyframes.unwrap_or_default(), disconnect }
         };
         sessions.into_iter().map(client).collect()
