@@ -73,7 +73,7 @@ impl Composed {
             self.document.add_recording_overrides(policy);
             self.warnings.push(format!(
                 "the retention of {retention} is no longer set anywhere, but stays in effect so that no recordings \
-                 are deleted; run `mtxfleet settings set recording.retention {retention}`, or set another value"
+                 are deleted; set recording.retention with `mtxfleet settings edit`"
             ));
         }
         let overrides = old.long_term_overrides();
