@@ -214,7 +214,8 @@ fn indexed(parser: &Parser, sample: &Sample) -> Option<Indexed> {
 
 /// Returns the hash that a worker computes when it receives a frame with these NAL units over RTP.
 pub(crate) fn frame_hash(codec: Codec, units: &[Bytes]) -> u64 {
-    let packet = |unit: &Bytes| RtpPacket { sequence: 0, timestamp: 0, marker: false, payload: unit.clone() };
+    let packet =
+        |unit: &Bytes| RtpPacket { sequence: 0, timestamp: 0, marker: false, payload: unit.clone(), extras: None };
     mtxfleet_stitch::content_hash(codec, &units.iter().map(packet).collect::<Vec<_>>())
 }
 

@@ -223,7 +223,7 @@ async fn camera_that_offers_srtp_is_held_and_its_node_receives_plain_rtp() {
     let node = async {
         let (mut socket, mut read) = (listener.accept().await.unwrap().0, BytesMut::new());
         loop {
-            let (message, bytes) = read_message(&mut socket, &mut read).await.unwrap().unwrap();
+            let (message, bytes) = read_raw(&mut socket, &mut read).await.unwrap().unwrap();
             if let Message::Data(_) = message {
                 return bytes;
             }
@@ -239,7 +239,7 @@ async fn camera_that_offers_srtp_is_held_and_its_node_receives_plain_rtp() {
         let setup =
             format!("SETUP rtsps://127.0.0.1/cam1 RTSP/1.0\r\nCSeq: 1\r\n{transport}\r\nKeyMgmt: {key}\r\n\r\n");
         camera.write_all(setup.as_bytes()).await.unwrap();
-        let (_, response) = read_message(&mut camera, &mut BytesMut::new()).await.unwrap().unwrap();
+        let (_, response) = read_raw(&mut camera, &mut BytesMut::new()).await.unwrap().unwrap();
         let response = String::from_utf8_lossy(&response).into_owned();
         assert!(response.contains(transport) && response.contains("KeyMgmt: prot=mikey"), "{response}");
         ask(&mut camera, "RECORD").await;
