@@ -1,4 +1,4 @@
-//! RTSP over TLS (`rtsps://`).
+//! RTSP over TLS (`rtsps://`). retina supports only plain TCP, so a leg connects through a local [`tunnel`].
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -3,9 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mtxfleet_wire::{
-    Backoff, ReportedRecords, StreamName, UnixMillis, WorkerId, WorkerRecord, WorkerReport, worker_field,
-};
+use mtxfleet_wire::{ReportedRecords, StreamName, UnixMillis, WorkerId, WorkerRecord, WorkerReport, worker_field};
 use tokio::sync::{mpsc, watch};
 use url::Url;
 
@@ -35,18 +33,18 @@ const MAX_RETRY: Duration = Duration::from_secs(3);
 pub(crate) async fn run(settings: CheckedConfig, http: reqwest::Client, mut reports: mpsc::Receiver<WorkerReport>) {
     let mut uplink = Uplink::new(settings, http);
     let mut queue: VecDeque<WorkerReport> = VecDeque::new();
-    let mut backoff = Backoff::new(RETRY, MAX_RETRY);
+    let mut wait = RETRY;
     loop {
         while let Some(report) = queue.front() {
             if uplink.report(report).await {
                 queue.pop_front();
-                backoff.reset();
+                wait = RETRY;
             } else {
-                backoff.fail();
+                wait = (wait * 2).min(MAX_RETRY);
                 break;
             }
         }
-        let retry = tokio::time::sleep(backoff.delay());
+        let retry = tokio::time::sleep(wait);
         tokio::select! {
             report = reports.recv() => match report {
                 Some(report) => queue.push_back(report),

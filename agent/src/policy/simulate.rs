@@ -115,8 +115,7 @@ impl Simulate {
         Ok(())
     }
 
-    /// Compares the cost of mtxfleet's policy with that of the Kubernetes autoscaler (HPA) at equal overload. Prints
-    /// one line per seed and one for the mean.
+    /// Compares mtxfleet's cost frontier with HPA's. Prints one line per seed and one for the mean.
     fn seeds(&self, seeds: std::ops::RangeInclusive<u64>) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.csv.is_none(),

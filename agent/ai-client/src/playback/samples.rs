@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use mtxfleet_mp4::fmp4::{Fmp4Error, Parser, Sample};
+use crate::fmp4::{Fmp4Error, Parser, Sample};
 
 #[derive(Debug, Default)]
 pub(super) struct Samples {
@@ -88,7 +88,7 @@ impl Samples {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mtxfleet_mp4::fixtures::{cut, run};
+    use crate::segment::tests::{cut, run};
 
     #[test]
     fn archive_frame_time_is_independent_of_the_request() {

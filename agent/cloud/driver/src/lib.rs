@@ -16,7 +16,6 @@ mod aws;
 mod aws;
 mod driver;
 mod exec;
-pub mod kubernetes;
 mod local;
 pub mod settings;
 mod stats;

@@ -16,7 +16,6 @@ mod detector;
 mod fragments;
 #[doc(hidden)]
 pub mod fuzzing;
-mod hearsay;
 mod pace;
 mod peers;
 mod probe;

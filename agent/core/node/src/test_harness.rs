@@ -40,7 +40,6 @@ pub fn settings(role: Role) -> NodeSettings {
         records: true,
         recording_dir: Some("/recordings".into()),
         archives: false,
-        has_retention: false,
         exit_when_drained: false,
         dead_after: Duration::from_secs(5),
         cameras: None,
@@ -68,7 +67,6 @@ pub fn settings(role: Role) -> NodeSettings {
             writes_file: true,
             two_keys: false,
         },
-        supervisor: crate::problems::Supervisor::Systemd,
         client_networks: Vec::new(),
     }
 }

@@ -85,10 +85,7 @@ impl Program {
             if self.started.is_some_and(|started| started.elapsed() < RESTART_DELAY) {
                 return Ok(());
             }
-            // HAProxy exits successfully when a drain stops it.
-            if !status.success() {
-                tracing::error!(%status, "HAProxy exited; see its last log lines for the reason");
-            }
+            tracing::error!(%status, "HAProxy exited; see its last log lines for the reason");
             self.child = None;
         }
         check_ports_free(binds)?;

@@ -39,4 +39,5 @@ mod video;
 mod choice;
 
 mod srtp;
-pub use publishing::{PublishSettings, Publishing, SilentCamera, Status};
+
+pub use publishing::{PublishSettings, Publishing, Status};

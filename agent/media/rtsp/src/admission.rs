@@ -142,8 +142,7 @@ impl Slot {
         }
     }
 
-    /// Waits until [`Self::authenticated`] has been called.
-    pub async fn until_authenticated(&self) {
+    pub(crate) async fn until_authenticated(&self) {
         self.0.signals.authenticated.cancelled().await;
     }
 

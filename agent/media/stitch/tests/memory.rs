@@ -36,13 +36,7 @@ impl Held {
         bytes.extend(content.to_be_bytes());
         bytes.resize(PAYLOAD, 0x11);
         self.0.fetch_add(PAYLOAD, Ordering::Relaxed);
-        RtpPacket {
-            sequence,
-            timestamp,
-            marker,
-            payload: Bytes::from_owner(Payload(bytes, self.clone())),
-            extras: None,
-        }
+        RtpPacket { sequence, timestamp, marker, payload: Bytes::from_owner(Payload(bytes, self.clone())) }
     }
 
     fn bytes(&self) -> usize {

@@ -15,7 +15,6 @@ mod client;
 mod clients;
 mod closing;
 mod commands;
-mod disabled;
 pub mod file;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -28,15 +27,12 @@ mod removed_paths;
 pub mod rtsp;
 mod security;
 pub mod settings;
-pub mod stored;
-pub mod version;
 mod warm_reader;
 mod warmer;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
@@ -54,7 +50,7 @@ pub use mtxfleet_sys::rfc3339;
 pub use paths_by_file::PathsByFile;
 pub use poller::poll_server;
 pub use pulls::{MARK, MARK_KEY, Pulls, camera_path};
-pub use recorded::Deletable;
+pub use recorded::{Deletable, MAX_RETENTION};
 pub use removed_paths::{Configurations, RemovedPaths};
 pub use warmer::{Warmer, WarmerSettings};
 
@@ -99,8 +95,6 @@ pub struct MediaMtx {
     /// Held after a change to the configuration file, for as long as MediaMTX would ignore another change.
     pub reload_cooldown: Arc<Mutex<()>>,
     pub file_status: watch::Sender<FileStatus>,
-    /// The paths that the operator has removed from the configuration file. The end of a drain must not restore them.
-    pub dropped_paths: watch::Sender<BTreeSet<String>>,
     /// Changes whenever the server responds on a new connection, which means that it may have restarted.
     starts: watch::Sender<u64>,
     /// The marks on MediaMTX's paths at the last comparison. Updated when a poll finds different ones.
@@ -154,7 +148,6 @@ impl MediaMtx {
             configuring: Mutex::default(),
             reload_cooldown: Arc::default(),
             file_status: watch::Sender::default(),
-            dropped_paths: watch::Sender::default(),
             starts: watch::Sender::default(),
             marks,
             tls_only_at: Arc::default(),
@@ -253,9 +246,10 @@ impl Poller {
             self.off_until = Default::default();
             (self.configured_until, self.own_file) = (None, Arc::default());
         }
-        let (mut sessions, mut unlisted) = (Vec::new(), Vec::new());
+        let mut sessions = Vec::new();
         for protocol in PROTOCOLS {
-            if self.off_until[protocol as usize].is_some_and(|until| at < until) {
+            let off_until = &mut self.off_until[protocol as usize];
+            if off_until.is_some_and(|until| at < until) {
                 continue;
             }
             match listing::sessions(&mut self.client, protocol).await? {
@@ -263,12 +257,8 @@ impl Poller {
                     self.counts[protocol as usize] = of_kind.len();
                     sessions.append(&mut of_kind);
                 }
-                None => unlisted.push(protocol),
+                None => *off_until = Some(at + DISABLED_PROTOCOL_RETRY),
             }
-        }
-        disabled::confirm(&mut self.client, &unlisted).await?;
-        for protocol in unlisted {
-            self.off_until[protocol as usize] = Some(at + DISABLED_PROTOCOL_RETRY);
         }
         if self.configured_until.is_none_or(|until| at >= until) {
             self.read_configuration(at, &paths).await?;

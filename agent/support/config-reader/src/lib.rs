@@ -8,7 +8,6 @@ pub mod cluster_key;
 mod credentials;
 pub mod errors;
 pub mod reference;
-pub mod renamed;
 pub mod secret;
 pub mod section;
 pub mod units;

@@ -7,4 +7,3 @@ mod faults;
 mod handover;
 mod holes;
 mod model;
-mod transparent;

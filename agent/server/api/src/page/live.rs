@@ -6,7 +6,6 @@
 //! demand, and identical requests share one response. The format is private to this module and `page.js`.
 
 mod day;
-mod drains;
 mod lines;
 mod moves;
 
