@@ -81,7 +81,7 @@ kinds! {
     /// service immediately.
     NOBODY_SERVES = "nobody_serves", Critical, 3,
         "No node of this role is in service.",
-        "mtxfleet status, to see the state of each node";
+        "mtxfleet status, for the state of each node";
     /// The node's agent has stopped responding, and another node confirms it. The machine, its network or the agent has
     /// failed. If you cannot log in to the machine, it or its network is down. In a cloud, it is
     /// [replaced](health.md#replacement) automatically. If the agent is not running, `journalctl -u mtxfleet` shows
@@ -141,13 +141,13 @@ kinds! {
     /// during those hours.
     CAMERA_GONE = "camera_gone", Critical, 6,
         "A camera has stopped publishing.",
-        "mtxfleet forget NAME, if the camera was removed permanently";
+        "if the camera was removed permanently: mtxfleet forget NAME";
     /// A pulled camera has sent no data for 12 s, so its stream is unavailable. The fleet keeps retrying. The health
     /// summary shows [the reason](../ref/cameras.md#why-a-camera-delivers-nothing). For a camera defined in a node's
     /// own `mediamtx.yml`, run `journalctl -u mediamtx` on that node.
     CAMERA_SILENT = "camera_silent", Critical, 0,
         "A pulled camera is sending no data.",
-        "mtxfleet streams, to see the state of the cameras in the inventory";
+        "mtxfleet streams, for the state of the cameras in the inventory";
     /// The camera's stream is unavailable because its inventory entry is invalid or duplicated, or because
     /// `mediamtx.yml` already has a path with the same name. Correct the entry, or rename one of the two.
     CAMERA_REFUSED = "camera_refused", Critical, 0,
@@ -164,7 +164,7 @@ kinds! {
     /// `cluster` or `worker_token` is wrong, or it can reach neither Redis nor an agent.
     WORKER_DEAF = "worker_deaf", Warning, 3,
         "A worker is not in contact with the fleet.",
-        "mtxfleet workers, to list the workers in contact; check the cluster, Redis, agents and \
+        "mtxfleet workers, for the workers in contact; check the cluster, Redis, agents and \
          worker_token settings of NAME";
     /// The disk that holds recordings has too little free space, so the node takes no new connections. After ten
     /// minutes, the node asks to be replaced. Free some space, or keep recordings for less time.
@@ -188,7 +188,7 @@ kinds! {
     /// 8946 for a machine's second node.
     SEEDS_SILENT = "seeds_silent", Warning, 10,
         "A node cannot reach its gossip seeds.",
-        "on NAME: systemctl restart mtxfleet, after correcting gossip.seeds in /etc/mtxfleet/agent.toml";
+        "on NAME, after correcting gossip.seeds in /etc/mtxfleet/agent.toml: systemctl restart mtxfleet";
     /// The node does not respond to this agent, but no other node confirms that it is down. The network may be
     /// partitioned, or one of the machines may be overloaded. Compare the output of `mtxfleet status` on both machines.
     NODE_SILENT = "node_silent", Warning, 6,
@@ -199,7 +199,7 @@ kinds! {
     /// the firewall rules.
     NODE_UNREACHABLE = "node_unreachable", Warning, 25,
         "Some nodes cannot reach a node's RTSP port.",
-        "on NAME: nft list ruleset, to check the firewall rules";
+        "on NAME: nft list ruleset, for the firewall rules";
     /// No node of this role is launched, drained or replaced automatically. Running nodes continue to serve. The usual
     /// cause is that [Redis is unavailable](#redis_away).
     NOBODY_LEADS = "nobody_leads", Warning, 10,
@@ -218,12 +218,12 @@ kinds! {
     /// reject the credentials in `registry.url`.
     REDIS_AWAY = "redis_away", Warning, 3,
         "Nodes cannot write to Redis.",
-        "redis-cli -u URL info, where URL is registry.url";
+        "redis-cli -u URL info, with registry.url as URL";
     /// Drains start late, and a role may be left without an orchestrator. The Redis machine or the network may be
     /// overloaded, or another client may be running slow commands. `redis-cli -u URL slowlog get` lists them.
     REDIS_SLOW = "redis_slow", Warning, 10,
         "Redis is responding slowly.",
-        "redis-cli -u URL --latency, where URL is registry.url";
+        "redis-cli -u URL --latency, with registry.url as URL";
     /// A load balancer that should poll this node is not doing so. It will not notice a drain, and may send no clients
     /// to the node. Check that HAProxy is running (`systemctl status mtxfleet-lb` on its machine), that it lists this
     /// node, and that port 8790 is open. If you removed the load balancer permanently, run `mtxfleet forget lb-1` with
@@ -236,7 +236,7 @@ kinds! {
     /// balancer to `access.balancers`, and configure it to [pass on client addresses](balancers.md#client-addresses).
     CLIENTS_HIDDEN = "clients_hidden", Warning, 0,
         "Clients behind a load balancer can bypass a network restriction.",
-        "mtxfleet settings edit, and add NAME to access.balancers";
+        "add NAME to access.balancers: mtxfleet settings edit";
     /// The node's clock differs from the fleet's median by more than 10 s. Its events, recordings and logs have wrong
     /// timestamps, and tokens may be rejected. Set up NTP.
     CLOCK_OFF = "clock_off", Warning, 5,
@@ -247,7 +247,7 @@ kinds! {
     /// log](balancers.md#tls).
     CERTIFICATE_EXPIRES = "certificate_expires", Warning, 0,
         "A TLS certificate has expired or expires soon.",
-        "on NAME: certbot renew, if certbot issued the certificate; otherwise replace the certificate file";
+        "on NAME, replace the certificate file, or if certbot issued it: certbot renew";
     /// A host is sending gossip that is encrypted with a different `cluster.key`, so it cannot join this fleet. If the
     /// host is not yours, block its access to port 7946. If it is yours, one of the two machines was reinstalled. Copy
     /// the fleet's `cluster.key` to that machine, including into `distribution/` if it runs a second node, and restart
@@ -265,7 +265,7 @@ kinds! {
     /// webhook's `url`.
     WEBHOOK_FAILS = "webhook_fails", Warning, 0,
         "Webhook delivery is failing.",
-        "mtxfleet settings edit, to correct the url in [[webhook]]";
+        "correct the url in [[webhook]]: mtxfleet settings edit";
     /// The agent rejected its new configuration and is still running with the previous one. It would fail to start
     /// after a restart. Correct every listed error, then reload again.
     CONFIG_REFUSED = "config_refused", Warning, 0,
@@ -276,7 +276,7 @@ kinds! {
     /// the current settings and clear this warning, run `mtxfleet settings settle`.
     SETTINGS_LOST = "settings_lost", Warning, 0,
         "A change to the fleet settings was lost in a conflict.",
-        "mtxfleet settings restore NAME, to apply the lost change";
+        "to apply the lost change: mtxfleet settings restore NAME";
     /// Any client that can reach the node can publish a stream, and can replace a camera's stream. `mtxfleet close`
     /// lists the clients that are connected without credentials, and then requires authentication on all nodes.
     OPEN_TO_ALL = "open_to_all", Warning, 0,
@@ -286,14 +286,14 @@ kinds! {
     /// it reconnects. `mtxfleet close` lists all such clients.
     NO_LOGIN = "no_login", Warning, 0,
         "A client is still connected without credentials.",
-        "mtxfleet user add camera-2 --publish NAME, which prints the URL to enter in the camera";
+        "mtxfleet user add camera-2 --publish NAME, for a URL to enter in the camera";
     /// A camera, recorder or worker keeps trying to connect with wrong or missing credentials. `mtxfleet user add`
     /// creates a user, and `mtxfleet user password NAME` sets a new password. Unless you use an [authentication
     /// server](../security.md#your-own-login-server), two cases are not reported: viewers that connect directly to a
     /// node, and new cameras that connect directly without any credentials.
     LOGIN_REFUSED = "login_refused", Warning, 0,
         "A client is repeatedly failing authentication.",
-        "mtxfleet user list, to see users and their permissions";
+        "mtxfleet user list, for users and their permissions";
     /// The node's `agent.toml` sets these keys to values that differ from the fleet settings, and the local values take
     /// effect on that node. If that is not intended, remove the keys and run `mtxfleet reload NODE`. To move keys that
     /// the fleet settings do not have yet, run `mtxfleet settings adopt` on the node.
