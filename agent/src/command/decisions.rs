@@ -253,8 +253,8 @@ TIME (UTC)  ROLE          OUTCOME            RULE    NODES                  WANT
             }),
             decisions: Vec::new(),
         };
-        let text = "distribution: dist-2 is the orchestrator (term 7); plan 7.3: 3 nodes, drains dist-2 (it is not \
-             healthy)\n";
+        let text = "distribution: dist-2 is the orchestrator (term 7); plan 7.3: 3 nodes, drains dist-2 (it is \
+             unhealthy)\n";
         assert_eq!(heading(&view), text);
         view.plan = None;
         view.dry_run = true;
