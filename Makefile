@@ -12,6 +12,9 @@ BENCH_ARGS ?=
 SOAK_ARGS ?=
 FUZZ_ARGS ?=
 FUZZ_SECONDS ?= 600
+IMAGE ?= localhost/mtxfleet:$(shell sed -n 's/^appVersion: //p' packaging/helm/mtxfleet/Chart.yaml)
+K8S_KUBECONFIG ?=
+K8S_ARGS ?=
 # Keep everything from contacting a cloud's metadata service. .cargo/config.toml sets the same for whatever Cargo runs.
 export MTXFLEET_ASKS_THIS_MACHINE_ONLY = true
 export AWS_EC2_METADATA_DISABLED = true
@@ -20,7 +23,7 @@ TARGET := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 .PHONY: help
 help: ## List the targets
 	@echo "Usage: make TARGET, where TARGET is one of:"
-	grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | sort | awk -F '\t' '{ printf "  %-12s %s\n", $$1, $$2 }'
+	grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | sort | awk -F '\t' '{ printf "  %-12s %s\n", $$1, $$2 }'
 
 .PHONY: setup
 setup: ## Install any missing Debian packages that the demo and the tests need
@@ -66,6 +69,11 @@ test: lint ## Run the checks required before a merge (15 minutes on two cores)
 reference: ## Regenerate the reference pages of the manual from the source code
 	@MTXFLEET_WRITE_REFERENCE=1 $(CARGO) test --locked --quiet -p mtxfleet --lib reference::
 
+.PHONY: manual
+manual: build ## Run the guides on simulated machines, and update their command output and the screenshot (slow)
+	@tests/setup/install-missing.sh chromium iproute2:ip curl
+	tests/guides/run.py --write --mtxfleet "$(TARGET)/debug/mtxfleet"
+
 .PHONY: soak
 soak: TESTS_NEED = chromium chromium-driver:chromedriver gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-good prometheus npm
 soak: lint ## Run all tests with new seeds and many cases, plus the failure scenarios (slow)
@@ -82,6 +90,7 @@ release-test: setup deb wheel ## Check the API docs, dependencies, wheel and pac
 	RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings $(CARGO) test --locked --workspace --doc
 	tests/setup/cargo-deny.sh
 	packaging/aws/lint.sh "$(TARGET)"
+	packaging/helm/check.sh "$(TARGET)/dist/mtxfleet"
 	export MTXFLEET_WHEEL="$$(ls "$(abspath $(TARGET))"/wheel/*.whl)" MTXFLEET_BIN="$(abspath $(TARGET))/dist/mtxfleet"
 	$(MAKE) --no-print-directory soak SOAK_ARGS="release:: every_merge::"
 	if [ "$$(id -u)" -eq 0 ]; then
@@ -102,6 +111,19 @@ deb: ## Build the Debian package into target/package
 	remap=$$(printf "'--remap-path-prefix=%s='," "$${CARGO_HOME:-$$HOME/.cargo}"/registry/src/*/)
 	$(CARGO) build --locked --profile dist -p mtxfleet --config "build.rustflags=[$$remap]"
 	packaging/deb.sh "$(TARGET)/dist/mtxfleet" "$(TARGET)/package"
+
+.PHONY: image
+image: deb build ## Build the container image IMAGE into target/image, with or without Docker
+	@mediamtx=$$($(TARGET)/debug/mtxfleet-find-server)
+	packaging/container/build.sh "$(TARGET)/dist/mtxfleet" "$$mediamtx" "$(IMAGE)" "$(TARGET)/image/mtxfleet.tar"
+
+.PHONY: k8s-test
+k8s-test: ## Benchmark the Helm chart in the cluster K8S_KUBECONFIG, which must have IMAGE (slow; K8S_ARGS=--help)
+	@if [ -z "$(K8S_KUBECONFIG)" ]; then
+		echo "Set K8S_KUBECONFIG to the kubeconfig file of a test cluster. Your current context is never used." >&2
+		exit 2
+	fi
+	python3 -B tests/kubernetes/run.py --kubeconfig "$(K8S_KUBECONFIG)" --image "$(IMAGE)" $(K8S_ARGS)
 
 .PHONY: image-test
 image-test: deb build ## Test the package and the image on booted machines; needs root (slow)

@@ -64,7 +64,7 @@ if command -v promtool >/dev/null; then
     # Put the alert rules next to the configuration, as the runbook describes.
     beside=$(mktemp -d)
     cp docs/ref/alerts.yml "$beside"
-    sed -n '/^...yaml$/,/^...$/{//!p}' docs/guide/health.md >"$beside/prometheus.yml"
+    sed -n '/^ *...yaml$/,/^ *...$/{//!p}' docs/operate/monitoring.md >"$beside/prometheus.yml"
     output=$(promtool check config "$beside/prometheus.yml" 2>&1) || failed "promtool rejects the runbook's configuration: $output"
     rm -r "$beside"
 else

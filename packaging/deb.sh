@@ -58,7 +58,7 @@ chmod 644 "$units/mtxfleet-balancer.service"
 install -D -m 755 packaging/migrate-logs-conf.sh "$root/usr/lib/mtxfleet/migrate-logs-conf"
 install -D -m 644 packaging/debian/sysusers.conf "$root/usr/lib/sysusers.d/mtxfleet.conf"
 install -D -m 644 packaging/debian/systemd.preset "$root/usr/lib/systemd/system-preset/50-mtxfleet.preset"
-install -m 644 CHANGELOG.md docs/guide/{runbook,configure}.md docs/ref/* "$documentation"
+install -m 644 CHANGELOG.md docs/operate/{runbook,monitoring,settings}.md docs/ref/* "$documentation"
 install -m 644 packaging/debian/copyright "$documentation/copyright"
 # A minimal changelog in the format that Debian requires.
 printf 'mtxfleet (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' "$version" \

@@ -1,4 +1,4 @@
-# Builds one image for every role. A machine learns its role at first boot (docs/guide/images.md).
+# Builds one image for every role. A machine learns its role at first boot (docs/deploy/images.md).
 #
 #   make deb
 #   packer build -var package=target/package/mtxfleet_0.1.0_amd64.deb -var mediamtx=/usr/local/bin/mediamtx packer/mtxfleet.pkr.hcl

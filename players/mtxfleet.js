@@ -82,7 +82,7 @@
       peer.addTransceiver('audio', { direction: 'recvonly' });
       peer.ontrack = ({ track }) => this.stream.addTrack(track);
       peer.onconnectionstatechange = () => {
-        if (['failed', 'closed'].includes(peer.connectionState)) ended(`WebRTC: ${peer.connectionState}`);
+        if (['failed', 'closed'].includes(peer.connectionState)) ended(`The WebRTC connection ${peer.connectionState}.`);
       };
       const gathered = new Promise((done) => {
         peer.onicegatheringstatechange = () => peer.iceGatheringState === 'complete' && done();
@@ -94,7 +94,7 @@
       await Promise.race([gathered, sleep(iceServers.length ? RELAYED_WITHIN : GATHER_WITHIN)]);
       const headers = { ...this.headers, 'Content-Type': 'application/sdp' };
       const answer = await fetch(this.url, { method: 'POST', headers, body: peer.localDescription.sdp });
-      if (!answer.ok) throw new Error(`WHEP: ${answer.status} ${await answer.text()}`);
+      if (!answer.ok) throw new Error(`The server rejected the WebRTC request (HTTP ${answer.status}): ${await answer.text()}`);
       // Logins may last for a day, and the next session may be opened later.
       announced.set(options, iceServersIn(answer));
       this.address = new URL(answer.headers.get('Location'), this.url);
@@ -102,7 +102,7 @@
       if (this.isClosed) return this.close();
       await peer.setRemoteDescription({ type: 'answer', sdp: await answer.text() });
       await sleep(CONNECT_WITHIN);
-      if (['new', 'connecting'].includes(peer.connectionState)) ended('WebRTC: nothing gets through');
+      if (['new', 'connecting'].includes(peer.connectionState)) ended('The WebRTC connection timed out. A firewall may be blocking its media port.');
     }
 
     close() {
@@ -116,7 +116,7 @@
   class HlsSession {
     constructor(video, options, ended) {
       const { Hls, headers = {} } = options;
-      if (!Hls?.isSupported()) throw new Error('HLS: the page has no hls.js, or this browser cannot run it');
+      if (!Hls?.isSupported()) throw new Error('Cannot play HLS: hls.js is not loaded, or this browser does not support it.');
       this.url = addressed(options.hls, options);
       const xhrSetup = (request) => Object.entries(headers).forEach(([name, value]) => request.setRequestHeader(name, value));
       this.fastest = options.hlsConfig?.maxLiveSyncPlaybackRate ?? 1.5;
@@ -127,7 +127,7 @@
       // A session lives on one node: what is refused once is refused for good, and the next one can be opened while this one's
       // pictures last.
       this.hls.on(Hls.Events.ERROR, (_, { fatal, details, response }) => {
-        if (fatal || response?.code >= 400) ended(`HLS: ${details} ${response?.code ?? ''}`);
+        if (fatal || response?.code >= 400) ended(`HLS playback failed: ${details}${response?.code ? ` (HTTP ${response.code})` : ''}`);
       });
       this.hls.on(Hls.Events.LEVEL_UPDATED, (_, { details }) => {
         if (!isDistant && !details.partTarget) this.hls.config.liveSyncDuration = details.holdBack || 3 * details.targetduration;
@@ -171,7 +171,7 @@
       this.pictures = 0;
       // When the last one came, or it was opened; and the same, but for times in which none can be seen.
       this.news = this.moved = performance.now();
-      const ended = (why) => (this.ended ??= String(why));
+      const ended = (why) => (this.ended ??= String(why?.message ?? why));
       try {
         this.session = new kind(video, options, ended);
       } catch (why) {
@@ -326,7 +326,7 @@
 
     /** Another kind of session may get through. */
     giveUp(now) {
-      if (this.needsAnother(now)) this.tell('failed', { why: this.next.ended ?? 'no pictures' });
+      if (this.needsAnother(now)) this.tell('failed', { why: this.next.ended ?? 'No video is arriving. Reconnecting.' });
       this.kinds.push(this.kinds.shift());
       this.drop(now);
     }

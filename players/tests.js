@@ -419,7 +419,7 @@ test("the page that the balancer shows at a stream's address plays it, or says w
   assert.equal(page.sessions[0].url, `${origin}/cam1/index.m3u8${search}&player=i.1`);
   page.sessions[0].error('error', { details: 'gone', response: { code: 404 } });
   page.run(50);
-  assert.equal(message.textContent, 'HLS: gone 404');
+  assert.equal(message.textContent, 'HLS playback failed: gone (HTTP 404)');
   page.run(3000);
   assert.deepEqual([message.textContent, window.player.video.muted], ['', false]);
 

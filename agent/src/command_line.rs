@@ -7,38 +7,55 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::{CommandFactory as _, Parser};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
 use crate::adapter::{cloud, http, tls};
 use crate::command::api::{Listing, NodeArgs};
 use crate::command::exit::{self, ExitError};
 use crate::command::{
-    agent, apply, auth_fallback, availability, balancer, camera, check_config, close, control, decisions, drain,
-    forget, init, local_cloud, man, relay, reload, render, settings, simulate, status, streams, undrain, user, workers,
+    agent, apply, auth_fallback, availability, backup, balancer, camera, check_config, clip, close, control, decisions,
+    drain, forget, import, init, local_cloud, man, recordings, relay, reload, render, restore, settings, simulate,
+    status, streams, undrain, user, workers,
 };
 use crate::config::ConfigErrors;
 use crate::terminal::output::{print_json, print_text};
 
-/// Take MediaMTX servers out of service without losing a video frame.
+mod help;
+
+/// Run a fleet of MediaMTX servers, and take any of them out of service without losing a video frame.
 #[derive(Debug, Parser)]
 #[command(version)]
 pub(crate) enum Command {
     /// Set this machine up as a node by writing its configuration, secrets and mediamtx.yml.
     Init(init::Init),
-    /// Print the configuration and secrets that another machine passes to `mtxfleet init --from -` to join this fleet.
+    /// Print an invitation with which another machine joins this fleet.
+    ///
+    /// Pass the output to `mtxfleet init --from -`. It contains the fleet's secrets.
     Invite(init::Invite),
+    /// Import cameras, users and retention from a mediamtx.yml, or cameras from a spreadsheet.
+    Import(import::Import),
+    /// Write the fleet's settings and keys to a file from which the fleet can be rebuilt.
+    Backup(backup::BackupArgs),
+    /// Replace the fleet settings with those from a backup.
+    Restore(restore::Restore),
     /// Run the agent for the MediaMTX server on this machine.
     Agent(agent::Agent),
-    /// Move a node's cameras and readers to other nodes and take it out of service.
+    /// Run MediaMTX in a container of its own, and restart it when the agent requests that.
+    RunMediamtx(crate::command::run_mediamtx::RunMediamtx),
+    /// Move the clients of a node or balancer elsewhere and take it out of service.
     Drain(drain::Drain),
-    /// Cancel a drain, or return a drained node to service.
-    Undrain(NodeArgs),
+    /// Cancel a drain, or return a drained node or balancer to service.
+    Undrain(undrain::Undrain),
     /// Apply pending MediaMTX settings by draining and undraining one node at a time.
     Apply(apply::Apply),
     /// Show the health of the fleet and its nodes.
     Status(status::Status),
     /// List streams with their owners and readers.
     Streams(Listing),
+    /// List when a stream was recorded, on which nodes, and where the gaps are.
+    Recordings(recordings::Recordings),
+    /// Save a time range of a stream's recordings as an MP4 file.
+    Clip(clip::Clip),
     /// List AI workers with their handovers, lost frames and backlog.
     Workers(Listing),
     /// Show recent autoscaling decisions and their reasons.
@@ -60,7 +77,7 @@ pub(crate) enum Command {
     /// Run a local RTSP server whose streams continue through drains, for clients such as ffmpeg or OpenCV.
     Relay(relay::Relay),
     /// Run a load balancer that keeps RTSP clients connected while nodes join, drain or fail.
-    Balancer(balancer::Balancer),
+    Balancer(Box<balancer::Balancer>),
     #[command(hide = true)]
     BalancerRtsp(balancer::BalancerRtsp),
     /// Generate mediamtx.yml or haproxy.cfg.
@@ -100,7 +117,8 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Camera(camera::Camera),
     /// Require authentication for all new connections.
-    Close(close::Close),
+    #[command(alias = "close")]
+    RequireAuth(close::Close),
     /// Reload an agent's configuration.
     Reload(NodeArgs),
     /// Print a shell completion script.
@@ -112,14 +130,16 @@ pub(crate) enum Command {
     OpenApi,
     /// Hash a camera's or viewer's password for use in agent.toml.
     HashPassword,
-    /// Run the authentication fallback, which authenticates clients for MediaMTX while the agent is down.
-    Doorman(auth_fallback::AuthFallback),
+    /// Authenticate clients for MediaMTX while the agent is down.
+    #[command(alias = "doorman")]
+    AuthFallback(auth_fallback::AuthFallback),
 }
 
 /// Runs the command on a single-threaded runtime, which is enough for an agent and keeps its footprint small.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> ExitCode {
-    ExitCode::from(exit_code(run(Command::parse()).await))
+    let command = Command::from_arg_matches(&help::program().get_matches()).unwrap_or_else(|error| error.exit());
+    ExitCode::from(exit_code(run(command).await))
 }
 
 async fn run(command: Command) -> anyhow::Result<()> {
@@ -127,12 +147,18 @@ async fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Init(init) => init.run(),
         Command::Invite(invite) => invite.run().await,
+        Command::Import(import) => import.run().await,
+        Command::Backup(backup) => backup.run().await,
+        Command::Restore(restore) => restore.run().await,
         Command::Agent(agent) => agent.run().await,
+        Command::RunMediamtx(mediamtx) => mediamtx.run().await,
         Command::Drain(drain) => drain.run().await,
-        Command::Undrain(flags) => undrain::run(flags).await,
+        Command::Undrain(undrain) => undrain.run().await,
         Command::Apply(apply) => apply.run().await,
         Command::Status(status) => status.run().await,
         Command::Streams(flags) => streams::run(flags).await,
+        Command::Recordings(recordings) => recordings.run().await,
+        Command::Clip(clip) => clip.run().await,
         Command::Workers(flags) => workers::run(flags).await,
         Command::Decisions(decisions) => decisions.run().await,
         Command::Pause(flags) => control::pause(flags).await,
@@ -158,17 +184,17 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Settings(settings) => settings.run().await,
         Command::User(user) => user.run().await,
         Command::Camera(camera) => camera.run().await,
-        Command::Close(close) => close.run().await,
+        Command::RequireAuth(close) => close.run().await,
         Command::Reload(flags) => reload::run(flags).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Command::command(), "mtxfleet", &mut script);
             print_text(String::from_utf8(script)?)
         }
-        Command::Man(man) => man.run(Command::command()),
+        Command::Man(man) => man.run(help::program()),
         Command::OpenApi => print_json(&http::document()),
         Command::HashPassword => user::hash_password(),
-        Command::Doorman(doorman) => doorman.run().await,
+        Command::AuthFallback(fallback) => fallback.run().await,
     }
 }
 

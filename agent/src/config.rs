@@ -8,11 +8,12 @@
 
 use std::path::{Path, PathBuf};
 
-use mediamtx_config::Action;
+use mediamtx_config::{Action, RecordingPolicy};
 use mtxfleet_agent_check::settings::{self as balancer, Balancer};
 use mtxfleet_api::settings::{self as http, HttpSection};
 use mtxfleet_archive::settings as archive;
 use mtxfleet_auth::settings as access;
+use mtxfleet_cloud::kubernetes::{self, KubernetesSettings};
 use mtxfleet_cloud::settings as cloud;
 use mtxfleet_config_reader::section::{self, Reader, Section};
 use mtxfleet_gossip::settings::{self as gossip, GossipSection};
@@ -22,11 +23,13 @@ use mtxfleet_registry::settings::{self as registry, RegistrySection};
 use mtxfleet_resolver::settings::{self as resolver, Distribution, ResolverSection};
 use mtxfleet_wire::{Role, decode_text};
 
-use crate::adapter::settings::{closed, disk};
+use crate::adapter::settings::declared::Declared;
+use crate::adapter::settings::{closed, disk, missing};
 use crate::adapter::webhook::{self, WebhookSettings};
 
 mod cameras;
 mod cluster;
+mod container;
 mod drain;
 mod families;
 pub(crate) mod live;
@@ -51,6 +54,11 @@ pub use overlay::{FLEET_KEYS, LocalOverrides};
 pub struct Config {
     pub node: NodeSection,
     pub cluster: Cluster,
+    pub container: container::Container,
+    /// The `[kubernetes]` section.
+    pub kubernetes: Option<KubernetesSettings>,
+    /// The value of `settings.file`.
+    pub declared_file: Option<PathBuf>,
     /// The `[access]` section. Without it, anyone who can reach the ports may publish and watch.
     pub access: Option<Access>,
     pub mediamtx: MediaMtxSection,
@@ -68,6 +76,7 @@ pub struct Config {
     pub cloud: Option<Cloud>,
     /// The `[archive]` section. Without it, recordings exist only on the node's disk until MediaMTX deletes them.
     pub archive: Option<Archive>,
+    pub recording: RecordingPolicy,
     pub orchestrator: OrchestratorSection,
     /// The scaling policies from `[ingestion]` and `[distribution]`, with `orchestrator.dry_run` applied.
     pub policies: Policies,
@@ -135,7 +144,7 @@ impl Config {
     pub fn load_with_machine(path: &Path, machine: Option<Machine>) -> Result<Self, ConfigErrors> {
         let file = path.display().to_string();
         let text = read_file(path)?;
-        let fleet_settings = saved_fleet_settings(&text, path);
+        let fleet_settings = with_declared(saved_fleet_settings(&text, path), &text, path)?;
         let Some((newest, older)) = fleet_settings.split_first() else {
             return read(&text, &file, machine, SavedSettings::unknown(&text, path));
         };
@@ -216,6 +225,20 @@ fn read_file(path: &Path) -> Result<String, ConfigErrors> {
     std::fs::read(path).and_then(decode_text).map_err(unreadable)
 }
 
+/// Lays the settings in `settings.file` over each saved version. Without saved versions, they apply alone.
+fn with_declared(mut versions: Vec<String>, text: &str, path: &Path) -> Result<Vec<String>, ConfigErrors> {
+    let (document, _) = toml::de::DeTable::parse_recoverable(text);
+    let reader = Reader::new(text, path.parent().unwrap_or(Path::new("")).to_owned());
+    let root = reader.root(document.get_ref());
+    let Some(file) = container::declared_file(&root.table("settings")) else { return Ok(versions) };
+    let invalid = |error| ConfigErrors::one(&path.display().to_string(), format!("settings.file: {error}"));
+    let declared = Declared::load(&file).map_err(invalid)?;
+    if versions.is_empty() {
+        versions.push(String::new());
+    }
+    Ok(versions.iter().map(|version| declared.apply(version)).collect())
+}
+
 /// Returns the versions of the fleet settings that this file's agent has saved, newest first.
 fn saved_fleet_settings(text: &str, path: &Path) -> Vec<String> {
     with_state_dir(text, path, disk::texts)
@@ -251,7 +274,13 @@ fn read(
     fleet_settings: SavedSettings<'_>,
 ) -> Result<Config, ConfigErrors> {
     let dir = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
-    let padded = overlay::pad_after(text, if let SavedSettings::Known(known) = fleet_settings { known } else { "" });
+    let padded = match fleet_settings {
+        SavedSettings::Known(known) => overlay::pad_after(text, known),
+        // The operator needs a token to restore a backup.
+        SavedSettings::Unknown | SavedSettings::Lost => {
+            overlay::pad_after(text, &missing::with_saved_tokens(String::new(), &dir))
+        }
+    };
     let (mut document, syntax) = toml::de::DeTable::parse_recoverable(text);
     let (fleet_document, fleet_syntax) = toml::de::DeTable::parse_recoverable(&padded);
     let reader = Reader::new(text, dir).with_fleet_settings(&padded);
@@ -281,7 +310,8 @@ fn sections(
     fleet_cameras: Option<&str>,
 ) -> Option<Config> {
     root.note("camera", fleet_cameras.unwrap_or_default());
-    let node = cluster::node(&root.table("node"), machine);
+    let node_table = root.table("node");
+    let node = cluster::node(&node_table, machine);
     let mut cluster = cluster::cluster(&root.table("cluster"));
     let access = access::access(&root.table("access"), cluster.as_ref().is_some_and(|cluster| cluster.strict));
     let mediamtx_table = root.table("mediamtx");
@@ -297,10 +327,14 @@ fn sections(
     let resolver = resolver::resolver(&root.table("resolver"));
     let balancer = balancer::balancer(&root.table("balancer"), advertise);
     let drain = drain::drain(&root.table("drain"));
-    let cloud = cloud::cloud(&root.table("cloud"), machine);
+    let kubernetes = kubernetes::kubernetes(&root.table("kubernetes"));
+    let cloud = cloud::cloud(&root.table("cloud"), machine, kubernetes.as_ref());
+    let container = container::container(&node_table, kubernetes.as_ref().map(|it| it.namespace.as_str()));
+    let declared_file = container::declared_file(&root.table("settings"));
     let role = node.as_ref().map(|node| node.role);
     let has_recordings = role != Some(Role::Ingestion) || mediamtx_table.has("recording_dir");
-    let archive = archive::archive(&root.table("archive"), machine.is_some(), has_recordings);
+    let archive = archive::archive(&root.table("archive"), machine.is_some() || kubernetes.is_some(), has_recordings);
+    let recording = mediamtx::recording::recording(&root.table("recording"));
     if cloud.is_some() {
         registry::lease_outlasts_calls(&registry_table, &registry);
     }
@@ -333,6 +367,9 @@ fn sections(
     Some(Config {
         node: node?,
         cluster: cluster?,
+        container,
+        kubernetes,
+        declared_file,
         access: access.or_else(|| denies_all.then(Access::deny_all)),
         mediamtx,
         gossip,
@@ -350,6 +387,7 @@ fn sections(
         balancer,
         cloud,
         archive,
+        recording,
         orchestrator,
         policies,
         cameras,

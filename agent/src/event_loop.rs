@@ -127,6 +127,9 @@ impl EventLoop {
                 },
                 Some(poll) = fleet.polls.recv() => {
                     self.adapters.fleet.names.record_poll(poll.from);
+                    if let Some(state) = poll.balancer {
+                        self.turn(Event::BalancerReported { poller: poll.poller.clone(), state }).await;
+                    }
                     Event::BalancerPolled { poller: poll.poller, state: poll.state }
                 }
                 Some(request) = api.requests.recv() => self.on_http_request(request),

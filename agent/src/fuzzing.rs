@@ -7,12 +7,12 @@ use std::path::Path;
 use futures::FutureExt as _;
 pub use mtxfleet_agent_check::fuzzing::balancer;
 pub use mtxfleet_ai_client::fuzzing::{events, playback, rtp};
-use mtxfleet_ai_client::segment;
 pub use mtxfleet_auth::fuzzing::tokens;
-use mtxfleet_fanout::message::MessageReader;
 pub use mtxfleet_gossip::fuzzing::gossip;
 pub use mtxfleet_mediamtx::fuzzing::camera;
+use mtxfleet_mp4::segment;
 pub use mtxfleet_resolver::fuzzing::resolver;
+use mtxfleet_rtsp::message::MessageReader;
 use mtxfleet_wire::{
     Checkpoint, FleetEvent, LegRecord, NodeRecord, StreamRecord, UnixMillis, WorkerRecord, WorkerReport,
 };
@@ -62,11 +62,13 @@ pub fn inventory(bytes: &[u8]) {
     let _ = Inventory::from_fields(&fields, Path::new("/nowhere"), &ClusterKey::new([1; 32]));
 }
 
-/// Parses an operator's additional MediaMTX settings.
+/// Parses an operator's files: MediaMTX settings, a spreadsheet of cameras, or a backup.
 pub fn settings(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
         let _ = mediamtx_config::Document::parse(text);
+        let _ = crate::command::backup::format::Backup::parse(text);
     }
+    let _ = crate::import::read(bytes, crate::import::mediamtx::Options::default());
 }
 
 #[cfg(test)]
@@ -90,7 +92,7 @@ mod tests {
         include_bytes!("../../fuzz/seeds/camera/described"),
         include_bytes!("../../fuzz/seeds/tokens/read"),
         include_bytes!("../../fuzz/seeds/rtp/two-legs"),
-        include_bytes!("../ai-client/tests/data/two-seconds.mp4"),
+        include_bytes!("../media/mp4/tests/data/two-seconds.mp4"),
         include_bytes!("../../fuzz/seeds/events/notice"),
         include_bytes!("../../fuzz/seeds/registry/checkpoint.json"),
         include_bytes!("../../fuzz/seeds/gossip/unsealed"),

@@ -11,6 +11,7 @@ mod config;
 mod event_loop;
 #[doc(hidden)]
 pub mod fuzzing;
+mod import;
 mod policy;
 #[cfg(test)]
 mod reference;

@@ -14,7 +14,7 @@ use mtxfleet_wire::Role;
 /// Reads the policy in `[ingestion]` or `[distribution]`, with `policy` supplying the defaults. `cluster_min` is the
 /// value of `cluster.min_ROLE`, or `None` if it is unknown.
 pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, cluster_min: Option<u32>) -> Policy {
-    section.about("The [scaling policy](simulate.md#the-rule) of this role.");
+    section.about("The [scaling policy](simulate.md#the-scaling-formula) of this role.");
     let cluster_min_key = format!("cluster.min_{role}");
     policy.min = cluster_min.unwrap_or(policy.min).max(1);
     let has_good_keys = keys::read(section, &mut policy, &format!("`{cluster_min_key}`"));
@@ -64,7 +64,7 @@ fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclu
         .key("time_zone", "Time zone of `cron`, such as `Europe/Berlin`. Daylight saving time is taken into account.")
         .text("UTC", text);
     let lasts = section
-        .key("lasts", "How long the schedule stays active after each start, from 1m to 31d.")
+        .key("duration", "How long the schedule stays active after each start, from 1m to 31d.")
         .required("6h", units::duration);
     // Unset keys keep the policy's values.
     let min = section

@@ -22,7 +22,7 @@ fn pages() -> [(&'static str, String); 6] {
         ("ref/options.md", options::page(&<crate::command_line::Command as clap::CommandFactory>::command())),
         ("ref/http-api.md", http::reference(&http::document())),
         ("ref/metrics.md", metrics()),
-        ("guide/runbook.md", runbook::page()),
+        ("operate/runbook.md", runbook::page()),
     ]
 }
 
@@ -75,8 +75,7 @@ fn metrics() -> String {
         .collect();
     let phases = "Duration of each phase of this node's drains. Labels: `phase`.";
     agents.insert("mtxfleet_drain_phase_duration_seconds", ("histogram", phases));
-    let others =
-        mtxfleet_fanout::metrics() + &mtxfleet_proxy::server::render_metrics(0, 0, &mtxfleet_ingest::Status::default());
+    let others = mtxfleet_fanout::metrics() + &mtxfleet_proxy::metrics::Metrics::default().render();
     let of = |prefix: &str| -> MetricDocs<'_> {
         parse_metric_docs(&others).into_iter().filter(|(name, _)| name.starts_with(prefix)).collect()
     };

@@ -62,7 +62,7 @@ pub fn run() -> Result<()> {
 
 fn frontiers(trace: &Trace, lead: Duration) -> Result<(Frontier, Frontier)> {
     let mut policy = distribution_orchestrator::policy();
-    // The generated weeks contain only reader counts.
+    // The synthetic load traces contain only reader counts, so the policy uses no other metric.
     policy.metrics.retain(|rule| rule.metric == Metric::Readers);
     policy.cpu_limit = None;
     // Give the policy the true node start time and metric lag.

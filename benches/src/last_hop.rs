@@ -53,7 +53,7 @@ pub async fn run() -> Result<()> {
     let sent = held.iter().map(|fate| fate.viewer.sent).sum::<u64>() as f64;
     Measurement::new(format!("frames sent to viewers, {of}"), sent, "frames", "none").print();
     let pause = held.iter().map(|fate| fate.viewer.longest_pause_ms).max().unwrap_or_default() as f64;
-    Measurement::new(format!("longest pause of a viewer, {of}"), pause, "ms", "none").print();
+    Measurement::new(format!("longest pause of a viewer, {of}"), pause, "ms", "at most 3000").print();
     ensure!(held.iter().all(ChainResult::noticed_nothing), "{held:#?}");
     ensure!(
         !controls.iter().all(ChainResult::noticed_nothing),

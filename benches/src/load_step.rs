@@ -49,7 +49,7 @@ pub async fn run() -> Result<()> {
             wait_for("frames at a reader", TIMEOUT, receives).await?;
         }
         // A new fleet has no orchestrator yet.
-        leadership::wait_reason(&lab, Role::Distribution, &format!("need {MIN} node(s)"), TIMEOUT).await?;
+        leadership::wait_reason(&lab, Role::Distribution, &format!("need {MIN} nodes"), TIMEOUT).await?;
         for size in MIN + 1..=MAX {
             // Vary the timing relative to polls, gossip rounds and decisions.
             tokio::time::sleep(Duration::from_millis(300 + late.len() as u64 * 137 % 1_000)).await;

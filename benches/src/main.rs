@@ -5,6 +5,7 @@
 
 mod agent_cost;
 mod amplification;
+mod balancer_load;
 mod camera_restarts;
 mod crashes;
 mod cycles;
@@ -28,6 +29,7 @@ mod settings;
 mod starved;
 mod stitch;
 mod tls;
+mod video_wall;
 mod viewers;
 mod worker_memory;
 mod zones;
@@ -40,6 +42,7 @@ fn main() -> Result<()> {
     match name {
         "agent_cost" => agent_cost::run(),
         "amplification" => amplification::run(),
+        "balancer_load" => balancer_load::run(),
         "camera_restarts" => camera_restarts::run(),
         "crashes" => crashes::run(),
         "cycles" => cycles::run(),
@@ -65,6 +68,7 @@ fn main() -> Result<()> {
         "starved" => starved::run(),
         "stitch" => stitch::run(),
         "tls" => tls::run(),
+        "video_wall" => video_wall::run(),
         "viewers" => viewers::run(),
         "worker_memory" => worker_memory::run(rest),
         "zones" => zones::run(),

@@ -1,6 +1,8 @@
 //! Measures how quickly a change of fleet settings with 500 cameras and 200 users takes effect on 30 nodes. It also
 //! compares idle gossip traffic with and without those settings. The agents are real and use TLS, the servers are
-//! mocks, and the cameras are unreachable.
+//! mocks, and the cameras are unreachable. [`many_cameras`] measures a large import on the real MediaMTX.
+
+mod many_cameras;
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -19,6 +21,7 @@ const AT_REST: Duration = Duration::from_secs(20);
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
+    many_cameras::run().await?;
     let settings = Settings { tls: Some("on"), ..Settings::default() };
     let lab = TestCluster::builder().ingestion(0).distribution(NODES).redis(None).settings(settings);
     let lab = lab.server(server_binary::find_mock()?).start().await?;

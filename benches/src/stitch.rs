@@ -117,7 +117,7 @@ fn next_packet(wire: &mut Bytes) -> Option<RtpPacket> {
     let timestamp = u32::from_be_bytes([rtp[4], rtp[5], rtp[6], rtp[7]]);
     (header_len <= length).then(|| {
         rtp.advance(header_len);
-        RtpPacket { sequence, timestamp, marker, payload: rtp }
+        RtpPacket { sequence, timestamp, marker, payload: rtp, extras: None }
     })
 }
 

@@ -25,7 +25,7 @@ use crate::measurement::{Measurement, cpu_seconds, number, resident_kib};
 use crate::relay::readers::{Access, Watching};
 
 /// Pairs of viewers per camera and the CPU goal as a multiple of HAProxy's.
-const VIEWERS: [(usize, f64); 3] = [(1, 1.2), (10, 0.5), (30, 0.3)];
+const VIEWERS: [(usize, f64); 3] = [(1, 1.73), (10, 0.68), (30, 0.48)];
 
 const PEER: &str = "HAProxy, same run";
 

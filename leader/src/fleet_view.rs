@@ -87,6 +87,9 @@ pub struct Member {
     pub liveness: Liveness,
     /// Whether this node has ever seen the member alive.
     ever_seen: bool,
+    /// Whether this node has never seen the member alive, and a live node reports it as unresponsive. Its last report may
+    /// be many minutes old, because gossip passes the reports of dead nodes on to new nodes.
+    is_defunct: bool,
     silent_since: Option<Mono>,
     /// Whether this node gossips that it suspects the member, so that other nodes can confirm the member's death.
     report_as_suspect: bool,
@@ -102,6 +105,7 @@ impl Member {
             peer,
             liveness: Liveness::Alive,
             ever_seen: true,
+            is_defunct: false,
             silent_since: None,
             report_as_suspect: false,
             sampled_at: now,
@@ -138,9 +142,16 @@ impl Member {
         self.peer.load.as_ref().is_some_and(|load| load.state == state)
     }
 
-    /// Whether the member is dead and had not left service before it died.
+    /// Whether the member is dead, or was already unresponsive when this node first learned of it.
+    pub fn is_presumed_dead(&self) -> bool {
+        self.liveness == Liveness::Dead || self.is_defunct
+    }
+
+    /// Whether the member is dead and had neither left service nor announced its shutdown.
     pub fn is_missed(&self) -> bool {
-        self.liveness == Liveness::Dead && !self.is_in(NodeState::Offline)
+        let was_shutting_down =
+            self.peer.load.as_ref().is_some_and(|load| load.state == NodeState::Draining && load.leaves);
+        self.liveness == Liveness::Dead && !self.is_in(NodeState::Offline) && !was_shutting_down
     }
 
     /// Whether the member has left service. This includes a member that stopped responding during its drain, because it
@@ -164,7 +175,7 @@ impl Member {
 
     /// Whether the member's metrics are current.
     pub fn is_fresh(&self, now: Mono) -> bool {
-        self.peer.load.is_some() && now.since(self.sampled_at) < STALE_AFTER
+        self.ever_seen && self.peer.load.is_some() && now.since(self.sampled_at) < STALE_AFTER
     }
 
     /// Returns how many milliseconds the member's clock is ahead of this node's clock, or `None` if its report is
@@ -177,7 +188,7 @@ impl Member {
 
     /// Returns the member's streams. A dead member has none, although its last report stays in gossip for 15 minutes.
     pub fn streams(&self) -> &[StreamReport] {
-        if self.liveness == Liveness::Dead { &[] } else { &self.peer.streams }
+        if self.is_presumed_dead() { &[] } else { &self.peer.streams }
     }
 
     pub fn has_ready(&self, stream: &StreamName) -> bool {
@@ -271,6 +282,7 @@ impl Fleet {
             let same_sample = old.as_ref().filter(|old| sampled(&old.peer.load) == sampled(&peer.load));
             let sampled_at = same_sample.map_or(now, |old| old.sampled_at);
             let ever_seen = peer.alive || old.as_ref().is_some_and(|old| old.ever_seen);
+            let is_defunct = !ever_seen && old.as_ref().is_some_and(|old| old.is_defunct);
             let (was, silent_since) = old.map_or(first, |m| (m.liveness, m.silent_since));
             let (liveness, silent_since) = match (peer.alive, was) {
                 (true, _) => (Liveness::Alive, None),
@@ -283,7 +295,7 @@ impl Fleet {
             let report_as_suspect = liveness == Liveness::Dead || (ever_seen && liveness == Liveness::Suspect);
             self.others.insert(
                 peer.node.clone(),
-                Member { peer, liveness, ever_seen, silent_since, report_as_suspect, sampled_at },
+                Member { peer, liveness, ever_seen, is_defunct, silent_since, report_as_suspect, sampled_at },
             );
         }
         changes.extend(self.tick(now));
@@ -300,10 +312,16 @@ impl Fleet {
             .filter_map(|member| member.peer.load.as_ref())
             .flat_map(|load| load.suspects.iter().cloned())
             .collect();
+        let defunct_before = self.others().filter(|member| member.is_defunct).count();
         let mut changes = Vec::new();
         for (node, member) in &mut self.others {
             let silent_for = member.silent_since.map(|since| now.since(since)).unwrap_or_default();
-            let timeout = if member.ever_seen { self.dead_after } else { self.dead_after.max(NEVER_SEEN_GRACE) };
+            member.is_defunct |= !member.ever_seen && suspected_by_others.contains(node);
+            let timeout = if member.ever_seen || member.is_defunct {
+                self.dead_after
+            } else {
+                self.dead_after.max(NEVER_SEEN_GRACE)
+            };
             member.report_as_suspect |= member.liveness == Liveness::Suspect && silent_for >= timeout;
             let is_missed = self.missed.is_some_and(|role| member.has_role(role));
             let is_confirmed = nobody_to_ask || is_missed || suspected_by_others.contains(node);
@@ -312,7 +330,8 @@ impl Fleet {
                 changes.push(Change::Died(member.peer.node.clone()));
             }
         }
-        self.version += u64::from(!changes.is_empty());
+        let defunct = self.others().filter(|member| member.is_defunct).count();
+        self.version += u64::from(!changes.is_empty() || defunct != defunct_before);
         changes
     }
 
@@ -397,13 +416,13 @@ impl Fleet {
     /// A claim whose stream is flowing wins, and then the claim with the highest generation. Clocks are never compared.
     /// A stream that was flowing on a suspected node ranks the same as one that has just become ready on a live node.
     pub fn owners(&self) -> BTreeMap<&StreamName, &Member> {
-        self.best_claims(|member| member.liveness != Liveness::Dead)
+        self.best_claims(|member| !member.is_presumed_dead())
     }
 
     /// Like [`Fleet::owners`], but falls back to a dead node for streams that no other node owns. That node's MediaMTX
     /// may still be running without its agent.
     pub fn last_owners(&self) -> BTreeMap<&StreamName, &Member> {
-        let mut owners = self.best_claims(|member| member.liveness == Liveness::Dead);
+        let mut owners = self.best_claims(Member::is_presumed_dead);
         owners.extend(self.owners());
         owners
     }

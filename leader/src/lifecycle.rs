@@ -11,10 +11,9 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::{Mono, NodeState, UnixMillis};
+use mtxfleet_wire::{Backoff, Mono, NodeState, UnixMillis};
 
 use crate::cloud::{CALL_TIMEOUT, CloudError};
-use crate::tracking::back_off;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
@@ -157,7 +156,7 @@ impl Lifecycle {
                 self.launched |= request.hook == Hook::Launch;
                 REPEAT_AFTER
             }
-            Err(_) => back_off(Duration::from_secs(1), MAX_BACKOFF, self.failures),
+            Err(_) => Backoff::new(Duration::from_secs(1), MAX_BACKOFF).after(self.failures),
         };
         self.failures = if answer.is_err() { self.failures.saturating_add(1) } else { 0 };
         self.next = now + pause;

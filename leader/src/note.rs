@@ -3,7 +3,7 @@
 
 use std::mem::Discriminant;
 
-use mtxfleet_wire::{ImageId, InstanceId, NodeId, Role};
+use mtxfleet_wire::{ImageId, InstanceId, NodeId, Role, counted, counted_as};
 
 use crate::cloud::CloudError;
 use crate::health::replacement::{Postponed, ReplaceReason};
@@ -49,7 +49,7 @@ pub enum Note {
     AgentDown { node: NodeId, records: bool },
     /// Machines are being replaced because an operator requested it or the cloud is reclaiming them. `left` is how many
     /// remain.
-    #[error("{left} machine(s) remain to be replaced, one at a time")]
+    #[error("{} to be replaced, one at a time", counted_as(.left, "machine remains", "machines remain"))]
     Renewing { left: u32 },
     /// A node declined to be replaced for now, for the reason that it gave in `why`.
     #[error(
@@ -64,7 +64,7 @@ pub enum Note {
     )]
     OldImage { node: NodeId, image: ImageId },
     /// A node is healthy, but other nodes cannot reach it.
-    #[error("{node} is healthy, but {by} node(s), including {first}, cannot reach its RTSP port; check the network")]
+    #[error("{node} is healthy, but {}, including {first}, cannot reach its RTSP port; check the network", counted(.by, "node"))]
     Partitioned { node: NodeId, by: u32, first: NodeId },
 }
 

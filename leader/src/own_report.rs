@@ -12,6 +12,7 @@ use crate::plan::Plan;
 
 /// An update to one part of this node's gossiped state. It replaces the previous value, and `None` removes that value.
 #[derive(Debug, Clone, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "`Load` is by far the most frequent variant")]
 pub enum OwnReport {
     /// The node's role and addresses.
     Facts(Box<NodeFacts>),

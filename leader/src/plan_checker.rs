@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use mtxfleet_wire::{NodeId, UnixMillis};
+use mtxfleet_wire::{NodeId, UnixMillis, counted};
 
 use crate::engine::schedule::Timetable;
 use crate::engine::{Condition, NodeView, Policy};
@@ -27,9 +27,9 @@ pub enum Violation {
     DrainsUnknown(NodeId),
     #[error("the plan drains {0}, which is protected")]
     DrainsProtected(NodeId),
-    #[error("the plan drains {new} more node(s) while {old} are draining, which exceeds the step of {step}")]
+    #[error("the plan drains {} in addition to {old}, which exceeds the step of {step}", counted(.new, "node"))]
     DrainsTooMany { old: usize, new: usize, step: u32 },
-    #[error("the plan leaves {left} node(s) serving, below the minimum of {min}")]
+    #[error("the plan leaves {} serving, below the minimum of {min}", counted(.left, "node"))]
     BelowMin { left: u32, min: u32 },
     #[error("the plan grows and drains at the same time")]
     GrowsAndDrains,

@@ -16,13 +16,13 @@ mod outgoing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mtxfleet_wire::{InstanceId, Mono, NodeState, Role, ServerHealth, Token};
+use mtxfleet_wire::{Backoff, InstanceId, Mono, NodeState, Role, ServerHealth, Token};
 
 use crate::calls::{Caller, Calls};
 use crate::cloud::{CALL_TIMEOUT, CloudCall, CloudError, CloudRequest, CloudResponse, Group, Instance};
 use crate::engine::Metric;
 use crate::term_check::{Clearance, FencedResponse, TermCheck};
-use crate::tracking::{back_off, present_since};
+use crate::tracking::present_since;
 use crate::{Member, Note};
 pub use launches::LaunchTimes;
 use launches::Launches;
@@ -438,13 +438,13 @@ impl GroupScaler {
 
     fn on_listing_error(&mut self, now: Mono, error: CloudError) {
         self.problem = Some(Note::CloudFailed(error));
-        self.next_listing = now + back_off(INITIAL_BACKOFF, MAX_BACKOFF, self.listing_failures);
+        self.next_listing = now + Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).after(self.listing_failures);
         self.listing_failures = self.listing_failures.saturating_add(1);
     }
 }
 
 fn backoff_after(error: &CloudError, failures: u32) -> Duration {
-    let pause = back_off(INITIAL_BACKOFF, MAX_BACKOFF, failures);
+    let pause = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).after(failures);
     if matches!(error, CloudError::Refused(_)) { pause.max(REFUSAL_BACKOFF) } else { pause }
 }
 

@@ -7,11 +7,10 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::{InstanceId, Mono, Role};
+use mtxfleet_wire::{Backoff, InstanceId, Mono, Role};
 
 use crate::calls::{Caller, Calls};
 use crate::cloud::{CloudCall, CloudError, CloudRequest, CloudResponse};
-use crate::tracking::back_off;
 
 const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -69,7 +68,7 @@ impl SelfTermination {
             (self.accepted, self.next) = (true, now + REPEAT_AFTER);
             return None;
         };
-        self.next = now + back_off(INITIAL_BACKOFF, MAX_BACKOFF, self.failures);
+        self.next = now + Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).after(self.failures);
         self.failures = self.failures.saturating_add(1);
         let CloudError::Refused(why) = error else { return None };
         self.accepted = false;

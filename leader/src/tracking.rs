@@ -1,5 +1,5 @@
-//! Small helpers for tracking state over time: change detection, rate limiting, the start times of conditions, and
-//! retry backoff. The `node` crate uses them too.
+//! Small helpers for tracking state over time: change detection, rate limiting and the start times of conditions. The
+//! `node` crate uses them too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,9 +37,4 @@ pub fn present_since<K: Ord>(
         (key, since)
     };
     present.map(with_time).collect()
-}
-
-/// Returns the exponential backoff delay. It is `first`, doubled for each earlier failure, up to `longest`.
-pub fn back_off(first: Duration, longest: Duration, failures: u32) -> Duration {
-    (first * 2_u32.pow(failures.min(10))).min(longest)
 }

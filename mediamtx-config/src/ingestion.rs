@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::auth::{Action, Auth};
 use crate::common::{Common, FleetWide};
 use crate::document::Document;
+use crate::retention::{DEFAULT_RETENTION, DEFAULT_SEGMENT, RecordingRule, Retention};
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
 
@@ -17,10 +18,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The duration of one fMP4 part, which is the delay before recorded data becomes readable.
 const PART_DURATION: Duration = Duration::from_millis(200);
-
-/// The duration of one segment file. MediaMTX deletes a whole file once its *start* is older than
-/// [`Recording::delete_after`], so the guaranteed retention is shorter by this amount.
-const SEGMENT_DURATION: Duration = Duration::from_secs(30);
 
 /// The settings of an ingestion node. [`IngestionServer::new`] fills in the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,9 +34,21 @@ pub struct Recording {
     pub dir: String,
     /// The playback server's address, which must be on loopback. Default: 127.0.0.1:9996.
     pub playback: SocketAddr,
-    /// The age at which a file is deleted, at least twice the 30 s segment duration. MediaMTX cleans up every
-    /// `delete_after` / 2, so the disk may hold up to 50 % more. Default: 5 minutes.
+    /// The age at which a file is deleted, or zero to keep files forever. MediaMTX cleans up every `delete_after` / 2
+    /// and at least every 30 minutes, so the disk may hold somewhat more. Default: 5 minutes.
     pub delete_after: Duration,
+    /// The duration of one file, at most half of `delete_after`. Default: 30 seconds.
+    pub segment_duration: Duration,
+}
+
+impl Recording {
+    /// Applies the values that `rule` sets.
+    #[must_use]
+    pub fn with(self, rule: RecordingRule) -> Self {
+        let retention = rule.retention.unwrap_or(Retention::of_delete_after(self.delete_after));
+        let segment_duration = retention.limit(rule.segment_duration.unwrap_or(self.segment_duration));
+        Self { delete_after: retention.delete_after(), segment_duration, ..self }
+    }
 }
 
 impl Default for Recording {
@@ -47,7 +56,8 @@ impl Default for Recording {
         Self {
             dir: "/var/lib/mtxfleet/recordings".to_owned(),
             playback: SocketAddr::from((Ipv4Addr::LOCALHOST, 9996)),
-            delete_after: Duration::from_secs(300),
+            delete_after: DEFAULT_RETENTION,
+            segment_duration: DEFAULT_SEGMENT,
         }
     }
 }
@@ -93,7 +103,7 @@ impl IngestionServer {
                 .put("recordPath", pattern)
                 .put("recordFormat", "fmp4")
                 .put("recordPartDuration", PART_DURATION)
-                .put("recordSegmentDuration", SEGMENT_DURATION)
+                .put("recordSegmentDuration", recording.segment_duration)
                 .put("recordDeleteAfter", recording.delete_after);
         }
         let mut paths = Map::default();
@@ -107,11 +117,12 @@ impl IngestionServer {
         let mut listeners = vec![("rtsp", rtsp), ("api", api), ("metrics", metrics)];
         if let Some(recording) = &self.recording {
             listeners.push(("recording.playback", recording.playback));
-            setting::positive("recording.delete_after", recording.delete_after)?;
-            if recording.delete_after < 2 * SEGMENT_DURATION {
+            let segment = recording.segment_duration;
+            setting::positive("recording.segment_duration", segment)?;
+            if !recording.delete_after.is_zero() && recording.delete_after < 2 * segment {
                 return invalid(
                     "recording.delete_after",
-                    format!("must be at least twice the segment duration of {SEGMENT_DURATION:?}"),
+                    format!("must be at least twice the segment duration of {segment:?}"),
                 );
             }
             if recording.dir.is_empty() || recording.dir.contains('%') {

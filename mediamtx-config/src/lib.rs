@@ -26,6 +26,7 @@ pub mod haproxy;
 mod document;
 mod network;
 mod protocols;
+mod retention;
 mod setting;
 mod yaml;
 
@@ -37,4 +38,6 @@ pub use haproxy::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Serve
 pub use ingestion::{IngestionServer, Recording};
 pub use network::Network;
 pub use protocols::Protocols;
+pub use retention::{ARCHIVE_BUFFER, RecordingPolicy, RecordingRule, Retention, overridden_stream, override_path};
 pub use setting::InvalidSetting;
+pub use yaml::{Map, Yaml};

@@ -9,10 +9,16 @@
 
 mod read;
 
+use std::collections::BTreeMap;
+
 pub(crate) use read::parse;
 
+/// A mapping with more entries than this gets an index. `paths` can have thousands.
+const MAX_UNINDEXED: usize = 16;
+
+/// A YAML value.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Yaml {
+pub enum Yaml {
     Null,
     Bool(bool),
     /// A number in its original spelling.
@@ -24,35 +30,56 @@ pub(crate) enum Yaml {
 
 /// A mapping that preserves insertion order. Each entry may have a comment, which is written above it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Map(Vec<(Option<&'static str>, String, Yaml)>);
+pub struct Map {
+    entries: Vec<(Option<&'static str>, String, Yaml)>,
+    /// The position of each key. Empty for a small mapping.
+    index: BTreeMap<String, usize>,
+}
 
 /// Compares keys and values, ignoring order and comments.
 impl PartialEq for Map {
     fn eq(&self, other: &Self) -> bool {
-        self.0.len() == other.0.len() && self.0.iter().all(|(_, key, value)| other.get(key) == Some(value))
+        self.entries.len() == other.entries.len() && self.entries().all(|(key, value)| other.get(key) == Some(value))
     }
 }
 
 impl Map {
-    pub(crate) fn get(&self, key: &str) -> Option<&Yaml> {
-        self.0.iter().find(|(_, name, _)| name == key).map(|(.., value)| value)
+    pub fn get(&self, key: &str) -> Option<&Yaml> {
+        self.position(key).map(|at| &self.entries[at].2)
+    }
+
+    fn position(&self, key: &str) -> Option<usize> {
+        match self.index.is_empty() {
+            true => self.entries.iter().position(|(_, name, _)| name == key),
+            false => self.index.get(key).copied(),
+        }
+    }
+
+    fn push(&mut self, comment: Option<&'static str>, key: &str, value: Yaml) -> &mut Self {
+        self.entries.push((comment, key.to_owned(), value));
+        if self.entries.len() > MAX_UNINDEXED {
+            for (at, (_, key, _)) in self.entries.iter().enumerate().skip(self.index.len()) {
+                self.index.entry(key.clone()).or_insert(at);
+            }
+        }
+        self
     }
 
     /// Returns the mapping under `key`, or an empty one if there is none.
-    pub(crate) fn map(&self, key: &str) -> &Self {
-        static NONE: Map = Map(Vec::new());
+    pub fn map(&self, key: &str) -> &Self {
+        static NONE: Map = Map { entries: Vec::new(), index: BTreeMap::new() };
         if let Some(Yaml::Map(map)) = self.get(key) { map } else { &NONE }
     }
 
-    pub(crate) fn entries(&self) -> impl Iterator<Item = (&str, &Yaml)> {
-        self.0.iter().map(|(_, key, value)| (key.as_str(), value))
+    pub fn entries(&self) -> impl Iterator<Item = (&str, &Yaml)> {
+        self.entries.iter().map(|(_, key, value)| (key.as_str(), value))
     }
 
     /// Sets a key, replacing any existing value.
     pub(crate) fn set(&mut self, key: &str, value: Yaml) {
-        match self.0.iter_mut().find(|(_, name, _)| name == key) {
-            Some((.., old)) => *old = value,
-            None => self.0.push((None, key.to_owned(), value)),
+        match self.position(key) {
+            Some(at) => self.entries[at].2 = value,
+            None => _ = self.push(None, key, value),
         }
     }
 
@@ -60,19 +87,21 @@ impl Map {
     pub(crate) fn set_or_remove(&mut self, key: &str, value: Option<&Yaml>) {
         match value {
             Some(value) => self.set(key, value.clone()),
-            None => self.0.retain(|(_, name, _)| name != key),
+            None => {
+                self.entries.retain(|(_, name, _)| name != key);
+                // The next `push` rebuilds the index.
+                self.index.clear();
+            }
         }
     }
 
     pub(crate) fn put(&mut self, key: &str, value: impl Into<Yaml>) -> &mut Self {
-        self.0.push((None, key.to_owned(), value.into()));
-        self
+        self.push(None, key, value.into())
     }
 
     /// Appends an entry with a comment, which may span several lines.
     pub(crate) fn put_explained(&mut self, comment: &'static str, key: &str, value: impl Into<Yaml>) -> &mut Self {
-        self.0.push((Some(comment), key.to_owned(), value.into()));
-        self
+        self.push(Some(comment), key, value.into())
     }
 
     pub(crate) fn document(&self) -> String {
@@ -82,7 +111,7 @@ impl Map {
     /// Renders the entries, with `indent` before each line.
     fn lines(&self, indent: &str) -> String {
         let mut out = String::new();
-        for (comment, key, value) in &self.0 {
+        for (comment, key, value) in &self.entries {
             out.extend(comment.iter().flat_map(|text| text.lines()).map(|line| format!("{indent}# {line}\n")));
             let is_word = key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
                 && key.starts_with(|c: char| c.is_ascii_alphabetic());
@@ -105,7 +134,7 @@ impl Yaml {
             Self::Text(text) => format!(" {}\n", quoted(text)),
             Self::List(items) if items.is_empty() => " []\n".to_owned(),
             Self::List(items) => format!("\n{}", items.iter().map(|item| item.item(&deeper)).collect::<String>()),
-            Self::Map(map) if map.0.is_empty() => " {}\n".to_owned(),
+            Self::Map(map) if map.entries.is_empty() => " {}\n".to_owned(),
             Self::Map(map) => format!("\n{}", map.lines(&deeper)),
         }
     }
@@ -180,6 +209,15 @@ impl<T: Into<Yaml>> From<Vec<T>> for Yaml {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn large_mapping_finds_its_keys_after_a_removal() {
+        let mut map = Map::default();
+        (0..40).for_each(|n| _ = map.put(&n.to_string(), n));
+        map.set_or_remove("3", None);
+        map.set("new", Yaml::Null);
+        assert_eq!([map.get("3"), map.get("39"), map.get("new")], [None, Some(&39.into()), Some(&Yaml::Null)]);
+    }
 
     #[test]
     fn every_text_is_quoted_and_escaped() {

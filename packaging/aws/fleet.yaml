@@ -83,7 +83,9 @@ Parameters:
     Type: Number
     Default: -1
     MinValue: -1
-    Description: Number of on-demand distribution instances. The rest are spot instances. -1 disables spot.
+    Description: >-
+      Number of on-demand distribution instances. The rest are spot instances. -1 disables spot.
+      On a running stack, deploy WarmMachines=0 first, because AWS refuses spot instances while a warm pool exists.
   SpotTypes:
     Type: CommaDelimitedList
     Default: c7i.large,c6i.large,m7i.large
@@ -91,7 +93,8 @@ Parameters:
   WarmMachines:
     Type: Number
     Default: 1
-    Description: Stopped distribution instances kept in a warm pool, which start within seconds. Ignored with spot.
+    MinValue: 0
+    Description: Stopped distribution instances in a warm pool, which start within seconds. 0 removes the pool. Ignored with spot.
   CameraBalancers:
     Type: String
     Default: "yes"
@@ -101,7 +104,7 @@ Parameters:
     Type: String
     Default: "no"
     AllowedValues: ["no", "yes"]
-    Description: Adds two balancers that keep RTSP viewers connected when nodes change, and serve HLS and WebRTC.
+    Description: Adds one balancer per zone. They keep RTSP viewers connected when nodes change, and serve HLS and WebRTC.
   RedisType:
     Type: String
     Default: cache.t4g.small
@@ -148,8 +151,11 @@ Conditions:
   HasKey: !Not [!Equals [!Ref KeyName, ""]]
   HasOperators: !Not [!Equals [!Ref OperatorNetwork, ""]]
   HasSpot: !Not [!Equals [!Ref OnDemand, -1]]
-  HasWarmPool: !Not [!Condition HasSpot]
+  HasWarmPool: !Not [!Or [!Condition HasSpot, !Equals [!Ref WarmMachines, 0]]]
   HasReaderBalancers: !Equals [!Ref ReaderBalancers, "yes"]
+  # The padding gives a list of two subnets an empty third item.
+  HasTwoSubnets: !Equals [!Select [2, !Split [",", !Join [",", [!Join [",", !Ref Subnets], "", ""]]]], ""]
+  HasThirdReaderBalancer: !And [!Condition HasReaderBalancers, !Not [!Or [!Condition HasOwnNetwork, !Condition HasTwoSubnets]]]
   HasCameraBalancers: !Equals [!Ref CameraBalancers, "yes"]
   HasBalancers: !Or [!Condition HasReaderBalancers, !Condition HasCameraBalancers]
 
@@ -254,40 +260,20 @@ Resources:
           - !Ref AWS::NoValue
   BetweenNodesRtsp:
     Type: AWS::EC2::SecurityGroupIngress
-    Properties:
-      Description: Distribution nodes pull from ingestion nodes
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtNodes
-      IpProtocol: tcp
-      FromPort: 8554
-      ToPort: 8554
+    Properties: { Description: Distribution nodes pull from ingestion nodes, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtNodes,
+      IpProtocol: tcp, FromPort: 8554, ToPort: 8554 }
   BetweenNodesRtsps:
     Type: AWS::EC2::SecurityGroupIngress
-    Properties:
-      Description: RTSPS
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtNodes
-      IpProtocol: tcp
-      FromPort: 8322
-      ToPort: 8322
+    Properties: { Description: RTSPS, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtNodes,
+      IpProtocol: tcp, FromPort: 8322, ToPort: 8322 }
   BetweenNodesAgents:
     Type: AWS::EC2::SecurityGroupIngress
-    Properties:
-      Description: Agents
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtNodes
-      IpProtocol: tcp
-      FromPort: 8780
-      ToPort: 8780
+    Properties: { Description: Agents, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtNodes,
+      IpProtocol: tcp, FromPort: 8780, ToPort: 8780 }
   BetweenNodesGossip:
     Type: AWS::EC2::SecurityGroupIngress
-    Properties:
-      Description: Gossip
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtNodes
-      IpProtocol: udp
-      FromPort: 7946
-      ToPort: 7946
+    Properties: { Description: Gossip, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtNodes,
+      IpProtocol: udp, FromPort: 7946, ToPort: 7946 }
   # Workers read streams and report to agents. They get no access to Redis, whose only user has all permissions.
   AtWorkers:
     Type: AWS::EC2::SecurityGroup
@@ -296,22 +282,12 @@ Resources:
       VpcId: !If [HasOwnNetwork, !Ref Network, !Ref Vpc]
   WorkersToRtsp:
     Type: AWS::EC2::SecurityGroupIngress
-    Properties:
-      Description: RTSP
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtWorkers
-      IpProtocol: tcp
-      FromPort: 8554
-      ToPort: 8554
+    Properties: { Description: RTSP, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtWorkers,
+      IpProtocol: tcp, FromPort: 8554, ToPort: 8554 }
   WorkersToAgents:
     Type: AWS::EC2::SecurityGroupIngress
-    Properties:
-      Description: Agents
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtWorkers
-      IpProtocol: tcp
-      FromPort: 8780
-      ToPort: 8780
+    Properties: { Description: Agents, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtWorkers,
+      IpProtocol: tcp, FromPort: 8780, ToPort: 8780 }
   # Balancers receive clients from the network load balancer and forward them to nodes.
   AtCameraBalancers:
     Type: AWS::EC2::SecurityGroup
@@ -328,43 +304,23 @@ Resources:
   CameraBalancersToRtsp:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasCameraBalancers
-    Properties:
-      Description: RTSP
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtCameraBalancers
-      IpProtocol: tcp
-      FromPort: 8554
-      ToPort: 8554
+    Properties: { Description: RTSP, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtCameraBalancers,
+      IpProtocol: tcp, FromPort: 8554, ToPort: 8554 }
   CameraBalancersToRtsps:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasCameraBalancers
-    Properties:
-      Description: RTSPS
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtCameraBalancers
-      IpProtocol: tcp
-      FromPort: 8322
-      ToPort: 8322
+    Properties: { Description: RTSPS, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtCameraBalancers,
+      IpProtocol: tcp, FromPort: 8322, ToPort: 8322 }
   CameraBalancersToAgents:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasCameraBalancers
-    Properties:
-      Description: Agents
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtCameraBalancers
-      IpProtocol: tcp
-      FromPort: 8780
-      ToPort: 8780
+    Properties: { Description: Agents, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtCameraBalancers,
+      IpProtocol: tcp, FromPort: 8780, ToPort: 8780 }
   CameraBalancersToChecks:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasCameraBalancers
-    Properties:
-      Description: Agent check
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtCameraBalancers
-      IpProtocol: tcp
-      FromPort: 8790
-      ToPort: 8790
+    Properties: { Description: Agent check, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtCameraBalancers,
+      IpProtocol: tcp, FromPort: 8790, ToPort: 8790 }
   AtReaderBalancers:
     Type: AWS::EC2::SecurityGroup
     Condition: HasReaderBalancers
@@ -381,73 +337,38 @@ Resources:
   PlayersToBalancer:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
-    Properties:
-      Description: HLS and WHEP
-      GroupId: !Ref AtBalancer
-      CidrIp: !Ref ViewerNetwork
-      IpProtocol: tcp
-      FromPort: 9888
-      ToPort: 9889
+    Properties: { Description: HLS and WHEP, GroupId: !Ref AtBalancer, CidrIp: !Ref ViewerNetwork,
+      IpProtocol: tcp, FromPort: 9888, ToPort: 9889 }
   PlayersToNodes:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
-    Properties:
-      Description: WebRTC media, which bypasses the balancers
-      GroupId: !Ref AtNodes
-      CidrIp: !Ref ViewerNetwork
-      IpProtocol: udp
-      FromPort: 8189
-      ToPort: 8189
+    Properties: { Description: "WebRTC media, which bypasses the balancers", GroupId: !Ref AtNodes, CidrIp: !Ref ViewerNetwork,
+      IpProtocol: udp, FromPort: 8189, ToPort: 8189 }
   ReaderBalancersToRtsp:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
-    Properties:
-      Description: RTSP
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtReaderBalancers
-      IpProtocol: tcp
-      FromPort: 8554
-      ToPort: 8554
+    Properties: { Description: RTSP, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtReaderBalancers,
+      IpProtocol: tcp, FromPort: 8554, ToPort: 8554 }
   ReaderBalancersToRtsps:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
-    Properties:
-      Description: RTSPS
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtReaderBalancers
-      IpProtocol: tcp
-      FromPort: 8322
-      ToPort: 8322
+    Properties: { Description: RTSPS, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtReaderBalancers,
+      IpProtocol: tcp, FromPort: 8322, ToPort: 8322 }
   ReaderBalancersToAgents:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
-    Properties:
-      Description: Agents
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtReaderBalancers
-      IpProtocol: tcp
-      FromPort: 8780
-      ToPort: 8780
+    Properties: { Description: Agents, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtReaderBalancers,
+      IpProtocol: tcp, FromPort: 8780, ToPort: 8780 }
   ReaderBalancersToChecks:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
-    Properties:
-      Description: Agent check
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtReaderBalancers
-      IpProtocol: tcp
-      FromPort: 8790
-      ToPort: 8790
+    Properties: { Description: Agent check, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtReaderBalancers,
+      IpProtocol: tcp, FromPort: 8790, ToPort: 8790 }
   ReaderBalancersToPlayers:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
-    Properties:
-      Description: HLS and WHEP
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtReaderBalancers
-      IpProtocol: tcp
-      FromPort: 8888
-      ToPort: 8889
+    Properties: { Description: HLS and WHEP, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtReaderBalancers,
+      IpProtocol: tcp, FromPort: 8888, ToPort: 8889 }
   AtAgentBalancer:
     Type: AWS::EC2::SecurityGroup
     Condition: HasBalancers
@@ -466,13 +387,8 @@ Resources:
   AgentBalancerToAgents:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasBalancers
-    Properties:
-      Description: Agents
-      GroupId: !Ref AtNodes
-      SourceSecurityGroupId: !Ref AtAgentBalancer
-      IpProtocol: tcp
-      FromPort: 8780
-      ToPort: 8780
+    Properties: { Description: Agents, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtAgentBalancer,
+      IpProtocol: tcp, FromPort: 8780, ToPort: 8780 }
   AtRedis:
     Type: AWS::EC2::SecurityGroup
     Properties:
@@ -860,7 +776,8 @@ Resources:
       TargetGroupAttributes:
         - { Key: load_balancing.cross_zone.enabled, Value: "false" }
         # If [access] uses addresses, MediaMTX ties an HLS session to its balancer's address.
-        - { Key: stickiness.enabled, Value: "true" }
+        # TLS listeners do not support stickiness. A player then stays with the one balancer of its zone.
+        - { Key: stickiness.enabled, Value: !If [HasCertificate, "false", "true"] }
         - { Key: stickiness.type, Value: source_ip }
   WhepTargets:
     Type: AWS::ElasticLoadBalancingV2::TargetGroup
@@ -967,9 +884,7 @@ Resources:
       VPCZoneIdentifier: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
       # Never launch in a substitute zone. Rebalancing would later terminate that instance and disconnect its cameras.
       AvailabilityZoneDistribution: { CapacityDistributionStrategy: balanced-only }
-      LaunchTemplate:
-        LaunchTemplateId: !Ref CameraBalancerMachine
-        Version: !GetAtt CameraBalancerMachine.LatestVersionNumber
+      LaunchTemplate: { LaunchTemplateId: !Ref CameraBalancerMachine, Version: !GetAtt CameraBalancerMachine.LatestVersionNumber }
       HealthCheckType: EC2
       TargetGroupARNs: [!Ref IngestionTargets]
       Tags:
@@ -1016,9 +931,7 @@ Resources:
       MinSize: "1"
       MaxSize: "2"
       VPCZoneIdentifier: [!If [HasOwnNetwork, !Ref SubnetA, !Select [0, !Ref Subnets]]]
-      LaunchTemplate:
-        LaunchTemplateId: !Ref ReaderBalancerMachine
-        Version: !GetAtt ReaderBalancerMachine.LatestVersionNumber
+      LaunchTemplate: { LaunchTemplateId: !Ref ReaderBalancerMachine, Version: !GetAtt ReaderBalancerMachine.LatestVersionNumber }
       HealthCheckType: EC2
       TargetGroupARNs: [!Ref DistributionTargets, !Ref HlsTargets, !Ref WhepTargets]
       Tags:
@@ -1031,9 +944,21 @@ Resources:
       MinSize: "1"
       MaxSize: "2"
       VPCZoneIdentifier: [!If [HasOwnNetwork, !Ref SubnetB, !Select [1, !Ref Subnets]]]
-      LaunchTemplate:
-        LaunchTemplateId: !Ref ReaderBalancerMachine
-        Version: !GetAtt ReaderBalancerMachine.LatestVersionNumber
+      LaunchTemplate: { LaunchTemplateId: !Ref ReaderBalancerMachine, Version: !GetAtt ReaderBalancerMachine.LatestVersionNumber }
+      HealthCheckType: EC2
+      TargetGroupARNs: [!Ref DistributionTargets, !Ref HlsTargets, !Ref WhepTargets]
+      Tags:
+        - { Key: Name, Value: !Sub "${AWS::StackName} reader balancer", PropagateAtLaunch: true }
+  # The load balancer removes a zone from DNS if one of its ports has no target there, which would idle its camera balancers too.
+  ReaderBalancerInC:
+    Type: AWS::AutoScaling::AutoScalingGroup
+    Condition: HasThirdReaderBalancer
+    DependsOn: [NetworkIsThere, DistributionListener, HlsListener, WhepListener, AgentListener]
+    Properties:
+      MinSize: "1"
+      MaxSize: "2"
+      VPCZoneIdentifier: [!Select [2, !Split [",", !Join [",", [!Join [",", !Ref Subnets], "", ""]]]]]
+      LaunchTemplate: { LaunchTemplateId: !Ref ReaderBalancerMachine, Version: !GetAtt ReaderBalancerMachine.LatestVersionNumber }
       HealthCheckType: EC2
       TargetGroupARNs: [!Ref DistributionTargets, !Ref HlsTargets, !Ref WhepTargets]
       Tags:
@@ -1083,9 +1008,7 @@ Resources:
       MinSize: !FindInMap [Ingestion, !Ref Cameras, Min]
       MaxSize: !FindInMap [Ingestion, !Ref Cameras, Most]
       VPCZoneIdentifier: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
-      LaunchTemplate:
-        LaunchTemplateId: !Ref IngestionMachine
-        Version: !GetAtt IngestionMachine.LatestVersionNumber
+      LaunchTemplate: { LaunchTemplateId: !Ref IngestionMachine, Version: !GetAtt IngestionMachine.LatestVersionNumber }
       NewInstancesProtectedFromScaleIn: true
       HealthCheckType: EC2
       TargetGroupARNs:

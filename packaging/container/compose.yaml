@@ -1,4 +1,4 @@
-# An mtxfleet node, consisting of the agent and MediaMTX on the host network. See docs/guide/images.md.
+# An mtxfleet node, consisting of the agent and MediaMTX on the host network. See docs/deploy/containers.md.
 name: mtxfleet
 
 services:
@@ -8,17 +8,8 @@ services:
     network_mode: host
     restart: always
     working_dir: /var/lib/mediamtx
-    # Exits when MediaMTX does, or when the agent requests a restart by creating the file `restart`
-    # (mediamtx.restart_command).
-    command:
-      - sh
-      - -c
-      - |
-        rm -f restart
-        mediamtx /etc/mtxfleet/mediamtx.yml &
-        trap "kill $$!; wait" TERM
-        while kill -0 $$! && ! test -e restart; do sleep 1; done
-        kill $$! && timeout 5 tail --pid=$$! -f /dev/null
+    # Restarts MediaMTX when the agent creates the file `restart` (mediamtx.restart_command).
+    command: mtxfleet run-mediamtx /etc/mtxfleet/mediamtx.yml
     volumes:
       - config:/etc/mtxfleet:ro
       - recordings:/var/lib/mediamtx
@@ -28,7 +19,13 @@ services:
     user: mtxfleet
     network_mode: host
     restart: always
-    command: mtxfleet agent
+    # `docker compose stop` and `down` drain the node. MediaMTX stops afterwards, because the agent depends on it.
+    command: mtxfleet agent --drain-on-sigterm 110s
+    stop_grace_period: 2m
+    depends_on:
+      - mediamtx
+    environment:
+      MTXFLEET_SUPERVISOR: compose
     ulimits:
       nofile: 65536
     volumes:

@@ -441,7 +441,7 @@ class Package(OnMachines):
         moves, stays = (self.worker(f"worker-{machine.name}", machine, token) for machine in others)
         drained = run(first, "mtxfleet drain m2-distribution --wait")
         self.assertIn("m2-distribution is out of service", drained)
-        self.assertIn("1 worker connection moved", drained)
+        self.assertIn("1 worker moved", drained)
         self.assertEqual(commands, 10)
         moves.wait_for_more(50)
         stays.wait_for_more(50)

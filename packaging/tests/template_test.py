@@ -103,9 +103,22 @@ class Template(unittest.TestCase):
         self.assertLess(int(replicas.group(1)) if replicas else 0, int(servers.group(1)) - 1)
 
     def test_only_hls_players_stick_to_their_balancer(self) -> None:
-        self.assertIn('{ Key: stickiness.enabled, Value: "true" }', resource("HlsTargets"))
+        self.assertIn('stickiness.enabled, Value: !If [HasCertificate, "false", "true"] }', resource("HlsTargets"))
         self.assertIn("{ Key: stickiness.type, Value: source_ip }", resource("HlsTargets"))
         self.assertNotIn("stickiness", resource("WhepTargets"))
+
+    def test_template_can_be_deployed_without_a_bucket(self) -> None:
+        self.assertLessEqual(len(TEMPLATE.encode()), 51_200, "CloudFormation's limit for a template in the request")
+
+    def test_warm_pool_can_be_removed_before_spot_is_enabled(self) -> None:
+        self.assertIn("HasWarmPool: !Not [!Or [!Condition HasSpot, !Equals [!Ref WarmMachines, 0]]]", TEMPLATE)
+        self.assertIn("Condition: HasWarmPool", resource("WarmPool"))
+
+    def test_each_of_three_zones_has_a_reader_balancer(self) -> None:
+        for index, zone in enumerate("ABC"):
+            group = resource(f"ReaderBalancerIn{zone}")
+            self.assertRegex(group, rf"VPCZoneIdentifier: .*!Select \[{index}, .*!Ref Subnets")
+            self.assertIn("TargetGroupARNs: [!Ref DistributionTargets, !Ref HlsTargets, !Ref WhepTargets]", group)
 
     def test_groups_neither_choose_instances_to_terminate_nor_resize_on_update(self) -> None:
         for role in ("Ingestion", "Distribution"):
@@ -187,7 +200,9 @@ class Template(unittest.TestCase):
         self.assertIn("TargetGroupARNs: [!Ref IngestionTargets]", resource("CameraBalancerGroup"))
         for name in ("IngestionNodes", "Role"):
             self.assertIn("!If [HasCameraBalancers, !Ref AWS::NoValue, !Ref IngestionTargets]", resource(name))
-        rules = [text for text in all_resources().values() if "SourceSecurityGroupId: !Ref AtCameraBalancers\n" in text]
+        rules = [
+            text for text in all_resources().values() if "SourceSecurityGroupId: !Ref AtCameraBalancers,\n" in text
+        ]
         self.assertEqual(re.findall(r"ToPort: (\d+)", "".join(rules)), ["8554", "8322", "8780", "8790"])
         rows = re.findall(r'"(\d+)": \{.* Balancers: (\d+),', TEMPLATE)
         self.assertEqual([int(cameras) <= 100 * (int(balancers) - 1) for cameras, balancers in rows], [True] * 5)

@@ -1,8 +1,8 @@
-# What `promtool test rules` tries docs/ref/alerts.yml on, by the minute.
+# Test cases for docs/ref/alerts.yml, which `promtool test rules` runs. Each series has one value per minute.
 rule_files: [../../docs/ref/alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: each alert fires for what it is for
+  - name: each alert fires under its own condition
     interval: 1m
     input_series:
       - {series: 'mtxfleet_node_info{cluster="main",instance="d1"}', values: 1+0x130}
@@ -35,7 +35,7 @@ tests:
           - {labels: '{alertname="MtxfleetNodeFull"}', value: 1}
           - {labels: '{alertname="MtxfleetPulledOften"}', value: 1}
           - {labels: '{alertname="MtxfleetReadersTooSlow"}', value: 1}
-  - name: a second camera that dies is told, and one that is back is not
+  - name: a second lost camera raises an alert, and a recovered camera does not
     interval: 1m
     input_series:
       - {series: 'mtxfleet_node_info{cluster="main",instance="d1"}', values: 1+0x130}
@@ -46,7 +46,7 @@ tests:
         exp_samples: [{labels: '{}', value: 1}]
       - {expr: 'ALERTS{alertname="MtxfleetOneMore"}', eval_time: 8m, exp_samples: []}
       - {expr: 'ALERTS{alertname="MtxfleetOneMore"}', eval_time: 24m, exp_samples: []}
-  - name: a fleet's ills are told beside another's of the same kind, which has more
+  - name: each fleet gets its own alert, even if another fleet has more of the same problem
     interval: 1m
     input_series:
       - {series: 'mtxfleet_node_info{cluster="north",instance="n1"}', values: 1+0x60}
@@ -70,7 +70,7 @@ tests:
       - expr: count by (cluster) (ALERTS{alertname="MtxfleetPulledOften",alertstate="firing"})
         eval_time: 50m
         exp_samples: [{labels: '{cluster="north"}', value: 1}, {labels: '{cluster="south"}', value: 1}]
-  - name: none fires while all is well
+  - name: no alert fires while the fleet is healthy
     interval: 1m
     input_series:
       - {series: 'mtxfleet_node_info{cluster="main",instance="d1"}', values: 1+0x130}

@@ -7,6 +7,8 @@ use std::path::Path;
 pub struct Line {
     pub page: String,
     pub text: String,
+    /// True if a comment before the code block makes `tests/guides/run.py` run it.
+    pub is_run: bool,
 }
 
 /// Returns the commands in all code blocks, and indented `mtxfleet` commands, without their comments. Continuation
@@ -19,12 +21,16 @@ pub fn commands(root: &Path) -> Vec<Line> {
     let mut found = Vec::new();
     for page in pages(root) {
         let text = std::fs::read_to_string(root.join(&page)).expect("readable");
-        let (mut block, mut begun) = (None, String::new());
+        let (mut block, mut begun, mut is_run) = (None, String::new(), false);
         for whole in text.lines() {
             let line = whole.trim();
             if let Some(language) = line.strip_prefix("```") {
                 block = if block.is_none() { Some(language) } else { None };
+                is_run &= block.is_some();
                 continue;
+            }
+            if block.is_none() {
+                is_run = line.starts_with("<!-- run on ") || line.starts_with("<!-- start on ");
             }
             begun += without_comment(match block {
                 Some("sh") => line,
@@ -38,7 +44,7 @@ pub fn commands(root: &Path) -> Vec<Line> {
             } else if begun.ends_with('|') || begun.starts_with("for ") && !begun.ends_with("done") {
                 begun.push('\n');
             } else if !begun.is_empty() {
-                found.push(Line { page: page.clone(), text: std::mem::take(&mut begun) });
+                found.push(Line { page: page.clone(), text: std::mem::take(&mut begun), is_run });
             }
         }
     }
@@ -62,7 +68,7 @@ pub fn mentioned(root: &Path) -> Vec<Line> {
         });
         let prose = prose.collect::<Vec<_>>().join(" ");
         let spans = prose.split('`').skip(1).step_by(2);
-        found.extend(spans.map(|text| Line { page: page.clone(), text: text.to_owned() }));
+        found.extend(spans.map(|text| Line { page: page.clone(), text: text.to_owned(), is_run: false }));
     }
     found
 }

@@ -100,7 +100,7 @@ async fn load_step_reaches_the_cloud_within_a_second_of_its_window() {
         .expect("the simulated cloud accepts the faults");
     let mut crowd = viewers(&cluster, 8).await;
     // With an empty Redis, the first leader waits for one lease period before it acts.
-    leadership::wait_reason(&cluster, Role::Distribution, "need 2 node(s)", TIMEOUT).await.expect("it decides");
+    leadership::wait_reason(&cluster, Role::Distribution, "need 2 nodes", TIMEOUT).await.expect("it decides");
     let mut late = Vec::new();
     for size in 3..=6 {
         let step: Vec<_> = (0..PER_NODE).map(|_| cluster.plain_reader("cam1")).collect();

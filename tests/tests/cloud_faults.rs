@@ -106,7 +106,7 @@ async fn scaling_converges_despite_a_faulty_cloud_and_a_frozen_leader() {
 
     // The orchestrator must not request anything based on a partial listing.
     wait_reason(&cluster, ROLE, "is not marked as complete", TEST_TIMEOUT).await.expect("it is reported");
-    wait_reason(&cluster, ROLE, "need 4 node(s)", TEST_TIMEOUT).await.expect("it is reported");
+    wait_reason(&cluster, ROLE, "need 4 nodes", TEST_TIMEOUT).await.expect("it is reported");
     assert_eq!(cloud.log_lines("setting the desired size").expect("a log"), Vec::<String>::new());
 
     // The cloud accepts the desired capacity but launches nothing. It keeps the frozen instance, so one extra is

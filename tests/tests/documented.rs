@@ -1,93 +1,70 @@
-//! Checks that every command in the manual works. `mtxfleet` commands run against a local fleet, with only names and
-//! addresses substituted. For every other command, a table names the test that covers it. AWS CLI commands run against
-//! moto and never in a real account, and their page must say so.
+//! Checks that every command in the manual works. `tests/guides/run.py` runs the guides as written, on simulated
+//! machines. For every other command, a table names the test that covers it. AWS CLI commands run against moto and never
+//! in a real account, and their page must say so.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use mtxfleet_tests::cluster::address::Loopback;
-use mtxfleet_tests::cluster::camera::CameraKind;
 use mtxfleet_tests::cluster::operator::mtxfleet;
 use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
 use mtxfleet_tests::cluster::python::Python;
 use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
-use mtxfleet_tests::cluster::{self, CLUSTER, TestCluster, programs};
+use mtxfleet_tests::cluster::{self, programs};
 use mtxfleet_tests::manual::{self, Line};
-use mtxfleet_tests::notes;
-use mtxfleet_wire::{FleetView, NodeId, NodeState, Role};
+use mtxfleet_tests::{notes, server_binary};
+use mtxfleet_wire::{FleetView, NodeState, Role};
 
 use super::aws_contract::{install_moto, start_moto};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// The prefixes of the commands that this file runs.
-const RUN_HERE: [&str; 9] = [
-    "mtxfleet ",
-    "target/debug/mtxfleet ",
-    "sudo systemctl start mtxfleet-lb",
-    "ffmpeg ",
-    "ffplay ",
-    "export ",
-    "cat ",
-    "cd ",
-    "echo ",
-];
+/// `make k8s-test` runs this script, which runs every command of the Kubernetes guide in a real cluster.
+const KUBERNETES_GUIDE_TEST: &str = "tests/kubernetes/guide.py";
+/// The commands on this page repair faults that a healthy fleet does not have. Another test checks that they parse.
+const RUNBOOK: &str = "docs/operate/runbook.md";
 
 /// Commands that other tests cover: the command's prefix, the test's file, and text that the file must contain. Empty
 /// text means the command itself.
 const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
     ("make demo", "tests/tests/documented.rs", "\"mtxfleet-demo\""),
     ("make test", ".ci/run", "exec make test"),
+    ("make image ", "Makefile", "packaging/container/build.sh"),
+    ("helm ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
+    ("kubectl --namespace video ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
+    ("CAMERA_PASSWORD=$(kubectl ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
+    ("VIEWER_PASSWORD=$(kubectl ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
+    ("ffmpeg -nostdin -loglevel error ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
+    ("make k8s-test", "Makefile", "tests/kubernetes/run.py"),
     ("make deb", "Makefile", "image-test: deb"),
     ("make wheel", "Makefile", "release-test: setup deb wheel"),
     ("python3 -m venv", "tests/src/cluster/python.rs", "[\"-m\", \"venv\"]"),
     ("venv/bin/pip install \"$(ls", "tests/src/cluster/python.rs", "[\"install\", "),
-    ("venv/bin/pip install \"mtxfleet[av] @ git+", "tests/tests/installed.rs", "#subdirectory=agent/ai-client/python"),
+    ("cargo install --locked", "tests/tests/installed.rs", "[\"install\", \"--locked\", "),
     ("packer build", "packaging/check.sh", "packer validate"),
     ("docker ", "packaging/tests/image_test.py", "host.compose("),
     ("apt install ./mtxfleet_", "packaging/tests/image_test.py", "dpkg --install /root/mtxfleet.deb"),
-    ("sudo apt install ./target/package/", "packaging/tests/image_test.py", "dpkg --install /root/mtxfleet.deb"),
-    ("install ", "packaging/tests/image_test.py", ""),
-    ("cp /usr/share/doc/mtxfleet/", "packaging/deb.sh", "docs/ref/* \"$documentation\""),
+    ("apt install haproxy", "packer/provision.sh", "haproxy"),
+    ("apt purge mtxfleet", "packaging/tests/image_test.py", "dpkg --purge mtxfleet"),
     ("systemctl ", "packaging/tests/image_test.py", ""),
-    ("mtxfleet init", "packaging/tests/image_test.py", "mtxfleet init --role ingestion --advertise"),
-    ("ssh root@10.0.0.5 mtxfleet invite", "packaging/tests/image_test.py", "mtxfleet invite | mtxfleet init --from - "),
+    ("export COMPOSE_FILE=", "packaging/tests/containers.py", "compose.yaml"),
     ("curl -L https://github.com/bluenviron", "tests/src/server_binary.rs", "bluenviron/mediamtx/releases/download"),
-    ("mtxfleet forget", "tests/tests/health_summary.rs", "\"forget\", \"cam1\""),
     ("mtxfleet renew", "tests/tests/renewal.rs", "[\"renew\", \"distribution\""),
-    ("mtxfleet hash-password", "tests/tests/access_control/mod.rs", "\"hash-password\""),
-    ("mtxfleet local-cloud", "tests/src/cluster/cloud.rs", "[\"local-cloud\", \"--config\"]"),
-    // These take minutes in an unoptimised build.
-    ("mtxfleet simulate --frontier", "agent/src/policy/simulate/tests.rs", "frontiers("),
-    ("mtxfleet simulate --seed", "agent/src/policy/simulate/tests.rs", "[\"--seed\", "),
-    ("haproxy -f", "tests/src/cluster/balancer.rs", "[\"-db\", \"-f\"]"),
     ("gst-launch-1.0", "tests/tests/relay_clients/mod.rs", "gst-launch-1.0"),
-    ("cloud=127.0.0.1:8770", "tests/src/cluster/cloud.rs", "groups/{}"),
-    ("curl $cloud", "tests/src/cluster/cloud.rs", "groups/{}"),
-    ("curl -X PUT $cloud", "tests/src/cluster/cloud.rs", "groups/{}/desired"),
-    ("curl -X POST $cloud", "tests/src/cluster/cloud/files.rs", "-X POST \"$group/end\""),
 ];
 
-/// Commands that run until they are stopped, each with output that shows that it works.
-const LONG_RUNNING: [(&str, &str); 5] = [
-    ("mtxfleet balancer", "Loading success"),
-    ("mtxfleet relay", "serving streams at rtsp://"),
-    ("mtxfleet decisions --follow", "distribution"),
-    ("ffmpeg -re ", "Output #0"),
-    ("ffmpeg -rtsp_transport", "Output #0"),
-];
-
-/// A simulation takes 30 seconds of CPU time in an unoptimised build.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The guides take about ten minutes on two cores.
+const GUIDES_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// The exit code of `tests/guides/run.py` on a machine that does not allow unprivileged namespaces.
+const NO_NAMESPACES: i32 = 77;
+
 /// The placeholders in the AWS CLI commands, and their replacements for moto.
-const ON_MOTO: [(&str, &str); 5] = [
+const ON_MOTO: [(&str, &str); 2] = [
     ("packaging/aws/fleet.yaml", "fleet.yaml"),
-    ("deploy ...", "deploy --template-file fleet.yaml --stack-name berlin --capabilities CAPABILITY_IAM"),
     ("ami-...", "$(aws ec2 describe-images --query Images[0].ImageId --output text)"),
-    ("KeyName=...", "KeyName=key"),
-    (" i-...", " $(aws ec2 describe-instances --query Reservations[0].Instances[0].InstanceId --output text)"),
 ];
 
 /// Replaces the template's resources, because moto does not support all of them.
@@ -108,11 +85,12 @@ fn is_of_aws(line: &Line) -> bool {
     line.text.split_whitespace().any(|word| word.trim_start_matches("$(").trim_start_matches("\"$(") == "aws")
 }
 
-/// Returns the manual's commands, split at `&&`, without the AWS CLI commands.
+/// Returns the commands that neither `tests/guides/run.py` nor moto runs, split at `&&`.
 fn commands() -> Vec<Line> {
-    let lines = manual::commands(Path::new(ROOT)).into_iter().filter(|line| !is_of_aws(line));
+    let lines = manual::commands(Path::new(ROOT)).into_iter();
+    let lines = lines.filter(|line| !line.is_run && !is_of_aws(line) && line.page != RUNBOOK);
     let one_by_one = |line: Line| {
-        let parts = line.text.split(" && ").map(|part| Line { page: line.page.clone(), text: part.to_owned() });
+        let parts = line.text.split(" && ").map(|part| Line { text: part.to_owned(), ..line.clone() });
         parts.collect::<Vec<_>>()
     };
     lines.flat_map(one_by_one).collect()
@@ -127,20 +105,12 @@ fn elsewhere(command: &str) -> Option<&'static (&'static str, &'static str, &'st
 pub fn every_command_in_the_manual_has_a_test() {
     let read = |file: &str| std::fs::read_to_string(Path::new(ROOT).join(file)).expect(file);
     let commands = commands();
-    for Line { page, text } in &commands {
-        match elsewhere(text) {
-            Some((_, file, there)) => {
-                let there = if there.is_empty() { text } else { *there };
-                assert!(read(file).contains(there), "{page}: {text}: {file} does not have {there:?}");
-            }
-            None => {
-                // Commands that run here must not use absolute paths outside /etc/mtxfleet.
-                let is_foreign = |word: &str| word.starts_with('/') && !word.starts_with("/etc/mtxfleet");
-                let is_here = RUN_HERE.iter().any(|begins| text.starts_with(begins));
-                let is_good = is_here && !text.split_whitespace().any(is_foreign);
-                assert!(is_good, "{page}: {text}: name the test that runs this command in tests/tests/documented.rs");
-            }
-        }
+    for Line { page, text, .. } in &commands {
+        let Some((_, file, there)) = elsewhere(text) else {
+            panic!("{page}: {text}: mark this block for tests/guides/run.py, or name its test in TESTED_ELSEWHERE");
+        };
+        let there = if there.is_empty() { text } else { *there };
+        assert!(read(file).contains(there), "{page}: {text}: {file} does not have {there:?}");
     }
     for (begins, ..) in TESTED_ELSEWHERE {
         assert!(
@@ -149,141 +119,10 @@ pub fn every_command_in_the_manual_has_a_test() {
         );
     }
     for page in manual::commands(Path::new(ROOT)).iter().filter(|line| is_of_aws(line)).map(|line| &line.page) {
-        assert!(read(page).contains("never in an account"), "{page} does not say that AWS's commands were never run");
-    }
-}
-
-/// The working directory for the commands. It holds the files that they refer to, like `/etc/mtxfleet` on a real node.
-struct Shell<'a> {
-    cluster: &'a TestCluster,
-    directory: tempfile::TempDir,
-    typed: usize,
-}
-
-impl<'a> Shell<'a> {
-    fn new(cluster: &'a TestCluster) -> Result<Self> {
-        let directory = tempfile::tempdir()?;
-        let at = |name: &str| directory.path().join(name);
-        std::fs::create_dir(at("distribution"))?;
-        for (node, file) in [("ingest-1", "agent.toml"), ("dist-1", "distribution/agent.toml")] {
-            std::fs::copy(cluster.directory().join(node).join("mtxfleet.toml"), at(file))?;
-        }
-        std::fs::write(at("http.token"), &cluster.token)?;
-        let day = (0..48).map(|hour| format!("{},{}\n", hour * 3_600, 100 + 50 * (hour % 24)));
-        std::fs::write(at("viewers.csv"), day.collect::<String>())?;
-        let certificate = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=live.example \
-                           -keyout privkey.pem -out fullchain.pem";
-        let mut openssl = std::process::Command::new(programs::find("openssl")?);
-        let made = openssl.args(certificate.split_whitespace()).current_dir(directory.path()).output()?;
-        ensure!(made.status.success(), "{made:?}");
-        // These children normally outlive `mtxfleet balancer`. Wrap them so that they cannot outlive the test.
-        std::fs::create_dir(at("bin"))?;
-        for (name, program) in
-            [("bin/haproxy", programs::find("haproxy")?), ("bin/rtsp", programs::of_workspace("mtxfleet")?)]
-        {
-            std::fs::write(
-                at(name),
-                format!("#!/bin/sh\nexec setpriv --pdeathsig TERM {} \"$@\"\n", program.display()),
-            )?;
-            std::fs::set_permissions(at(name), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-        }
-        std::os::unix::fs::symlink(programs::of_workspace("mtxfleet")?, at("bin/mtxfleet"))?;
-        Ok(Self { cluster, directory, typed: 0 })
-    }
-
-    /// Substitutes this fleet's names and addresses into a command. A pattern must come before any shorter pattern that
-    /// it contains.
-    fn substitute(&self, command: &str) -> Result<String> {
-        let (cluster, mut loopback) = (self.cluster, Loopback::next());
-        let (agent, live) = (cluster.nodes[0].agent.url(), cluster.balancer.live);
-        let tried = format!("rtsp://{}/tried", cluster.balancer.ingest);
-        let names = [
-            ("target/debug/mtxfleet", "mtxfleet".to_owned()),
-            ("systemctl start mtxfleet-lb", "mtxfleet balancer $(sed s/^OPTIONS=// balancer.conf)".to_owned()),
-            ("sudo ", String::new()),
-            ("mtxfleet balancer", format!("mtxfleet balancer --rtsp-program bin/rtsp --dir balancer-{}", self.typed)),
-            ("mtxfleet relay", format!("mtxfleet relay --listen {}", loopback.port()?)),
-            ("--policy agent.toml", format!("--policy {ROOT}/docs/ref/agent.toml")),
-            ("cd /etc/mtxfleet", "cd .".to_owned()),
-            ("/etc/mtxfleet-lb/", "./".to_owned()),
-            ("/etc/mtxfleet/", "./".to_owned()),
-            ("--cluster fleet", format!("--cluster {CLUSTER}")),
-            ("rtsp://live.example:9554", format!("rtsp://{live}")),
-            ("rtsp://camera:PASSWORD@10.0.0.5:8554/cam1", tried.clone()),
-            ("rtsp://127.0.0.1:8554/cam1", tried),
-            ("@10.1.1.20/stream1", format!("@{live}/cam1 <<<secret")),
-            ("user add gate", format!("user add gate{}", self.typed)),
-            ("user remove camera", "user remove control-room".to_owned()),
-            ("settings edit", "settings edit --from <(mtxfleet settings show --secrets)".to_owned()),
-            ("rtsp://viewer:PASSWORD@10.0.0.5:9554/cam1", format!("rtsp://{live}/cam1")),
-            ("rtsp://10.0.0.5:9554", format!("rtsp://{live}")),
-            ("rtsp://127.0.0.1:8654/cam1", format!("rtsp://{live}/cam1")),
-            // ffprobe needs no window.
-            ("ffplay ", "ffprobe ".to_owned()),
-            ("m2-distribution", "dist-2".to_owned()),
-        ];
-        let mut text =
-            names.iter().fold(command.to_owned(), |text, (manual, substitute)| text.replace(manual, substitute));
-        for node in ["10.0.0.1", "10.0.0.2", "10.0.0.5", "10.0.0.7", "10.0.0.8", "127.77.0.1"] {
-            text = text.replace(&format!("http://{node}:8780"), &agent);
-        }
-        for port in [8554, 9554, 9888, 9889, 9322, 8443, 443] {
-            text = text.replace(&format!("0.0.0.0:{port}"), &loopback.port()?.to_string());
-        }
-        ensure!(!text.contains("rtsp://10.") && !text.contains("@10."), "the command would connect to another machine");
-        Ok(text)
-    }
-
-    fn spec(&self, command: &str) -> Result<ProcessSpec> {
-        let path = format!("{}/bin:{}", self.directory.path().display(), std::env::var("PATH").unwrap_or_default());
-        let spec = ProcessSpec::new(format!("typed-{}", self.typed), programs::find("bash")?).args(["-c", command]);
-        let spec = spec.env("PATH", path).env("MTXFLEET_AGENT", self.cluster.nodes[0].agent.url());
-        let spec = spec.env("MTXFLEET_TOKEN", &self.cluster.token);
-        Ok(spec.env("MTXFLEET_WORKER_TOKEN", self.cluster.worker_token()).current_dir(self.directory.path()))
-    }
-
-    async fn execute(&mut self, line: &Line) -> Result<()> {
-        self.typed += 1;
-        let command = self.substitute(&line.text)?;
-        let words: Vec<&str> = command.split(' ').collect();
-        // Without a node name, the command applies to the queried agent's node.
-        let node =
-            words.get(2).filter(|word| !word.starts_with("--")).map_or(self.cluster.nodes[0].id.as_str(), |name| name);
-        // `drain` needs a node that is in service, and `undrain` needs one that is drained.
-        match words[..] {
-            ["mtxfleet", "drain", ..] => self.undrain(node).await?,
-            ["mtxfleet", "undrain", ..] => drop(self.cli(&["drain", node, "--wait", "--force"]).await?),
-            _ => {}
-        }
-        if let Some((_, expected)) = LONG_RUNNING.iter().find(|(begins, _)| command.starts_with(begins)) {
-            let mut staying = self.spec(&format!("exec {command}"))?.start(&self.cluster.logs())?;
-            return wait_for_output(&mut staying, expected, TIMEOUT).await;
-        }
-        let mut run = self.spec(&command)?.start(&self.cluster.logs())?;
-        let status =
-            wait_for("the command to exit", COMMAND_TIMEOUT, async || run.ended().context("it goes on")).await?;
-        // After so many commands the fleet may report problems, so accept those exit codes.
-        let reports_problems = command.ends_with("status --check") && matches!(status.code(), Some(4 | 5));
-        ensure!(status.success() || reports_problems, "{status}: {}", run.log_tail());
-        if let ["mtxfleet", "drain" | "undrain", ..] = words[..] {
-            self.undrain(node).await?;
-        }
-        Ok(())
-    }
-
-    async fn cli(&self, cli: &[&str]) -> Result<(bool, String)> {
-        let url = self.cluster.nodes[0].agent.url();
-        mtxfleet(&self.cluster.token, &[cli, &["--agent", &url]].concat()).await
-    }
-
-    async fn undrain(&self, node: &str) -> Result<()> {
-        let id = NodeId::new(node)?;
-        // Retry, because a drain in its cleanup phase must finish first.
-        wait_for(format!("{node} to be back"), TIMEOUT, async || {
-            self.cli(&["undrain", node]).await?;
-            self.cluster.wait_in_service(&id, Duration::from_secs(5)).await
-        })
-        .await
+        assert!(
+            read(page).contains("never in a real AWS account"),
+            "{page} does not say that AWS's commands were never run"
+        );
     }
 }
 
@@ -296,25 +135,30 @@ async fn wait_for_output(process: &mut Process, expected: &str, timeout: Duratio
     .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_command_in_the_manual_works() {
+#[tokio::test]
+async fn guides_work_as_written() {
+    let what = "the manual's guides, on simulated machines";
     let _turn = cluster::turn().await;
-    let cluster = TestCluster::builder()
-        .ingestion(2)
-        .distribution(4)
-        .cameras([CameraKind::H264])
-        .start()
-        .await
-        .expect("the fleet starts");
-    let mut shell = Shell::new(&cluster).expect("the files that the commands need");
-    let mut failed = Vec::new();
-    for line in commands().iter().filter(|line| elsewhere(&line.text).is_none()) {
-        eprintln!("{}: {}", line.page, line.text);
-        if let Err(error) = shell.execute(line).await {
-            failed.push(format!("{}: {}\n    {error:#}", line.page, line.text));
-        }
+    let server = tokio::task::spawn_blocking(server_binary::find_real).await.expect("no panic");
+    let server = match server.expect("the search for MediaMTX completes") {
+        Ok(server) => server,
+        Err(reasons) => return notes::skipped(what, &reasons.join("; ")),
+    };
+    let mtxfleet = programs::of_workspace("mtxfleet").expect("built");
+    let arguments = [
+        format!("{ROOT}/tests/guides/run.py"),
+        format!("--mtxfleet={}", mtxfleet.display()),
+        format!("--mediamtx={}", server.path.display()),
+    ];
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let spec = ProcessSpec::new("guides", programs::find("python3").expect("it exists"));
+    let mut run = spec.args(arguments.each_ref().map(String::as_str)).start(directory.path()).expect("it starts");
+    let status = wait_for("the guides to finish", GUIDES_TIMEOUT, async || run.ended().context("still running")).await;
+    match status.expect("in time").code() {
+        Some(0) => notes::ran(what),
+        Some(NO_NAMESPACES) => notes::skipped(what, &run.log_tail()),
+        _ => panic!("{}", run.log_tail()),
     }
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
 
 #[tokio::test]
@@ -336,7 +180,7 @@ async fn aws_commands_in_the_manual_work_on_moto() {
     let home = directory.path().display().to_string();
     let path = format!("{home}/venv/bin:{}", std::env::var("PATH").unwrap_or_default());
     let lines = manual::commands(Path::new(ROOT)).into_iter().filter(is_of_aws);
-    for (number, Line { page, text }) in lines.enumerate() {
+    for (number, Line { page, text, .. }) in lines.enumerate() {
         let command = ON_MOTO.iter().fold(text.clone(), |text, (manual, substitute)| text.replace(manual, substitute));
         let spec = ProcessSpec::new(format!("aws-{number}"), programs::find("bash").expect("it exists"))
             .args(["-c", &command]);
@@ -357,7 +201,7 @@ async fn aws_commands_in_the_manual_work_on_moto() {
 
 /// Runs the program behind `make demo`, which is the first thing that a new user tries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readme_commands_work_on_the_fleet_that_the_demo_keeps() {
+async fn commands_work_on_the_fleet_that_the_demo_keeps() {
     let _turn = cluster::turn().await;
     let directory = tempfile::tempdir().expect("a temporary directory");
     let demo = ProcessSpec::new("demo", programs::of_workspace("mtxfleet-demo").expect("built"));

@@ -74,7 +74,7 @@ async fn problems_are_reported_within_seconds_and_clear_when_fixed() {
     let ready = async || Some(check().await).filter(|(_, text)| !text.contains("just started")).ok_or("too early");
     let (healthy, text) = wait_for("a health summary", TIMEOUT, ready).await.expect("soon");
     assert!(
-        !healthy && text.starts_with("Problems found: 1 warning") && text.contains("warning   open_to_all"),
+        !healthy && text.starts_with("Needs attention: 1 warning") && text.contains("warning   open_to_all"),
         "{text}"
     );
     at.wait_known("cam1").await.expect("it publishes");
@@ -192,7 +192,7 @@ async fn operator_previews_starts_and_waits_for_a_drain() {
     let viewer = ReconnectingReader::start(&format!("rtsp://{}/cam1", server.at.rtsp));
     wait_for("the dry run to mention the worker and the viewer", TIMEOUT, async || {
         let (done, text) = run_drain(&["--dry-run"]).await;
-        ensure!(done && text.contains("worker anpr-1 on cam1 moves to dist-"), "{text}");
+        ensure!(done && text.contains("worker anpr-1 on cam1 would move to dist-"), "{text}");
         ensure!(text.contains("1 viewer would have 6 s to leave"), "{text}");
         Ok(())
     })
@@ -210,11 +210,11 @@ async fn operator_previews_starts_and_waits_for_a_drain() {
     let log = std::fs::read_to_string(agent.process.log_path()).expect("its log");
     let of_drain: Vec<&str> = log.lines().filter(|line| line.contains(begun.drain.as_str())).collect();
     for expected in ["phase 1 of 5", "phase 5 of 5", "drained in "] {
-        let has_reason = |line: &&str| line.contains(expected) && line.contains("ordered by hand");
+        let has_reason = |line: &&str| line.contains(expected) && line.contains("requested by an operator");
         assert!(of_drain.iter().any(has_reason), "no log line contains {expected:?} and the reason: {of_drain:#?}");
     }
     // `--wait` requested a second drain, which was refused, before it attached to the running one.
-    let parts: [&str; 3] = ["drain refused: ", &format!("drain={node}."), "ordered by hand"];
+    let parts: [&str; 3] = ["drain refused: ", &format!("drain={node}."), "requested by an operator"];
     let says_why = |line: &str| parts.iter().all(|part| line.contains(part));
     assert!(log.lines().any(says_why), "no log line names the refused drain and its reason:\n{log}");
 

@@ -25,7 +25,7 @@ pub async fn clients_survive_upgrade_and_events(server: ServerBinary, events: &[
     let mut scenario = Scenario::start(server, &[25]).await?;
     scenario.balancer.upgrade(&scenario.cluster).await?;
     // The new process must report that it has taken over both clients.
-    for (command, expected) in [("status", "lb-1 1 1"), ("streams", "camera at lb-1, 1 watching at lb-1")] {
+    for (command, expected) in [("status", "lb-1 1 1"), ("streams", "camera via lb-1, 1 viewer via lb-1")] {
         wait_for(format!("`{command}` to say `{expected}`"), TIMEOUT, async || -> Result<()> {
             let (_, printed) = operator::mtxfleet(
                 &scenario.cluster.token,
@@ -80,6 +80,10 @@ async fn becomes_strict(server: ServerBinary) -> Result<()> {
         Ok(())
     })
     .await?;
+    // The connections to the nodes now use TLS. The second upgrade hands over those that the first one resumed.
+    for _ in 0..2 {
+        scenario.balancer.upgrade(&scenario.cluster).await?;
+    }
     for event in [Event::Drain, Event::Kill, Event::Freeze] {
         for role in [Role::Ingestion, Role::Distribution] {
             scenario.disrupt(event, role, "cam1").await?;

@@ -9,6 +9,7 @@ mod merge {
     pub mod every_merge;
     pub mod player_script;
     pub mod purity;
+    pub mod recovery;
     pub mod set_up;
     pub mod settings;
 }
@@ -20,6 +21,7 @@ mod soak {
     pub mod archive;
     pub mod aws;
     pub mod aws_contract;
+    pub mod balancer_maintenance;
     pub mod balancers;
     pub mod camera_moves;
     pub mod cameras;

@@ -288,9 +288,9 @@ async fn open(cluster: &TestCluster, page: Page, kind: Kind, scheme: &str) -> Re
     Viewer::watch(&format!("{page:?}-{}-{scheme}", kind.name()), &url, cluster.directory(), &cluster.logs()).await
 }
 
-/// Returns the example page for third-party players from `docs/guide/players.md`.
+/// Returns the example page for third-party players from `docs/connect/browsers.md`.
 fn of_the_guide(hls: &str) -> Result<String> {
-    let guide = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/players.md"))?;
+    let guide = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/connect/browsers.md"))?;
     let (_, rest) = guide.split_once("## Other players").context("no such section")?;
     let (_, rest) = rest.split_once("```html\n").context("it has no page")?;
     let (page, _) = rest.split_once("```").context("it has no end")?;

@@ -163,7 +163,7 @@ async fn dashboard_has_data_and_alerts_fire_for_a_lost_camera_and_a_cut_worker()
         let names: BTreeSet<&str> = firing.filter_map(|alert| alert.labels["alertname"].as_str()).collect();
         ensure!(names.is_superset(&expected), "{alerts:#?}");
         let mentions = |what: &str| alerts.iter().any(|alert| alert.annotations.to_string().contains(what));
-        ensure!(mentions("1 camera(s): camera_gone") && mentions("runbook.md#camera_gone"), "{alerts:#?}");
+        ensure!(mentions("camera_gone: 1") && mentions("runbook.md#camera_gone"), "{alerts:#?}");
         Ok(())
     })
     .await

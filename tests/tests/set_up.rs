@@ -230,7 +230,7 @@ pub async fn drains_without_loss(program: &Path, server: &ServerBinary) -> Resul
     add_hook(&fleet).await?;
     wait_for_frames(&worker).await?;
     let drained = tokio::task::block_in_place(|| fleet.run(&["drain", "dist-2", "--wait"]))?;
-    ensure!(drained.contains("dist-2 is out of service") && drained.contains("1 worker connection moved"), "{drained}");
+    ensure!(drained.contains("dist-2 is out of service") && drained.contains("1 worker moved"), "{drained}");
     wait_for_frames(&worker).await?;
     ensure_no_loss(worker).await
 }

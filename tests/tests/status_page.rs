@@ -22,6 +22,11 @@ const PHONE: Screen = Screen { width: 360, height: 740, is_phone: true, is_dark:
 /// HTML that the page must show as text instead of interpreting it.
 const HTML_INJECTION: &str = "<img src=x onerror=alert(1)>";
 
+/// JavaScript that returns the totals that are visible without scrolling.
+const TOTALS: &str = "return [...document.querySelectorAll('#parts a')]
+    .filter((total) => total.getBoundingClientRect().bottom < innerHeight)
+    .map(({ children }) => `${children[0].textContent} ${children[1].textContent}`);";
+
 fn settings() -> Settings {
     Settings {
         drain: "viewer_window = \"2m\"\nviewer_cut = \"5s\"\n".to_owned(),
@@ -110,8 +115,8 @@ async fn open_on(browser: &Browser, at: &Api, screen: Screen) -> Result<()> {
     browser.show_on(screen).await?;
     browser.go(&at.url).await?;
     wait_for("the page to be rendered", TIMEOUT, async || -> Result<()> {
-        let is_drawn = browser.run("return !document.getElementById('workers').hidden;").await?;
-        ensure!(is_drawn == true, "the page shows no workers");
+        let is_drawn = browser.run("return typeof lines === 'object' && lines.has('workers');").await?;
+        ensure!(is_drawn == true, "the page has not received the workers");
         Ok(())
     })
     .await
@@ -168,7 +173,7 @@ async fn page_shows_drains_decisions_and_problems_and_escapes_html() {
     let after = scene.at.orchestrator(Role::Distribution).await.expect("shown");
     let leads = |view: &OrchestratorView| {
         let (Some(leader), Some(epoch)) = (&view.leader, view.epoch) else { return false };
-        page.contains(&format!(r#"Orchestrated by <strong class="name">{leader}</strong>, epoch {epoch}"#))
+        page.contains(&format!(r#"Autoscaling is run by <strong class="name">{leader}</strong>, term {epoch}"#))
     };
     assert!(leads(&before) || leads(&after), "the page does not show the orchestrator:\n{page}");
     // The draining node has no workers left, and one viewer.
@@ -185,10 +190,26 @@ async fn page_shows_drains_decisions_and_problems_and_escapes_html() {
             .expect("words"),
     );
     shows(&reason.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"));
-    shows(&format!(r#"mediamtx away</b>: <strong class="name">{}</strong>"#, scene.unhealthy));
+    shows(&format!(r#"Affects <strong class="name">{}</strong>"#, scene.unhealthy));
+    shows("<b>MediaMTX is not responding.</b>");
     shows("systemctl restart mediamtx");
     shows(r#"<span class="name">anpr-1</span>"#);
     shows("&lt;img src=x onerror=alert(1)&gt;");
     assert!(!page.contains("<img"), "the pause reason was not escaped:\n{page}");
-    notes::ran("the status page in chromium, during a drain");
+
+    let totals = browser.run(TOTALS).await.expect("totals");
+    assert_eq!(totals, serde_json::json!(["Cameras 1", "Viewers 1", "AI workers 1", "Nodes 4"]));
+
+    // The page belongs to another node than the draining one, and must still get the drain's result.
+    let draining = &scene.cluster.node(&scene.drained).expect("it exists").agent;
+    draining.undrain().await.expect("it responds").expect("the drain is cancelled");
+    wait_for("the finished drain to be listed", TIMEOUT, async || -> Result<()> {
+        let listed = browser.run("return document.getElementById('drains').innerText;").await?;
+        let expected = format!("The drain of {} was cancelled after", scene.drained);
+        ensure!(listed.as_str().is_some_and(|text| text.contains(&expected)), "{listed}");
+        Ok(())
+    })
+    .await
+    .expect("listed");
+    notes::ran("the status page in chromium, during and after a drain");
 }

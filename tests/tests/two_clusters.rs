@@ -197,9 +197,7 @@ async fn last_machine_hangs(cluster: &TestCluster, ingestion: &CloudGroup, camer
         Ok(())
     };
     wait_for("the new node to lead", TEST_TIMEOUT, leads).await.expect("the new node leads");
-    wait_reason(cluster, Role::Ingestion, "need 1 node(s)", TEST_TIMEOUT)
-        .await
-        .expect("the orchestrator makes decisions");
+    wait_reason(cluster, Role::Ingestion, "need 1 node", TEST_TIMEOUT).await.expect("the orchestrator makes decisions");
 }
 
 async fn start_viewer(cluster: &TestCluster) -> ReconnectingReader {

@@ -13,7 +13,7 @@ use url::Url;
 use crate::Error;
 use crate::agent::{self, REQUEST_TIMEOUT, get, http_client, reason};
 use crate::config::{CheckedConfig, StreamConfig};
-use crate::frame::Track;
+use crate::leg::Described;
 
 /// If a stream has not opened after this long, the worker checks whether it is published. With frequent keyframes, a
 /// node needs about half this time to pull a stream.
@@ -57,8 +57,13 @@ async fn agent(settings: &CheckedConfig, http: &reqwest::Client, agent: &Url) ->
         .map_err(|error| with_causes(&error))?;
     match answer.status().as_u16() {
         401 | 403 => {
+            // The agent sets this header if it accepted the token but not the RTSP credentials.
+            let rejected = match answer.headers().contains_key(mtxfleet_wire::CREDENTIALS_HEADER) {
+                true => "the user name or password",
+                false => "`worker_token`",
+            };
             let text = answer.text().await.unwrap_or_default();
-            Err(format!("the agent rejected `worker_token`: {}", reason(&text)))
+            Err(format!("the agent rejected {rejected}: {}", reason(&text)))
         }
         _ => Ok(()),
     }
@@ -69,8 +74,8 @@ async fn agent(settings: &CheckedConfig, http: &reqwest::Client, agent: &Url) ->
 pub(crate) async fn opened(
     settings: &CheckedConfig,
     http: &reqwest::Client,
-    mut opened: oneshot::Receiver<Result<Vec<Track>, Error>>,
-) -> Result<Vec<Track>, Error> {
+    mut opened: oneshot::Receiver<Result<Described, Error>>,
+) -> Result<Described, Error> {
     let asked = async {
         tokio::time::sleep(ASK_AFTER).await;
         is_published(settings, http).await
@@ -148,8 +153,13 @@ mod tests {
     /// Starts a mock agent of the fleet `lab`, which has `cam1` and expects the token `right`.
     async fn mock_agent() -> String {
         let recordings = async |headers: HeaderMap| match headers.get("authorization") {
-            Some(token) if token == "Bearer right" => (StatusCode::OK, "{}"),
-            _ => (StatusCode::UNAUTHORIZED, REFUSAL),
+            Some(token) if token == "Bearer right" => (StatusCode::OK, HeaderMap::new(), "{}"),
+            Some(token) if token == "Bearer strict" => {
+                let challenge =
+                    (mtxfleet_wire::CREDENTIALS_HEADER.parse().expect("a name"), "wanted".parse().expect("a value"));
+                (StatusCode::UNAUTHORIZED, HeaderMap::from_iter([challenge]), REFUSAL)
+            }
+            _ => (StatusCode::UNAUTHORIZED, HeaderMap::new(), REFUSAL),
         };
         let fleet = json!({ "cluster": "lab", "seen_by": "i1", "at": 0, "members": [] });
         let cam1 = json!([{ "name": "cam1", "owned": true, "ready": true, "flowing": true, "since": 0, "legs": [],
@@ -181,6 +191,7 @@ mod tests {
         assert_eq!(text("lab", "right", &here).await, "");
         assert!(text("main", "right", &here).await.contains("belongs to fleet lab, not main: check `cluster`"));
         assert_eq!(text("lab", "wrong", &here).await, "the agent rejected `worker_token`: the token is not the one");
+        assert!(text("lab", "strict", &here).await.starts_with("the agent rejected the user name or password"));
         assert_ne!(text("lab", "right", "http://127.0.0.1:1").await, "", "nothing listens on this port");
         let redis = Some("redis://127.0.0.1:1".to_owned());
         let config = StreamConfig { redis, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };

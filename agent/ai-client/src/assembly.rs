@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use mtxfleet_stitch::{AccessUnit, Codec, LegKey, Output, RtpPacket, Stitch, StitchConfig, TrackConfig, TrackId};
+use mtxfleet_stitch::{
+    AccessUnit, Codec, DiscontinuityKind, LegKey, Output, Stitch, StitchConfig, TrackConfig, TrackId,
+};
 use mtxfleet_wire::StitchCounters;
 
 use crate::budget::Share;
@@ -31,6 +33,10 @@ const MAX_CRASH_GAP: Duration = Duration::from_secs(30);
 /// limit, the frames are skipped if the recording has them, and otherwise the recording is abandoned.
 const MAX_HELD_FRAMES: usize = 4096;
 
+/// A transparent stream repairs a gap within a running leg from the recording only if it lasts this long. Shorter gaps
+/// come from the camera, so the recording has them too, and asking for it would only delay the viewers.
+const MIN_REPAIRED_GAP: Duration = Duration::from_millis(500);
+
 /// The number of closed legs whose parameter sets are kept.
 const LEGS_REMEMBERED: usize = 4;
 
@@ -43,7 +49,10 @@ pub(crate) struct Assembly {
     tracks: Vec<Track>,
     /// True if frames carry their RTP packets.
     rtp_packets: bool,
+    transparent: bool,
     stitch: Stitch,
+    /// The leg that delivered the latest frame of the watched track, and the stitch time at which it did.
+    latest: Option<(LegKey, Duration)>,
     /// The total time for which reading was paused. It is subtracted from the stitch's clock, because the stitch treats
     /// silence as meaningful.
     unread: Duration,
@@ -100,8 +109,7 @@ impl Assembly {
         recordings: bool,
         ledger: Option<Arc<Ledger>>,
     ) -> Self {
-        let of_stitch = |track: &Track| TrackConfig { codec: track.codec, clock_rate: track.clock_rate };
-        let stitch = Stitch::new(tracks.iter().map(of_stitch).collect(), StitchConfig::default());
+        let stitch = stitch_for(&tracks, StitchConfig::default());
         let clocks = tracks.iter().map(|track| WallClock::new(track.clock_rate)).collect();
         let watched = tracks.iter().position(|track| track.media == "video").unwrap_or(0);
         let needed = |track: &Track| ledger.is_some() || recordings && track.codec != Codec::Other;
@@ -111,7 +119,9 @@ impl Assembly {
             started,
             tracks,
             rtp_packets,
+            transparent: false,
             stitch,
+            latest: None,
             unread: Duration::ZERO,
             stitch_now: Duration::ZERO,
             clocks,
@@ -139,8 +149,15 @@ impl Assembly {
         }
     }
 
-    pub(crate) fn tracks(&self) -> &[Track] {
-        &self.tracks
+    /// See [`crate::StreamConfig::transparent`]. Must be called before the first leg is opened.
+    pub(crate) fn make_transparent(&mut self) {
+        self.transparent = true;
+        self.stitch = stitch_for(&self.tracks, StitchConfig { transparent: true, ..StitchConfig::default() });
+    }
+
+    /// The index of the first video track, or 0 if there is no video.
+    pub(crate) const fn watched(&self) -> usize {
+        self.watched
     }
 
     /// Registers a leg. `described` holds the tracks as this leg's server describes them.
@@ -158,9 +175,9 @@ impl Assembly {
                     clock.report(leg, ntp, rtp);
                 }
             }
-            LegItem::Rtp { track, sequence, timestamp, marker, payload } => {
+            LegItem::Rtp { track, packet } => {
                 let now = self.stitch_time(now);
-                self.stitch.push(now, leg, TrackId(track), RtpPacket { sequence, timestamp, marker, payload });
+                self.stitch.push(now, leg, TrackId(track), packet);
                 self.collect();
             }
         }
@@ -300,6 +317,7 @@ impl Assembly {
         while let Some(output) = self.stitch.poll() {
             match output {
                 Output::Unit(unit) => self.unit(&unit),
+                Output::Discontinuity(gap) if self.is_camera_gap(&gap) => {}
                 Output::Discontinuity(gap) if self.is_spliced && gap.track.0 == self.watched => {
                     self.splice.gap(gap.into())
                 }
@@ -311,6 +329,19 @@ impl Assembly {
             }
         }
         self.drain_splice();
+    }
+
+    /// Whether this gap in a transparent stream is best passed on as it is. See [`MIN_REPAIRED_GAP`].
+    fn is_camera_gap(&self, gap: &mtxfleet_stitch::Discontinuity) -> bool {
+        let is_short = |lasted: Duration| lasted < MIN_REPAIRED_GAP || lasted < 3 * self.interval();
+        // If the leg has been closed or has stalled, another leg is taking over, and any gap is worth repairing.
+        let is_within_leg =
+            || self.latest.is_some_and(|(leg, at)| !self.closed.contains(&leg) && is_short(self.stitch_now - at));
+        self.transparent
+            && gap.track.0 == self.watched
+            && gap.kind == DiscontinuityKind::Lost
+            && is_within_leg()
+            && frame::Discontinuity::from(*gap).lasted(self.watched_rate()).is_none_or(is_short)
     }
 
     fn unit(&mut self, unit: &AccessUnit) {
@@ -328,6 +359,7 @@ impl Assembly {
             parameter_sets,
             replayed: self.may_be_known(wall_now),
             packets: self.rtp_packets.then(|| unit.packets.clone()),
+            leg: Some(unit.leg),
             later,
             ..Frame::new(index, track.codec, unit.rtp_time, unit.keyframe, data)
         };
@@ -335,6 +367,7 @@ impl Assembly {
         if index != self.watched {
             return self.out(frame);
         }
+        self.latest = Some((unit.leg, self.stitch_now));
         if !self.is_spliced {
             self.record_delivery(unit.rtp_time);
             return self.out(frame);
@@ -454,6 +487,13 @@ impl Assembly {
     pub(crate) fn backlog(&self) -> Duration {
         self.splice.backlog(wall_now())
     }
+}
+
+fn stitch_for(tracks: &[Track], config: StitchConfig) -> Stitch {
+    Stitch::new(
+        tracks.iter().map(|track| TrackConfig { codec: track.codec, clock_rate: track.clock_rate }).collect(),
+        config,
+    )
 }
 
 /// Returns the capture time of a live frame. The reported time is used only if it is plausible, because a camera's

@@ -102,6 +102,10 @@ pub struct StreamConfig {
     /// not depacketized, and [`crate::Frame::data`] holds the raw payloads for every codec. Parameter sets are not
     /// inserted into keyframes. [`crate::Frame::parameter_sets`] says whether a keyframe contains them.
     pub rtp_packets: bool,
+    /// The stream is forwarded to viewers instead of decoded. Every track and every packet is delivered, including
+    /// incomplete frames, and a leg without video is replaced by one at the stream's owner. Needs `rtp_packets`.
+    #[doc(hidden)]
+    pub transparent: bool,
     /// The number of legs to keep open, 1 (the default) or 2. Two legs read from different nodes, so a node crash
     /// causes no pause, but traffic doubles. Two legs require `agents` and `Via::Direct`.
     pub redundancy: u8,
@@ -162,6 +166,7 @@ impl StreamConfig {
             buffer: 256,
             latest: None,
             rtp_packets: false,
+            transparent: false,
             redundancy: 1,
             follow: None,
             connector: None,

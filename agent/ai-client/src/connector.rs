@@ -1,36 +1,48 @@
-//! Lets the caller choose the node for each leg. The balancer uses this, because it has no other load balancer in front
-//! of the nodes.
+//! Lets a program that serves streams itself, such as the balancer, open the connections for its legs.
 
 use futures::future::BoxFuture;
+use mtxfleet_rtsp::Socket;
 
 use crate::config::Credentials;
 
-/// Chooses the address and credentials for each new leg.
+/// Chooses the node and the credentials for each new leg, and connects to that node.
 pub trait Connector: std::fmt::Debug + Send + Sync {
-    /// Returns the route for a new leg. `node` is the address from a move command, or `None` for any node. If `apart`
-    /// is set, the node should differ from the one that the stream's other readers use.
+    /// Connects to `node`, given as `host:port`, or to any suitable node if it is `None`. With `apart`, the node must not
+    /// be the one that the stream is read from now.
     ///
     /// # Errors
     /// Fails if no node can be reached.
-    fn route<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, std::io::Result<Route>>;
+    fn connect<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, std::io::Result<NodeConnection>>;
 
-    /// Called when the server rejects the route's credentials.
-    fn refused(&self, _pass: &Route) {}
+    /// Reports that a node rejected these credentials.
+    fn refused(&self, _pass: &LegCredentials) {}
 
-    /// Returns the route and IP address of the viewer on whose behalf recordings are read.
-    fn viewer(&self) -> Option<(Route, std::net::IpAddr)> {
+    /// Whether a leg that uses these credentials should be replaced, because they may soon be revoked.
+    fn is_outdated(&self, _pass: &LegCredentials) -> bool {
+        false
+    }
+
+    /// The credentials and address of the viewer on whose behalf recordings are read.
+    fn viewer(&self) -> Option<(LegCredentials, std::net::IpAddr)> {
         None
     }
 }
 
-/// The address and credentials for one leg.
-#[derive(Debug, Clone)]
-pub struct Route {
-    /// The RTSP address as `host:port`.
-    pub rtsp: String,
-    /// True if `rtsp` is a local tunnel that accepts only one connection. The server behind it is already connected.
-    pub is_tunnel: bool,
+/// An open connection to a node, on which nothing has been sent yet.
+#[derive(Debug)]
+pub struct NodeConnection {
+    pub socket: Socket,
+    /// The node's `host:port`.
+    pub address: String,
+    pub pass: LegCredentials,
+}
+
+/// The credentials for one leg.
+#[derive(Debug, Clone, Default)]
+pub struct LegCredentials {
+    /// Lets the [`Connector`] recognize whose credentials these are.
+    pub id: u64,
     pub login: Option<Credentials>,
-    /// Extra query parameters, such as a token, to append after the worker and leg IDs. May be empty.
+    /// Query parameters to append to the URL, such as a token. May be empty.
     pub query: String,
 }

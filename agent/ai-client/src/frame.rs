@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use mtxfleet_stitch::RtpPacket;
+use mtxfleet_codec::{NalKind, ParameterSetUpdate, RtpPacket, START_CODE, nal_units};
+use mtxfleet_stitch::LegKey;
 
 pub use mtxfleet_stitch::{Codec, DiscontinuityKind};
 
@@ -82,6 +83,8 @@ pub struct Frame {
     pub(crate) entry: Option<LedgerEntry>,
     /// Set only with [`crate::StreamConfig::rtp_packets`].
     pub(crate) packets: Option<Arc<Vec<RtpPacket>>>,
+    /// The leg that delivered the frame, or `None` for a recorded frame.
+    pub(crate) leg: Option<LegKey>,
     /// Provides the capture time if it becomes known after the frame was delivered.
     pub(crate) later: Option<Box<DeferredTime>>,
 }
@@ -113,6 +116,7 @@ impl Frame {
             skipped: 0,
             entry: None,
             packets: None,
+            leg: None,
             later: None,
         }
     }
@@ -142,6 +146,13 @@ impl Frame {
     pub fn packets(&self) -> impl Iterator<Item = Packet<'_>> {
         let packets = self.packets.as_deref().map(Vec::as_slice).unwrap_or_default();
         packets.iter().map(|packet| Packet { payload: &packet.payload, marker: packet.marker })
+    }
+
+    /// The complete RTP packets, and the leg whose sequence numbers they carry.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn raw_packets(&self) -> (&[RtpPacket], Option<LegKey>) {
+        (self.packets.as_deref().map(Vec::as_slice).unwrap_or_default(), self.leg)
     }
 }
 
@@ -225,20 +236,8 @@ pub struct ParameterSets {
 impl ParameterSets {
     /// Iterates over the NAL units, without start codes.
     pub fn nal_units(&self) -> impl Iterator<Item = Bytes> {
-        starts(&self.annex_b).filter_map(first_unit).map(|unit| self.annex_b.slice_ref(unit))
+        nal_units(&self.annex_b).map(|unit| self.annex_b.slice_ref(unit))
     }
-}
-
-/// For each three- or four-byte start code, yields the non-empty remainder of the input after it.
-fn starts(annex_b: &[u8]) -> impl Iterator<Item = &[u8]> {
-    annex_b.windows(4).enumerate().filter(|(_, w)| w[..3] == [0, 0, 1]).map(|(at, _)| &annex_b[at + 3..])
-}
-
-/// Returns the NAL unit up to the next start code. Trailing zeros are trimmed, because a NAL unit never ends in a zero
-/// byte.
-fn first_unit(rest: &[u8]) -> Option<&[u8]> {
-    let unit = &rest[..rest.windows(3).position(|w| w == [0, 0, 1]).unwrap_or(rest.len())];
-    Some(&unit[..unit.iter().rposition(|byte| *byte != 0)? + 1])
 }
 
 /// Builds a frame's data and, for a keyframe, its parameter sets. `sets` holds the most recent parameter sets. It is
@@ -255,8 +254,9 @@ pub(crate) fn data(
         return (payloads(), None);
     }
     // In packet mode only the parameter sets are needed, and they precede the first slice.
-    let first_slice = packets.iter().position(|packet| as_packets && mtxfleet_stitch::is_slice(codec, &packet.payload));
-    let bytes = mtxfleet_stitch::annex_b(codec, first_slice.map_or(packets, |at| &packets[..=at]));
+    let first_slice =
+        packets.iter().position(|packet| as_packets && codec.payload_has(&packet.payload, NalKind::is_slice));
+    let bytes = mtxfleet_codec::annex_b(codec, first_slice.map_or(packets, |at| &packets[..=at]));
     if !keyframe {
         return (Data::AnnexB(bytes), None);
     }
@@ -280,38 +280,18 @@ pub(crate) fn data(
 /// Stores the parameter sets that precede the first slice in `sets`, if they include both an SPS and a PPS. Returns
 /// whether there is an SPS.
 fn note_parameter_sets(codec: Codec, annex_b: &[u8], sets: &mut Bytes) -> bool {
-    let (sps, pps, all, slices) = if codec == Codec::H265 { (33, 34, 32..=34, 0..=31) } else { (7, 8, 7..=8, 1..=5) };
-    let kind = |unit: &[u8]| nal_type(codec, unit[0]);
-    // Stop at the first slice to avoid scanning the bulk of the frame.
-    let before = starts(annex_b).take_while(|rest| !slices.contains(&kind(rest)));
-    let found: Vec<&[u8]> = before.filter(|rest| all.contains(&kind(rest))).filter_map(first_unit).collect();
-    let has = |wanted| found.iter().any(|unit| kind(unit) == wanted);
-    if has(sps) && has(pps) {
-        *sets = found.iter().flat_map(|unit| START.iter().chain(*unit)).copied().collect();
+    match mtxfleet_codec::in_band_parameter_sets(codec, annex_b) {
+        ParameterSetUpdate::None => return false,
+        ParameterSetUpdate::Partial => {}
+        ParameterSetUpdate::Complete(complete) => *sets = complete,
     }
-    has(sps)
+    true
 }
 
-/// Start code of a NAL unit, as the stitch writes it.
-const START: [u8; 4] = [0, 0, 0, 1];
-
-/// NAL unit type, from the first byte of the unit.
-const fn nal_type(codec: Codec, byte: u8) -> u8 {
-    match codec {
-        Codec::H265 => (byte >> 1) & 0x3f,
-        _ => byte & 0x1f,
-    }
-}
-
-/// Returns the length of a leading access unit delimiter (H.264 type 9, H.265 type 35), or 0 if there is none.
+/// The length of the access unit delimiter at the start of `annex_b`, or 0 if there is none or nothing follows it.
 fn delimiter_len(codec: Codec, annex_b: &[u8]) -> usize {
-    let wanted = if codec == Codec::H265 { 35 } else { 9 };
-    match annex_b {
-        [0, 0, 0, 1, byte, rest @ ..] if nal_type(codec, *byte) == wanted => {
-            rest.windows(4).position(|w| w == [0, 0, 0, 1]).map_or(0, |at| at + 5)
-        }
-        _ => 0,
-    }
+    let delimiter = nal_units(annex_b).next().filter(|nal| codec.nal_kind(nal) == NalKind::Delimiter);
+    delimiter.map(|nal| START_CODE.len() + nal.len()).filter(|length| *length < annex_b.len()).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -319,7 +299,7 @@ mod tests {
     use super::*;
 
     fn annex_b(units: &[&[u8]]) -> Vec<u8> {
-        units.iter().flat_map(|unit| START.iter().chain(*unit)).copied().collect()
+        units.iter().flat_map(|unit| START_CODE.iter().chain(*unit)).copied().collect()
     }
 
     #[test]
@@ -352,7 +332,13 @@ mod tests {
 
     #[test]
     fn packet_mode_finds_parameter_sets_aggregated_with_a_slice() {
-        let packet = |bytes| RtpPacket { sequence: 0, timestamp: 0, marker: true, payload: Bytes::from_static(bytes) };
+        let packet = |bytes| RtpPacket {
+            sequence: 0,
+            timestamp: 0,
+            marker: true,
+            payload: Bytes::from_static(bytes),
+            extras: None,
+        };
         let packets = [&[0x67, 1][..], &[24, 0, 2, 0x68, 2, 0, 2, 0x65, 0x88], &[0x65, 0x44]].map(packet);
         let (data, sets) = data(&packets, true, Codec::H264, &mut Bytes::new(), true);
         assert_eq!(data, Data::Payloads(packets.map(|packet| packet.payload).to_vec()));
@@ -361,8 +347,13 @@ mod tests {
 
     #[test]
     fn keyframe_without_parameter_sets_gets_the_newest() {
-        let packet =
-            |nal: &[u8]| RtpPacket { sequence: 0, timestamp: 0, marker: true, payload: Bytes::copy_from_slice(nal) };
+        let packet = |nal: &[u8]| RtpPacket {
+            sequence: 0,
+            timestamp: 0,
+            marker: true,
+            payload: Bytes::copy_from_slice(nal),
+            extras: None,
+        };
         let unit = |nals: &[&[u8]]| nals.iter().map(|nal| packet(nal)).collect::<Vec<_>>();
         for (codec, before, changed, slice) in [
             (Codec::H264, [&[0x67, 1][..], &[0x68, 1]], [&[0x67, 2][..], &[0x68, 2]], &[0x65, 0x88][..]),

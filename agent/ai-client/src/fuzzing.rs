@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfig, TrackId};
 
-use crate::fmp4::Parser;
 use crate::sse::SseParser;
+use mtxfleet_mp4::fmp4::Parser;
 
 /// More legs would only slow the fuzzer down.
 const MAX_LEGS: usize = 4;
@@ -36,6 +36,7 @@ pub fn rtp(bytes: &[u8]) {
                     timestamp: u32::from_be_bytes([t3, t2, t1, t0]),
                     marker: what & 4 != 0,
                     payload: Bytes::copy_from_slice(payload),
+                    extras: None,
                 };
                 stitch.push(now, legs[place], TrackId(0), packet);
             }

@@ -18,10 +18,12 @@ use mtxfleet_wire::{DrainId, EventKind, FleetEvent, LegId, LegNotice, MoveReason
 
 use crate::config::Via;
 
+mod detour;
 mod following;
 mod memory;
 mod targets;
 
+use detour::{Detour, Purpose, RETURN_TIMEOUT};
 use following::Goal;
 use memory::{Kind, Memory};
 pub(crate) use targets::Target;
@@ -136,6 +138,7 @@ struct Attempt {
     leg: LegId,
     target: Target,
     stage: Stage,
+    purpose: Purpose,
     /// The time at which this stage times out or the back-off ends.
     deadline: Duration,
     /// The command that caused the attempt. `None` at startup and after a lost leg.
@@ -184,6 +187,7 @@ pub(crate) struct LegChange {
     /// Move commands for this stream's legs that cannot be carried out yet.
     commands: VecDeque<(DrainId, LegNotice)>,
     bridge: Option<Bridge>,
+    detour: Detour,
     /// Set when a drain has announced that this leg's camera will be disconnected and will publish to another node.
     camera_leaves: Option<(DrainId, LegId)>,
     memory: Memory,
@@ -218,6 +222,7 @@ impl LegChange {
             failures: 0,
             commands: VecDeque::new(),
             bridge: None,
+            detour: Detour::default(),
             camera_leaves: None,
             memory: Memory::default(),
             ever_live: false,
@@ -268,6 +273,9 @@ impl LegChange {
                 if let Some(attempt) = self.attempt_of(leg) {
                     attempt.stage = Stage::Playing;
                     attempt.deadline = attempt.deadline.max(first_packet);
+                    if attempt.purpose == Purpose::Return {
+                        attempt.deadline = now + RETURN_TIMEOUT;
+                    }
                 }
             }
             Input::Packets(leg) => self.packets(now, leg),
@@ -332,6 +340,9 @@ impl LegChange {
                         self.commands.push_back((command.drain.clone(), named));
                     }
                 }
+                if !self.commands.is_empty() {
+                    self.cancel_return(now);
+                }
                 self.begin_move(now);
             }
             EventKind::DrainCancelled { drain, .. } => {
@@ -387,7 +398,16 @@ impl LegChange {
         let leg = (self.new_id)();
         self.actions.push(Action::Open { leg: leg.clone(), target: target.clone() });
         let deadline = now.saturating_add(self.limits.leg_timeout);
-        self.attempt = Some(Attempt { leg, target, stage: Stage::Opening, deadline, command, left, errors });
+        self.attempt = Some(Attempt {
+            leg,
+            target,
+            stage: Stage::Opening,
+            purpose: Purpose::Regular,
+            deadline,
+            command,
+            left,
+            errors,
+        });
     }
 
     fn packets(&mut self, now: Duration, leg: &LegId) {
@@ -395,7 +415,8 @@ impl LegChange {
         let cover_timeout = self.limits.cover_timeout;
         let Some(attempt) = self.attempt_of(leg) else { return };
         attempt.stage = Stage::Joining;
-        attempt.deadline = now.saturating_add(cover_timeout);
+        attempt.deadline =
+            now.saturating_add(if attempt.purpose == Purpose::Return { RETURN_TIMEOUT } else { cover_timeout });
         if nothing_delivers {
             self.promote(now);
         }
@@ -404,6 +425,7 @@ impl LegChange {
     /// Makes the attempt's leg the current leg.
     fn promote(&mut self, now: Duration) {
         let Some(attempt) = self.attempt.take() else { return };
+        self.attempt_succeeded(now, &attempt);
         let old = self.current.replace(attempt.leg.clone());
         self.reads_at = Some(attempt.target.clone());
         let nothing_delivered = old.is_none();
@@ -441,6 +463,7 @@ impl LegChange {
         } else if self.current.as_ref() == Some(leg) {
             self.current = None;
             self.bridge = None;
+            self.current_leg_ended(now);
             self.failures = if now.saturating_sub(self.since) >= STEADY { 0 } else { self.failures + 1 };
             match self.attempt.as_ref().map(|attempt| attempt.stage) {
                 None => self.reconnect(now, VecDeque::from([why])),
@@ -454,6 +477,7 @@ impl LegChange {
     /// Handles a failed attempt by trying the next target, or by reporting the failure if none is left.
     fn next_target(&mut self, now: Duration, why: String) {
         let Some(mut attempt) = self.attempt.take() else { return };
+        self.attempt_failed(now, &attempt);
         self.actions.push(Action::Close { leg: attempt.leg });
         let message = format!("{}: {why}", attempt.target);
         if attempt.errors.back() != Some(&message) {
@@ -505,11 +529,21 @@ impl LegChange {
         let leg = (self.new_id)();
         let (target, left) = (Target::StableUrl, VecDeque::new());
         let stage = Stage::Waiting;
-        self.attempt = Some(Attempt { leg, target, stage, deadline: now + wait, command: None, left, errors });
+        self.attempt = Some(Attempt {
+            leg,
+            target,
+            stage,
+            purpose: Purpose::Regular,
+            deadline: now + wait,
+            command: None,
+            left,
+            errors,
+        });
     }
 
     fn tick(&mut self, now: Duration) {
         self.move_to_owner(now);
+        self.return_if_due(now);
         if self.attempt.is_none() && self.bridge.as_ref().is_some_and(|bridge| bridge.until <= now) {
             return self.open_home(now, VecDeque::new());
         }

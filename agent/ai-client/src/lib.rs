@@ -47,7 +47,7 @@ pub mod metrics;
 pub mod newest;
 /// Used by the agent to serve recording segments. Not part of the public API.
 #[doc(hidden)]
-pub mod segment;
+pub use mtxfleet_mp4::segment;
 
 mod access;
 mod agent;
@@ -56,7 +56,6 @@ mod budget;
 mod catch_up;
 mod clock;
 mod connector;
-mod fmp4;
 mod following;
 mod items;
 mod journal;
@@ -66,8 +65,8 @@ mod leg;
 mod leg_change;
 mod notices;
 mod outage;
+mod owners;
 mod pace;
-mod packets;
 mod playback;
 mod redundancy;
 mod replay;
@@ -79,6 +78,7 @@ mod sharing;
 mod sse;
 mod stream;
 mod tls;
+mod tracks;
 mod tunnel;
 mod uplink;
 mod verification;
@@ -88,18 +88,20 @@ pub use access::{NoList, published};
 pub use checkpoint::{CheckpointError, Checkpoints, Start};
 pub use config::{Credentials, StreamConfig, Trust, Via};
 #[doc(hidden)]
-pub use connector::{Connector, Route};
+pub use connector::{Connector, LegCredentials, NodeConnection};
 pub use following::{Follow, Owner};
 pub use frame::{Codec, Data, Discontinuity, DiscontinuityKind, Frame, Item, Packet, ParameterSets, Track};
 pub use lag::Lag;
 pub use leg_change::State;
 pub use metrics::{Metrics, MetricsListener};
+#[doc(hidden)]
+pub use mtxfleet_stitch::LegKey;
 pub use mtxfleet_wire::{LegId, StitchCounters};
 pub use stream::{Error, ReplayStatus, Status, Stream};
 /// Used by the agent to connect to cameras and to its own MediaMTX over `rtsps://`. Not part of the public API.
 #[doc(hidden)]
 pub use tls::Tls;
-/// Used by the load balancer. Not part of the public API.
+/// Used by the agent's resolver. Not part of the public API.
 #[doc(hidden)]
 pub use tunnel::open as open_tunnel;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use mtxfleet_redis::{ConnectError, Redis};
-use mtxfleet_wire::{FleetEvent, MAX_WORKER_FILTERS, RegistryKeys, WorkerId};
+use mtxfleet_wire::{Backoff, FleetEvent, MAX_WORKER_FILTERS, RegistryKeys, WorkerId};
 use redis::AsyncCommands as _;
 use redis::streams::StreamRangeReply;
 use tokio::sync::{mpsc, watch};
@@ -94,18 +94,18 @@ enum LinkError {
 
 /// Receives events from Redis forever, reconnecting after failures.
 async fn follow_redis(redis: &Redis, keys: &RegistryKeys, events: &mpsc::Sender<FleetEvent>) {
-    let (mut last, mut wait, mut has_warned) = (None, INITIAL_BACKOFF, false);
+    let (mut last, mut backoff, mut has_warned) = (None, Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), false);
     loop {
         let mut was_there = false;
         let Err(error) = follow_redis_once(redis, keys, events, &mut was_there, &mut last).await;
         if was_there || !has_warned {
             tracing::warn!(%error, "cannot receive drain notices from Redis or any agent; a drain would disconnect this worker");
-            (wait, has_warned) = (INITIAL_BACKOFF, true);
+            backoff.reset();
+            has_warned = true;
         } else {
             tracing::debug!(%error, "Redis is still unreachable");
         }
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(MAX_BACKOFF);
+        tokio::time::sleep(backoff.fail()).await;
     }
 }
 
@@ -194,7 +194,7 @@ impl Agents {
     /// Follows the agents in rotation. Returns only if no agents are configured.
     async fn follow(&mut self, settings: &CheckedConfig) {
         let agents = &settings.agents;
-        let (mut wait, mut failures) = (INITIAL_BACKOFF, 0);
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let (mut last, mut trusted_after) = (None, Duration::ZERO);
         for agent in agents.iter().cycle() {
             if agents.len() > 1 {
@@ -208,15 +208,16 @@ impl Agents {
             match connected_for {
                 Some(connected_for) => {
                     trusted_after = if connected_for < TRUSTED_AFTER { TRUSTED_AFTER } else { Duration::ZERO };
-                    (wait, failures) = (INITIAL_BACKOFF, 0);
+                    backoff.reset();
                 }
-                None => (wait, failures) = ((wait * 2).min(MAX_BACKOFF), failures + 1),
+                None => _ = backoff.fail(),
             }
             // If Redis is configured, the Redis fallback logs the warning instead.
+            let failures = backoff.failures() as usize;
             if failures == agents.len() && settings.redis.is_none() {
                 tracing::warn!(stream = %settings.stream, %error, "cannot receive drain notices from any agent; a drain would disconnect this worker");
             }
-            tokio::time::sleep(wait).await;
+            tokio::time::sleep(backoff.delay()).await;
         }
     }
 

@@ -17,13 +17,13 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock::wall_now;
 use crate::config::CheckedConfig;
-use crate::fmp4::Sample;
-use crate::packets;
+
 use crate::resume::alignment::FrameSignature;
 use crate::resume::{Entry, Need, Recorded};
 use crate::spawn;
 use agents::{Agents, Answer, ReadError};
 use log::{ReadFailure, ReadPlanner, Request};
+use mtxfleet_mp4::fmp4::Sample;
 use piece::{Cursor, Piece, PieceFrame};
 use samples::Samples;
 
@@ -249,7 +249,7 @@ impl Reader {
     async fn fetch_index(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Vec<PieceFrame>, ReadError> {
         if let Some(segment) = &piece.segment {
             let index = self.agents.index(agent, piece, segment, time).await?;
-            let seen = |frame: &crate::segment::Indexed| PieceFrame {
+            let seen = |frame: &mtxfleet_mp4::segment::Indexed| PieceFrame {
                 mark: FrameSignature { hash: frame.hash, time: frame.ticks },
                 keyframe: frame.keyframe,
                 wall: Duration::from_millis(frame.wall.0),
@@ -346,7 +346,8 @@ impl Reader {
         };
         let zero = samples.zero(self.wanted.clock_rate);
         let wall = samples.wall(&sample, timescale);
-        let frame = packets::of_nal_units(self.wanted.codec, &sample.nals, ticks(sample.pts) as u32, !self.wanted.cut);
+        let frame =
+            mtxfleet_codec::packetize(self.wanted.codec, &sample.nals, ticks(sample.pts) as u32, !self.wanted.cut);
         Recorded {
             hash: mtxfleet_stitch::content_hash(self.wanted.codec, &frame),
             ticks: zero + ticks(sample.pts),

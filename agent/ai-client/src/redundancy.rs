@@ -138,6 +138,15 @@ impl LegChanges {
         std::iter::once(&mut self.first).chain(&mut self.second).for_each(|one| one.set_longest_pause(pause));
     }
 
+    /// The state machine of the leg that every stream has.
+    pub(crate) const fn first(&self) -> &LegChange {
+        &self.first
+    }
+
+    pub(crate) const fn first_mut(&mut self) -> &mut LegChange {
+        &mut self.first
+    }
+
     fn both(&self) -> impl Iterator<Item = &LegChange> {
         std::iter::once(&self.first).chain(&self.second)
     }

@@ -302,7 +302,7 @@ impl<T> Splice<T> {
         true
     }
 
-    /// Returns whether live frames are being held or dropped while the recording is read.
+    /// Returns true while the recording is read instead of live frames, which are either buffered or dropped.
     pub(crate) fn waits_for_recording(&self) -> bool {
         !self.held.is_empty() || self.skips_live()
     }

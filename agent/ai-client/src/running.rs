@@ -18,6 +18,10 @@ pub(crate) struct Running {
     pub last_seen: Duration,
     /// True once a media packet has arrived.
     pub flowing: bool,
+    /// When the first packet of the watched track arrived.
+    pub first_video: Option<Duration>,
+    /// When the latest packet of the watched track arrived, or when the leg was opened.
+    pub last_video: Duration,
 }
 
 /// Returns the next item from any leg, with the leg's index. An item of `None` means that the leg has ended.

@@ -17,9 +17,9 @@ use crate::assembly::Assembly;
 use crate::checkpoint::{CheckpointError, Resuming};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::following::Follow;
-use crate::frame::{Item, Track};
+use crate::frame::Item;
 use crate::lag::{self, Lag};
-use crate::leg::{Leg, LegError, LegItem};
+use crate::leg::{Described, Leg, LegError, LegItem};
 use crate::leg_change::{Action, Input, Limits, State, Target};
 use crate::outage::Outage;
 use crate::playback;
@@ -30,8 +30,10 @@ use crate::{Error, Status};
 
 mod legs;
 mod reporting;
+mod stalls;
 
 use reporting::Moved;
+use stalls::Stalls;
 
 /// The stitch needs a tick about ten times per second to apply its timeouts.
 const TICK: Duration = Duration::from_millis(100);
@@ -53,19 +55,25 @@ pub(crate) struct Outlets {
     pub status: watch::Sender<Status>,
     pub lag: watch::Sender<Lag>,
     /// Receives the tracks when the first packet arrives, or the error if the stream does not open.
-    pub ready: oneshot::Sender<Result<Vec<Track>, Error>>,
+    pub ready: oneshot::Sender<Result<Described, Error>>,
     /// If true, `ready` is signalled as soon as a leg plays, without waiting for a packet.
     pub without_packets: bool,
 }
 
-type Opened = (LegId, Result<(Leg, Vec<Track>), LegError>);
+type Opened = (LegId, Result<(Box<Leg>, Described), LegError>);
 
 pub(crate) struct Session {
     settings: CheckedConfig,
+    http: reqwest::Client,
     started: Instant,
     leg_changes: LegChanges,
     /// Created when the first leg opens.
     assembly: Option<Assembly>,
+    /// What the first leg described. Later legs must match it.
+    described: Option<Described>,
+    stalls: Stalls,
+    /// The usual time between two frames, as of the last tick.
+    frame_interval: Duration,
     legs: Vec<Running>,
     opening: JoinSet<Opened>,
     openers: HashMap<LegId, (Target, AbortHandle)>,
@@ -95,7 +103,7 @@ pub(crate) struct Session {
     to_app: mpsc::Sender<Result<Item, Error>>,
     reports: mpsc::Sender<WorkerReport>,
     status: watch::Sender<Status>,
-    ready: Option<oneshot::Sender<Result<Vec<Track>, Error>>>,
+    ready: Option<oneshot::Sender<Result<Described, Error>>>,
     without_packets: bool,
 }
 
@@ -109,6 +117,7 @@ enum Step {
     Superseded(CheckpointError),
     Places(Arc<Topology>),
     Owner,
+    OwnerFound(Target),
     Tick,
     Stop,
 }
@@ -132,13 +141,17 @@ impl Session {
             leg_changes,
             spread: (settings.given.redundancy == 2).then(|| TopologyPoller::start(&settings, http.clone())),
             assembly: None,
+            described: None,
+            stalls: Stalls::default(),
+            frame_interval: Duration::ZERO,
             legs: Vec::new(),
             opening: JoinSet::new(),
             openers: HashMap::new(),
             closing: JoinSet::new(),
             moved: None,
             last_pause: None,
-            replay: Replay::new(&settings, http),
+            replay: Replay::new(&settings, http.clone()),
+            http,
             resuming,
             ticked: Duration::ZERO,
             away_since: Some(Duration::ZERO),
@@ -186,6 +199,7 @@ impl Session {
                         self.leg_changes.follow(self.now(), target);
                     }
                 }
+                Step::OwnerFound(owner) => self.owner_found(owner),
                 Step::Superseded(error) => {
                     self.resuming = None;
                     self.assembly = None;
@@ -223,6 +237,10 @@ impl Session {
             Some(done) = self.opening.join_next(), if !self.opening.is_empty() => match done {
                 Ok(opened) => Step::Opened(opened),
                 Err(_) => Step::Tick,
+            },
+            Some(found) = self.stalls.lookup.join_next(), if !self.stalls.lookup.is_empty() => match found {
+                Ok(Some(owner)) => Step::OwnerFound(owner),
+                Ok(None) | Err(_) => Step::Sent,
             },
             () = timer => Step::Tick,
             permit = self.to_app.reserve(), if is_waiting => match (permit, waiting.take()) {

@@ -2,9 +2,11 @@
 //! and checkpoint tasks.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use mtxfleet_rtsp::sdp::Description;
 use mtxfleet_wire::{LegId, StitchCounters};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -16,6 +18,7 @@ use crate::frame::{Item, Track};
 use crate::items::{Items, NewestItems};
 use crate::lag::Lag;
 use crate::ledger::LedgerEntry;
+use crate::leg::Described;
 use crate::leg_change::State;
 use crate::session::{Outlets, Session};
 use crate::uplink::StatusSource;
@@ -103,6 +106,7 @@ pub struct ReplayStatus {
 pub struct Stream {
     items: Items,
     tracks: Vec<Track>,
+    sdp: Arc<Description>,
     status: watch::Receiver<Status>,
     lag: watch::Receiver<Lag>,
     stop: Option<oneshot::Sender<()>>,
@@ -178,7 +182,7 @@ impl Stream {
         spawn(access::check(settings.clone(), http.clone()));
         let session = Session::new(settings.clone(), http.clone(), outlets, resuming);
         let session = spawn(session.run(events, stopped));
-        let tracks = access::opened(&settings, &http, opened).await?;
+        let Described { tracks, sdp } = access::opened(&settings, &http, opened).await?;
         let watched = tracks.iter().find(|track| track.media == "video").or(tracks.first());
         let checkpoints = store.zip(watched.cloned()).map(|(store, track)| {
             let explicit = settings.given.checkpoints.as_ref().is_some_and(|rules| rules.explicit);
@@ -189,7 +193,7 @@ impl Stream {
             Some(latest) => Items::Newest(NewestItems::start(latest, &tracks, items, to_lag)),
             None => Items::Every(items),
         };
-        Ok(Self { items, tracks, status, lag, stop: Some(stop), session, uplink, start, checkpoints, names })
+        Ok(Self { items, tracks, sdp, status, lag, stop: Some(stop), session, uplink, start, checkpoints, names })
     }
 
     /// Returns the next frame or gap, or `None` after an error. Cancel-safe.
@@ -259,6 +263,13 @@ impl Stream {
     #[must_use]
     pub fn tracks(&self) -> &[Track] {
         &self.tracks
+    }
+
+    /// The SDP of the first leg. With [`StreamConfig::transparent`], its formats are the stream's tracks, in order.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sdp(&self) -> &Description {
+        &self.sdp
     }
 
     /// Returns the totals since the stream was opened.

@@ -1,4 +1,4 @@
-//! RTSP over TLS (`rtsps://`). retina supports only plain TCP, so a leg connects through a local [`tunnel`].
+//! RTSP over TLS (`rtsps://`).
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

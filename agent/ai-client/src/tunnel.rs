@@ -1,11 +1,10 @@
-//! A loopback port that forwards one connection from retina to a server that retina cannot read directly. The server
-//! may use TLS or send an SDP that is not UTF-8. Tunnel traffic is visible to this machine's administrator but not on
-//! the network.
+//! A loopback port that forwards one connection to a TLS server, for a client that speaks only plain TCP, such as a
+//! MediaMTX that follows a redirect. Tunnel traffic is visible to this machine's administrator but not on the network.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
 /// A tunnel closes if no client connects within this time.
@@ -31,29 +30,6 @@ pub async fn open(server: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) 
 async fn carry(mut client: TcpStream, server: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<()> {
     let (mut from_client, mut to_client) = client.split();
     let (mut from_server, mut to_server) = tokio::io::split(server);
-    let (mut asked, mut answered) = (vec![0; 4 << 10], vec![0; 16 << 10]);
-    // Until the first SETUP, the connection carries only text.
-    loop {
-        tokio::select! {
-            read = from_client.read(&mut asked) => {
-                let request = &asked[..read?];
-                to_server.write_all(request).await?;
-                if request.is_empty() || request.starts_with(b"SETUP ") {
-                    break;
-                }
-            }
-            read = from_server.read(&mut answered) => {
-                let answer = &mut answered[..read?];
-                if answer.is_empty() {
-                    return Ok(());
-                }
-                // Replace bytes one for one, so that Content-Length stays correct. Nothing that playback needs is
-                // non-ASCII.
-                answer.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
-                to_client.write_all(answer).await?;
-            }
-        }
-    }
     tokio::select! {
         copied = tokio::io::copy(&mut from_client, &mut to_server) => copied,
         copied = tokio::io::copy(&mut from_server, &mut to_client) => copied,
@@ -63,10 +39,12 @@ async fn carry(mut client: TcpStream, server: impl AsyncRead + AsyncWrite + Unpi
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
     use super::*;
 
     #[tokio::test]
-    async fn sdp_becomes_ascii_and_packets_pass_unchanged() -> std::io::Result<()> {
+    async fn bytes_pass_unchanged_in_both_directions() -> std::io::Result<()> {
         let (server, mut far) = tokio::io::duplex(1 << 10);
         let mut client = TcpStream::connect(open(server).await?).await?;
         let mut read = [0; 9];
@@ -74,7 +52,7 @@ mod tests {
         far.read_exact(&mut read).await?;
         far.write_all(b"s=Hof T\xfcr").await?;
         client.read_exact(&mut read).await?;
-        assert_eq!(&read, b"s=Hof T?r");
+        assert_eq!(&read, b"s=Hof T\xfcr");
         client.write_all(b"SETUP rts").await?;
         far.read_exact(&mut read).await?;
         far.write_all(b"$\x00\xff\x80").await?;

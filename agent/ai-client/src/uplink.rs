@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mtxfleet_wire::{ReportedRecords, StreamName, UnixMillis, WorkerId, WorkerRecord, WorkerReport, worker_field};
+use mtxfleet_wire::{
+    Backoff, ReportedRecords, StreamName, UnixMillis, WorkerId, WorkerRecord, WorkerReport, worker_field,
+};
 use tokio::sync::{mpsc, watch};
 use url::Url;
 
@@ -33,18 +35,18 @@ const MAX_RETRY: Duration = Duration::from_secs(3);
 pub(crate) async fn run(settings: CheckedConfig, http: reqwest::Client, mut reports: mpsc::Receiver<WorkerReport>) {
     let mut uplink = Uplink::new(settings, http);
     let mut queue: VecDeque<WorkerReport> = VecDeque::new();
-    let mut wait = RETRY;
+    let mut backoff = Backoff::new(RETRY, MAX_RETRY);
     loop {
         while let Some(report) = queue.front() {
             if uplink.report(report).await {
                 queue.pop_front();
-                wait = RETRY;
+                backoff.reset();
             } else {
-                wait = (wait * 2).min(MAX_RETRY);
+                backoff.fail();
                 break;
             }
         }
-        let retry = tokio::time::sleep(wait);
+        let retry = tokio::time::sleep(backoff.delay());
         tokio::select! {
             report = reports.recv() => match report {
                 Some(report) => queue.push_back(report),

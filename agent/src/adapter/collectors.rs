@@ -19,7 +19,7 @@ metrics! {
          `oversize`, `own_name`, `id_twice`, `reassembly`, `unreadable`.";
     counter PROBES = "mtxfleet_gossip_probes_total",
         "Liveness probes and probe responses.";
-    counter DOUBTS = "mtxfleet_gossip_doubts_total",
+    counter DOUBTS = "mtxfleet_gossip_indirect_probes_total",
         "Times that this node asked all peers to probe a node that did not respond.";
     counter OLD_KEY = "mtxfleet_gossip_opened_with_old_key_total",
         "Datagrams that could only be decrypted with the second cluster key. This increases until a key \
@@ -49,7 +49,7 @@ metrics! {
     gauge NOT_GOSSIPED = "mtxfleet_gossip_streams_not_gossiped",
         "Streams that are omitted from this node's gossip report, or listed without all of their workers, \
          because the report is full.";
-    gauge HOLDING = "mtxfleet_resolver_held_questions", "MediaMTX requests that are waiting for the stream's owner to become known.";
+    gauge HOLDING = "mtxfleet_resolver_pending_requests", "MediaMTX requests that are waiting for the stream's owner to become known.";
     gauge RELAY_STREAMS = "mtxfleet_relay_streams",
         "Streams that are being relayed to this node's MediaMTX (`distribution.source = \"relay\"`).";
 }

@@ -4,6 +4,7 @@
 //! Larger adapters are separate crates, which this module re-exports.
 
 pub mod certificates;
+pub mod cgroup;
 pub mod collectors;
 pub mod diagnostics;
 pub mod forwarder;
@@ -11,6 +12,7 @@ pub mod frames_lost;
 pub mod inventory;
 pub mod revocation;
 pub mod server_file;
+pub mod server_version;
 pub mod settings;
 pub mod stable_names;
 pub mod system;

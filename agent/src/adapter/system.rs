@@ -8,6 +8,8 @@ use std::time::Duration;
 use mtxfleet_sys::disk::free_space;
 use sysinfo::{MemoryRefreshKind, System};
 
+use super::cgroup::{Cgroup, Usage};
+use super::clock::Clock;
 use crate::node::server::sample::MachineSample;
 
 /// Free space becomes unknown after this many samples without a response from the disk.
@@ -18,6 +20,7 @@ const MAX_UNANSWERED: u32 = 5;
 #[derive(Debug)]
 pub struct MachineSampler {
     system: Option<System>,
+    container: Option<Container>,
     recordings: Option<Disk>,
     /// False until the first sample. CPU usage is the difference between two samples, so the first one has none.
     has_sampled: bool,
@@ -29,21 +32,47 @@ impl MachineSampler {
         let system = System::new()
             .inspect_err(|error| tracing::warn!(%error, "cannot read this machine's CPU and memory usage"))
             .ok();
-        Self { system, recordings: recording_dir.map(Disk::new), has_sampled: false }
+        Self { system, container: None, recordings: recording_dir.map(Disk::new), has_sampled: false }
+    }
+
+    /// Measures CPU and memory against the limits of the node's containers instead of the machine. `mediamtx_usage` is the
+    /// file that `mtxfleet run-mediamtx` writes.
+    #[must_use]
+    pub fn in_container(self, mediamtx_usage: PathBuf) -> Self {
+        Self { container: Some(Container { own: Cgroup::current(), mediamtx_usage, clock: Clock::start() }), ..self }
     }
 
     /// Takes a sample. Values that cannot be read are `None`.
     pub fn sample(&mut self) -> MachineSample {
-        let (cpu, memory) = match &mut self.system {
-            Some(system) => {
+        let (cpu, memory) = match (&mut self.container, &mut self.system) {
+            (Some(container), _) => {
+                let Usage { cpu, memory } = container.sample();
+                (cpu, memory)
+            }
+            (None, Some(system)) => {
                 system.refresh_cpu_usage();
                 system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
                 (cpu_usage(system).filter(|_| self.has_sampled), memory_in_use(system))
             }
-            None => (None, None),
+            (None, None) => (None, None),
         };
         self.has_sampled = true;
         MachineSample { cpu, memory, disk_free: self.recordings.as_mut().and_then(Disk::free) }
+    }
+}
+
+#[derive(Debug)]
+struct Container {
+    own: Cgroup,
+    mediamtx_usage: PathBuf,
+    clock: Clock,
+}
+
+impl Container {
+    /// Without a report from MediaMTX's container, only the agent's own container is measured.
+    fn sample(&mut self) -> Usage {
+        let own = self.own.sample(self.clock.mono());
+        Usage::read(&self.mediamtx_usage, Clock::wall()).map_or(own, |mediamtx| own.max(mediamtx))
     }
 }
 

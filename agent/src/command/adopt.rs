@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
+use mtxfleet_config_reader::renamed;
 use mtxfleet_wire::{SettingsView, decode_text};
 use toml_edit::{DocumentMut, Item, Table};
 
 use super::api::{AgentAccess, Api};
 use super::output::print_text;
-use super::settings_change::{change, item_at};
+use super::settings_change::{change, item_at, same};
 use crate::adapter::server_file::{SECRET_MODE, replace};
 use crate::config::{Config, FLEET_KEYS, Secret};
 
@@ -29,12 +30,12 @@ impl Adopt {
         super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
         let text = std::fs::read(&self.config).and_then(decode_text).with_context(|| file_name.clone())?;
-        let mut own = text.parse::<DocumentMut>().with_context(|| file_name.clone())?;
+        let mut own = renamed::to_current(&text).parse::<DocumentMut>().with_context(|| file_name.clone())?;
         let taken = take(&mut own, &config);
         ensure!(
             own.get("access").is_none(),
-            "{file_name}: cannot move [access] to the fleet settings, because access.doorman is a per-node key \
-             and the section cannot be split. Remove access.doorman and try again"
+            "{file_name}: cannot move [access] to the fleet settings, because access.auth_listen is a per-node key \
+             and the section cannot be split. Remove access.auth_listen and try again"
         );
         if taken.is_empty() {
             return print_text(format!("{file_name} contains no fleet-wide settings.\n"));
@@ -67,7 +68,8 @@ impl Adopt {
             Ok(())
         };
         let ((), rollout) = change(&api, &format!("{keys} of {}", config.node.id), put).await?;
-        replace(&self.config, &own.to_string(), SECRET_MODE).with_context(|| format!("cannot write {file_name}"))?;
+        replace(&self.config, &renamed::to_former(&own.to_string()), SECRET_MODE)
+            .with_context(|| format!("cannot write {file_name}"))?;
         api.for_node(Some(&config.node.id)).await?.request_reload().await?;
         print_text(format!(
             "Moved to the fleet settings: {keys}\nRemoved these keys from {file_name}. {rollout}\nRun this command \
@@ -106,16 +108,6 @@ fn take(own: &mut DocumentMut, config: &Config) -> Vec<(String, Item)> {
 
 fn is_empty(item: &Item) -> bool {
     item.as_table().is_some_and(|table| table.iter().all(|(_, item)| is_empty(item)))
-}
-
-/// Compares two items by value, including nested tables. Formatting, comments and key order are ignored.
-fn same(a: &Item, b: &Item) -> bool {
-    let value_of = |item: &Item| {
-        let mut document = DocumentMut::new();
-        document["item"] = item.clone();
-        document.to_string().parse::<toml::Table>().ok()
-    };
-    value_of(a).is_some_and(|a| Some(a) == value_of(b))
 }
 
 #[cfg(test)]

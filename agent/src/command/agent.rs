@@ -6,6 +6,7 @@ mod configuration;
 mod fleet;
 mod server;
 mod settings;
+mod shutdown;
 mod wiring;
 
 use std::path::{Path, PathBuf};
@@ -15,8 +16,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::configuration::Configuration;
 use self::settings::node_settings;
+use self::shutdown::StopSignals;
 use self::wiring::Wiring;
-use super::process::{LogLevel, init_logging, stop_signal};
+use super::process::{LogLevel, init_logging};
 use crate::adapter::availability_file::AvailabilityFile;
 use crate::adapter::systemd::Systemd;
 use crate::adapter::{cloud, state_file};
@@ -30,12 +32,18 @@ pub struct Agent {
     /// Path to the TOML configuration file.
     #[arg(long, default_value = "/etc/mtxfleet/agent.toml")]
     config: PathBuf,
+    /// On SIGTERM, drain the node within this time (such as 50s), leave the fleet and exit. The node returns to service
+    /// when the agent restarts. Use this in containers, with a time shorter than their grace period [default: exit
+    /// immediately without a drain].
+    #[arg(long, value_name = "DURATION", value_parser = crate::config::units::duration)]
+    drain_on_sigterm: Option<std::time::Duration>,
 }
 
 impl Agent {
     pub async fn run(self) -> anyhow::Result<()> {
         // Install the handler first, so that an early SIGHUP does not terminate the process.
         let hangup = signal(SignalKind::hangup())?;
+        let mut signals = StopSignals::install(self.drain_on_sigterm)?;
         super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
         let log = init_logging(&config.log);
@@ -43,11 +51,18 @@ impl Agent {
             tracing::warn!("{warning}");
         }
         let resolving = with_instance_metadata(config, &self.config);
-        let config = match Systemd::from_env() {
-            Some(systemd) => systemd.while_waiting(resolving).await?,
-            None => resolving.await?,
+        let resolving = async {
+            match Systemd::from_env() {
+                Some(systemd) => systemd.while_waiting(resolving).await,
+                None => resolving.await,
+            }
         };
-        run(config, self.config, log, hangup).await
+        let config = tokio::select! {
+            biased;
+            config = resolving => config?,
+            () = signals.any() => return Ok(()),
+        };
+        run(config, self.config, log, hangup, signals).await
     }
 }
 
@@ -60,7 +75,7 @@ async fn with_instance_metadata(config: Config, path: &Path) -> anyhow::Result<C
     }
 }
 
-async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> anyhow::Result<()> {
+async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal, signals: StopSignals) -> anyhow::Result<()> {
     let mut wiring = Wiring::open(config, path)?;
     wiring.on_reload(move |config| log(&config.log.level));
     let (drain, drained) = wiring.file("drain.json")?;
@@ -74,6 +89,8 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
     let (api, http, auth) = Api::start(&mut wiring, &configuration, &fleet, &server, &files.availability).await?;
     let (mut reloading, reload_requests) = configuration.start(&mut wiring, &fleet, &api, auth);
     let diagnostics = fleet.diagnostics(&mut wiring);
+
+    let shutdown_requests = wiring.event_sender(1, crate::node::event::Event::ShutdownRequested);
 
     let Wiring { config, clock, started, snapshot, pace, events, .. } = wiring;
     let now = Now { mono: clock.mono(), wall: started };
@@ -91,11 +108,10 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
         node = %config.node.id, role = %config.node.role, cluster = %config.cluster.name, http = %http.address(), "agent started"
     );
 
-    let (stop_signal, mut restart_after) = (stop_signal()?, None);
+    let mut restart_after = None;
     let stop = async {
-        tokio::select! {
-            () = stop_signal => {}
-            () = reloading.run(hangup, reload_requests) => restart_after = Some(0),
+        if signals.wait(shutdown_requests, reloading.run(hangup, reload_requests)).await == shutdown::Stop::Restart {
+            restart_after = Some(0);
         }
     };
     tokio::select! {

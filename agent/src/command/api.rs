@@ -24,6 +24,9 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a command waits for a restarting agent.
 pub const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The limit for one download, which is at most an hour of video. The agent aborts it earlier if a source stalls.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+
 /// Flags that select an agent and authenticate to it.
 #[derive(Debug, Clone, clap::Args)]
 pub struct AgentAccess {
@@ -128,6 +131,11 @@ impl Api {
         self.get::<WorkersView>("/v1/workers").await.map(|view| view.balancers).unwrap_or_default()
     }
 
+    /// Returns the balancers that report their state, or an empty list if the request fails.
+    pub async fn balancer_states(&self) -> Vec<mtxfleet_wire::BalancerView> {
+        self.get("/v1/balancers").await.unwrap_or_default()
+    }
+
     /// Returns the current or latest drain, or `None` if there has been none since the agent started.
     pub async fn drain(&self) -> anyhow::Result<Option<DrainView>> {
         let response = self.send(self.client.get(self.url("/v1/drain"))).await?;
@@ -202,7 +210,9 @@ impl Api {
     /// Fails if the token is not the operator token, or if the version does not exist.
     pub async fn settings(&self, version: Option<&str>) -> anyhow::Result<SettingsView> {
         let query: Vec<(&str, &str)> = version.map(|version| ("version", version)).into_iter().collect();
-        read(self.authorised(self.client.get(self.url("/v1/settings")).query(&query)).await?).await
+        let stored: SettingsView =
+            read(self.authorised(self.client.get(self.url("/v1/settings")).query(&query)).await?).await?;
+        Ok(SettingsView { text: mtxfleet_config_reader::renamed::to_current(&stored.text), ..stored })
     }
 
     /// Returns the versions of the fleet settings, newest first.
@@ -215,7 +225,9 @@ impl Api {
     /// # Errors
     /// Fails with every validation error. The settings are then unchanged.
     pub async fn update_settings(&self, order: &SettingsCommand) -> anyhow::Result<Option<SettingsVersion>> {
-        let response = self.authorised(self.client.post(self.url("/v1/settings")).json(order)).await?;
+        // The agent may be of an earlier release.
+        let order = SettingsCommand { text: mtxfleet_config_reader::renamed::to_former(&order.text), ..order.clone() };
+        let response = self.authorised(self.client.post(self.url("/v1/settings")).json(&order)).await?;
         match response.status() {
             StatusCode::CONFLICT => Ok(None),
             StatusCode::UNPROCESSABLE_ENTITY => {
@@ -226,6 +238,11 @@ impl Api {
         }
     }
 
+    /// Whether the agent serves `path`. Agents of earlier releases lack some routes.
+    pub async fn has_route(&self, path: &str) -> anyhow::Result<bool> {
+        Ok(self.send(self.client.get(self.url(path))).await?.status() != StatusCode::NOT_FOUND)
+    }
+
     /// Sends a GET request without the token.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         read(self.send(self.client.get(self.url(path))).await?).await
@@ -234,6 +251,12 @@ impl Api {
     /// Sends an authenticated request that has no body.
     pub async fn with_token<T: DeserializeOwned>(&self, method: Method, path: &str) -> anyhow::Result<T> {
         read(self.authorised(self.client.request(method, self.url(path))).await?).await
+    }
+
+    /// Sends an authenticated GET request whose response may take long to arrive, and returns it if it is successful.
+    pub async fn download(&self, path: &str, query: &impl Serialize) -> anyhow::Result<Response> {
+        let request = self.client.get(self.url(path)).query(query).timeout(DOWNLOAD_TIMEOUT);
+        successful(self.authorised(request).await?).await
     }
 
     /// Sends an authenticated POST request with a JSON body and parses the response.
@@ -323,16 +346,18 @@ async fn read_drain_response(response: Response) -> anyhow::Result<Result<DrainV
     Ok(Ok(read(response).await?))
 }
 
-/// Parses the response body, or returns the error that it contains. A refusal and a temporary outage each get their own
-/// exit code.
+/// Parses the response body, or returns the error that it contains.
 async fn read<T: DeserializeOwned>(response: Response) -> anyhow::Result<T> {
+    let hint = "cannot parse the agent's response; check that the agent runs the same version as this command";
+    successful(response).await?.json().await.context(hint)
+}
+
+/// Turns an error response into an error. A refusal and a temporary outage each get their own exit code.
+async fn successful(response: Response) -> anyhow::Result<Response> {
     let status = response.status();
     let is_temporary = status == StatusCode::SERVICE_UNAVAILABLE && response.headers().contains_key(RETRY_AFTER);
     if status.is_success() {
-        return response
-            .json()
-            .await
-            .context("cannot parse the agent's response; check that the agent runs the same version as this command");
+        return Ok(response);
     }
     let text = response.text().await.unwrap_or_default();
     let error = serde_json::from_str::<serde_json::Value>(&text).ok();

@@ -1,4 +1,4 @@
-//! `mtxfleet doorman` runs the authentication fallback. It shares the agent's authentication port, so that MediaMTX can
+//! `mtxfleet auth-fallback` runs the authentication fallback. It shares the agent's authentication port, so that MediaMTX can
 //! still authenticate clients while the agent is down.
 
 use std::path::{Path, PathBuf};

@@ -2,16 +2,21 @@
 //! flags. The `mtxfleet-haproxy` and `mtxfleet-proxy` crates do the work.
 
 use std::net::SocketAddr;
+use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use mediamtx_config::Tls;
 use mtxfleet_haproxy::{Config, Frontends};
+use mtxfleet_proxy::drain::DrainSettings;
+use mtxfleet_proxy::process::{RtspSettings, finish_stop};
 use mtxfleet_wire::decode_text;
 
 use super::player_ports::PlayerPorts;
 use super::process::{init_default_logging, stop_signal};
 use crate::adapter::certificates;
+use crate::config::units;
 
 #[derive(Debug, clap::Args)]
 pub struct Balancer {
@@ -62,6 +67,24 @@ pub struct Balancer {
     /// Address to serve the RTSP proxy's Prometheus metrics on [default: disabled].
     #[arg(long)]
     metrics: Option<SocketAddr>,
+    /// Address to serve /readyz and /livez on, for keepalived, a cloud load balancer or Kubernetes. /readyz fails from
+    /// the start of a drain [default: disabled].
+    #[arg(long)]
+    health_bind: Option<SocketAddr>,
+    /// How long a drain keeps accepting connections after /readyz starts to fail. It must be longer than the load
+    /// balancer in front needs to notice.
+    #[arg(long, value_name = "TIME", value_parser = units::duration, default_value = "10s")]
+    drain_delay: Duration,
+    /// Number of clients that a drain disconnects per second. A drain with a time limit may go faster.
+    #[arg(long, value_name = "CLIENTS", default_value = "20")]
+    drain_rate: NonZeroU32,
+    /// On SIGTERM, drain within this time and then exit with all child processes. Use it in containers [default: the
+    /// child processes keep serving].
+    #[arg(long, value_name = "TIME", value_parser = units::duration)]
+    drain_on_stop: Option<Duration>,
+    /// Number of threads that forward RTSP media [default: one per core].
+    #[arg(long)]
+    threads: Option<NonZeroUsize>,
     /// Maximum number of concurrent connections. Each uses two file descriptors [default: as many as the open file
     /// limit allows].
     #[arg(long)]
@@ -88,8 +111,9 @@ impl BalancerRtsp {
     pub async fn run(self) -> anyhow::Result<()> {
         init_default_logging();
         let settings = std::io::read_to_string(std::io::stdin())?;
-        let settings = serde_json::from_str(&settings)
+        let settings: RtspSettings = serde_json::from_str(&settings)
             .context("cannot parse the settings on standard input; this command is internal to `mtxfleet balancer`")?;
+        mtxfleet_rtsp::threads::start(settings.threads).context("cannot start the media threads")?;
         Ok(mtxfleet_proxy::server::run(settings, &self.dir).await?)
     }
 }
@@ -104,14 +128,24 @@ impl Balancer {
     pub async fn run(self) -> anyhow::Result<()> {
         init_default_logging();
         let stopped = stop_signal()?;
-        let certificate = self.certificate.clone();
+        let (certificate, dir, drain_within) = (self.certificate.clone(), self.dir.clone(), self.drain_on_stop);
         let balancer = mtxfleet_haproxy::Balancer::new(self.config()?)?;
         if let Some(file) = certificate {
             tokio::spawn(certificates::log_daily(file));
         }
         tokio::select! {
-            () = stopped => tracing::info!("stopping; HAProxy and the RTSP proxy continue to serve clients"),
+            () = stopped => {}
             refused = balancer.run() => return Err(refused.into()),
+        }
+        let has_exited = finish_stop(&dir, drain_within).await;
+        match has_exited.with_context(|| format!("cannot store the drain in {}", dir.display()))? {
+            true => tracing::info!("stopped, together with HAProxy and the RTSP proxy"),
+            false if drain_within.is_some() => {
+                anyhow::bail!("the RTSP proxy did not exit within the time given by --drain-on-stop")
+            }
+            false => tracing::info!(
+                "stopping; HAProxy and the RTSP proxy continue to serve clients until the balancer is drained"
+            ),
         }
         Ok(())
     }
@@ -159,6 +193,9 @@ impl Balancer {
             rtsp: self.rtsp_program.map_or_else(std::env::current_exe, Ok)?,
             worker_token_file: self.worker_token_file.or_else(default_worker_token_file).map(absolute).transpose()?,
             metrics: self.metrics,
+            health: self.health_bind,
+            drain: DrainSettings { delay: self.drain_delay, rate: self.drain_rate.get() },
+            threads: self.threads,
         })
     }
 }

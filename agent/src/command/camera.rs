@@ -1,24 +1,33 @@
 //! `mtxfleet camera` adds, lists and removes pulled cameras by editing the fleet settings.
 
-use anyhow::{Context as _, ensure};
+use anyhow::{anyhow, ensure};
+use clap::builder::BoolishValueParser;
 use mtxfleet_wire::SettingsView;
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
-use toml_edit::{DocumentMut, Table, value};
-use url::Url;
+use toml_edit::DocumentMut;
 
 use super::api::{AgentAccess, Api};
 use super::output::print_text;
 use super::settings_change::{change, document, has, is_named, tables, text};
 use super::{input, table};
 use crate::adapter::mediamtx::camera;
-use crate::config::{ClusterKey, Inventory};
+use crate::import::camera::{CameraEntry, CameraUrl, check_name, normalize_fingerprint, validate};
+use crate::import::{plan, spreadsheet};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Camera {
     /// Add a camera for the fleet to pull. Prompts for its password, or reads it from standard input.
     Add(Add),
     /// List the cameras that the fleet pulls.
-    List(AgentAccess),
+    List {
+        /// Print every option of every camera as CSV, which `mtxfleet import` reads.
+        #[arg(long)]
+        csv: bool,
+        /// Include passwords in the CSV. Without them, an import keeps the current passwords.
+        #[arg(long, requires = "csv")]
+        secrets: bool,
+        #[command(flatten)]
+        access: AgentAccess,
+    },
     /// Stop pulling a camera.
     Remove {
         /// Name of the camera.
@@ -34,6 +43,27 @@ pub struct Add {
     name: String,
     /// The camera's URL, such as rtsp://viewer@10.1.1.20:554/stream1.
     url: String,
+    /// User name for the camera, if the URL has none.
+    #[arg(long)]
+    user: Option<String>,
+    /// RTP transport [default: tcp].
+    #[arg(long, value_parser = ["tcp", "udp"])]
+    transport: Option<String>,
+    /// SHA-256 fingerprint of the certificate of an rtsps:// camera, if it is self-signed.
+    #[arg(long, value_name = "SHA256")]
+    fingerprint: Option<String>,
+    /// Whether to record the camera [default: yes].
+    #[arg(long, value_name = "yes|no", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    record: Option<bool>,
+    /// How long to keep its recordings, such as 30d or forever [default: recording.retention].
+    #[arg(long, value_name = "TIME")]
+    retention: Option<String>,
+    /// Length of one recording file, such as 10m [default: recording.segment_duration].
+    #[arg(long, value_name = "TIME")]
+    segment_duration: Option<String>,
+    /// Use the camera's clock for timestamps instead of the node's.
+    #[arg(long)]
+    absolute_timestamp: bool,
     /// The camera accepts only one connection at a time.
     #[arg(long)]
     single_connection: bool,
@@ -45,7 +75,7 @@ impl Camera {
     pub async fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Add(add) => add.run().await,
-            Self::List(access) => list(&Api::new(&access)?).await,
+            Self::List { csv, secrets, access } => list(&Api::new(&access)?, csv, secrets).await,
             Self::Remove { name, access } => remove(&Api::new(&access)?, &name).await,
         }
     }
@@ -53,94 +83,90 @@ impl Camera {
 
 impl Add {
     async fn run(self) -> anyhow::Result<()> {
-        let name = self.name.clone();
-        let entry = self.entry()?;
+        let (name, entry) = (&self.name, self.entry()?);
         let answer = probe(&entry).await?;
         let api = Api::new(&self.access)?;
         let add = |current: &SettingsView, document: &mut DocumentMut| {
-            ensure!(
-                !current.own.iter().any(|key| key.starts_with("cameras.file") || key.starts_with("cameras.redis")),
-                "this fleet reads its cameras from a separate inventory; add the camera to the source named \
-                 in [cameras] of agent.toml"
-            );
+            require_fleet_inventory(current)?;
             let cameras = tables(document, "camera")?;
-            ensure!(!has(cameras, &name), "camera {name} already exists; run `mtxfleet camera remove {name}` first");
-            cameras.push(entry.clone());
-            Ok(())
+            ensure!(!has(cameras, name), "camera {name} already exists; run `mtxfleet camera remove {name}` first");
+            insert(&entry, document)
         };
         let ((), rollout) = change(&api, &format!("camera {name} added"), add).await?;
         print_text(format!("{answer}\nAdded camera {name}. {rollout}\n"))
     }
 
-    /// Builds the `[[camera]]` table. Takes the user from the URL, and prompts for the password if the URL has none.
-    fn entry(&self) -> anyhow::Result<Table> {
-        let mut url = Url::parse(&self.url)
-            .with_context(|| "invalid camera URL; use a form such as rtsp://viewer@10.1.1.20:554/stream1")?;
-        // `Url` does not distinguish an empty password from a missing one.
-        let empty = self.url.contains(&format!("//{}:@", url.username())).then(String::new);
-        let (user, given) = (percent_decode(url.username()), url.password().map(percent_decode).or(empty));
-        _ = (url.set_username(""), url.set_password(None));
-        let mut entry = Table::new();
-        entry["name"] = value(&self.name);
-        entry["url"] = value(url.as_str());
-        if !user.is_empty() {
-            let password = match given {
-                Some(password) => password,
-                None => prompt_password(&format!("Password for {user} on {}: ", self.name))?,
-            };
-            entry["user"] = value(user);
-            entry["password"] = value(password);
+    /// Collects the camera's keys. Prompts for the password if there is a user and the URL has no password.
+    fn entry(&self) -> anyhow::Result<CameraEntry> {
+        check_name(&self.name).map_err(anyhow::Error::msg)?;
+        let CameraUrl { url, user, password } = CameraUrl::split(&self.url);
+        ensure!(user.is_none() || self.user.is_none(), "the URL already has a user; remove it or --user");
+        let mut entry =
+            CameraEntry { place: format!("camera {}", self.name), name: self.name.clone(), fields: Vec::new() };
+        entry.set("url", Some(url));
+        if let Some(user) = user.or(self.user.clone()) {
+            let advice = "pass it on standard input, or put USER:@ in the URL for an empty password";
+            let prompt = || input::hidden_password(&format!("Password for {user} on {}: ", self.name), advice);
+            let password = password.map_or_else(prompt, Ok)?;
+            entry.set("user", Some(user));
+            entry.set("password", Some(password));
         }
-        if self.single_connection {
-            entry["single_connection"] = value(true);
-        }
+        entry.set("transport", self.transport.as_deref());
+        entry.set("fingerprint", self.fingerprint.as_deref().map(normalize_fingerprint));
+        entry.set("record", self.record);
+        entry.set("retention", self.retention.as_deref());
+        entry.set("segment_duration", self.segment_duration.as_deref());
+        entry.set("absolute_timestamp", self.absolute_timestamp.then_some(true));
+        entry.set("single_connection", self.single_connection.then_some(true));
+        // A retention that an earlier camera of this name had still protects its recordings, so it is not unset.
+        entry.fields.retain(|(_, value)| value.is_some());
         Ok(entry)
     }
 }
 
+fn insert(entry: &CameraEntry, document: &mut DocumentMut) -> anyhow::Result<()> {
+    let mut errors = Vec::new();
+    plan::apply_cameras(std::slice::from_ref(entry), document, &mut Vec::new(), &mut errors)?;
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
+    Ok(())
+}
+
+/// Fails if the node would ignore cameras in the fleet settings.
+pub(super) fn require_fleet_inventory(current: &SettingsView) -> anyhow::Result<()> {
+    ensure!(
+        !current.own.iter().any(|key| key.starts_with("cameras.file") || key.starts_with("cameras.redis")),
+        "this fleet reads its cameras from a separate inventory; add the camera to the source named in [cameras] of \
+         agent.toml"
+    );
+    Ok(())
+}
+
 /// Connects to the camera from this machine and describes the result.
-async fn probe(entry: &Table) -> anyhow::Result<String> {
+async fn probe(entry: &CameraEntry) -> anyhow::Result<String> {
     let mut document = DocumentMut::new();
-    tables(&mut document, "camera")?.push(entry.clone());
-    // A dummy key is enough, because the hashes that it produces are discarded.
-    let inventory = Inventory::from_settings(&document.to_string(), &ClusterKey::new([0; 32]))?;
-    ensure!(inventory.problems.is_empty(), "{}", inventory.problems);
-    let Some(found) = inventory.cameras.into_values().next() else { return Ok(String::new()) };
+    insert(entry, &mut document)?;
+    let inventory = tables(&mut document, "camera")?
+        .get(0)
+        .map(validate)
+        .transpose()
+        .map_err(|errors| anyhow!(errors.join("\n")))?;
+    let Some(found) = inventory.and_then(|inventory| inventory.cameras.into_values().next()) else {
+        return Ok(String::new());
+    };
     Ok(match camera::probe(&found).await {
         Ok(()) => "The camera is reachable.".to_owned(),
         Err(fault) => format!("Cannot read the camera from this machine: {fault}. The fleet will keep retrying."),
     })
 }
 
-/// Prompts for a password with terminal echo disabled.
-fn prompt_password(question: &str) -> anyhow::Result<String> {
-    let stdin = std::io::stdin();
-    // This fails if standard input is not a terminal.
-    let before = tcgetattr(&stdin).ok();
-    if let Some(mut no_echo) = before.clone() {
-        no_echo.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&stdin, OptionalActions::Now, &no_echo)?;
-    }
-    let password =
-        input::password(question, "pass it on standard input, or put USER:@ in the URL for an empty password");
-    if let Some(before) = &before {
-        tcsetattr(&stdin, OptionalActions::Now, before)?;
-        eprintln!();
-    }
-    password
-}
-
-/// Percent-decodes one component of a URL.
-fn percent_decode(text: &str) -> String {
-    // Reuse the form decoder, after escaping the characters that are special only in forms.
-    let field = text.replace('+', "%2B").replace('&', "%26").replace('=', "%3D");
-    url::form_urlencoded::parse(field.as_bytes()).next().map(|(text, _)| text.into_owned()).unwrap_or_default()
-}
-
-async fn list(api: &Api) -> anyhow::Result<()> {
+async fn list(api: &Api, csv: bool, secrets: bool) -> anyhow::Result<()> {
     let mut document = document(&api.settings(None).await?)?;
+    let cameras = std::mem::take(tables(&mut document, "camera")?);
+    if csv {
+        return print_text(spreadsheet::write(&cameras, tables(&mut document, "recording.camera")?, secrets));
+    }
     let mut shown = table::Table::new(&["CAMERA", "URL", "USER"]);
-    for camera in tables(&mut document, "camera")?.iter() {
+    for camera in &cameras {
         shown.row(["name", "url", "user"].map(|key| text(camera, key).unwrap_or_default().to_owned()).to_vec());
     }
     print_text(shown)
@@ -159,17 +185,43 @@ async fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser as _;
+
     use super::*;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        add: Add,
+    }
+
+    fn settings_after(arguments: &str) -> toml::Table {
+        let entry = Line::parse_from(["add"].into_iter().chain(arguments.split(' '))).add.entry().expect("valid");
+        let mut document = DocumentMut::new();
+        insert(&entry, &mut document).expect("valid");
+        document.to_string().parse().expect("TOML")
+    }
 
     #[test]
     fn password_in_url_skips_the_prompt_even_if_empty() {
         for (credentials, password) in [("admin:a%23+b@c", "a#+b@c"), ("admin:", "")] {
-            let (url, access) =
-                (format!("rtsp://{credentials}@10.1.1.20/a"), AgentAccess { agent: None, token_file: None });
-            let entry =
-                Add { name: "yard".to_owned(), url, single_connection: false, access }.entry().expect("valid entry");
-            let fields = ["url", "user", "password"].map(|key| text(&entry, key));
+            let settings = settings_after(&format!("yard rtsp://{credentials}@10.1.1.20/a"));
+            let fields = ["url", "user", "password"].map(|key| settings["camera"][0][key].as_str());
             assert_eq!(fields, ["rtsp://10.1.1.20/a", "admin", password].map(Some));
         }
+    }
+
+    #[test]
+    fn every_option_is_stored() {
+        let options = "--transport udp --record no --retention 30d --segment-duration 10m --absolute-timestamp --single-connection";
+        let settings =
+            settings_after(&format!("yard rtsps://10.1.1.20/a --fingerprint {} {options}", ["AB"; 32].join(":")));
+        let expected = format!(
+            "[[camera]]\nname = 'yard'\nurl = 'rtsps://10.1.1.20/a'\ntransport = 'udp'\nfingerprint = '{}'\nrecord = false\n\
+             absolute_timestamp = true\nsingle_connection = true\n\
+             [[recording.camera]]\nname = 'yard'\nretention = '30d'\nsegment_duration = '10m'\n",
+            "ab".repeat(32)
+        );
+        assert_eq!(Ok(settings), expected.parse());
     }
 }

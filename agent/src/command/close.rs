@@ -1,4 +1,4 @@
-//! `mtxfleet close` makes an open fleet require authentication. It first lists the clients that would be unable to
+//! `mtxfleet require-auth` makes an open fleet require authentication. It first lists the clients that would be unable to
 //! reconnect.
 
 use std::io::IsTerminal as _;
@@ -65,6 +65,7 @@ impl Close {
 async fn unauthenticated_clients(api: &Api) -> anyhow::Result<String> {
     let mut table = Table::new(&["STREAM", "ACTION", "ADDRESS", "PROTOCOL", "NODE", "USER"]);
     let (mut heading, mut failures) = (None, String::new());
+    // Use the former name of the route, which agents of every release have.
     let ask = async |agent: Api| agent.with_token::<Vec<UnauthenticatedClientView>>(Method::GET, "/v1/strangers").await;
     for (node, answer) in api.call_all(ask).await? {
         let clients =

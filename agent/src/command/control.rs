@@ -73,6 +73,9 @@ pub struct Renew {
     /// Resume after --stop and replace the remaining instances.
     #[arg(long = "continue")]
     go_on: bool,
+    /// Replace instances even if their recordings are not in an archive. Those recordings are lost.
+    #[arg(long, conflicts_with = "stop")]
+    force: bool,
     /// Reason to record with the change.
     #[arg(long, default_value = "")]
     reason: String,
@@ -98,7 +101,8 @@ impl Renew {
         ensure!(!roles.is_empty(), "no node in this fleet is a cloud instance, so there is nothing to replace");
         let mut renewals = BTreeMap::new();
         for role in roles {
-            let request = RenewalCommand { role, step, image: self.image.clone(), why: self.reason.clone() };
+            let request =
+                RenewalCommand { role, step, image: self.image.clone(), force: self.force, why: self.reason.clone() };
             renewals.insert(role, api.post::<Renewal>("/v1/renew", &request).await?);
         }
         if self.json {

@@ -1,26 +1,32 @@
-//! `mtxfleet drain` asks a node to drain, and can preview the drain or follow its five phases.
+//! `mtxfleet drain` asks a node to drain, and can preview the drain or follow its five phases. Balancers are handled
+//! by [`super::balancer_drain`].
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_wire::{
-    CameraEnd, CameraOutcome, CameraSource, DrainCommand, DrainId, DrainOutcome, DrainPreview, DrainRecord,
-    DrainRefusal, DrainView, LegEnd, MoveReason, NodeId, Phase,
+    BalancerDrainCommand, BalancerRecord, CameraEnd, CameraOutcome, CameraSource, DrainCommand, DrainId, DrainOutcome,
+    DrainPreview, DrainRecord, DrainRefusal, DrainView, MoveReason, NodeId, Phase,
 };
 
 use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, wait_for};
+use super::balancer_drain::Balancer;
 use super::exit::Exit;
 use super::output::{counted, print_json, print_result, print_text};
 use crate::config::units;
+use crate::node::drain::summary::{clients, viewers_behind};
 
 /// A progress line in which only numbers changed is printed again after this many polls (5 s).
 const POLLS_PER_REPEAT: u32 = 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Drain {
-    /// The node to drain [default: the node of the agent that is contacted].
+    /// The node or balancer to drain [default: the node of the agent that is contacted].
     node: Option<NodeId>,
-    /// Drain even if too few nodes would remain or Redis is unreachable.
+    /// The name refers to a balancer. Needed only if a node has the same name.
+    #[arg(long, requires = "node")]
+    balancer: bool,
+    /// Drain even if too few nodes or no balancer would remain, or if Redis is unreachable.
     #[arg(long)]
     force: bool,
     /// Keep the drained machine until `mtxfleet undrain`. Otherwise a cloud instance terminates itself. Also applies to
@@ -41,7 +47,7 @@ pub struct Drain {
     #[arg(long)]
     json: bool,
     /// Reason to record with the drain.
-    #[arg(long, default_value = "ordered by hand")]
+    #[arg(long, default_value = "requested by an operator")]
     reason: String,
     #[command(flatten)]
     access: AgentAccess,
@@ -49,9 +55,15 @@ pub struct Drain {
 
 impl Drain {
     pub async fn run(self) -> anyhow::Result<()> {
-        let node = Api::new(&self.access)?.for_node(self.node.as_ref()).await?;
+        let api = Api::new(&self.access)?;
         let (force, keep, dry_run, reason) = (self.force, self.keep, self.dry_run, self.reason);
         let within_seconds = self.within.map(|within| within.as_secs().try_into().unwrap_or(u32::MAX));
+        if let Some(balancer) = Balancer::find(&api, self.node.as_ref(), self.balancer).await? {
+            let command =
+                BalancerDrainCommand { force, dry_run, reason, within_seconds, ..BalancerDrainCommand::default() };
+            return balancer.drain(command, self.wait, self.json).await;
+        }
+        let node = api.for_node(self.node.as_ref()).await?;
         let mut what = "has started";
         let request = DrainCommand { force, keep, reason, dry_run, within_seconds, ..DrainCommand::default() };
         let view = match node.request_drain(&request).await? {
@@ -67,11 +79,11 @@ impl Drain {
         };
         let begun = format!("drain {} of {} {what}\n", view.drain, view.node);
         if !self.wait {
-            return print_result(
-                self.json,
-                &view,
-                view.outlook.as_ref().map_or(begun, |preview| describe_preview(&view, preview)),
-            );
+            let text = match &view.outlook {
+                Some(preview) => describe_preview(&view, preview, &node.balancers().await),
+                None => begun,
+            };
+            return print_result(self.json, &view, text);
         }
         if !self.json {
             print_text(begun)?;
@@ -95,16 +107,23 @@ pub fn refused(what: &str, refusal: &DrainRefusal, json: bool) -> anyhow::Result
 }
 
 /// Describes what a drain would do if it started now.
-fn describe_preview(view: &DrainView, preview: &DrainPreview) -> String {
+fn describe_preview(view: &DrainView, preview: &DrainPreview, balancers: &[BalancerRecord]) -> String {
     let mut text = format!("{} can be drained now:\n", view.node);
     for leg in &preview.legs {
         let to: Vec<&str> = leg.candidates.iter().map(|candidate| candidate.node.as_str()).collect();
         let how = match (leg.reason, to.is_empty()) {
-            (MoveReason::CameraLeaves, _) => "would be disconnected with its camera, then reconnect".to_owned(),
-            (_, true) => "would move as soon as another node has its camera".to_owned(),
+            (MoveReason::CameraLeaves, _) => "would be disconnected with the camera, then reconnect".to_owned(),
+            (_, true) => "would move as soon as another node has the camera".to_owned(),
             (_, false) => format!("would move to {}", to.join(" or ")),
         };
-        text += &format!("  worker {} on {} {how}\n", leg.worker, leg.stream);
+        let reader = match leg.worker.balancer_among(balancers) {
+            Some(balancer) => {
+                let viewers = counted(viewers_behind(balancer, &leg.stream, balancers), "viewer");
+                format!("{viewers} of {} via {balancer}", leg.stream)
+            }
+            None => format!("worker {} on {}", leg.worker, leg.stream),
+        };
+        text += &format!("  {reader} {how}\n");
     }
     for camera in &view.cameras {
         let how = match camera.source {
@@ -138,12 +157,14 @@ fn describe_preview(view: &DrainView, preview: &DrainPreview) -> String {
 pub(super) async fn watch(node: &Api, mut view: DrainView, json: bool) -> anyhow::Result<()> {
     let mut progress = Progress::default();
     let id = view.drain.clone();
+    // Ask now, because the agent may exit when the drain ends.
+    let balancers = node.balancers().await;
     loop {
         if !json {
             progress.show(&view)?;
         }
         if let Some(record) = &view.record {
-            print_result(json, record, summary(record))?;
+            print_result(json, record, summary(record, &balancers))?;
             let is_drained = record.outcome == DrainOutcome::Completed;
             return if is_drained { Ok(()) } else { Err(Exit::Refused.with("the drain was cancelled")) };
         }
@@ -205,53 +226,21 @@ impl Progress {
 }
 
 /// Summarizes a finished drain in a few sentences, followed by one line per affected camera.
-fn summary(record: &DrainRecord) -> String {
+fn summary(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
     let seconds = record.ended.since(record.started).as_secs_f64();
-    let legs = |end: fn(&LegEnd) -> bool| record.legs.iter().filter(|leg| end(&leg.how)).count();
-    let moved = legs(|end| matches!(end, LegEnd::Moved(_)));
-    let cut = legs(|end| *end == LegEnd::Disconnected);
     let outcome = match record.outcome {
         DrainOutcome::Completed => "is out of service",
         DrainOutcome::Cancelled => "remains in service",
     };
-    let reports: Vec<u64> = record.legs.iter().filter_map(|leg| leg.lost_packets).collect();
-    let lost = match (reports.len(), record.legs.len()) {
-        (_, 0) => String::new(),
-        (reported, legs) => {
-            let packets: u64 = reports.iter().sum();
-            let frames: u64 = record.legs.iter().filter_map(|leg| leg.missed_frames).sum();
-            let losses = match (reported, packets, frames) {
-                (0, _, 0) => String::new(),
-                (_, 0, 0) if reported == legs => " No frames were lost.".to_owned(),
-                _ => format!(" Workers lost {} and missed {}.", counted(packets, "packet"), counted(frames, "frame")),
-            };
-            match legs - reported {
-                0 => losses,
-                unreported => format!("{losses} Losses are unknown for {}.", counted(unreported, "worker connection")),
-            }
-        }
-    };
+    let clients = clients(record, balancers);
     let balancer_phase = record.phases.iter().find(|phase| phase.phase == Phase::LoadBalancer);
-    let balancers = match (record.out_of_balancer_seconds, balancer_phase) {
+    let removal = match (record.out_of_balancer_seconds, balancer_phase) {
         (Some(seconds), _) => format!("Load balancers removed the node after {seconds:.1} s."),
         (None, Some(phase)) if !phase.timed_out => "No load balancer polls this node.".to_owned(),
         (None, _) => "Load balancers did not confirm that they removed the node.".to_owned(),
     };
     let cameras: String = record.cameras.iter().map(camera_line).collect();
-    let counts = [
-        (moved, "worker connection", "moved"),
-        (cut, "worker connection", "disconnected"),
-        (record.readers_disconnected as usize, "other connection", "disconnected"),
-        (record.viewers_left as usize, "viewer", "left"),
-        (record.viewers_disconnected as usize, "viewer", "disconnected"),
-    ];
-    let clients: Vec<String> = counts
-        .into_iter()
-        .filter(|(count, ..)| *count > 0)
-        .map(|(count, noun, verb)| format!("{} {verb}", counted(count, noun)))
-        .collect();
-    let clients = if clients.is_empty() { "no readers were affected".to_owned() } else { clients.join(", ") };
-    format!("{} {outcome} after {seconds:.1} s: {clients}.{lost} {balancers}\n{cameras}", record.node)
+    format!("{} {outcome} after {seconds:.1} s. {clients}\n{removal}\n{cameras}", record.node)
 }
 
 /// Describes where a camera ended up. A pulled camera that moved to another node gets no line, because it was not

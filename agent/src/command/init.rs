@@ -13,22 +13,28 @@ use mtxfleet_wire::Role;
 
 use self::config_dir::{File, Readers};
 use self::initial_settings::InitialSettings;
+use self::old_server::OldServer;
 use self::settings::InitKeys;
 use super::account::{CONFIG_DIR, Owner, become_owner_of};
+use super::backup::format::{self, Backup};
 use super::input;
 use super::output::print_text;
 use super::render::render_mediamtx;
 use crate::adapter::mediamtx::settings::FLEET_PEM;
+use crate::adapter::mediamtx::version::{self, Support};
 use crate::adapter::settings::disk::INITIAL_FILE;
 use crate::config::{Cloud, CloudDriver, ClusterTls, Config};
 
+mod backup;
 mod config_dir;
 mod initial_settings;
 mod invite;
 pub mod local;
 mod machine;
+mod old_server;
 mod settings;
 
+pub use backup::portable_config;
 pub use invite::Invite;
 
 const AGENT_TOML: &str = "agent.toml";
@@ -49,8 +55,7 @@ const SECOND_NODE_ADDRESSES: [(&str, &str); 5] = [
     ("resolver.listen", "127.0.0.1:9700"),
 ];
 
-/// Size limit for the `--from` file. It exceeds what any cloud accepts as user data.
-const MAX_FILE_BYTES: u64 = 1 << 20;
+const RECORDING_DIR: &str = "/var/lib/mediamtx/recordings";
 
 #[derive(Debug, clap::Args)]
 pub struct Init {
@@ -66,8 +71,8 @@ pub struct Init {
     /// Set any key of agent.toml, such as cluster.min_distribution=1. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Read the output of `mtxfleet invite`, or your own TOML file with role, advertise, join and any agent.toml
-    /// sections. Use `-` for standard input. Flags override the file.
+    /// Read the output of `mtxfleet invite`, a file from `mtxfleet backup`, or your own TOML file with role, advertise,
+    /// join and any agent.toml sections. Use `-` for standard input. Flags override the file.
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
     /// Directory to write the files to. Secrets that are already there are reused.
@@ -75,7 +80,7 @@ pub struct Init {
     directory: PathBuf,
     /// Add a second node to this machine, in the same fleet as the node in --directory. Its files go in a subdirectory
     /// named after its role, and its ports are the defaults plus 1000.
-    #[arg(long, requires = "role", conflicts_with_all = ["from", "join"])]
+    #[arg(long = "second-node", alias = "beside", requires = "role", conflicts_with_all = ["from", "join"])]
     beside: bool,
     /// Create a fleet in which anyone can publish and watch without authentication. For testing only.
     #[arg(long, conflicts_with_all = ["join", "beside"])]
@@ -91,18 +96,28 @@ struct Plan {
     node: String,
     /// The initial fleet settings, if this node starts a new fleet.
     first: Option<InitialSettings>,
+    /// The standalone MediaMTX that this node replaces.
+    old_server: Option<OldServer>,
 }
 
 impl Init {
     /// # Errors
     /// Fails without writing anything if the configuration is invalid or a file already exists.
     pub fn run(self) -> anyhow::Result<()> {
-        let plan = self.plan(machine::has_units())?;
+        // Search first, because reading another user's process needs the privileges that `plan` drops.
+        let old_server = OldServer::find(Path::new("/proc"), self.advertise.as_deref());
+        let plan = self.plan(machine::has_units(), old_server)?;
+        if let Some(version) = version::installed(&plan.config.mediamtx.rendered.program)
+            && let Some(problem) = version.problem()
+        {
+            ensure!(version.support() != Support::CannotStart, "{problem}. Nothing was written");
+            eprintln!("mtxfleet: warning: {problem}");
+        }
         let new = config_dir::write(&plan.dir, &plan.files)?;
         print_text(plan.summary(&new, machine::has_units()))
     }
 
-    fn plan(mut self, has_units: bool) -> anyhow::Result<Plan> {
+    fn plan(mut self, has_units: bool, old_server: Option<OldServer>) -> anyhow::Result<Plan> {
         // Use an absolute path, because the printed commands may be run from another directory.
         self.directory = std::path::absolute(&self.directory).context("--directory")?;
         let role = self.role.clone();
@@ -119,17 +134,32 @@ impl Init {
         }
         let second_role = role.filter(|_| self.beside);
         let open = self.open;
-        let mut settings = self.requested_keys()?;
+        let (mut settings, restored) = self.requested_keys()?;
+        let is_ingestion = settings.text("node.role") == Some(Role::Ingestion.as_str());
+        let old_server = old_server.filter(|_| is_ingestion && second_role.is_none());
+        if let Some(directory) = old_server.as_ref().and_then(|old| old.recording_dir(Path::new(RECORDING_DIR))) {
+            settings.set_default("mediamtx.recording_dir", directory.display().to_string())?;
+        }
         complete(&mut settings, second_role.as_deref(), has_units)?;
-        let is_new_fleet =
-            settings.seeds().is_empty() && settings.get("cloud").is_none() && settings.get("access").is_none();
+        let is_new_fleet = restored.is_some()
+            || settings.seeds().is_empty() && settings.get("cloud").is_none() && settings.get("access").is_none();
+        ensure!(
+            restored.is_none() || settings.seeds().is_empty() && !open,
+            "a backup starts a fleet with its saved settings, so --join and --open do not apply; use `mtxfleet restore` for a \
+             running fleet"
+        );
         let secrets = secrets(&mut settings, &dir, is_new_fleet)?;
-        if is_new_fleet && !open {
+        if is_new_fleet && !open && restored.is_none() {
             // Invited nodes get this key before they receive the fleet settings, so that their MediaMTX starts in
             // strict mode.
             settings.set_default("cluster.starts_strict", true)?;
         }
-        let first = is_new_fleet.then(|| InitialSettings::new(&dir, &settings, open)).transpose()?;
+        let first = match &restored {
+            Some(backup) => {
+                Some(InitialSettings::restored(mtxfleet_config_reader::renamed::to_former(&backup.settings)))
+            }
+            None => is_new_fleet.then(|| InitialSettings::new(&dir, &settings, open)).transpose()?,
+        };
         ensure!(
             first.is_some() || !open,
             "--open only applies to a new fleet; use `mtxfleet settings` to change an existing fleet"
@@ -141,7 +171,8 @@ impl Init {
                 settings.set(&format!("{key}_file"), file)?;
             }
         }
-        let mediamtx = render_mediamtx(config.clone())?;
+        let own_settings = restored.and_then(|backup| backup.node?.own_settings);
+        let mediamtx = render(config.clone(), own_settings.as_deref())?;
         let id = settings.text("node.id").map(|id| format!(" {id}")).unwrap_or_default();
         let node = format!("{} node{id}", config.node.role);
         let pages = if has_units { "/usr/share/doc/mtxfleet" } else { "docs/ref" };
@@ -161,14 +192,23 @@ impl Init {
             let text = Identity::of(&config.cluster.key.server_seed()).secret_pem();
             files.push(File { name: FLEET_PEM, text, readers: Readers::Group });
         }
+        files.extend(own_settings.map(|text| File { name: backup::OWN_SETTINGS, text, readers: Readers::Owner }));
         files.push(File { name: MEDIAMTX_YML, text: mediamtx, readers: Readers::Group });
         files.push(File { name: AGENT_TOML, text, readers: Readers::Owner });
-        Ok(Plan { dir, files, config, node, first })
+        Ok(Plan { dir, files, config, node, first, old_server })
     }
 
-    /// Collects the requested keys from the `--from` file, then overrides them with the flags.
-    fn requested_keys(self) -> anyhow::Result<InitKeys> {
-        let from = self.from.as_ref().map(|file| parse_input(file, &input::text(file, MAX_FILE_BYTES)?)).transpose()?;
+    /// Collects the requested keys from the `--from` file, then overrides them with the flags. Also returns the backup, if
+    /// the file is one.
+    fn requested_keys(self) -> anyhow::Result<(InitKeys, Option<Backup>)> {
+        let (mut from, mut restored) = (None, None);
+        if let Some(file) = &self.from {
+            let text = input::text(file, format::MAX_BYTES)?;
+            from = Some(match format::is_backup(&text) {
+                true => backup::keys(restored.insert(Backup::parse(&text)?), self.role.as_deref())?,
+                false => parse_input(file, &text)?,
+            });
+        }
         if Owner::of(&self.directory).is_some() && self.directory == Path::new(CONFIG_DIR) {
             config_dir::chown_secrets(
                 &self.directory,
@@ -194,17 +234,47 @@ impl Init {
             settings.set_text(text)?;
         }
         settings.complete_seeds();
-        Ok(settings)
+        Ok((settings, restored))
     }
+}
+
+/// Renders `mediamtx.yml`. `own_settings` is the text of `mediamtx.own_settings`, if that file is not written yet.
+fn render(mut config: Config, own_settings: Option<&str>) -> anyhow::Result<String> {
+    let has_recordings = config.mediamtx.recording_dir.as_deref().filter(|directory| contains_recordings(directory));
+    if let Some(directory) = has_recordings.filter(|_| config.node.role == Role::Ingestion)
+        && config.recording.defaults.retention.is_none()
+    {
+        // MediaMTX deletes expired files as soon as it starts, and the default retention is five minutes.
+        eprintln!(
+            "note: {} already has recordings, so none are deleted until recording.retention is set",
+            directory.display()
+        );
+        config.recording.defaults.retention = Some(mediamtx_config::Retention::Forever);
+    }
+    let mut _temporary = None;
+    if let Some(text) = own_settings {
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, text)?;
+        config.mediamtx.rendered.own_settings = Some(file.path().to_owned());
+        _temporary = Some(file);
+    }
+    render_mediamtx(config)
+}
+
+fn contains_recordings(directory: &Path) -> bool {
+    std::fs::read_dir(directory).into_iter().flatten().flatten().any(|entry| match entry.file_type() {
+        Ok(kind) if kind.is_dir() => contains_recordings(&entry.path()),
+        _ => entry.path().extension().is_some_and(|extension| extension == "mp4"),
+    })
 }
 
 /// Derives a second node's fleet, address, name and RTSP listener from the existing node in `directory`.
 fn second_node_keys(directory: &Path) -> anyhow::Result<InitKeys> {
     let (mut settings, config) = invite::invitation(&directory.join(AGENT_TOML))
-        .context("--beside adds a second node, so this machine must already have one")?;
+        .context("--second-node adds a second node, so this machine must already have one")?;
     ensure!(
         !uses_instance_metadata(&settings),
-        "--beside is not supported on AWS, where each instance belongs to one role's group; launch another \
+        "--second-node is not supported on AWS, where each instance belongs to one role's group; launch another \
      instance for this role"
     );
     settings.set("node.advertise", config.node.advertise)?;
@@ -242,7 +312,7 @@ fn complete(settings: &mut InitKeys, second_role: Option<&str>, has_units: bool)
     for (key, port) in [("gossip.listen", 7946), ("http.listen", 8780), ("balancer.haproxy.agent_check", 8790)] {
         settings.set_default(key, SocketAddr::new(listen, port + shift).to_string())?;
     }
-    let (mut unit, mut recordings) = ("mediamtx".to_owned(), "/var/lib/mediamtx/recordings".to_owned());
+    let (mut unit, mut recordings) = ("mediamtx".to_owned(), RECORDING_DIR.to_owned());
     if let Some(role) = second_role {
         let id = settings.text("node.id").unwrap_or_default().to_owned();
         settings.set("node.id", format!("{id}-{role}"))?;
@@ -388,7 +458,23 @@ impl Plan {
                 format!("TZ=UTC mediamtx {} &\n  mtxfleet agent --config {} &", shown(MEDIAMTX_YML), shown(AGENT_TOML))
             }
         };
-        let _ = writeln!(text, "\n\nStart the node:\n  {next}");
+        let _ = match &self.old_server {
+            Some(old) => {
+                let agent = local::local_address(self.config.http.listen);
+                let flags =
+                    format!(" --config {} --agent {agent} --token-file {}", shown(AGENT_TOML), shown("http.token"));
+                // The packaged unit can only create directories below /var/lib/mediamtx.
+                let directory = self.config.mediamtx.recording_dir.as_ref();
+                let directory =
+                    directory.filter(|path| has_units && !path.exists() && !path.starts_with("/var/lib/mediamtx"));
+                let create = directory
+                    .map(|path| format!("install -d -o mediamtx -g mediamtx -m 750 {} && ", old_server::quote(path)));
+                let start = create.unwrap_or_default() + &next;
+                writeln!(text, "\n\n{}", old.instructions(&start, if default { "" } else { &flags }, has_units))
+            }
+            None => writeln!(text, "\n\nStart the node:\n  {next}"),
+        };
+        let _ = writeln!(text, "Then open the status page:\n  {}", self.config.http.advertise);
         text.extend(self.first.as_ref().map(|first| first.instructions(&self.config)));
         if !matches!(&self.config.cloud, Some(Cloud { driver: CloudDriver::Aws(_), .. })) {
             let config = if default { String::new() } else { format!(" --config {}", shown(AGENT_TOML)) };

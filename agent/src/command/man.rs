@@ -7,6 +7,7 @@ use anyhow::Context as _;
 #[derive(Debug, clap::Args)]
 pub struct Man {
     /// Output directory. It receives mtxfleet.1 and one page per command, such as mtxfleet-drain.1.
+    #[arg(value_name = "DIRECTORY")]
     folder: PathBuf,
 }
 

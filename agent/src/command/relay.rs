@@ -79,6 +79,7 @@ impl Relay {
     pub async fn run(self) -> anyhow::Result<()> {
         init_default_logging();
         let mut stopped = std::pin::pin!(stop_signal()?);
+        mtxfleet_rtsp::threads::start(None).context("cannot start the media threads")?;
         let relay = mtxfleet_fanout::Relay::start(self.config()).await.context("cannot start the relay")?;
         tracing::info!("serving streams at rtsp://{}/STREAM", relay.address());
         if let Some(address) = relay.metrics_address() {

@@ -20,10 +20,8 @@ use super::output::{print_json, print_text};
 use super::revoked::Ended;
 use super::settings_change::{author, wait_for_rollout};
 use super::table::Table;
+use crate::adapter::http::fleet_settings::MAX_TEXT_BYTES;
 use crate::adapter::settings::closed;
-
-/// One byte more than agents accept, so that an oversized file is rejected instead of truncated.
-const MAX_READ_BYTES: u64 = (1 << 20) + 1;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Settings {
@@ -46,7 +44,7 @@ pub enum Settings {
         #[arg(long, requires = "from")]
         force: bool,
         /// Reason to record in the history.
-        #[arg(long, default_value = "")]
+        #[arg(long = "reason", alias = "why", value_name = "TEXT", default_value = "", hide_default_value = true)]
         why: String,
         #[command(flatten)]
         access: AgentAccess,
@@ -61,7 +59,8 @@ pub enum Settings {
         access: AgentAccess,
     },
     /// Discard changes that lost to a concurrent change, and stop reporting them.
-    Settle(AgentAccess),
+    #[command(alias = "settle")]
+    DiscardLost(AgentAccess),
     /// Move the fleet-wide keys from this machine's agent.toml into the fleet settings.
     Adopt(super::adopt::Adopt),
 }
@@ -75,7 +74,7 @@ impl Settings {
             Self::Edit { from, force, why, access } => edit(&Api::new(&access)?, from, force, why).await,
             Self::History(Listing { json, access }) => history(&Api::new(&access)?, json).await,
             Self::Restore { version, access } => restore(&Api::new(&access)?, &version).await,
-            Self::Settle(access) => settle(&Api::new(&access)?).await,
+            Self::DiscardLost(access) => discard_lost(&Api::new(&access)?).await,
             Self::Adopt(adopt) => adopt.run().await,
         }
     }
@@ -84,7 +83,7 @@ impl Settings {
 async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> anyhow::Result<()> {
     // The input is read first, because it may come from a slow pipe.
 
-    let given = file.map(|file| input::text(&file, MAX_READ_BYTES)).transpose()?;
+    let given = file.map(|file| input::text(&file, MAX_TEXT_BYTES as u64)).transpose()?;
     let current = api.settings(None).await?;
     let SettingsView { version, text, own } = current.clone();
     let from = version.map(|version| version.version);
@@ -192,7 +191,7 @@ async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
     submit(api, new_request(current, old.text, why, if lost { vec![version] } else { Vec::new() })).await
 }
 
-async fn settle(api: &Api) -> anyhow::Result<()> {
+async fn discard_lost(api: &Api) -> anyhow::Result<()> {
     let all = api.settings_history().await?;
     let lost: Vec<SettingsId> = all.into_iter().filter(|version| version.lost).map(|lost| lost.version).collect();
     if lost.is_empty() {

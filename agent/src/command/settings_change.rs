@@ -137,6 +137,19 @@ pub fn text<'a>(table: &'a Table, key: &str) -> Option<&'a str> {
     table.get(key)?.as_str()
 }
 
+/// Compares two items by value, including nested tables. Formatting, comments and key order are ignored.
+pub fn same(a: &Item, b: &Item) -> bool {
+    if let Some((a, b)) = a.as_str().zip(b.as_str()) {
+        return a == b;
+    }
+    let value_of = |item: &Item| {
+        let mut document = DocumentMut::new();
+        document["item"] = item.clone();
+        document.to_string().parse::<toml::Table>().ok()
+    };
+    value_of(a).is_some_and(|a| Some(a) == value_of(b))
+}
+
 pub fn is_named(table: &Table, name: &str) -> bool {
     text(table, "name") == Some(name)
 }

@@ -1,8 +1,12 @@
 //! `mtxfleet status` prints the fleet's health summary and a table of its nodes, as one agent sees them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mtxfleet_wire::{BalancerClients, FleetView, HealthView, Liveness, LoadReport, MemberView, ServerHealth, Severity};
+use mtxfleet_wire::{
+    BalancerClients, BalancerState, BalancerView, FleetView, HealthView, Liveness, LoadReport, MemberView,
+    ServerHealth, Severity,
+};
 
 use super::api::{Api, Listing};
 use super::exit::Exit;
@@ -62,20 +66,28 @@ fn check(health: &HealthView, json: bool) -> anyhow::Result<()> {
 }
 
 async fn fetch_status(api: &Api) -> anyhow::Result<String> {
-    let (fleet, health, balancers) = tokio::join!(api.fleet(), api.health(), api.balancers());
+    let (fleet, health, balancers, states) =
+        tokio::join!(api.fleet(), api.health(), api.balancers(), api.balancer_states());
     let summary = health.map_or_else(
         |error| format!("health summary unavailable: {error:#}\n\n"),
         |health| health::render(&health) + "\n",
     );
-    Ok(summary + &render(&fleet?) + &balancer_table(&BalancerClients::of(&balancers, None)))
+    Ok(summary + &render(&fleet?) + &balancer_table(&BalancerClients::of(&balancers, None), &states))
 }
 
-fn balancer_table(through: &BalancerClients<'_>) -> String {
-    let mut table = Table::new(&["BALANCER", "CAMERAS", "RTSP VIEWERS"]);
-    for (balancer, viewers) in &through.viewers {
-        table.row(vec![(*balancer).to_owned(), or_dash(through.cameras.get(balancer)), viewers.to_string()]);
+fn balancer_table(through: &BalancerClients<'_>, states: &[BalancerView]) -> String {
+    let mut table = Table::new(&["BALANCER", "CAMERAS", "RTSP VIEWERS", "STATE"]);
+    let names: BTreeSet<&str> =
+        through.viewers.keys().copied().chain(states.iter().map(|view| &*view.status.balancer)).collect();
+    for name in &names {
+        let state = states.iter().find(|view| view.status.balancer == *name).map(|view| match view.status.state {
+            state if view.responding || state == BalancerState::Drained => state.as_str(),
+            _ => "down",
+        });
+        let [cameras, viewers] = [&through.cameras, &through.viewers].map(|counts| or_dash(counts.get(name)));
+        table.row(vec![(*name).to_owned(), cameras, viewers, or_dash(state)]);
     }
-    if through.viewers.is_empty() { String::new() } else { format!("\n{table}") }
+    if names.is_empty() { String::new() } else { format!("\n{table}") }
 }
 
 fn render(fleet: &FleetView) -> String {
@@ -162,9 +174,9 @@ mod tests {
             StatusCode::INTERNAL_SERVER_ERROR
         };
         let api = agent(Router::new().fallback(fails).with_state(asked)).await;
-        // Each refresh makes three requests.
+        // Each refresh makes four requests.
         let three_refreshes = async {
-            for _ in 0..9 {
+            for _ in 0..12 {
                 asks.recv().await.expect("the agent is there");
             }
         };

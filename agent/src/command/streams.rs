@@ -1,23 +1,67 @@
 //! `mtxfleet streams` lists every stream with its owner and its readers on each node.
 
-use mtxfleet_wire::{BalancerClients, StreamName, StreamView};
+use mtxfleet_wire::{BalancerClients, BalancerRecord, StreamName, StreamView, UnprotectedClients};
+use serde::Serialize;
 
 use super::api::{Api, Listing};
 use super::output::{print_json, print_text};
 use super::table::{Table, age, or_dash};
 use crate::adapter::clock::Clock;
 
+/// One row of the JSON output.
+#[derive(Serialize)]
+struct Row<'a> {
+    #[serde(flatten)]
+    view: &'a StreamView,
+    /// Only on the row of the stream's owner.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unprotected: Vec<Unprotected<'a>>,
+}
+
+#[derive(Serialize)]
+struct Unprotected<'a> {
+    balancer: &'a str,
+    #[serde(flatten)]
+    clients: &'a UnprotectedClients,
+}
+
+fn unprotected(balancers: &[BalancerRecord]) -> impl Iterator<Item = Unprotected<'_>> {
+    balancers
+        .iter()
+        .flat_map(|record| record.unprotected.iter().map(|clients| Unprotected { balancer: &record.balancer, clients }))
+}
+
+impl std::fmt::Display for Unprotected<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let UnprotectedClients { stream, publishes, reason, count } = self.clients;
+        let (kind, plural) = (if *publishes { "camera" } else { "viewer" }, if *count == 1 { "" } else { "s" });
+        let stream = if stream.is_empty() { "unknown stream" } else { stream };
+        write!(
+            f,
+            "{}: {count} {kind}{plural} at {} ({})",
+            stream.escape_debug(),
+            self.balancer,
+            reason.replace(char::is_control, " ")
+        )
+    }
+}
+
 pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     let api = Api::new(&access)?;
     let mut streams: Vec<StreamView> = api.get("/v1/streams").await?;
+    let (balancers, now) = (api.balancers().await, Clock::wall());
     if json {
-        return print_json(&streams);
+        let of_stream = |view: &StreamView| {
+            let is_of_row =
+                |found: &Unprotected<'_>| view.stream.owned && found.clients.stream == view.stream.name.as_str();
+            unprotected(&balancers).filter(is_of_row).collect()
+        };
+        return print_json(&streams.iter().map(|view| Row { view, unprotected: of_stream(view) }).collect::<Vec<_>>());
     }
     streams.sort_by_key(|view| (view.stream.name.clone(), !view.stream.owned, !view.stream.ready, view.node.clone()));
     // For a camera that sends no data, the owner is the node that is trying to pull it.
     let has = |view: &&StreamView| view.stream.owned || view.why.is_some();
     let owner = |name: &StreamName| streams.iter().filter(has).find(|v| v.stream.name == *name).map(|v| &v.node);
-    let (balancers, now) = (api.balancers().await, Clock::wall());
     let through = |view: &StreamView| {
         let through = BalancerClients::of(&balancers, Some(&view.stream.name)).to_string();
         (!through.is_empty() && owner(&view.stream.name) == Some(&view.node)).then_some(through)
@@ -30,10 +74,18 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         .column("READY", |view| yes(view.stream.ready))
         .column("FLOWING", |view| yes(view.stream.flowing))
         .column("BITRATE", |view| or_dash(view.stream.bitrate))
-        .column("WORKERS", |view| view.stream.legs.len())
+        .column("WORKERS", |view| {
+            view.stream.legs.iter().filter(|leg| leg.worker.balancer_among(&balancers).is_none()).count()
+        })
         .column("READERS", |view| view.stream.readers)
         .column("AGE", |view| or_dash((view.stream.since.0 > 0).then(|| age(now.since(view.stream.since)))))
         .column("BALANCERS", |view| or_dash(through(view)))
         .column("PROBLEM", |view| view.why.as_ref().map(ToString::to_string).unwrap_or_default());
-    print_text(shown.table)
+    print_text(shown.table)?;
+    let lines: String = unprotected(&balancers).map(|clients| format!("\n  {clients}")).collect();
+    if lines.is_empty() {
+        Ok(())
+    } else {
+        print_text(format!("\nA drain of their node will disconnect these clients:{lines}"))
+    }
 }

@@ -1,4 +1,4 @@
-//! `mtxfleet undrain` cancels a drain or returns a drained node to service.
+//! `mtxfleet undrain` cancels a drain or returns a drained node or balancer to service.
 
 use std::time::Duration;
 
@@ -7,13 +7,33 @@ use futures::future::join_all;
 use mtxfleet_wire::{Liveness, MemberView, NodeId, NodeState};
 
 use super::api::{Api, NodeArgs, wait_for};
+use super::balancer_drain::Balancer;
 use super::drain::refused;
 use super::output::print_result;
 
 /// How long to wait for the node to serve again. Peers notice within a second, but its MediaMTX may still be starting.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub async fn run(flags: NodeArgs) -> anyhow::Result<()> {
+#[derive(Debug, clap::Args)]
+pub struct Undrain {
+    #[command(flatten)]
+    flags: NodeArgs,
+    /// The name refers to a balancer. Needed only if a node has the same name.
+    #[arg(long, requires = "node")]
+    balancer: bool,
+}
+
+impl Undrain {
+    pub async fn run(self) -> anyhow::Result<()> {
+        let Self { flags, balancer } = self;
+        match Balancer::find(&Api::new(&flags.access)?, flags.node.as_ref(), balancer).await? {
+            Some(balancer) => balancer.undrain(flags.json).await,
+            None => undrain_node(flags).await,
+        }
+    }
+}
+
+async fn undrain_node(flags: NodeArgs) -> anyhow::Result<()> {
     let node = flags.agent().await?;
     match node.request_undrain().await? {
         Ok(view) => {
@@ -98,7 +118,7 @@ mod tests {
             tokio::spawn(async move { axum::serve(listener, routes).await });
         }
         let access = AgentAccess { agent: Some(urls[0].clone()), token_file: None };
-        run(NodeArgs { node: None, json: true, access }).await.expect("the node returns to service");
+        undrain_node(NodeArgs { node: None, json: true, access }).await.expect("the node returns to service");
         assert_eq!(asked.load(Ordering::Relaxed), LATE + 1);
     }
 }

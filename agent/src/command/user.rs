@@ -1,7 +1,7 @@
 //! `mtxfleet user` manages the users that may publish and watch streams. Users are stored in the fleet settings, so
 //! they apply to all nodes.
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use mtxfleet_sys::rfc3339;
 use mtxfleet_wire::{FleetView, MemberView, Role, SettingsView, UnixMillis};
 use tokio::time::Instant;
@@ -22,7 +22,7 @@ const LETTERS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 const LENGTH: usize = 16;
 
 /// The permission keys of a user. Each key lists the streams that it applies to.
-const PERMISSIONS: [&str; 3] = ["publish", "watch", "recordings"];
+pub const PERMISSIONS: [&str; 3] = ["publish", "watch", "recordings"];
 
 #[derive(Debug, clap::Subcommand)]
 pub enum User {
@@ -30,7 +30,7 @@ pub enum User {
     Add {
         /// Name of the user.
         name: String,
-        /// Streams that the user may publish, such as gate, 'gate/*' or '*'. Can be repeated.
+        /// Streams that the user may publish, such as gate, 'gate/*', '*', or a regular expression after '~'. Can be repeated.
         #[arg(long, value_name = "STREAMS")]
         publish: Vec<String>,
         /// Streams that the user may watch. Can be repeated.
@@ -39,6 +39,10 @@ pub enum User {
         /// Streams whose recordings the user may play. Can be repeated.
         #[arg(long, value_name = "STREAMS")]
         recordings: Vec<String>,
+        /// Read an existing password from standard input instead of generating one. A `sha256:` or `argon2:` hash from
+        /// a mediamtx.yml also works.
+        #[arg(long)]
+        password_stdin: bool,
         #[command(flatten)]
         access: AgentAccess,
     },
@@ -66,8 +70,10 @@ pub enum User {
 impl User {
     pub async fn run(self) -> anyhow::Result<()> {
         match self {
-            Self::Add { name, publish, watch, recordings, access } => {
-                add(&access, &name, [publish, watch, recordings]).await
+            Self::Add { name, publish, watch, recordings, password_stdin, access } => {
+                let advice = format!("run: echo PASSWORD | mtxfleet user add {name} --password-stdin");
+                let given = password_stdin.then(|| input::hidden_password(&format!("Password for {name}: "), &advice));
+                add(&access, &name, given.transpose()?, [publish, watch, recordings]).await
             }
             Self::List(access) => list(&access).await,
             Self::Remove { name, access } => remove(&access, &name).await,
@@ -76,21 +82,26 @@ impl User {
     }
 }
 
-async fn add(access: &AgentAccess, name: &str, permissions: [Vec<String>; 3]) -> anyhow::Result<()> {
+async fn add(
+    access: &AgentAccess,
+    name: &str,
+    given: Option<String>,
+    permissions: [Vec<String>; 3],
+) -> anyhow::Result<()> {
     ensure!(
         permissions.iter().any(|streams| !streams.is_empty()),
         "user {name} needs at least one permission; pass for example --publish '{name}/*' or --watch '*'"
     );
     let api = Api::new(access)?;
-    let secret = new_password()?;
-    let hash = password::hash(&secret)?;
-    // A node that is still waiting for the fleet settings has none to show, but admits no client.
+    require_regex_support(&api, permissions.iter().flatten()).await?;
+    let secret = given.clone().map_or_else(new_password, Ok)?;
+    let hash = match password::is_hash(&secret) {
+        true => password::check(&secret).map_err(|_| anyhow!("the password hash is incomplete or malformed"))?,
+        false => password::hash(&secret)?,
+    };
     let fleet = api.fleet().await?;
-    let report =
-        fleet.members.iter().find(|member| member.node == fleet.seen_by).and_then(|member| member.settings.as_ref());
-    let is_waiting = report.is_none_or(|report| report.waits);
     let add = |current: &SettingsView, document: &mut DocumentMut| {
-        let was_open = is_open(current, document)? && !(is_waiting && current.version.is_none());
+        let was_open = is_open(current, document)? && !is_waiting(&fleet, current);
         let users = tables(document, "access.user")?;
         ensure!(
             !has(users, name),
@@ -104,13 +115,17 @@ async fn add(access: &AgentAccess, name: &str, permissions: [Vec<String>; 3]) ->
         Ok(was_open)
     };
     let (was_open, rollout) = change(&api, &format!("user {name} added"), add).await?;
-    let fleet = api.fleet().await?;
-    let mut text = format!("{name} may {}. The password is shown only once:\n", describe_permissions(&permissions));
-    text += &connection_details(&fleet, name, &secret, &permissions[0], &permissions[1]);
+    let mut text = format!("{name} may {}.", describe_permissions(&permissions));
+    text += &match given {
+        Some(_) => " ".to_owned(),
+        None => {
+            let details = connection_details(&api.fleet().await?, name, &secret, &permissions[0], &permissions[1]);
+            format!(" The password is shown only once:\n{details}")
+        }
+    };
     text += &format!("{rollout}\n");
     if was_open {
-        text +=
-            "The fleet still accepts clients without credentials. Run `mtxfleet close` to require authentication.\n";
+        text += "The fleet still accepts clients without credentials. Run `mtxfleet require-auth` to require authentication.\n";
     }
     print_text(text)
 }
@@ -146,8 +161,11 @@ async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
     let began = Instant::now();
     let (is_open, rollout) = change(&api, &format!("user {name} removed"), remove).await?;
     let ended = Ended::wait(&api, began, Some(name)).await;
-    let warning =
-        if is_open { "The fleet is open, so every client still has access. Run `mtxfleet close`.\n" } else { "" };
+    let warning = if is_open {
+        "The fleet is open, so every client still has access. Run `mtxfleet require-auth`.\n"
+    } else {
+        ""
+    };
     print_text(format!("Removed user {name}. {rollout} {ended}\n{warning}"))
 }
 
@@ -197,7 +215,7 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
 
 /// `mtxfleet hash-password` reads a password and prints the hash to use in `[[access.user]]`.
 pub fn hash_password() -> anyhow::Result<()> {
-    let given = input::password("Password (input is visible): ", "run: echo PASSWORD | mtxfleet hash-password")?;
+    let given = input::hidden_password("Password: ", "run: echo PASSWORD | mtxfleet hash-password")?;
     print_text(format!("{}\n", password::hash(&given)?))
 }
 
@@ -214,6 +232,29 @@ pub fn is_open(current: &SettingsView, document: &DocumentMut) -> anyhow::Result
     let access = document.get("access");
     let open = access.and_then(|access| access.get("open")).and_then(|open| open.as_bool());
     Ok(open.unwrap_or(access.is_none()))
+}
+
+/// Whether the node is still waiting for the fleet settings. It then has none to show, but admits no client.
+pub fn is_waiting(fleet: &FleetView, current: &SettingsView) -> bool {
+    let report =
+        fleet.members.iter().find(|member| member.node == fleet.seen_by).and_then(|member| member.settings.as_ref());
+    current.version.is_none() && report.is_none_or(|report| report.waits)
+}
+
+/// Fails if one of `patterns` is a regular expression and a node runs an earlier release. That node would reject the
+/// settings, and with them every later change.
+pub async fn require_regex_support(api: &Api, mut patterns: impl Iterator<Item = &String>) -> anyhow::Result<()> {
+    let Some(regex) = patterns.find(|pattern| pattern.starts_with('~')) else { return Ok(()) };
+    // This route was added in the same release as regular expressions.
+    let answers = api.call_all(async |agent| agent.has_route("/v1/revocations").await).await?;
+    let old: Vec<&str> =
+        answers.iter().filter(|(_, answer)| matches!(answer, Ok(false))).map(|(node, _)| node.as_str()).collect();
+    ensure!(
+        old.is_empty(),
+        "{regex:?} is a regular expression, which needs a newer mtxfleet on {}; upgrade first",
+        old.join(", ")
+    );
+    Ok(())
 }
 
 pub fn entry(name: &str, hash: &str, permissions: &[Vec<String>; 3]) -> Table {
@@ -236,7 +277,7 @@ fn permissions_of(user: &Table) -> [Vec<String>; 3] {
     })
 }
 
-fn describe_permissions(permissions: &[Vec<String>; 3]) -> String {
+pub fn describe_permissions(permissions: &[Vec<String>; 3]) -> String {
     let of =
         |(what, streams): (&str, &Vec<String>)| (!streams.is_empty()).then(|| format!("{what} {}", streams.join(", ")));
     let verbs = ["publish", "watch", "play recordings of"];
@@ -265,7 +306,10 @@ fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -
     let has_role = |member: &&MemberView| member.facts.as_ref().is_some_and(|facts| facts.role == role);
     let first = live_members(fleet).filter(has_role).min_by_key(|member| &member.node);
     let at = first.and_then(|member| member.facts.as_ref()).map_or("HOST:8554", |facts| &facts.rtsp);
-    let plain = format!("rtsp://{at}/{}", streams.replace('*', "cam1"));
+    let plain = format!(
+        "rtsp://{at}/{}",
+        if streams.starts_with('~') { "STREAM".to_owned() } else { streams.replace('*', "cam1") }
+    );
     let Ok(mut url) = Url::parse(&plain) else { return plain };
     // These calls cannot fail, because the URL has a host.
     _ = (url.set_username(name), url.set_password(Some(secret)));
@@ -281,7 +325,7 @@ mod tests {
     async fn first_user_leaves_an_open_fleet_open_and_a_waiting_fleet_closed() {
         for waits in [false, true] {
             let (access, settings) = agent_reporting("", waits).await;
-            add(&access, "gate", [vec!["gate".to_owned()], Vec::new(), Vec::new()]).await.expect("added");
+            add(&access, "gate", None, [vec!["gate".to_owned()], Vec::new(), Vec::new()]).await.expect("added");
             assert_eq!(crate::adapter::settings::closed::is_closed(&settings.lock().expect("not poisoned")), waits);
         }
     }

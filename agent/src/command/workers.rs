@@ -9,10 +9,11 @@ use super::output::{print_json, print_text};
 use super::table::{Table, age, or_dash};
 
 pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
-    let view: WorkersView = Api::new(&access)?.get("/v1/workers").await?;
+    let mut view: WorkersView = Api::new(&access)?.get("/v1/workers").await?;
     if json {
         return print_json(&view);
     }
+    view.workers.retain(|record| record.worker.balancer_among(&view.balancers).is_none());
     let seconds = |ms: u64| format!("{:.3}s", Duration::from_millis(ms).as_secs_f64());
     let shown = Table::of(&view.workers)
         .column("WORKER", |record| &record.worker)

@@ -173,7 +173,7 @@ async fn exit_codes_match_the_manual() {
         codes.insert(code.to_string());
     }
     let page = std::fs::read_to_string(root().join("docs/ref/commands.md")).expect("readable");
-    let (_, table) = page.split_once("| exit code |").expect("it has a table of them");
+    let (_, table) = page.split_once("| Exit code |").expect("it has a table of them");
     let rows = table.lines().skip(2).map_while(|line| line.strip_prefix("| ")?.split(' ').next());
     assert_eq!(rows.map(str::to_owned).collect::<BTreeSet<_>>(), codes);
 }

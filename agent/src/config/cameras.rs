@@ -35,7 +35,7 @@ pub(super) fn cameras(
     in_fleet_settings: bool,
 ) -> Option<Cameras> {
     section.about(
-        "Where the inventory of [pulled cameras](../guide/cameras.md) is stored, and how cameras move \
+        "Where the inventory of [pulled cameras](../connect/cameras.md) is stored, and how cameras move \
          between nodes. Ingestion nodes only.",
     );
     let file = section
@@ -46,7 +46,10 @@ pub(super) fn cameras(
         )
         .optional("/etc/mtxfleet/cameras.toml", |text| path(text).map(|path| section.dir().join(path)));
     let redis = section
-        .key("redis", "Read the inventory [from Redis](cameras.md#in-redis) instead of from the fleet settings.")
+        .key(
+            "redis",
+            "Read the inventory [from Redis](cameras.md#inventory-in-redis) instead of from the fleet settings.",
+        )
         .flag(false);
     let password_dir = section
         .key(
@@ -55,11 +58,11 @@ pub(super) fn cameras(
         )
         .text("passwords", |text| path(text).map(|path| section.dir().join(path)));
     let settle = section
-        .key("settle", "How long a new node must be in service before it takes over cameras.")
+        .key("rebalance_delay", "How long a new node must be in service before it takes over cameras.")
         .duration("5s", "0s"..="10m");
     let release_after = section
         .key(
-            "let_go_after",
+            "release_delay",
             "How long the new owner must receive a camera before the old owner disconnects. The new owner \
              records from its first keyframe, so set this longer than the keyframe interval.",
         )

@@ -13,7 +13,7 @@ pub(super) struct DrainSection {
 
 pub(super) fn drain(section: &Section<'_>) -> DrainSection {
     section.about(
-        "Timeouts and rate limits of the [five drain phases](../guide/drain.md#phases). Changes do not \
+        "Timeouts and rate limits of the [five drain phases](../operate/drain.md#phases). Changes do not \
          affect a drain in progress.",
     );
     let settings = DrainSettings {
@@ -31,7 +31,7 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
             .duration("30s", "1s"..="1d"),
         warm_timeout: section
             .key(
-                "warm_patience",
+                "warmup_timeout",
                 "How long to wait for another node to open a worker's stream before the worker is asked to move \
              anyway.",
             )
@@ -42,13 +42,13 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
         viewer_window: section
             .key(
                 "viewer_window",
-                "How long phase 4 gives viewers to leave, including `viewer_cut`. Viewers on [the \
-                 balancer's web page](../guide/players.md) need 20 s.",
+                "How long phase 4 gives viewers to leave, including `viewer_disconnect_period`. Viewers on [the \
+                 balancer's web page](../connect/browsers.md) need 20 s.",
             )
             .duration("60s", "0s"..="1d"),
         viewer_cut: section
             .key(
-                "viewer_cut",
+                "viewer_disconnect_period",
                 "The final part of `viewer_window`, during which remaining viewers are disconnected at an \
                  even rate. If `disconnects_per_second` requires more time, this part starts earlier (but \
                  not in the first 20 s) and may end later.",
@@ -72,7 +72,7 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
                 "camera_deadline",
                 "Timeout for moving cameras, in phase 3 of an ingestion node or any other handover. If no \
                  camera moves for this long, the remaining cameras are \
-                 [disconnected](../guide/drain.md#an-ingestion-node).",
+                 [disconnected](../operate/drain.md#drain-an-ingestion-node).",
             )
             .duration("5m", "1s"..="1d"),
         recording_grace: section
@@ -87,11 +87,12 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
     let exit_when_drained = section
         .key("on_complete", "Whether the agent keeps running or exits after a completed drain.")
         .choice(&[("stay", false), ("exit", true)]);
-    if settings.viewer_cut > settings.viewer_window && section.are_valid(&["viewer_window", "viewer_cut"]) {
-        let key = if section.has("viewer_cut") { "viewer_cut" } else { "viewer_window" };
+    if settings.viewer_cut > settings.viewer_window && section.are_valid(&["viewer_window", "viewer_disconnect_period"])
+    {
+        let key = if section.has("viewer_disconnect_period") { "viewer_disconnect_period" } else { "viewer_window" };
         section.refuse(
             key,
-            "drain.viewer_cut must not be longer than drain.viewer_window, because it is the final part of that \
+            "drain.viewer_disconnect_period must not be longer than drain.viewer_window, because it is the final part of that \
          window",
         );
     }

@@ -33,19 +33,19 @@ type ApplyFn = fn(&mut Config, &Config);
 ///
 /// Architecture invariant: every key of the fleet settings is listed here. Otherwise one change would restart all
 /// agents simultaneously.
-const LIVE_KEYS: [(&[&str], ApplyFn); 10] = [
+const LIVE_KEYS: [(&[&str], ApplyFn); 11] = [
     (&["access"], |live, new| live.access.clone_from(&new.access)),
     (&["balancer.addresses", "balancer.names"], |live, new| {
         live.balancer.names.clone_from(&new.balancer.names);
         live.balancer.addresses.clone_from(&new.balancer.addresses);
     }),
-    (&["balancer.haproxy.expected_pollers", "balancer.haproxy.quiet", "drain"], |live, new| {
+    (&["balancer.haproxy.expected_pollers", "balancer.haproxy.quiet_period", "drain"], |live, new| {
         live.drain.clone_from(&new.drain);
         live.exit_when_drained = new.exit_when_drained;
         live.balancer.expected_pollers.clone_from(&new.balancer.expected_pollers);
         live.balancer.quiet = new.balancer.quiet;
     }),
-    (&["camera", "cameras.let_go_after", "cameras.settle"], |live, new| {
+    (&["camera", "cameras.release_delay", "cameras.rebalance_delay"], |live, new| {
         live.drain.release_after = new.drain.release_after;
         // Keep the camera settings when the last camera is removed, so that the node still releases that camera.
         match (&mut live.cameras, &new.cameras) {
@@ -65,7 +65,7 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 10] = [
             live.orchestrator.clone_from(&new.orchestrator);
         },
     ),
-    (&["cluster.starts_strict", "cluster.strict", "cluster.tls"], |live, new| {
+    (&["cluster.strict_by_default", "cluster.strict", "cluster.tls"], |live, new| {
         (live.cluster.strict, live.cluster.tls) = (new.cluster.strict, new.cluster.tls);
         live.access.clone_from(&new.access);
     }),
@@ -75,7 +75,7 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 10] = [
     }),
     (&["log.level"], |live, new| live.log.level.clone_from(&new.log.level)),
     (
-        &["mediamtx.capacity", "mediamtx.disk_patience", "mediamtx.restart_back_off", "mediamtx.rtsp_readers"],
+        &["mediamtx.capacity", "mediamtx.disk_full_timeout", "mediamtx.restart_back_off", "mediamtx.rtsp_readers"],
         |live, new| {
             live.mediamtx.capacity = new.mediamtx.capacity;
             // `mediamtx.restart_command` is only read at startup.
@@ -84,6 +84,7 @@ const LIVE_KEYS: [(&[&str], ApplyFn); 10] = [
             live.mediamtx.rtsp_readers = new.mediamtx.rtsp_readers;
         },
     ),
+    (&["recording"], |live, new| live.recording.clone_from(&new.recording)),
     (&["webhook"], |live, new| live.webhooks.clone_from(&new.webhooks)),
 ];
 

@@ -43,7 +43,7 @@ impl Policies {
 /// Reads `[orchestrator]`. `enabled` defaults to `has_cloud`. It requires a registry, because the election uses leases
 /// in Redis.
 pub(super) fn orchestrator(section: &Section<'_>, has_cloud: bool, has_registry: bool) -> OrchestratorSection {
-    section.about("Controls [autoscaling](../guide/sizing.md). Use the same values on every node.");
+    section.about("Controls [autoscaling](../operate/autoscaling.md). Use the same values on every node.");
     let enabled = section
         .key("enabled", "Elect one orchestrator per role, which adds and drains nodes. Requires `registry.url`.")
         .otherwise("true if `[cloud]` is configured")

@@ -1,6 +1,7 @@
 //! Merges the fleet settings with a node's own configuration file. A key in the node's file overrides the same key in
 //! the fleet settings.
 
+use mtxfleet_config_reader::renamed;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -10,7 +11,7 @@ use super::section::{Reader, plain};
 ///
 /// Architecture invariant: none of these keys names a program or a file. Otherwise anyone who can change the settings
 /// could run commands on every machine, or exfiltrate any file that the agent can read.
-pub const FLEET_KEYS: [&str; 30] = [
+pub const FLEET_KEYS: [&str; 31] = [
     "access.balancers",
     "access.http",
     "access.jwks",
@@ -22,11 +23,11 @@ pub const FLEET_KEYS: [&str; 30] = [
     "access.user",
     "balancer.addresses",
     "balancer.haproxy.expected_pollers",
-    "balancer.haproxy.quiet",
+    "balancer.haproxy.quiet_period",
     "balancer.names",
     "camera",
-    "cameras.let_go_after",
-    "cameras.settle",
+    "cameras.release_delay",
+    "cameras.rebalance_delay",
     "cluster.min_distribution",
     "cluster.min_ingestion",
     "cluster.strict",
@@ -40,6 +41,7 @@ pub const FLEET_KEYS: [&str; 30] = [
     "mediamtx.capacity",
     "mediamtx.rtsp_readers",
     "orchestrator",
+    "recording",
     "webhook",
 ];
 
@@ -71,9 +73,14 @@ pub(super) fn merge<'a>(own: &mut DeTable<'a>, fleet_settings: DeTable<'a>, read
     all
 }
 
+/// Returns the full, current name of a key. `section` is empty or ends with a dot.
+fn dotted_key(section: &str, written: &str) -> String {
+    format!("{section}{}", renamed::current_name(section.trim_end_matches('.'), written))
+}
+
 fn collect_fleet_keys(own: &DeTable<'_>, section: &str, keys: &mut Vec<String>) {
     for (name, value) in own {
-        let key = format!("{section}{}", name.get_ref());
+        let key = dotted_key(section, name.get_ref());
         match value.get_ref() {
             // These keys override the `[[camera]]` tables in the fleet settings.
             _ if key == "cameras.file" || key == "cameras.redis" => keys.push(key),
@@ -91,8 +98,10 @@ fn merge_table<'a>(
     reader: &Reader<'a>,
     differing: &mut Vec<String>,
 ) {
+    let own_keys: Vec<(String, String)> =
+        own.keys().map(|name| (dotted_key(section, name.get_ref()), name.get_ref().to_string())).collect();
     for (name, value) in fleet_settings {
-        let key = format!("{section}{}", name.get_ref());
+        let key = dotted_key(section, name.get_ref());
         let file = format!("{}_file", name.get_ref());
         let is_table = matches!(value.get_ref(), DeValue::Table(_));
         if !is_fleet_key(&key) {
@@ -124,7 +133,9 @@ fn merge_table<'a>(
             differing.push(key);
             continue;
         }
-        let Some(existing) = own.get_mut(&**name.get_ref()) else {
+        // The node's file may set the same key under its other name.
+        let same_key = own_keys.iter().find(|(own_key, _)| *own_key == key);
+        let Some(existing) = same_key.and_then(|(_, written)| own.get_mut(written.as_str())) else {
             let span = value.span();
             let value = match value.into_inner() {
                 // Only some keys of this section are allowed, so check each one.

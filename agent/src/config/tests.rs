@@ -90,7 +90,7 @@ events = [\"drain.over\"]
         "agent.toml:13: gossip.suspect_phi: \"8\" is not valid; expected a number from 1 to 100, without quotes",
         "agent.toml:16: drain.worker_deadline: \"5\" has no unit; use for example \"5s\"",
         "agent.toml:17: drain.batch: 2 is not valid; expected a number from 0.01 to 1, without quotes",
-        "agent.toml:18: drain.viewer_window: drain.viewer_cut must not be longer than drain.viewer_window, because it is the final part of that window",
+        "agent.toml:18: drain.viewer_window: drain.viewer_disconnect_period must not be longer than drain.viewer_window, because it is the final part of that window",
         "agent.toml:20: webhook.url: is missing; set it, for example url = \"https://hooks.example/mtxfleet\"",
         "agent.toml:21: webhook.secret: must be whsec_ followed by 24 to 64 bytes in base64; generate one with: echo whsec_$(openssl rand -base64 32)",
         "agent.toml:22: webhook.events: \"drain.over\" is not an event type; choose from node.joined, node.state, node.suspected, node.health, node.replaced, drain.notice, drain.phase, drain.move, drain.cancelled, drain.ended, camera.taken, camera.handed_over, camera.unreachable, camera.reachable, inventory.taken, inventory.refused, problem.found, problem.solved",

@@ -79,6 +79,7 @@ pub struct Api {
     /// The number of responses from this node's recordings that are in progress.
     pub recordings_fetched: Arc<AtomicU32>,
     pub forwarder: Forwarder,
+    pub archive: Option<crate::adapter::archive::Archive>,
 }
 
 /// The files in which the node persists its state.

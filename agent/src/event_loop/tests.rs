@@ -98,6 +98,7 @@ async fn test_event_loop(dir: &Path) -> (EventLoop, Vec<Effect>) {
         feed: EventFeed::default(),
         webhooks: Webhooks::default(),
         recordings_fetched: Arc::default(),
+        archive: None,
         forwarder: Forwarder {
             client: reqwest::Client::new(),
             agent_credentials: AgentCredentials {

@@ -115,7 +115,8 @@ impl Simulate {
         Ok(())
     }
 
-    /// Compares mtxfleet's cost frontier with HPA's. Prints one line per seed and one for the mean.
+    /// Compares the cost of mtxfleet's policy with that of the Kubernetes autoscaler (HPA) at equal overload. Prints
+    /// one line per seed and one for the mean.
     fn seeds(&self, seeds: std::ops::RangeInclusive<u64>) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.csv.is_none(),

@@ -13,7 +13,7 @@ const PAGE_HEADER: &str = "\
 
 # Configuration
 
-This page lists every key of `agent.toml` and of the fleet settings. See also [how to change them](../guide/configure.md).
+This page lists every key of `agent.toml` and of the fleet settings. See also [how to change them](../operate/settings.md).
 
 Durations take the units `ms`, `s`, `m`, `h` or `d`. Bitrates take `bit/s`, `kbit/s`, `Mbit/s` or `Gbit/s`. Sizes take `B`, `KiB` to `TiB`, or `kB` to `TB`.
 Relative paths are resolved against the directory of the configuration file.
@@ -43,6 +43,7 @@ pub(super) fn page() -> String {
         page += "| Key | Default | Values | Scope | Description |\n|---|---|---|---|---|\n";
         for KeyEntry { name, meaning, unset, example, values } in &section.keys {
             let default = match unset {
+                Unset::Default if example == "\"\"" => "none",
                 Unset::Default => &format!("`{example}`"),
                 Unset::Depends(description) => description,
                 Unset::Nothing => "none",
@@ -94,7 +95,9 @@ fn example_file_is_valid_and_explicit_defaults_change_nothing() {
     let (mut written, mut is_left_out) = (String::new(), false);
     for line in file().lines().skip(FILE_HEADER.lines().count()) {
         if line.trim_start_matches("# ").starts_with('[') {
-            is_left_out = ["[[", "[access]", "[archive]", "[cloud.aws]"].iter().any(|begins| line.contains(begins));
+            is_left_out = ["[[", "[access]", "[archive]", "[cloud.aws]", "[kubernetes]"]
+                .iter()
+                .any(|begins| line.contains(begins));
         }
         let stays = is_left_out || line.ends_with("an example");
         _ = writeln!(written, "{}", if stays { line } else { line.trim_start_matches("# ") });

@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use mtxfleet_config_reader::renamed::{self, RenamedKey};
+
 use super::serialized_names;
 use crate::adapter::http;
 use crate::config::{self, Inventory};
@@ -39,6 +41,11 @@ fn interface_names() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     add_command(&<crate::command_line::Command as clap::CommandFactory>::command(), "mtxfleet", &mut names);
     names.extend(config::reference().keys().chain(Inventory::reference().keys()).map(|key| format!("key {key}")));
+    for RenamedKey { section, name, former } in renamed::KEYS {
+        if names.contains(&format!("key {section}.{name}")) {
+            names.insert(format!("key {section}.{former}"));
+        }
+    }
     for (path, methods) in http::document()["paths"].as_object().expect("the OpenAPI document lists paths") {
         let methods = methods.as_object().expect("a path lists its methods").keys();
         names.extend(methods.map(|method| format!("route {method} {path}")));

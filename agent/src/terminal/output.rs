@@ -2,6 +2,8 @@
 
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 
+pub use mtxfleet_wire::counted;
+
 /// Prints the text without adding a newline. Exits successfully if the reader has closed the pipe.
 ///
 /// # Errors
@@ -43,13 +45,6 @@ pub fn redraw(text: impl std::fmt::Display) -> anyhow::Result<()> {
     let size = size.map_or((usize::MAX, 80), |size| (size.ws_row.into(), size.ws_col.into()));
     // Move the cursor to the top left and erase the display (ECMA-48 CUP and ED).
     print_text(format!("\x1b[H\x1b[J{}", lines_that_fit(&text.to_string(), size)))
-}
-
-/// Formats a count with its noun, such as `1 node` or `3 nodes`. The noun must have a regular plural.
-pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
-    let count = count.to_string();
-    let plural = if count == "1" { "" } else { "s" };
-    format!("{count} {noun}{plural}")
 }
 
 /// Returns the leading lines that fit the terminal, leaving one row for the cursor.

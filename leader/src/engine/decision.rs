@@ -4,6 +4,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use mtxfleet_wire::{counted, counted_as};
 use serde::{Deserialize, Serialize};
 
 use super::{Metric, Outcome, Snapshot};
@@ -48,7 +49,7 @@ impl fmt::Display for Rule {
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum Reason {
     /// The metric that requires the most nodes.
-    #[error("{load:.0} {metric}{} need {nodes} node(s)", growing(*.growth_per_s))]
+    #[error("{load:.0} {metric}{} need {}", growing(*.growth_per_s), counted(.nodes, "node"))]
     LoadWants { metric: Metric, load: f64, growth_per_s: f64, nodes: u32 },
     #[error("below the minimum of {min}")]
     BelowMin { min: u32 },
@@ -62,12 +63,12 @@ pub enum Reason {
     /// The load needs fewer nodes, but the down window is not full yet or contains a higher demand.
     #[error(fmt = down_window)]
     DownWindow { remaining: Duration, highest: u32 },
-    #[error("launching {step} of {wanted} node(s), limited by grow_step")]
+    #[error("launching {step} of {}, limited by grow_step", counted(.wanted, "node"))]
     StepLimited { wanted: u32, step: u32 },
     /// The current size matches the load.
-    #[error("the current {nodes} node(s) match the load")]
+    #[error("the current {} the load", counted_as(.nodes, "node matches", "nodes match"))]
     InBand { nodes: u32 },
-    #[error("not scaling down: {nodes} node(s) do not report their {metric}")]
+    #[error("not scaling down: {} {metric}", counted_as(.nodes, "node does not report its", "nodes do not report their"))]
     Missing { metric: Metric, nodes: u32 },
     #[error("not scaling down: a node does not report its CPU usage")]
     CpuMissing,
@@ -76,21 +77,21 @@ pub enum Reason {
     /// The remaining nodes would exceed the CPU limit after taking over the load.
     #[error("CPU usage of the remaining nodes would be {} %, above the limit of {} %", percent(*.cpu), percent(*.limit))]
     CpuAfterShrink { cpu: f64, limit: f64 },
-    #[error("{nodes} node(s) are launching")]
+    #[error("{} launching", counted_as(.nodes, "node is", "nodes are"))]
     Launching { nodes: u32 },
     /// Some nodes became unhealthy or stopped responding only recently.
-    #[error("not scaling down until {nodes} unhealthy node(s) recover or are declared dead")]
+    #[error("not scaling down until {} declared dead", counted_as(.nodes, "unhealthy node recovers or is", "unhealthy nodes recover or are"))]
     Doubted { nodes: u32 },
-    #[error("{nodes} node(s) are draining")]
+    #[error("{} draining", counted_as(.nodes, "node is", "nodes are"))]
     Draining { nodes: u32 },
     /// The load rose again. Drains are cancelled before new nodes are launched.
-    #[error("{nodes} drain(s) cancelled because the load rose again")]
+    #[error("{} cancelled because the load rose again", counted(.nodes, "drain"))]
     DrainCancelled { nodes: u32 },
     /// The limits set by the active schedules.
     #[error("schedule {} sets {min} to {max} nodes, {spare} spare", .names.join(", "))]
     Schedules { names: Vec<String>, min: u32, max: u32, spare: f64 },
     /// The spare capacity kept in addition to what the load needs.
-    #[error("keeping {nodes} spare node(s)")]
+    #[error("keeping {}", counted(.nodes, "spare node"))]
     Spare { nodes: f64 },
     /// The load needs fewer nodes, but a schedule prevents scaling down.
     #[error("schedule {schedule} prevents scaling down")]
@@ -110,7 +111,7 @@ fn growing(per_s: f64) -> String {
 
 fn down_window(remaining: &Duration, highest: &u32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     if remaining.is_zero() {
-        write!(f, "{highest} node(s) were needed within the scale-down window")
+        write!(f, "{} needed within the scale-down window", counted_as(highest, "node was", "nodes were"))
     } else {
         write!(f, "waiting {} s more for the scale-down window", remaining.as_secs())
     }

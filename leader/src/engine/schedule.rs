@@ -69,7 +69,7 @@ impl Timetable {
                 ));
             });
             if schedule.lasts < Duration::from_secs(60) || schedule.lasts > MAX_DURATION {
-                refuse("lasts: must be between 1m and 31d".to_owned());
+                refuse("duration: must be between 1m and 31d".to_owned());
             }
             let (min, max) = (schedule.min.unwrap_or(policy.min), schedule.max.unwrap_or(policy.max));
             if min == 0 || min > max {
@@ -237,7 +237,7 @@ mod tests {
             ..distribution_orchestrator::policy()
         };
         let errors: Vec<String> = policy.errors().iter().map(ToString::to_string).collect();
-        for part in ["cron: ", "Mars/Base", "lasts", "from 30 to 20", "spare", "changes nothing"] {
+        for part in ["cron: ", "Mars/Base", "duration", "from 30 to 20", "spare", "changes nothing"] {
             assert!(errors.iter().any(|error| error.contains(part)), "{part} in {errors:#?}");
         }
         assert_eq!(errors.len(), 6, "{errors:#?}");

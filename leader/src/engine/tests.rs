@@ -51,7 +51,7 @@ impl fmt::Display for Decision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.outcome {
             Outcome::Nothing => f.write_str("nothing")?,
-            Outcome::Grow { cancel, launch } => write!(f, "grow: {launch} launched, {cancel} drain(s) cancelled")?,
+            Outcome::Grow { cancel, launch } => write!(f, "grow: {launch} launched, {cancel} cancelled")?,
             Outcome::Shrink { drain } => write!(f, "shrink: {drain} drained")?,
         }
         for (at, reason) in self.reasons.iter().enumerate() {
@@ -94,14 +94,14 @@ fn golden_growth_and_shrinking_wait_for_their_windows() {
         ],
     );
     let golden = "
-   5 s  nothing: the current 3 node(s) match the load; 250 readers need 3 node(s)
-  10 s  nothing: waiting 5 s more for the scale-up window; 450 readers need 5 node(s)
-  20 s  grow: 2 launched, 0 drain(s) cancelled: 450 readers need 5 node(s)
-  25 s  nothing: the current 5 node(s) match the load; 450 readers need 5 node(s)
-  30 s  nothing: waiting 35 s more for the scale-down window; 250 readers need 3 node(s)
-  95 s  shrink: 1 drained: 250 readers need 3 node(s)
- 100 s  nothing: 1 node(s) are draining; 250 readers need 3 node(s)
- 115 s  grow: 1 launched, 1 drain(s) cancelled: 1 drain(s) cancelled because the load rose again; 520 readers need 6 node(s)
+   5 s  nothing: the current 3 nodes match the load; 250 readers need 3 nodes
+  10 s  nothing: waiting 5 s more for the scale-up window; 450 readers need 5 nodes
+  20 s  grow: 2 launched, 0 cancelled: 450 readers need 5 nodes
+  25 s  nothing: the current 5 nodes match the load; 450 readers need 5 nodes
+  30 s  nothing: waiting 35 s more for the scale-down window; 250 readers need 3 nodes
+  95 s  shrink: 1 drained: 250 readers need 3 nodes
+ 100 s  nothing: 1 node is draining; 250 readers need 3 nodes
+ 115 s  grow: 1 launched, 1 cancelled: 1 drain cancelled because the load rose again; 520 readers need 6 nodes
 ";
     assert_eq!(text, golden);
 }
@@ -117,10 +117,10 @@ fn golden_missing_metrics_prevent_shrinking() {
         &[(20, silent(4, 0.0, 4)), (20, silent(4, 100.0, 1)), (4, silent(4, 450.0, 1)), (13, seen(4, 150.0))],
     );
     let golden = "
- 100 s  nothing: not scaling down: 4 node(s) do not report their readers; 0 readers need 0 node(s)
- 200 s  nothing: not scaling down: 1 node(s) do not report their readers; 100 readers need 1 node(s)
- 220 s  grow: 1 launched, 0 drain(s) cancelled: 450 readers need 5 node(s)
- 285 s  shrink: 1 drained: 150 readers need 2 node(s)
+ 100 s  nothing: not scaling down: 4 nodes do not report their readers; 0 readers need 0 nodes
+ 200 s  nothing: not scaling down: 1 node does not report its readers; 100 readers need 1 node
+ 220 s  grow: 1 launched, 0 cancelled: 450 readers need 5 nodes
+ 285 s  shrink: 1 drained: 150 readers need 2 nodes
 ";
     assert_eq!(text, golden);
 }
@@ -139,9 +139,9 @@ fn one_missing_sample_does_not_restart_the_window() {
     };
     let text = script(plain(), &[(6, seen(4, 150.0)), (1, blink), (7, seen(4, 150.0))]);
     let golden = "
-  30 s  nothing: waiting 35 s more for the scale-down window; 150 readers need 2 node(s)
-  35 s  nothing: not scaling down: 1 node(s) do not report their readers; 100 readers need 1 node(s)
-  70 s  shrink: 1 drained: 150 readers need 2 node(s)
+  30 s  nothing: waiting 35 s more for the scale-down window; 150 readers need 2 nodes
+  35 s  nothing: not scaling down: 1 node does not report its readers; 100 readers need 1 node
+  70 s  shrink: 1 drained: 150 readers need 2 nodes
 ";
     assert_eq!(text, golden);
 }
@@ -164,12 +164,12 @@ fn golden_high_cpu_adds_20_percent_and_blocks_shrinking() {
         ],
     );
     let golden = "
-  10 s  nothing: the current 10 node(s) match the load; 1000 readers need 10 node(s)
-  15 s  grow: 2 launched, 0 drain(s) cancelled: CPU usage is 90 %, above the limit of 80 %; adding 20 % more nodes; 1000 readers need 10 node(s)
-  30 s  nothing: waiting 35 s more for the scale-down window; 1000 readers need 10 node(s)
-  95 s  nothing: CPU usage of the remaining nodes would be 89 %, above the limit of 80 %; 850 readers need 9 node(s)
- 160 s  nothing: not scaling down: a node does not report its CPU usage; 850 readers need 9 node(s)
- 225 s  shrink: 1 drained: 850 readers need 9 node(s)
+  10 s  nothing: the current 10 nodes match the load; 1000 readers need 10 nodes
+  15 s  grow: 2 launched, 0 cancelled: CPU usage is 90 %, above the limit of 80 %; adding 20 % more nodes; 1000 readers need 10 nodes
+  30 s  nothing: waiting 35 s more for the scale-down window; 1000 readers need 10 nodes
+  95 s  nothing: CPU usage of the remaining nodes would be 89 %, above the limit of 80 %; 850 readers need 9 nodes
+ 160 s  nothing: not scaling down: a node does not report its CPU usage; 850 readers need 9 nodes
+ 225 s  shrink: 1 drained: 850 readers need 9 nodes
 ";
     assert_eq!(text, golden);
 }
@@ -200,11 +200,11 @@ fn golden_schedule_raises_the_minimum_and_blocks_shrinking() {
         ],
     );
     let golden = "
-  65 s  nothing: the current 3 node(s) match the load; 250 readers need 3 node(s)
-  70 s  grow: 3 launched, 0 drain(s) cancelled: below the minimum of 6; 250 readers need 3 node(s); schedule match day sets 6 to 20 nodes, 2 spare
-  85 s  grow: 1 launched, 0 drain(s) cancelled: 450 readers, growing by 0.85 per second, need 5 node(s); schedule match day sets 6 to 20 nodes, 2 spare
- 150 s  nothing: schedule match day prevents scaling down; 450 readers, growing by 1.60 per second, need 5 node(s); schedule match day sets 6 to 20 nodes, 2 spare
- 155 s  shrink: 1 drained: 450 readers, growing by 1.46 per second, need 5 node(s)
+  65 s  nothing: the current 3 nodes match the load; 250 readers need 3 nodes
+  70 s  grow: 3 launched, 0 cancelled: below the minimum of 6; 250 readers need 3 nodes; schedule match day sets 6 to 20 nodes, 2 spare
+  85 s  grow: 1 launched, 0 cancelled: 450 readers, growing by 0.85 per second, need 5 nodes; schedule match day sets 6 to 20 nodes, 2 spare
+ 150 s  nothing: schedule match day prevents scaling down; 450 readers, growing by 1.60 per second, need 5 nodes; schedule match day sets 6 to 20 nodes, 2 spare
+ 155 s  shrink: 1 drained: 450 readers, growing by 1.46 per second, need 5 nodes
 ";
     assert_eq!(text, golden);
 }

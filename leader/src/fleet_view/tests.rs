@@ -232,3 +232,27 @@ fn never_seen_node_is_eventually_reported_as_suspect() {
     assert_eq!(until(&mut fleet, 1000, 30_000, never_seen), [], "b has not confirmed yet");
     assert_eq!(fleet.suspects().collect::<Vec<_>>(), [&id("a")]);
 }
+
+#[test]
+fn new_node_does_not_mistake_a_long_dead_node_for_a_stream_owner() {
+    let peers = || {
+        let gone = Peer { alive: false, ..owning(peer("gone", Role::Ingestion), "cam1", true, 1) };
+        vec![suspecting("a", "gone"), gone]
+    };
+    let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
+    fleet.update(at(0), peers());
+    let gone = fleet.get(&id("gone")).expect("a member");
+    assert!(gone.streams().is_empty() && !gone.is_fresh(at(0)) && fleet.owners().is_empty());
+    assert_eq!(fleet.last_owners().len(), 1, "its MediaMTX may still be running");
+    assert_eq!(until(&mut fleet, 1_000, 5_000, peers), [Change::Died(id("gone"))]);
+}
+
+#[test]
+fn node_that_dies_during_its_announced_shutdown_is_not_missed() {
+    for leaves in [false, true] {
+        let mut member = Member::alive(peer("a", Role::Ingestion), at(0));
+        let load = member.peer.load.as_mut().expect("set");
+        (load.state, load.leaves, member.liveness) = (NodeState::Draining, leaves, Liveness::Dead);
+        assert_eq!(member.is_missed(), !leaves);
+    }
+}

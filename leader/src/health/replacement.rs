@@ -409,6 +409,9 @@ fn replace_reason(seen: &AssessedMember<'_>) -> Option<ReplaceReason> {
     let node = seen.node().clone();
     match seen.liveness {
         Liveness::Dead if !drained || requesting.is_some() => Some(ReplaceReason::Dead { node }),
+        // A full disk is the likely fault here, and replacing the instance would discard what is on it. The node does
+        // not count as serving, so another one is launched alongside it.
+        Liveness::Alive if seen.load().and_then(|load| load.recording.as_ref()?.kept.as_ref()).is_some() => None,
         Liveness::Alive => {
             let faults = requesting?.faults.clone();
             let has_recordings = seen.load().is_some_and(|load| load.unarchived > 0);

@@ -384,3 +384,16 @@ fn network_failure_is_distinguished_from_server_failure() {
     members[2] = member("c");
     assert_eq!(reported(&members), [] as [&str; 0], "reports from dead nodes are ignored");
 }
+
+#[test]
+fn node_with_the_only_copy_of_recordings_is_replaced_only_when_dead() {
+    let mut holder = needing_replacement("c");
+    let recording = mtxfleet_wire::RecordingReport { kept: Some(Default::default()), ..Default::default() };
+    holder.peer.load.as_mut().expect("set").recording = Some(recording);
+    let dead_holder = with_liveness(Liveness::Dead, holder.clone());
+    for (node, expected) in [(needing_replacement("c"), 1), (holder, 0), (dead_holder, 1)] {
+        let result =
+            evaluate(&mut replacer(), 1_000, &[member("a"), member("b"), node], Some(&group(&["a", "b", "c"])));
+        assert_eq!(replaced(&result).len(), expected);
+    }
+}

@@ -91,7 +91,7 @@ fn the_clairvoyant_pays_lead_and_drain_and_bridges_gaps_shorter_than_both() {
     assert_eq!(third(&bridged), 15 + 5 + 2 + 3);
 }
 
-/// Checks the result in docs/figures.md on one week that was not used for tuning, at every `part`-th setting. The
+/// Checks the result in docs/ref/benchmarks.md on one week that was not used for tuning, at every `part`-th setting. The
 /// `frontier` benchmark covers more seeds and a 20 s lead time. `tolerance` allows for the interpolation error of a
 /// sparse sweep.
 fn assert_cheaper_than_peers(part: usize, tolerance: f64) {

@@ -31,8 +31,8 @@ struct Players {
     /// The condition that matches pages and scripts. Any node can serve those, so they are not pinned to a server.
     page: &'static str,
     cookie: &'static str,
-    /// The rules that pin a session by a server name in its URL. Cross-site pages and most apps need this, because they
-    /// keep no cookies.
+    /// The rules that keep a session on one backend server by adding that server's name to the session's URLs.
+    /// Cross-site pages and most apps need this, because they keep no cookies.
     address: &'static str,
 }
 

@@ -1,6 +1,8 @@
 //! Parses a hand-written `mediamtx.yml` the way MediaMTX does. In particular, `yes` and `no` are booleans
 //! (`internal/conf/yamlwrapper`, v1.20.1).
 
+use std::collections::HashMap;
+
 use granit_parser::{Event, Parser, ScalarStyle, Span};
 
 use super::{Map, Yaml};
@@ -8,12 +10,15 @@ use super::{Map, Yaml};
 /// The nesting limit, which is deeper than any MediaMTX setting.
 const MAX_DEPTH: usize = 16;
 
+/// The limit for all that aliases expand to, in bytes. Nested aliases grow exponentially.
+const MAX_ALIASED_BYTES: usize = 16 << 20;
+
 /// Parses a single document that is a mapping or is empty.
 ///
 /// # Errors
 /// Returns the problem and its line number.
 pub(crate) fn parse(text: &str) -> Result<Map, String> {
-    let mut events = Events { parser: Parser::new_from_str(text) };
+    let mut events = Events { parser: Parser::new_from_str(text), anchors: HashMap::new(), bytes: 0, aliased_bytes: 0 };
     let mut whole = Map::default();
     let mut documents = 0;
     loop {
@@ -41,6 +46,11 @@ fn at(span: &Span, problem: &str) -> String {
 
 struct Events<'a> {
     parser: Parser<'a, granit_parser::StrInput<'a>>,
+    /// The value and the size of each anchor.
+    anchors: HashMap<usize, (Yaml, usize)>,
+    /// The approximate size of all values so far, and of those that came from aliases.
+    bytes: usize,
+    aliased_bytes: usize,
 }
 
 impl<'a> Events<'a> {
@@ -52,6 +62,17 @@ impl<'a> Events<'a> {
     }
 
     fn value(&mut self, event: Event<'a>, span: &Span, depth: usize) -> Result<Yaml, String> {
+        let (anchor, before) = (event.anchor_id(), self.bytes);
+        let value = self.build(event, span, depth)?;
+        self.bytes +=
+            size_of::<Yaml>() + if let Yaml::Text(text) | Yaml::Number(text) = &value { text.len() } else { 0 };
+        if let Some(anchor) = anchor {
+            self.anchors.insert(anchor, (value.clone(), self.bytes - before));
+        }
+        Ok(value)
+    }
+
+    fn build(&mut self, event: Event<'a>, span: &Span, depth: usize) -> Result<Yaml, String> {
         if depth > MAX_DEPTH {
             return Err(at(span, "nested too deeply"));
         }
@@ -71,7 +92,7 @@ impl<'a> Events<'a> {
                 let mut map = Map::default();
                 loop {
                     let (key, span) = match self.next()? {
-                        (Event::MappingEnd, _) => return Ok(Yaml::Map(map)),
+                        (Event::MappingEnd, _) => return Ok(Yaml::Map(merged(map))),
                         (Event::Scalar(key, ..), span) => (key.into_owned(), span),
                         (_, span) => return Err(at(&span, "expected the name of a setting")),
                     };
@@ -80,12 +101,37 @@ impl<'a> Events<'a> {
                     }
                     let (event, span) = self.next()?;
                     let value = self.value(event, &span, depth + 1)?;
+                    self.bytes += key.len();
                     map.put(&key, value);
                 }
             }
-            _ => Err(at(span, "aliases are not supported; write out the value")),
+            Event::Alias(anchor) if let Some((value, bytes)) = self.anchors.get(&anchor) => {
+                (self.bytes, self.aliased_bytes) = (self.bytes + bytes, self.aliased_bytes + bytes);
+                let is_small = self.aliased_bytes <= MAX_ALIASED_BYTES;
+                is_small.then(|| value.clone()).ok_or_else(|| at(span, "aliases expand to too much data"))
+            }
+            _ => Err(at(span, "the alias does not refer to an earlier value")),
         }
     }
+}
+
+/// Resolves the merge key `<<`. The mapping's own keys take precedence, then those of earlier sources.
+fn merged(mut map: Map) -> Map {
+    let sources = match map.get("<<").cloned() {
+        Some(Yaml::List(sources)) => sources,
+        Some(source) => vec![source],
+        None => return map,
+    };
+    map.set_or_remove("<<", None);
+    for source in sources {
+        let Yaml::Map(source) = source else { continue };
+        for (key, value) in source.entries() {
+            if map.get(key).is_none() {
+                map.put(key, value.clone());
+            }
+        }
+    }
+    map
 }
 
 pub(super) fn plain(text: &str) -> Yaml {
@@ -109,6 +155,14 @@ mod tests {
     }
 
     #[test]
+    fn aliases_and_merge_keys_are_expanded_within_a_limit() {
+        assert_eq!(parse("a: &x {b: 1, c: 2}\nd: {c: 3, <<: *x}\n"), parse("a: {b: 1, c: 2}\nd: {b: 1, c: 3}\n"));
+        let doubling: String = (1..40).map(|n| format!("k{n}: &a{n} [*a{0}, *a{0}]\n", n - 1)).collect();
+        let error = parse(&format!("k0: &a0 {}\n{doubling}", "x".repeat(10_000))).expect_err("too large");
+        assert!(error.contains("too much data"), "{error}");
+    }
+
+    #[test]
     fn hand_written_yaml_is_normalized() {
         let text = "# Mine.\nhls: yes\nhlsAddress: :8888\nhlsSegmentCount: 7\npathDefaults:\n  recordDeleteAfter: 30d # weeks\n  \
                     runOnReady: >\n    notify\n    $MTX_PATH\npaths:\n  all_others:\n  'a b': {source: publisher, rpiCameraEV: 0.5}\n  \
@@ -127,7 +181,7 @@ mod tests {
     fn errors_include_the_line_number() {
         for (text, message) in [
             ("a: 1\na: 2\n", "line 2: duplicate key a"),
-            ("a: &x 1\nb: *x\n", "line 2: aliases"),
+            ("a: &x [*x]\n", "line 1: the alias"),
             ("- a\n", "line 1: expected a setting"),
             ("a: 1\n---\nb: 2\n", "line 3: a second document"),
             ("a: [1\nb: 2\n", "line"),

@@ -51,6 +51,26 @@ impl FleetBalancer {
     /// # Errors
     /// See [`Self::start`].
     pub async fn start_with(name: &str, cluster: &TestCluster, nodes: &[NodeId], more: &[&str]) -> Result<Self> {
+        // The balancer's children normally outlive it. Wrap them so that they cannot outlive the test.
+        Self::start_wrapped(name, cluster, nodes, more, "setpriv --pdeathsig TERM").await
+    }
+
+    /// Like [`Self::start`], but the child processes outlive the supervisor. They end when the balancer is drained, or
+    /// after two minutes.
+    ///
+    /// # Errors
+    /// See [`Self::start`].
+    pub async fn start_detached(name: &str, cluster: &TestCluster, nodes: &[NodeId]) -> Result<Self> {
+        Self::start_wrapped(name, cluster, nodes, &["--drain-delay", "1s"], "timeout 120").await
+    }
+
+    async fn start_wrapped(
+        name: &str,
+        cluster: &TestCluster,
+        nodes: &[NodeId],
+        more: &[&str],
+        wrapper: &str,
+    ) -> Result<Self> {
         let mut loopback = Loopback::next();
         let (ingest, live, dir) = (loopback.port()?, loopback.port()?, cluster.directory().join(name));
         let web: Vec<_> = cluster.of_role(Role::Distribution).filter_map(|node| node.server.at.web).collect();
@@ -62,11 +82,9 @@ impl FleetBalancer {
             for_players = format!("--hls-bind {by_hls} --hls-port {hls} --whep-bind {by_whep} --whep-port {whep}");
         }
         std::fs::create_dir(&dir)?;
-        // The balancer's children normally outlive it. Wrap them so that they cannot outlive the test.
         let wrap = |name: &str, program: &Path| -> Result<String> {
             let script = dir.join(name);
-            let text =
-                format!("#!/bin/sh\necho $$ >\"$0.pid\"\nexec setpriv --pdeathsig TERM {} \"$@\"\n", program.display());
+            let text = format!("#!/bin/sh\necho $$ >\"$0.pid\"\nexec {wrapper} {} \"$@\"\n", program.display());
             std::fs::write(&script, text)?;
             std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))?;
             Ok(script.display().to_string())
@@ -111,6 +129,20 @@ impl FleetBalancer {
             Ok(())
         };
         wait_for("the old RTSP proxy to exit", TIMEOUT, has_ended).await
+    }
+
+    /// Returns the process of `mtxfleet balancer` itself.
+    pub const fn supervisor(&mut self) -> &mut Process {
+        &mut self.process
+    }
+
+    /// Whether the supervisor, the RTSP proxy and HAProxy have all exited.
+    pub fn has_exited(&mut self) -> bool {
+        let is_running = |name: &str| {
+            let pid = std::fs::read_to_string(self.dir.join(name)).unwrap_or_default();
+            std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())).is_ok_and(|stat| !stat.contains(") Z "))
+        };
+        !is_running("rtsp.pid") && !is_running("haproxy.pid") && self.process.ended().is_some()
     }
 
     #[must_use]

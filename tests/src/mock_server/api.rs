@@ -39,19 +39,22 @@ pub(super) fn router(server: Arc<Server>) -> Router {
         .route("/v3/rtspsessions/get/{id}", get(sessions_get))
         .route("/v3/rtspsessions/kick/{id}", post(sessions_kick));
     // A disabled protocol has no session list. An enabled one has an empty list, because the mock does not serve it.
-    for (list, on) in [("hlssessions", server.config.hls), ("webrtcsessions", server.config.webrtc)] {
+    let rtsps = ("rtspssessions", server.config.rtsps.is_some());
+    for (list, on) in [("hlssessions", server.config.hls), ("webrtcsessions", server.config.webrtc), rtsps] {
         if on {
             router = router.route(&format!("/v3/{list}/list"), get(async |query| page(Vec::<Value>::new(), query)));
         }
     }
+    let mut global = json!({
+        "rtsp": true, "rtspEncryption": "no", "rtmp": false, "srt": false, "hls": server.config.hls, "webrtc": server.config.webrtc,
+    });
     if let Some((address, files)) = &server.config.rtsps {
         // Report only the TLS settings that the agent needs. The users are omitted.
-        let global = json!({
-            "authMethod": "unknown", "rtspEncryption": "optional", "rtspsAddress": address, "rtspServerCert": files.certificate,
-        });
-        router = router.route("/v3/config/global/get", get(async || Json(global)));
+        (global["authMethod"], global["rtspEncryption"]) = (json!("unknown"), json!("optional"));
+        (global["rtspsAddress"], global["rtspServerCert"]) = (json!(address), json!(files.certificate));
     }
     router
+        .route("/v3/config/global/get", get(async || Json(global)))
         .fallback(not_found)
         .method_not_allowed_fallback(not_found)
         .layer(middleware::from_fn_with_state((server.clone(), Action::Api), authorize))

@@ -9,7 +9,7 @@ use tokio::{
     sync::mpsc,
 };
 
-pub(super) use mtxfleet_fanout::message::{Headers, Incoming, MessageReader, interleaved};
+pub(super) use mtxfleet_rtsp::message::{Headers, Incoming, MessageReader, interleaved};
 
 /// The maximum number of queued messages combined into one write.
 const BATCH: usize = 64;

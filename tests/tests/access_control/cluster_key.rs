@@ -1,4 +1,4 @@
-//! Tests rotating the cluster key as `docs/security.md` describes, while a camera publishes and a worker reads.
+//! Tests rotating the cluster key as `docs/operate/users.md` describes, while a camera publishes and a worker reads.
 
 use std::path::Path;
 

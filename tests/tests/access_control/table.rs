@@ -1,4 +1,4 @@
-//! Checks every cell of the access tables in `docs/security.md`. Each credential must be accepted where the page says
+//! Checks every cell of the access tables in `docs/ref/security.md`. Each credential must be accepted where the page says
 //! so, and be rejected and counted everywhere else.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,20 +22,20 @@ use tokio::net::{TcpStream, UdpSocket};
 use super::protocols::{Protocols, certificate};
 use super::{CAMERA, UNDECIDED, VIEWER, fleet, with_credentials};
 
-const PAGE: &str = include_str!("../../../docs/security.md");
+const PAGE: &str = include_str!("../../../docs/ref/security.md");
 
 const REDIS_USERS: &str = include_str!("../../../docs/ref/redis-users.acl");
 
 /// The row for an endpoint that exists only if an authentication server or JWTs are configured.
-const AUTH_ENDPOINT: &str = "ask whether a login is good";
+const AUTH_ENDPOINT: &str = "Ask the agent to verify a client's credentials";
 
 /// The rows for which the agent counts authentication attempts. Each credential is tried with and without TLS.
 const COUNTED: [&str; 5] = [
-    "order: drain, pause, protect",
-    "see and change the fleet's settings, with all passwords",
-    "fetch these as a node does",
-    "report as a worker",
-    "play recordings",
+    "Drain or protect a node, or pause autoscaling",
+    "Read or change the fleet settings, including passwords",
+    "Replicate the fleet settings to another node",
+    "Send a worker's status report",
+    "Download recordings",
 ];
 
 /// The credentials that a client presents.
@@ -101,10 +101,10 @@ fn cells(table: &[Vec<&'static str>], all: &[&'static str]) -> Vec<(&'static str
     for row in &table[1..] {
         let named: Vec<_> = row[row.len() - 1].split(", ").collect();
         assert!(
-            named == ["anybody"] || named.iter().all(|client| all.contains(client)),
+            named == ["none required"] || named.iter().all(|client| all.contains(client)),
             "unknown credential in {row:?}"
         );
-        cells.extend(all.iter().map(|client| (row[0], *client, named == ["anybody"] || named.contains(client))));
+        cells.extend(all.iter().map(|client| (row[0], *client, named == ["none required"] || named.contains(client))));
     }
     cells
 }
@@ -150,7 +150,7 @@ pub async fn check_access_table(server: ServerBinary, lines: &str, fallback: Opt
     let endpoints = Endpoints::build(server, lines, fallback).await.expect("the fleet starts");
     let cluster = &endpoints.cluster;
     let credentials = credentials(cluster);
-    let mut cells = cells(&table("| door |"), &credentials.keys().copied().collect::<Vec<_>>());
+    let mut cells = cells(&table("| Operation |"), &credentials.keys().copied().collect::<Vec<_>>());
     assert!(cells.len() > 100, "the table was not found: {cells:?}");
     cells.retain(|(endpoint, ..)| *endpoint != AUTH_ENDPOINT || fallback.is_some());
     // Run all attempts concurrently, because MediaMTX delays its response to a wrong password by several seconds.
@@ -165,7 +165,7 @@ pub async fn check_access_table(server: ServerBinary, lines: &str, fallback: Opt
         .filter(|((.., opens), tried)| opens != *tried)
         .map(|((endpoint, credential, _), opens)| format!("{endpoint} as {credential}: {opens}"))
         .collect();
-    assert!(wrong.is_empty(), "these results contradict docs/security.md:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "these results contradict docs/ref/security.md:\n{}", wrong.join("\n"));
 
     let refused = 2 * cells.iter().filter(|(endpoint, _, opens)| COUNTED.contains(endpoint) && !opens).count();
     let is_refused = |count: f64| count == refused as f64;
@@ -179,7 +179,7 @@ pub async fn check_access_table(server: ServerBinary, lines: &str, fallback: Opt
     }
     if lines.contains("http = ") {
         let undecided = Credential::with_password("anna", UNDECIDED);
-        assert!(!opens(&endpoints, "play recordings", "anna", &undecided).await.expect("the request succeeds"));
+        assert!(!opens(&endpoints, "Download recordings", "anna", &undecided).await.expect("the request succeeds"));
         counted(cluster, "mtxfleet_access_unanswered_total", "", |count| count >= 1.0).await.expect("counted");
     }
     check_redis_access(cluster).await.expect("as the page says");
@@ -227,35 +227,39 @@ async fn opens(endpoints: &Endpoints, endpoint: &str, name: &str, presented: &Cr
     };
     let get = Method::GET;
     match endpoint {
-        "publish a stream" => {
+        "Publish a stream over RTSP" => {
             let to = TcpStream::connect(ingestion.server.at.rtsp).await?;
             rtsp(to, "ANNOUNCE", &format!("by-{name}"), presented).await
         }
-        "publish through TLS, by RTMP, SRT or MoQ" => {
+        "Publish a stream over RTSPS, RTMP, SRT or MoQ" => {
             endpoints.to_publish.open(true, &format!("by-{name}"), presented).await
         }
-        "watch over RTSP" => {
+        "Watch a stream over RTSP" => {
             rtsp(TcpStream::connect(distribution.server.at.rtsp).await?, "DESCRIBE", "cam1", presented).await
         }
-        "watch through TLS, by RTMP, SRT or MoQ" => endpoints.to_watch.open(false, "cam1", presented).await,
-        "watch over HLS" => mediamtx(get, format!("http://{}/cam1/index.m3u8", web.hls)).await,
-        "watch over WebRTC" => mediamtx(Method::OPTIONS, format!("http://{}/cam1/whep", web.whep)).await,
-        "change MediaMTX" => mediamtx(get, format!("http://{}/v3/config/global/get", ingestion.server.at.api)).await,
-        "MediaMTX's metrics" => mediamtx(get, format!("http://{}/metrics", ingestion.server.at.metrics)).await,
-        "MediaMTX's playback" => mediamtx(get, format!("http://{}/list?path=cam1", ingestion.server.at.playback)).await,
-        "see the fleet: status page, events, metrics" => {
+        "Watch a stream over RTSPS, RTMP, SRT or MoQ" => endpoints.to_watch.open(false, "cam1", presented).await,
+        "Watch a stream over HLS" => mediamtx(get, format!("http://{}/cam1/index.m3u8", web.hls)).await,
+        "Watch a stream over WebRTC" => mediamtx(Method::OPTIONS, format!("http://{}/cam1/whep", web.whep)).await,
+        "Use the MediaMTX control API" => {
+            mediamtx(get, format!("http://{}/v3/config/global/get", ingestion.server.at.api)).await
+        }
+        "Read the MediaMTX metrics" => mediamtx(get, format!("http://{}/metrics", ingestion.server.at.metrics)).await,
+        "Use the MediaMTX playback server" => {
+            mediamtx(get, format!("http://{}/list?path=cam1", ingestion.server.at.playback)).await
+        }
+        "Read the status page, events and metrics" => {
             let pages = ["/", "/v1/fleet", "/metrics", "/v1/events?replay=0"];
             Ok(try_join_all(pages.map(|path| agent(get.clone(), path))).await?.iter().all(|opens| *opens))
         }
         // There is no drain to cancel, so the request fails, but only after authentication.
-        "order: drain, pause, protect" => agent(Method::DELETE, "/v1/drain").await,
-        "see and change the fleet's settings, with all passwords" => agent(get, "/v1/settings").await,
+        "Drain or protect a node, or pause autoscaling" => agent(Method::DELETE, "/v1/drain").await,
+        "Read or change the fleet settings, including passwords" => agent(get, "/v1/settings").await,
         // The request has no body and fails, but only after authentication.
-        "fetch these as a node does" => agent(Method::POST, "/v1/settings/versions").await,
-        "report as a worker" => agent(Method::POST, "/v1/worker-reports").await,
-        "play recordings" => agent(get, "/v1/recordings/cam1").await,
-        "load balancers' checks" => responds_with(ingestion.agent_check, "test\n", "up").await,
-        "where a stream lives" => {
+        "Replicate the fleet settings to another node" => agent(Method::POST, "/v1/settings/versions").await,
+        "Send a worker's status report" => agent(Method::POST, "/v1/worker-reports").await,
+        "Download recordings" => agent(get, "/v1/recordings/cam1").await,
+        "Run a load balancer's health check" => responds_with(ingestion.agent_check, "test\n", "up").await,
+        "Look up which node has a stream" => {
             let question = "DESCRIBE rtsp://127.0.0.1/cam1 RTSP/1.0\r\nCSeq: 1\r\n\r\n";
             responds_with(distribution.server.at.resolver, question, "302 Found").await
         }
@@ -266,15 +270,15 @@ async fn opens(endpoints: &Endpoints, endpoint: &str, name: &str, presented: &Cr
             let answer = ask.timeout(TIMEOUT).send().await?.status();
             Ok(matches!(answer, StatusCode::OK | StatusCode::UNAUTHORIZED))
         }
-        "the streams of a relay" => {
+        "Read a stream from `mtxfleet relay`" => {
             rtsp(TcpStream::connect(endpoints.relay.address).await?, "DESCRIBE", "cam1", presented).await
         }
-        "figures of a relay or a worker" => {
+        "Read the metrics of a relay or worker" => {
             // This metric appears once the relay reads a stream.
             let metric = async || endpoints.relay.metric("mtxfleet_relay_streams").await;
             wait_for("the relay's metrics", TIMEOUT, metric).await.map(|_| true)
         }
-        "be a node of the fleet" => match name {
+        "Join the fleet through gossip" => match name {
             "agent" => Ok(ingestion.agent.fleet().await?.members.len() == cluster.nodes.len()),
             _ => gossip_is_accepted(cluster, presented).await,
         },
@@ -358,18 +362,18 @@ async fn check_redis_access(cluster: &TestCluster) -> Result<()> {
         set.exec_async(&mut admin).await?;
     }
     let at = redis.url().replace("redis://", "");
-    let table = table("| in Redis |");
+    let table = table("| Redis operation |");
     ensure!(table.len() > 4, "the table was not found");
     let cells = cells(&table, &["nobody", "agent", "worker", "reader"]);
     for &(what, user, may) in &cells {
         let key = |key: &str| format!("mtxfleet:{{{}}}:{key}", cluster::CLUSTER);
         let command = match what {
-            "see nodes and streams" => format!("HEXISTS {} a", key("nodes")),
-            "change them" => format!("HDEL {} a", key("nodes")),
-            "see cameras, with their passwords" => format!("HEXISTS {} a", key("cameras")),
-            "keep checkpoints" => format!("HSET {} a b", key("checkpoint:a")),
-            "hear events" => format!("SUBSCRIBE {}", key("events")),
-            "tell events" => format!("PUBLISH {} a", key("events")),
+            "Read the nodes and streams" => format!("HEXISTS {} a", key("nodes")),
+            "Change the nodes and streams" => format!("HDEL {} a", key("nodes")),
+            "Read the camera inventory, including passwords" => format!("HEXISTS {} a", key("cameras")),
+            "Store worker checkpoints" => format!("HSET {} a b", key("checkpoint:a")),
+            "Subscribe to events" => format!("SUBSCRIBE {}", key("events")),
+            "Publish events" => format!("PUBLISH {} a", key("events")),
             other => anyhow::bail!("{other:?} has no test"),
         };
         let auth = if user == "nobody" { String::new() } else { format!("AUTH {user} CHANGE-{user}\r\n") };

@@ -3,6 +3,9 @@
 import asyncio
 import contextlib
 import itertools
+import socket
+import socketserver
+import threading
 import time
 from fractions import Fraction
 from types import SimpleNamespace
@@ -142,6 +145,32 @@ def options_are_validated():
         raise AssertionError("a pattern without agents must be rejected")
 
 
+def watch_names_what_to_change_when_nothing_opens():
+    class Unauthorized(socketserver.StreamRequestHandler):
+        def handle(self):
+            for line in self.rfile:
+                if line.lower().startswith(b"cseq:"):
+                    self.wfile.write(b'RTSP/1.0 401 Unauthorized\r\n%bWWW-Authenticate: Basic realm="a"\r\n\r\n' % line)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Unauthorized) as server, socket.socket() as closed:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        closed.bind(("127.0.0.1", 0))
+        refuses, nothing = (f"127.0.0.1:{port}" for port in (server.server_address[1], closed.getsockname()[1]))
+        for streams, options, expected in [
+            (["a", "b"], {"url": f"rtsp://{nothing}"}, "MTXFLEET_URL"),
+            ("a", {"url": f"rtsp://{refuses}", "user": "viewer", "password": "wrong"}, "`password`"),
+            ("site/*", {"url": f"rtsp://{nothing}", "agents": [f"http://{nothing}"]}, "MTXFLEET_AGENTS"),
+        ]:
+            try:
+                next(mtxfleet.watch(streams, cluster="lab", open_timeout=2, **options))
+            except mtxfleet.NotOpened as error:
+                assert expected in str(error), error
+            else:
+                raise AssertionError("the watch opened")
+        server.shutdown()
+
+
 if __name__ == "__main__":
     sampling_options_select_frames()
     scaled()
@@ -150,3 +179,4 @@ if __name__ == "__main__":
     corrupted_frame_drops_pictures_until_the_next_keyframe()
     asyncio.run(cancelled_wait_does_not_lose_its_batch())
     options_are_validated()
+    watch_names_what_to_change_when_nothing_opens()

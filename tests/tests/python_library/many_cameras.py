@@ -67,6 +67,13 @@ def a_slow_program_gets_newer_pictures():
         raise AssertionError("it was closed")
 
 
+def own_size_is_kept_and_an_offline_camera_is_no_error():
+    with mtxfleet.watch(["cam2", "cam99"], size=None, open_timeout=5) as cameras, mtxfleet.Stream("cam2", "own") as own:
+        shape, until = own.picture().image.shape, time.monotonic() + 7
+        while time.monotonic() < until:
+            assert next(cameras).images.shape == (1, *shape)
+
+
 def closed_in_its_loop():
     cameras = mtxfleet.watch(["cam2"])
     for _ in cameras:
@@ -186,6 +193,7 @@ if __name__ == "__main__":
     for step in (
         cameras_come_and_go,
         a_slow_program_gets_newer_pictures,
+        own_size_is_kept_and_an_offline_camera_is_no_error,
         closed_in_its_loop,
         one_journal_and_two_programs,
     ):

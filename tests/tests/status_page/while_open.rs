@@ -112,6 +112,9 @@ async fn page_updates_within_a_second_and_keeps_focus_and_selection() {
     let cluster = fleet().await.expect("the fleet starts");
     let agent = &cluster.nodes[0].agent;
     let browser = browser(&cluster, &agent.api, DESKTOP).await.expect("it opens");
+    let first_camera =
+        "return document.querySelector('#streams tbody tr').getBoundingClientRect().bottom < innerHeight;";
+    assert_eq!(browser.run(first_camera).await.expect("a camera"), true, "the camera table is below the fold");
     browser.run(TYPE_AND_SELECT).await.expect("done");
 
     let mut longest = Duration::ZERO;

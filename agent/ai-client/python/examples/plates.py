@@ -24,7 +24,7 @@ add = """insert into plates select :stream, :time, :wall, :plate where not exist
 
 cameras = [f"cam{number}" for number in range(1, 11)]
 rules = mtxfleet.Checkpoints(explicit=True, journal="checkpoints")
-for batch in mtxfleet.watch(cameras, worker="plates", checkpoints=rules, size=(1280, 720)):
+for batch in mtxfleet.watch(cameras, worker="plates", checkpoints=rules, size=(1280, 720), open_timeout=15):
     with database:
         for picture in batch:
             seen = {"stream": picture.stream, "time": picture.frame.rtp_time, "wall": picture.wall}

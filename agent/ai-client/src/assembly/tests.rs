@@ -1,3 +1,5 @@
+use mtxfleet_codec::RtpPacket;
+
 use super::*;
 use crate::budget::{Budget, PER_STREAM_BYTES};
 use crate::config::{CheckedConfig, StreamConfig};
@@ -31,7 +33,7 @@ fn two_legs() -> (Assembly, LegKey) {
 fn push_frames(assembly: &mut Assembly, leg: LegKey, which: impl IntoIterator<Item = u16>) {
     for n in which {
         let payload = Bytes::from(vec![0x65, 0x88, n as u8]);
-        let item = LegItem::Rtp { track: 0, sequence: n, timestamp: u32::from(n) * 3_600, marker: true, payload };
+        let item = LegItem::Rtp { track: 0, packet: RtpPacket::new(n, u32::from(n) * 3_600, true, payload) };
         assembly.push(ms(40 * u64::from(n)), leg, item);
     }
 }
@@ -51,7 +53,7 @@ fn long_outage_counts_as_missed_unless_the_camera_may_be_off() {
             // A new connection to the camera has different numbering.
             let (sequence, timestamp) = (40_000 + n, 1_000_000_000 + u32::from(n) * 3_600);
             let payload = Bytes::from(vec![0x65, 0x88, n as u8, 1]);
-            let item = LegItem::Rtp { track: 0, sequence, timestamp, marker: true, payload };
+            let item = LegItem::Rtp { track: 0, packet: RtpPacket::new(sequence, timestamp, true, payload) };
             assembly.push(ms(61_000 + 40 * u64::from(n)), new, item);
         }
         assembly.tick(ms(62_100));
@@ -176,7 +178,7 @@ fn held_frames_are_limited_by_count_and_size() {
             payload[2..4].copy_from_slice(&(n as u16).to_be_bytes());
             let timestamp = n as u32 * 3_600;
             let (sequence, payload) = (n as u16, Bytes::from(payload));
-            let item = LegItem::Rtp { track: 0, sequence, timestamp, marker: true, payload };
+            let item = LegItem::Rtp { track: 0, packet: RtpPacket::new(sequence, timestamp, true, payload) };
             assembly.push(ms(40 * n as u64), leg, item);
             while assembly.take().is_some() {}
         };
@@ -220,7 +222,7 @@ async fn memory_pressure_abandons_only_a_failed_replay() {
             let mut payload = vec![0x65; 60_000];
             (payload[1], payload[2]) = (0x88, n as u8);
             let (timestamp, payload) = (u32::from(n) * 3_600, Bytes::from(payload));
-            let item = LegItem::Rtp { track: 0, sequence: n, timestamp, marker: true, payload };
+            let item = LegItem::Rtp { track: 0, packet: RtpPacket::new(n, timestamp, true, payload) };
             assembly.push(ms(40 * u64::from(n)), leg, item);
         }
         assert_eq!(assembly.splice.is_filling(), !failed, "failed: {failed}");
@@ -240,7 +242,8 @@ fn recorded_keyframe_gets_the_newest_legs_parameter_sets() {
     assembly.resume(vec![DeliveredFrame { hash: 0, time: 0, wall: wall_now() }]);
     let filling = assembly.splice.need().expect("a recording is wanted").filling;
     assembly.splice.begin(Entry { filling, offset: 0, by_clock: false, after_hole: false, clock_ahead: 0 });
-    let frame = vec![RtpPacket { sequence: 0, timestamp: 0, marker: true, payload: vec![0x65, 0x88].into() }];
+    let frame =
+        vec![RtpPacket { sequence: 0, timestamp: 0, marker: true, payload: vec![0x65, 0x88].into(), extras: None }];
     let (ticks, wall) = (3_600, wall_now());
     assembly.recorded(Recorded {
         hash: 1,
@@ -278,7 +281,7 @@ fn backlog_uses_plausible_capture_times() {
         let from_1900 = wall_now().as_secs() - ago + 2_208_988_800;
         assembly.push(ms(0), leg, LegItem::Report { track: 0, ntp: from_1900 << 32, rtp: 0 });
         let payload = Bytes::from(vec![0x65, 0x88, 0]);
-        assembly.push(ms(0), leg, LegItem::Rtp { track: 0, sequence: 0, timestamp: 0, marker: true, payload });
+        assembly.push(ms(0), leg, LegItem::Rtp { track: 0, packet: RtpPacket::new(0, 0, true, payload) });
         assembly.splice.lost_legs();
         let behind = assembly.backlog().as_secs();
         assert!((expected..=expected + 2).contains(&behind), "taken {ago} s ago, and {behind} s behind");

@@ -12,8 +12,8 @@ use super::piece::{Cursor, Piece};
 use crate::agent::{first_of, reason, url};
 use crate::clock::millis;
 use crate::config::CheckedConfig;
-use crate::fmp4::Fmp4Error;
-use crate::segment::Index;
+use mtxfleet_mp4::fmp4::Fmp4Error;
+use mtxfleet_mp4::segment::Index;
 
 /// The maximum wait for response headers or for the next chunk. It must leave time to try another agent while live
 /// frames are held.

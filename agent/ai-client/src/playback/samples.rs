@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::fmp4::{Fmp4Error, Parser, Sample};
+use mtxfleet_mp4::fmp4::{Fmp4Error, Parser, Sample};
 
 #[derive(Debug, Default)]
 pub(super) struct Samples {
@@ -88,7 +88,7 @@ impl Samples {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::segment::tests::{cut, run};
+    use mtxfleet_mp4::fixtures::{cut, run};
 
     #[test]
     fn archive_frame_time_is_independent_of_the_request() {

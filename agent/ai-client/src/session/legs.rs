@@ -7,12 +7,11 @@ use std::time::Duration;
 use mtxfleet_wire::LegId;
 
 use super::Session;
-use crate::Error;
 use crate::assembly::Assembly;
-use crate::frame::Track;
-use crate::leg::{Leg, LegError, LegItem};
+use crate::leg::{Described, Leg, LegError, LegItem};
 use crate::leg_change::{Input, Target};
 use crate::running::Running;
+use crate::{Error, StreamConfig};
 
 /// A leg counts as silent only after this many frame intervals. This matters for slow cameras, such as three frames per
 /// minute.
@@ -22,6 +21,9 @@ const SILENT_INTERVALS: u32 = 3;
 const REFUSALS: u32 = 2;
 /// The upper limit on a silence timeout derived from frame timestamps, which can be arbitrary.
 const MAX_SILENCE: Duration = Duration::from_secs(120);
+
+/// A tick that is this late means that the process got no CPU time, so silence says nothing about the legs.
+const MAX_TICK_DELAY: Duration = Duration::from_millis(500);
 
 /// The maximum number of packets of one frame that are read before other events are handled.
 const MAX_PACKET_BATCH: usize = 64;
@@ -33,14 +35,11 @@ impl Session {
         if let (Some(assembly), Some(_)) = (&mut self.assembly, self.leg_changes.current()) {
             assembly.begin_measuring_pause(now);
         }
-        let wanted = match &self.assembly {
-            Some(assembly) if self.ready.is_none() => assembly.tracks().to_vec(),
-            _ => Vec::new(),
-        };
+        let wanted = self.described.clone().filter(|_| self.ready.is_none());
         let (settings, id, to) = (self.settings.clone(), leg.clone(), target.clone());
         let opener = self.opening.spawn(async move {
-            let result = Leg::open(&settings, &to, &id, &wanted).await;
-            (id, result)
+            let result = Leg::open(&settings, &to, &id, wanted.as_ref()).await;
+            (id, result.map(|(leg, described)| (Box::new(leg), described)))
         });
         self.openers.insert(leg, (target, opener));
     }
@@ -70,9 +69,9 @@ impl Session {
         leg
     }
 
-    pub(super) fn opened(&mut self, id: LegId, result: Result<(Leg, Vec<Track>), LegError>) {
+    pub(super) fn opened(&mut self, id: LegId, result: Result<(Box<Leg>, Described), LegError>) {
         let Some((target, _)) = self.openers.remove(&id) else { return };
-        let (leg, tracks) = match result {
+        let (leg, described) = match result {
             Ok(opened) => opened,
             Err(error) => {
                 tracing::debug!(leg = %id, %target, %error, "a leg could not be opened");
@@ -104,20 +103,32 @@ impl Session {
         if self.ready.is_some() {
             // No leg has delivered yet, so this leg defines the stream's tracks.
             self.assembly = None;
+            self.described = Some(described.clone());
         }
-        let rtp_packets = self.settings.given.rtp_packets;
+        let StreamConfig { rtp_packets, transparent, .. } = self.settings.given;
         let recordings = self.settings.recordings;
         let ledger = self.resuming.as_ref().map(|resuming| Arc::clone(&resuming.ledger));
         let tail = self.resuming.as_ref().map(|resuming| resuming.tail.clone()).unwrap_or_default();
         let assembly = self.assembly.get_or_insert_with(|| {
-            let mut new = Assembly::new(self.started, tracks.clone(), rtp_packets, recordings, ledger);
+            let mut new = Assembly::new(self.started, described.tracks.clone(), rtp_packets, recordings, ledger);
+            if transparent {
+                new.make_transparent();
+            }
             if !tail.is_empty() {
                 new.resume(tail);
             }
             new
         });
-        let key = assembly.open_leg(now, &tracks);
-        self.legs.push(Running { id: id.clone(), key, leg, last_seen: now, flowing: false });
+        let key = assembly.open_leg(now, &described.tracks);
+        self.legs.push(Running {
+            id: id.clone(),
+            key,
+            leg: *leg,
+            last_seen: now,
+            flowing: false,
+            first_video: None,
+            last_video: now,
+        });
         self.apply(Input::Opened(&id));
         if self.without_packets {
             self.signal_ready();
@@ -126,15 +137,15 @@ impl Session {
 
     /// Completes [`crate::Stream::open`] with the tracks. Only the first call has an effect.
     fn signal_ready(&mut self) {
-        if let (Some(ready), Some(assembly)) = (self.ready.take(), &self.assembly) {
-            let _ = ready.send(Ok(assembly.tracks().to_vec()));
+        if let (Some(ready), Some(described)) = (self.ready.take(), &self.described) {
+            let _ = ready.send(Ok(described.clone()));
         }
     }
 
     /// Handles `item` and any further packets of the same frame that have already arrived.
     pub(super) fn packets(&mut self, index: usize, mut item: Option<Result<LegItem, LegError>>) {
         for _ in 1..MAX_PACKET_BATCH {
-            let frame_continues = matches!(item, Some(Ok(LegItem::Rtp { marker: false, .. })));
+            let frame_continues = matches!(&item, Some(Ok(LegItem::Rtp { packet, .. })) if !packet.marker);
             self.packet(index, item);
             if !frame_continues || !self.may_read() {
                 return;
@@ -162,6 +173,9 @@ impl Session {
             self.outage.record_packet(now);
         }
         if let Some(assembly) = &mut self.assembly {
+            if matches!(item, LegItem::Rtp { track, .. } if track == assembly.watched()) {
+                self.stalls.video_received(now, running);
+            }
             assembly.push(now, running.key, item);
         }
         if is_media && !std::mem::replace(&mut running.flowing, true) {
@@ -171,7 +185,7 @@ impl Session {
         }
     }
 
-    fn lost(&mut self, index: usize, why: String) {
+    pub(super) fn lost(&mut self, index: usize, why: String) {
         let id = self.legs[index].id.clone();
         tracing::info!(leg = %id, why, "a leg has ended");
         let now = self.now();
@@ -210,6 +224,10 @@ impl Session {
             self.legs.iter().position(|leg| leg.flowing && now.saturating_sub(leg.last_seen) >= limit)
         {
             self.lost(index, format!("no data received for {limit:?}"));
+        }
+        if self.settings.given.transparent {
+            self.frame_interval = interval.min(MAX_SILENCE);
+            self.check_stalls(now, is_read && since < MAX_TICK_DELAY);
         }
         self.apply(Input::Tick);
         // A replay delivers frames as fast as the application reads, so a full queue is not lag.

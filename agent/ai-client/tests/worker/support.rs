@@ -61,7 +61,8 @@ impl Server {
     /// Returns the URL query (`worker=ID&leg=UUID`) of each reading session.
     pub async fn readers(&self) -> Result<Vec<String>> {
         let url = format!("http://{}/v3/rtspsessions/list", self.api);
-        let list: serde_json::Value = reqwest::get(url).await?.error_for_status()?.json().await?;
+        let list: serde_json::Value =
+            mtxfleet_tests::cluster::agent::client().get(url).send().await?.error_for_status()?.json().await?;
         let items = list["items"].as_array().context("no items")?.iter();
         let reading = items.filter(|item| item["state"] == "read");
         Ok(reading.map(|item| item["query"].as_str().unwrap_or_default().to_owned()).collect())

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::aws;
 use crate::exec::Exec;
+use crate::kubernetes::Deployments;
 use crate::local::Local;
 use crate::settings::CloudDriver;
 
@@ -52,6 +53,7 @@ pub(crate) fn start(
     Ok(match settings.clone() {
         CloudDriver::Local { url } => Arc::new(Local::new(&url)?),
         CloudDriver::Exec { list, grow, end } => Arc::new(Exec { cluster: cluster.clone(), list, grow, end }),
+        CloudDriver::Kubernetes(settings) => Arc::new(Deployments::new(&settings)?),
         CloudDriver::Aws(settings) => aws::driver(&settings, cluster, role, events)?,
     })
 }

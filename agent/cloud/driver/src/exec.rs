@@ -61,7 +61,7 @@ impl Driver for Exec {
         let (shown, command) = match call {
             CloudCall::Describe => ("cloud.list", &self.list),
             CloudCall::SetDesired { .. } => ("cloud.grow", &self.grow),
-            CloudCall::End { .. } => ("cloud.end", &self.end),
+            CloudCall::End { .. } => ("cloud.terminate", &self.end),
         };
         let asked = CommandRequest { version: VERSION, cluster: &self.cluster, role, call };
         let mut line = serde_json::to_vec(&asked).map_err(|error| CloudError::Failed(error.to_string()))?;

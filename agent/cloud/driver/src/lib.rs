@@ -16,6 +16,7 @@ mod aws;
 mod aws;
 mod driver;
 mod exec;
+pub mod kubernetes;
 mod local;
 pub mod settings;
 mod stats;

@@ -10,6 +10,8 @@ use mtxfleet_wire::{ImageId, InstanceId};
 use toml::de::DeTable;
 use url::Url;
 
+use crate::kubernetes::KubernetesSettings;
+
 /// The environment variable with this machine's instance ID. `mtxfleet local-cloud` sets it.
 pub const INSTANCE: &str = "MTXFLEET_INSTANCE";
 
@@ -34,6 +36,7 @@ pub enum CloudDriver {
         end: Vec<String>,
     },
     Aws(Box<AwsCloud>),
+    Kubernetes(Box<KubernetesSettings>),
 }
 
 impl CloudDriver {
@@ -81,6 +84,7 @@ enum Driver {
     Local,
     Exec,
     Aws,
+    Kubernetes,
 }
 
 /// Returns true if the file selects the `aws` driver. This is checked first, because instance metadata affects other
@@ -91,17 +95,22 @@ pub fn is_aws(document: &DeTable<'_>) -> bool {
 }
 
 /// Reads `[cloud]`. Returns `None` if no driver is set or there is an error. `machine` is the instance metadata on AWS.
-pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> {
+pub fn cloud(
+    section: &Section<'_>,
+    machine: Option<&Machine>,
+    kubernetes: Option<&KubernetesSettings>,
+) -> Option<Cloud> {
     section.about(
         "The [cloud driver](cloud.md) that launches and terminates instances. Without one, the fleet can drain \
      nodes but does not add or replace them.",
     );
-    let drivers = [("local", Driver::Local), ("exec", Driver::Exec), ("aws", Driver::Aws)];
+    let drivers =
+        [("local", Driver::Local), ("exec", Driver::Exec), ("aws", Driver::Aws), ("kubernetes", Driver::Kubernetes)];
     let driver = section
         .key(
             "driver",
-            "`local` runs processes on this machine, `exec` runs your own commands, and `aws` uses Auto Scaling \
-         groups.",
+            "`local` runs processes on this machine, `exec` runs your own commands, `aws` uses Auto Scaling \
+             groups, and `kubernetes` scales the Deployments in `[kubernetes]`.",
         )
         .optional_choice(&drivers);
     let is_aws = driver == Some(Driver::Aws);
@@ -115,14 +124,14 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
         .key("grow", "Program and arguments that set a group's size, for the `exec` driver.")
         .list(&["/usr/local/bin/grow"], argument);
     let end = section
-        .key("end", "Program and arguments that terminate an instance, for the `exec` driver.")
+        .key("terminate", "Program and arguments that terminate an instance, for the `exec` driver.")
         .list(&["/usr/local/bin/end"], argument);
     let poll_every = section
-        .key("poll_every", "How often the orchestrator lists its group. With the `aws` driver the default is 15 s.")
+        .key("poll_interval", "How often the orchestrator lists its group. With the `aws` driver the default is 15 s.")
         .duration("5s", "100ms"..="10m");
     // Poll less often on AWS, whose rate limits apply to the whole account. The group is always listed again before it
     // grows.
-    let poll_every = if is_aws && !section.has("poll_every") { AWS_POLL_INTERVAL } else { poll_every };
+    let poll_every = if is_aws && !section.has("poll_interval") { AWS_POLL_INTERVAL } else { poll_every };
     let boot_deadline = section
         .key(
             "boot_deadline",
@@ -131,7 +140,7 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
         .duration("10m", "1s"..="1d");
     let at_most = section
         .key(
-            "replace_at_most",
+            "max_replacements",
             "Maximum number of instances to replace in ten minutes. If more fail, new instances are unlikely to \
          fix the cause.",
         )
@@ -146,6 +155,7 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
             Driver::Local => &["url"],
             Driver::Exec => &COMMANDS,
             Driver::Aws => &["aws"],
+            Driver::Kubernetes => &[],
         };
         for key in keys.iter().filter(|key| section.has(key) && driver != Some(its_driver)) {
             section.refuse(key, format!("has no effect without driver = {name:?}; set that driver or remove this key"));
@@ -170,6 +180,17 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
             CloudDriver::Exec { list, grow, end }
         }
         Driver::Aws => CloudDriver::Aws(Box::new(aws)),
+        Driver::Kubernetes => {
+            let complete =
+                kubernetes.filter(|it| it.ingestion_deployment.is_some() && it.distribution_deployment.is_some());
+            if complete.is_none() {
+                section.refuse(
+                    "driver",
+                    "needs namespace, ingestion_deployment and distribution_deployment in [kubernetes]",
+                );
+            }
+            CloudDriver::Kubernetes(Box::new(complete?.clone()))
+        }
     };
     Some(Cloud {
         driver,
@@ -213,7 +234,7 @@ fn aws(section: &Section<'_>, machine: Option<&Machine>) -> AwsCloud {
 
 const AWS_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-const COMMANDS: [&str; 3] = ["list", "grow", "end"];
+const COMMANDS: [&str; 3] = ["list", "grow", "terminate"];
 
 fn argument(text: &str) -> Result<String, String> {
     if text.is_empty() {

@@ -112,39 +112,54 @@ place = "four"
     panic!("the local cloud does not answer");
 }
 
-#[tokio::test]
-async fn local_cloud_launches_and_terminates_instances() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (mut cloud_client, _, task) = local_cloud(dir.path()).await;
-    let group = cloud_client.until(|group| running(group) == 1).await;
-    assert_eq!((group.desired, group.min, group.max), (1, 1, 3));
-    assert_eq!(cloud_client.ask(CloudCall::SetDesired { desired: 3 }).await, Ok(CloudResponse::Done));
-    let group = cloud_client.until(|group| running(group) == 3).await;
-    assert_eq!(
-        std::fs::read_to_string(dir.path().join("distribution-2/copy")).expect("there"),
-        "distribution-2 in two"
-    );
-    let refused = cloud_client.ask(CloudCall::SetDesired { desired: 9 }).await;
-    assert!(matches!(refused, Err(CloudError::Refused(why)) if why.contains("outside this group's range of 1 to 3")));
+/// Checks the behaviour that orchestrators rely on in every driver. The group must start with one instance.
+async fn check_contract(client: &mut TestClient) {
+    let present = |group: &Group| group.present().map(|instance| instance.id.clone()).collect::<Vec<_>>();
+    let end = |instance: &InstanceId, decrement| CloudCall::End { instance: instance.clone(), decrement };
+    let group = client.until(|group| running(group) == 1).await;
+    assert_eq!(group.desired, 1);
+    for _ in 0..2 {
+        assert_eq!(client.ask(CloudCall::SetDesired { desired: 3 }).await, Ok(CloudResponse::Done));
+    }
+    let too_many = client.ask(CloudCall::SetDesired { desired: group.max + 1 }).await;
+    assert!(matches!(too_many, Err(CloudError::Refused(_))), "{too_many:?}");
+    let three = present(&client.until(|group| running(group) == 3).await);
 
-    let first = group.instances[0].id.clone();
-    let end = CloudCall::End { instance: first.clone(), decrement: true };
-    assert_eq!(cloud_client.ask(end.clone()).await, Ok(CloudResponse::Done));
-    assert_eq!(cloud_client.ask(end).await, Ok(CloudResponse::Done), "terminating is idempotent");
-    let group = cloud_client.until(|group| group.instances.len() == 2).await;
-    assert_eq!(group.desired, 2);
+    for _ in 0..2 {
+        assert_eq!(client.ask(end(&three[0], true)).await, Ok(CloudResponse::Done));
+    }
+    let group = client.until(|group| group.present().count() == 2).await;
+    assert_eq!((group.desired, &present(&group)[..]), (2, &three[1..]), "only the named instance is removed, once");
+
+    assert_eq!(client.ask(end(&three[1], false)).await, Ok(CloudResponse::Done));
+    let group = client.until(|group| running(group) == 2 && !present(group).contains(&three[1])).await;
+    assert_eq!(group.desired, 2, "a replacement was launched");
+
+    let two = present(&group);
+    assert_eq!(client.ask(end(&two[0], true)).await, Ok(CloudResponse::Done));
+    let last = client.ask(end(&two[1], true)).await;
+    assert!(matches!(last, Err(CloudError::Refused(_))), "{last:?}");
+}
+
+#[tokio::test]
+async fn kubernetes_driver_meets_the_contract() {
+    let server = kubernetes::mock::MockApiServer::start(1).await;
+    check_contract(&mut TestClient::new(&CloudDriver::Kubernetes(Box::new(server.settings.clone())))).await;
+}
+
+#[tokio::test]
+async fn local_cloud_meets_the_contract_and_runs_its_programs() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut client, _, task) = local_cloud(dir.path()).await;
+    let group = client.until(|group| running(group) == 1).await;
+    assert_eq!((group.min, group.max), (1, 3));
+    let copy = std::fs::read_to_string(dir.path().join("distribution-1/copy")).expect("the instance was prepared");
+    assert_eq!(copy, "distribution-1 in one");
+    check_contract(&mut client).await;
+    client.until(|listed| listed.instance(&group.instances[0].id).is_none()).await;
     assert!(!dir.path().join("distribution-1").exists());
     let log = std::fs::read_to_string(dir.path().join("logs/distribution-1-sleeper.log")).expect("a log");
     assert_eq!(log, "distribution-1 in one i-distribution-1\n");
-
-    let second = group.instances[0].id.clone();
-    assert!(cloud_client.ask(CloudCall::End { instance: second.clone(), decrement: false }).await.is_ok());
-    let group = cloud_client.until(|group| running(group) == 2 && group.instance(&second).is_none()).await;
-    assert_eq!(group.desired, 2, "a replacement was launched");
-    let (third, fourth) = (group.instances[0].id.clone(), group.instances[1].id.clone());
-    assert!(cloud_client.ask(CloudCall::End { instance: third, decrement: true }).await.is_ok());
-    let last = cloud_client.ask(CloudCall::End { instance: fourth, decrement: true }).await;
-    assert!(matches!(last, Err(CloudError::Refused(why)) if why.contains("minimum size")));
     task.abort();
 }
 

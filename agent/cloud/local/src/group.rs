@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_leader::cloud::{Group as Listing, Instance, InstanceState};
-use mtxfleet_wire::{InstanceId, Mono, NodeId};
+use mtxfleet_wire::{Backoff, InstanceId, Mono, NodeId};
 
 use super::{CallError, Faults, GroupSettings};
 
@@ -140,9 +140,9 @@ impl Group {
         let Some(machine) = self.machines.remove(instance) else { return };
         self.slots[machine.launch.slot] = Some(now);
         if why.is_some() {
-            let pause = FIRST_PAUSE * 2_u32.pow(self.failures.min(10));
+            let pause = Backoff::new(FIRST_PAUSE, MAX_PAUSE).after(self.failures);
             self.failures += 1;
-            self.not_before = now + pause.min(MAX_PAUSE);
+            self.not_before = now + pause;
         }
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use futures::future::join_all;
 use mtxfleet_cloud::settings::INSTANCE;
-use mtxfleet_wire::InstanceId;
+use mtxfleet_wire::{Backoff, InstanceId};
 use rustix::process::{Pid, Signal};
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
@@ -109,7 +109,7 @@ impl Plan {
 
     /// Restarts the program whenever it exits. Returns on the first exit if `restart` is off.
     async fn supervise(&self, program: &Program, child: &mut Child) {
-        let (instance, mut pause) = (&self.launch.instance, FIRST_PAUSE);
+        let (instance, mut backoff) = (&self.launch.instance, Backoff::new(FIRST_PAUSE, MAX_PAUSE));
         loop {
             let since = Instant::now();
             let status = child.wait().await.map_or_else(|error| error.to_string(), |status| status.to_string());
@@ -118,11 +118,10 @@ impl Plan {
                 return;
             }
             if since.elapsed() > STABLE_AFTER {
-                pause = FIRST_PAUSE;
+                backoff.reset();
             }
             *child = loop {
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(MAX_PAUSE);
+                tokio::time::sleep(backoff.fail()).await;
                 match self.spawn(program) {
                     Ok(child) => break child,
                     Err(error) => tracing::warn!(%instance, "{error:#}"),

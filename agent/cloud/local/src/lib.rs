@@ -9,7 +9,7 @@
 //! It runs as a separate process, so that it outlives a killed orchestrator as a real cloud would. A group launches
 //! missing instances after a launch delay. Every instance is protected from scale-in, so lowering the desired size
 //! terminates nothing. Terminating an instance with a decrement lowers the desired size, and is refused at the minimum.
-//! Faults can be injected for testing. See `docs/guide/local-cloud.md` for a walkthrough.
+//! Faults can be injected for testing. See `docs/operate/local-cloud.md` for a walkthrough.
 
 mod faults;
 mod group;

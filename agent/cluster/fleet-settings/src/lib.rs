@@ -12,13 +12,17 @@
 //!          3'              made on a partitioned node: lost, and reported until an operator resolves it
 //! ```
 //!
-//! Architecture invariant: this crate uses no sockets, clock or randomness, and does not interpret the settings text.
+//! Architecture invariant: this crate uses no sockets, clock or randomness, and does not parse the settings.
+
+mod compat;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mtxfleet_wire::{SettingsId, SettingsReport, SettingsVersion, UnixMillis, fnv1a};
 use serde::{Deserialize, Serialize, Serializer};
+
+pub use compat::NEWER_SECTIONS;
 
 /// The number of versions that a history keeps.
 pub const MAX_VERSIONS: usize = 50;
@@ -41,6 +45,8 @@ pub struct Version {
     /// The lost versions that this version resolves, so that they are no longer reported.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settles: Vec<SettingsId>,
+    /// The settings as TOML. Sections that older agents would reject are serialized as comments.
+    #[serde(with = "compat")]
     pub text: String,
 }
 
@@ -108,7 +114,7 @@ impl History {
             by: change.by,
             why: change.why,
             settles: change.settles,
-            text: change.text,
+            text: compat::reveal(change.text),
         });
         self.put([Arc::clone(&version)]);
         Ok(version)

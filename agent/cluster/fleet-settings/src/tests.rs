@@ -74,3 +74,13 @@ fn history_is_bounded_and_round_trips_through_json() {
     let saved = serde_json::to_string(&history).expect("written");
     assert_eq!(serde_json::from_str::<History>(&saved).expect("read"), history);
 }
+
+#[test]
+fn newer_section_is_stored_as_comments_and_loaded_as_toml() {
+    let text = "[log]\nlevel = \"warn\"\n[recording]\nretention = \"7d\"\n";
+    let mut history = History::default();
+    history.change(Change { text: text.to_owned(), ..Change::default() }, 1, UnixMillis(1)).expect("the first version");
+    let stored = serde_json::to_value(&history).expect("JSON");
+    assert_eq!(stored[0]["text"], "[log]\nlevel = \"warn\"\n#@recording [recording]\n#@recording retention = \"7d\"\n");
+    assert_eq!(serde_json::from_value::<History>(stored).expect("a history"), history);
+}

@@ -76,6 +76,8 @@ pub struct GossipCounters {
     pub(super) has_updates: AtomicBool,
     /// The nodes that chitchat considered dead at the last poll.
     pub(super) dead: watch::Sender<Vec<ChitchatId>>,
+    /// The dead nodes that this node does not pass on to others.
+    pub(super) hearsay: watch::Sender<std::collections::BTreeSet<ChitchatId>>,
     refused: [AtomicU64; RejectReason::ALL.len()],
     pub rejected_senders: RejectedSenders,
     /// Set if peers know an earlier run of this agent with a higher generation, which happens if the clock went

@@ -16,6 +16,7 @@ mod detector;
 mod fragments;
 #[doc(hidden)]
 pub mod fuzzing;
+mod hearsay;
 mod pace;
 mod peers;
 mod probe;

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 
 use super::counters::GossipCounters;
 use super::detector::{Detector, PeerHeartbeat};
+use super::hearsay::Hearsay;
 use super::probe::{NodeRun, Received};
 use super::publish::{CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LEFT, LOAD, MOVES, PLAN, SETTINGS, STREAMS, TERMS};
 
@@ -35,6 +36,7 @@ pub enum Change {
 
 pub struct View {
     pub detector: Detector,
+    hearsay: Hearsay,
     known: BTreeMap<NodeId, ParsedPeer>,
     polls: u64,
     counters: Arc<GossipCounters>,
@@ -72,7 +74,15 @@ impl View {
     /// Creates an empty view. `random` seeds the nonces that probe responses must echo.
     pub fn new(me: NodeId, my_generation: u64, round: Duration, random: u64, counters: Arc<GossipCounters>) -> Self {
         let detector = Detector::new(NodeRun { node: me, generation: my_generation }, round, random);
-        Self { detector, known: BTreeMap::new(), polls: 0, counters, warned_of_clock: false, later: None }
+        Self {
+            detector,
+            hearsay: Hearsay::default(),
+            known: BTreeMap::new(),
+            polls: 0,
+            counters,
+            warned_of_clock: false,
+            later: None,
+        }
     }
 
     /// Reads what has changed in chitchat's state. `since_last` is the time since the previous poll.
@@ -114,6 +124,7 @@ impl View {
             self.detector.pace.wake();
         }
         self.counters.handshakes_to_skip.store(self.detector.pace.handshakes_to_skip(), Relaxed);
+        self.counters.hearsay.send_replace(self.hearsay.poll(chitchat));
         self.counters.dead.send_replace(chitchat.dead_nodes().cloned().collect());
         change
     }

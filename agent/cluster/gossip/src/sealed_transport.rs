@@ -234,12 +234,13 @@ fn advice(why: RejectReason) -> &'static str {
 #[async_trait]
 impl Socket for SealedSocket {
     /// Always returns `Ok`. Failures are counted, and gossip repeats the content in the next round.
-    async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+    async fn send(&mut self, to: SocketAddr, mut message: ChitchatMessage) -> anyhow::Result<()> {
         // chitchat treats an earlier run of this node as a separate member with the same address, so skip messages to
         // that address.
         if to == self.me.address || self.should_skip(&message) {
             return Ok(());
         }
+        super::hearsay::omit(&mut message, &self.counters.hearsay.borrow());
         let (bytes, raw_length) = self.codec.encode(&message, self.out.sealer.max_body());
         self.out.message(to, bytes, raw_length).await;
         if matches!(message, ChitchatMessage::Ack { .. }) {

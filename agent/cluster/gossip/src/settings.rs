@@ -91,7 +91,7 @@ pub fn gossip(section: &Section<'_>, node: Option<&str>) -> GossipSection {
         dead_after: section
             .key(
                 "dead_after",
-                "How long a node must be [suspected](../guide/health.md#dead-nodes) before it is declared \
+                "How long a node must be [suspected](../operate/health.md#failed-nodes) before it is declared \
                  dead. A second node must also suspect it.",
             )
             .duration("4s", "500ms"..="10m"),

@@ -18,6 +18,7 @@ mod projection;
 mod reports;
 mod scripts;
 pub mod settings;
+mod settings_copy;
 mod stats;
 mod task;
 mod workers;
@@ -29,6 +30,7 @@ mod lease_tests;
 #[cfg(test)]
 mod tests;
 
+pub use settings_copy::SettingsCopy;
 pub use stats::{METRICS, RegistryStats};
 pub use workers::RecordsInRedis;
 
@@ -152,10 +154,11 @@ impl Registry {
         if settings.cameras {
             spawn_until_closed(&events, cameras::run(link.clone(), events.clone()));
         }
+        let settings_copy = SettingsCopy(link.clone());
         let leases = lease::start(link.clone(), settings.wait_replicas, events.clone());
         let task = task::Task::new(link, settings.event_log_length, command_queue, newest, events.clone());
         tokio::spawn(task.run());
-        Ok((RegistryHandle { commands, projection, leases, events, workers, stats }, receiver))
+        Ok((RegistryHandle { commands, projection, leases, events, workers, settings_copy, stats }, receiver))
     }
 }
 
@@ -177,6 +180,7 @@ pub struct RegistryHandle {
     leases: mpsc::Sender<LeaseCommand>,
     events: mpsc::Sender<RegistryEvent>,
     workers: RecordsInRedis,
+    settings_copy: SettingsCopy,
     stats: Arc<RegistryStats>,
 }
 
@@ -243,6 +247,10 @@ impl RegistryHandle {
     /// Returns a reader for the workers' records in Redis.
     pub fn worker_records(&self) -> RecordsInRedis {
         self.workers.clone()
+    }
+
+    pub fn settings_copy(&self) -> SettingsCopy {
+        self.settings_copy.clone()
     }
 
     pub fn stats(&self) -> &Arc<RegistryStats> {
@@ -341,26 +349,19 @@ impl Link {
 /// Exponential backoff between connection attempts. The limit of 2 s ensures that a recovered Redis is found quickly,
 /// and jitter keeps the agents from reconnecting all at once.
 #[derive(Debug)]
-struct Backoff {
-    next: Duration,
-}
+struct Backoff(mtxfleet_wire::Backoff);
 
 impl Backoff {
-    const FIRST: Duration = Duration::from_millis(100);
-    const LAST: Duration = Duration::from_secs(2);
-
     const fn new() -> Self {
-        Self { next: Self::FIRST }
+        Self(mtxfleet_wire::Backoff::new(Duration::from_millis(100), Duration::from_secs(2)))
     }
 
-    fn reset(&mut self) {
-        *self = Self::new();
+    const fn reset(&mut self) {
+        self.0.reset();
     }
 
     fn pause(&mut self) -> Duration {
-        let pause = self.next;
-        self.next = (pause * 2).min(Self::LAST);
         let spread = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 255.0;
-        pause.mul_f64(0.75 + spread / 4.0)
+        self.0.fail().mul_f64(0.75 + spread / 4.0)
     }
 }

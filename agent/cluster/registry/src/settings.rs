@@ -70,7 +70,7 @@ pub fn registry(section: &Section<'_>) -> RegistrySection {
         });
     let ca_file = section
         .key(
-            "authority",
+            "ca_file",
             "A PEM file with the CA certificates to trust for `rediss://`, instead of the system's trust \
              store. It is read again for each connection. A self-signed certificate needs \
              `basicConstraints=critical,CA:FALSE` and a `subjectAltName`.",
@@ -78,8 +78,8 @@ pub fn registry(section: &Section<'_>) -> RegistrySection {
         .optional("/etc/mtxfleet/redis-ca.pem", |text| path(text).map(|path| section.dir().join(path)));
     if let Some(file) = ca_file.as_ref().filter(|_| section.are_valid(&["url"])) {
         match url.as_ref().map(|url| Redis::open(url.expose(), Some(file))) {
-            None => section.refuse("authority", "has no effect without registry.url; set the URL or remove this key"),
-            Some(opened) => _ = opened.map_err(|error| section.refuse("authority", error.to_string())),
+            None => section.refuse("ca_file", "has no effect without registry.url; set the URL or remove this key"),
+            Some(opened) => _ = opened.map_err(|error| section.refuse("ca_file", error.to_string())),
         }
     }
     RegistrySection {

@@ -1,13 +1,13 @@
 //! The reasons why a drain phase has not finished yet. Operators see them in the live drain status and in the drain
 //! record.
 
-use mtxfleet_wire::{NodeId, StreamName, WorkerId};
+use mtxfleet_wire::{NodeId, StreamName, WorkerId, counted, counted_as};
 
 // This is not an error type. It derives `thiserror::Error` only to keep each `Display` text next to its variant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Blocker {
     /// The worker has not acknowledged the notice.
-    #[error("worker {worker} has not acknowledged")]
+    #[error("{} has not acknowledged", .worker.describe())]
     Unacknowledged { worker: WorkerId },
     /// The load balancer has not polled again since it received the `drain` state.
     #[error("load balancer {poller} has not polled again")]
@@ -23,26 +23,26 @@ pub enum Blocker {
     #[error("{}", not_warm(.stream, .first_choice.as_ref()))]
     NotWarm { stream: StreamName, first_choice: Option<NodeId> },
     /// The leg is waiting for the previous batch to finish moving.
-    #[error("{worker} on {stream} is waiting for the previous batch")]
+    #[error("{} on {stream} is waiting for the previous batch", reader(.worker))]
     InNextBatch { worker: WorkerId, stream: StreamName },
     /// The leg was told to move and is still connected here.
-    #[error("{worker} on {stream} is moving")]
+    #[error("{} on {stream} is moving", reader(.worker))]
     Moving { worker: WorkerId, stream: StreamName },
     /// The worker reported that it cannot move. The drain retries and disconnects the leg at the deadline. `why` comes
     /// from the worker and can have any length.
-    #[error("{worker} on {stream} cannot move: {why:.200}")]
+    #[error("{} on {stream} cannot move: {why:.200}", reader(.worker))]
     CannotMove { worker: WorkerId, stream: StreamName, why: String },
     /// Readers without a leg ID are being disconnected.
-    #[error("{left} reader(s) without a leg id are being disconnected")]
+    #[error("disconnecting {} that cannot be moved", counted(.left, "RTSP reader"))]
     Readers { left: usize },
     /// Viewers still have time to leave before they are disconnected.
-    #[error("{left} viewer(s) have another {:.1} s to leave", seconds(*.cut_in_ms))]
+    #[error("{} another {:.1} s to leave", counted_as(.left, "viewer has", "viewers have"), seconds(*.cut_in_ms))]
     ViewersLeaving { left: usize, cut_in_ms: u64 },
     /// Viewers are being disconnected.
-    #[error("{left} viewer(s) are being disconnected")]
+    #[error("{} being disconnected", counted_as(.left, "viewer is", "viewers are"))]
     DisconnectingViewers { left: usize },
     /// Some connections are still open although they should have closed.
-    #[error("{left} connection(s) are still open")]
+    #[error("{} still open", counted_as(.left, "connection is", "connections are"))]
     Connections { left: usize },
     /// No other ingestion node has this camera yet.
     #[error("no other ingestion node has {stream} yet")]
@@ -54,13 +54,13 @@ pub enum Blocker {
     #[error("{owner} has only just taken over {stream}")]
     OwnerIsNew { stream: StreamName, owner: NodeId },
     /// The worker was told to open a leg directly to the camera's next owner.
-    #[error("{worker} on {stream} is moving to {owner}")]
+    #[error("{} on {stream} is moving to {owner}", reader(.worker))]
     Bridging { worker: WorkerId, stream: StreamName, owner: NodeId },
     /// The worker reads from the next owner until its distribution node pulls the stream from that owner.
-    #[error("{worker} on {stream} is temporarily reading from the next owner")]
+    #[error("{} on {stream} is temporarily reading from the next owner", reader(.worker))]
     Bridged { worker: WorkerId, stream: StreamName },
     /// The worker was told to return to a distribution node.
-    #[error("{worker} on {stream} is returning to a distribution node")]
+    #[error("{} on {stream} is returning to a distribution node", reader(.worker))]
     Returning { worker: WorkerId, stream: StreamName },
     /// Another node still pulls the stream from this node.
     #[error("{node} still pulls {stream} from here")]
@@ -73,22 +73,22 @@ pub enum Blocker {
     CameraReconnecting { stream: StreamName, for_ms: u64 },
     /// The worker has not yet reported how many frames it missed after its camera reconnected or its move was
     /// interrupted.
-    #[error("{worker} has not yet reported how many frames of {stream} it missed")]
+    #[error("{} has not yet reported how many frames of {stream} it missed", reader(.worker))]
     LossReportPending { worker: WorkerId, stream: StreamName },
     /// The camera publishes to this node and is waiting for its turn to be disconnected.
     #[error("camera {stream} is waiting for its turn to move")]
     CameraQueued { stream: StreamName },
     /// Disconnected cameras did not reconnect to another node, so the drain has stopped disconnecting cameras for now.
-    #[error("{lost} disconnected camera(s) did not reconnect to another node")]
+    #[error("{} did not reconnect to another node", counted(.lost, "disconnected camera"))]
     CamerasDoNotReturn { lost: usize },
     /// Some cameras are still on this node although they should have left.
-    #[error("{left} camera(s) are still here")]
+    #[error("{} still here", counted_as(.left, "camera is", "cameras are"))]
     Cameras { left: usize },
     /// Workers may still need this node's recordings.
-    #[error("{workers} worker(s) may need this node's recordings for another {:.1} s", seconds(*.left_ms))]
+    #[error("{} may need this node's recordings for another {:.1} s", counted(.workers, "worker"), seconds(*.left_ms))]
     Recordings { workers: u32, left_ms: u64 },
     /// Recordings that must be archived exist only on this node, so its machine must not be terminated.
-    #[error("{recordings} recording(s) are {}", not_archived(.why.as_deref()))]
+    #[error("{} {}", counted_as(.recordings, "recording is", "recordings are"), not_archived(.why.as_deref()))]
     NotArchived { recordings: u32, why: Option<String> },
     /// MediaMTX has not listed its sessions since the phase began, or has stopped responding.
     #[error("waiting for MediaMTX to list its sessions")]
@@ -107,16 +107,21 @@ impl Blocker {
         match self {
             Self::NotQuiet { .. } => "new sessions are still arriving".to_owned(),
             Self::BalancerStillRouting { .. } => "load balancers may still route connections here".to_owned(),
-            Self::ViewersLeaving { left, .. } => format!("waiting for {left} viewer(s) to leave"),
+            Self::ViewersLeaving { left, .. } => format!("waiting for {} to leave", counted(left, "viewer")),
             Self::CameraReconnecting { stream, .. } => {
                 format!("camera {stream} was disconnected and has not reconnected to another node yet")
             }
             Self::Recordings { workers, .. } => {
-                format!("{workers} worker(s) may still need this node's recordings")
+                format!("{} may still need this node's recordings", counted(workers, "worker"))
             }
             other => other.to_string(),
         }
     }
+}
+
+/// A worker's own name needs no explanation, but the ID under which a load balancer reads does.
+fn reader(worker: &WorkerId) -> String {
+    if worker.balancer().is_some() { worker.describe() } else { worker.to_string() }
 }
 
 fn seconds(ms: u64) -> f64 {

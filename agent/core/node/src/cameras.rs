@@ -191,7 +191,13 @@ impl Cameras {
         match news {
             InventoryUpdate::Loaded(inventory) => {
                 let problems = &inventory.problems;
-                let left_out = || format!("{} error(s), starting with: {}", problems.errors().len(), problems.first());
+                let left_out = || {
+                    format!(
+                        "{}, starting with: {}",
+                        mtxfleet_wire::counted(problems.errors().len(), "error"),
+                        problems.first()
+                    )
+                };
                 self.problem = (!problems.is_empty()).then(left_out);
                 if self.inventory.as_ref().is_none_or(|known| known.hash != inventory.hash) {
                     let (hash, cameras) = (inventory.hash.clone(), inventory.cameras.len() as u32);
@@ -206,7 +212,8 @@ impl Cameras {
             }
             InventoryUpdate::Refused { problems, first } => {
                 self.problem = Some(format!(
-                    "the inventory was not applied because of {problems} error(s), starting with: {first}"
+                    "the inventory was not applied because of {}, starting with: {first}",
+                    mtxfleet_wire::counted(problems, "error")
                 ));
                 out.announce(EventKind::InventoryRefused { problems, first });
             }

@@ -15,7 +15,9 @@ mod dry_run;
 mod execution;
 mod log;
 mod requests;
+mod shutdown;
 mod strays;
+pub mod summary;
 pub mod totals;
 
 use mtxfleet_drain::Drain;
@@ -50,6 +52,7 @@ pub struct OwnDrain {
     strays: Strays,
     /// When the instance will be terminated, according to an operator. Held until the next step passes it to the drain.
     terminates_at: Option<Mono>,
+    shutdown: Option<shutdown::Shutdown>,
     pub totals: Totals,
 }
 
@@ -78,6 +81,7 @@ impl OwnDrain {
 
     pub fn saved(&self) -> Option<Saved> {
         match (&self.drain, self.state, &self.last_record) {
+            _ if self.is_transient() => None,
             (Some(drain), _, _) => Some(Saved::Draining(Box::new(drain.persistent_state()))),
             (None, NodeState::Offline, Some(record)) => Some(Saved::Offline(Box::new(record.clone()))),
             _ => None,

@@ -80,7 +80,7 @@ pub enum Effect {
     /// Apply the last `Pull` effect again, because MediaMTX lacks one of its paths.
     CheckPulls,
     /// Probe a camera whose path has been removed from MediaMTX, to find out why it delivers nothing. Wait for `after`
-    /// first, so that MediaMTX has disconnected. Always answered by [`super::event::Event::CameraProbed`].
+    /// first, so that MediaMTX has disconnected. Always answered by [`super::event::Event::CamerasProbed`].
     ProbeCamera {
         camera: Arc<Camera>,
         after: Duration,

@@ -29,6 +29,8 @@ pub enum Event {
     /// A sample of MediaMTX's state, or the reason why sampling failed.
     Server(Result<ServerSample, ServerProblem>),
     Machine(MachineSample),
+    /// The recordings on this node's disk, or `None` if they cannot be read.
+    Stored(Option<std::collections::BTreeMap<StreamName, super::server::retention::StoredStream>>),
     /// The complete list of problems that the adapters currently detect on this node.
     Diagnostics(Vec<ProblemReport>),
     /// The addresses that the fleet's DNS names resolve to, and the addresses that load balancers poll from.
@@ -77,6 +79,8 @@ pub enum Event {
     TerminationNotice(Option<TerminationNotice>),
     /// Whether this instance is in standby. Sent when the cloud first reports it and on every change.
     Standby(bool),
+    /// The agent must exit within this time, and is to drain the node first.
+    ShutdownRequested(std::time::Duration),
     /// Load balancers that have received `drain` may keep sending new clients here for this long.
     NewClientsExpected(Duration),
     /// The result of the [`super::effect::Effect::AnswerHook`] call with this number.
@@ -93,17 +97,18 @@ pub enum Event {
     Inventory(InventoryUpdate),
     /// The camera paths that MediaMTX has. Sent after each comparison with the desired paths.
     PathsCompared(PullsReport),
-    /// The result of probing a camera. `hash` identifies the inventory entry that was probed.
-    CameraProbed {
-        stream: StreamName,
-        hash: String,
-        answer: Result<(), CameraFault>,
-    },
+    /// The results of camera probes. They are batched, because each event makes the node reconsider every camera.
+    CamerasProbed(Vec<ProbeResult>),
     /// A load balancer polled the agent-check and received `state`. `poller` is the name that it sent with
     /// `agent-send`.
     BalancerPolled {
         poller: String,
         state: BackendState,
+    },
+    /// `mtxfleet balancer` sent its own state with a poll.
+    BalancerReported {
+        poller: String,
+        state: mtxfleet_wire::BalancerState,
     },
     /// A worker's progress report, which may concern any node's drain.
     WorkerReport {
@@ -193,4 +198,13 @@ pub struct Checked {
     pub peers: Vec<(NodeId, bool)>,
     /// Whether the RTSP port of each suspect or dead member responded.
     pub silent: Vec<(NodeId, bool)>,
+}
+
+/// The result of probing one camera.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbeResult {
+    pub stream: StreamName,
+    /// Identifies the inventory entry that was probed.
+    pub hash: String,
+    pub answer: Result<(), CameraFault>,
 }

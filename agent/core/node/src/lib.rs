@@ -150,6 +150,9 @@ impl Node {
         self.step_drain(now);
         self.refresh_drain(now);
         self.manage_instances(now);
+        if self.drain.is_shut_down(now.mono) {
+            self.out.push(Effect::Exit);
+        }
         if self.cameras.is_due() {
             self.cameras.reconcile(view!(self, now), &self.drain, &mut self.out);
             self.refresh_cameras();
@@ -185,11 +188,15 @@ impl Node {
                 self.server.update(now.mono, sample, settings, fleet, is_claimed);
                 self.refresh_streams();
                 let of_drain = self.drain.drain.iter().flat_map(Drain::cameras);
-                self.cameras.note_readers(view!(self, now), of_drain);
+                self.cameras.note_readers(view!(self, now), of_drain, &self.publishing.balancers);
                 Cameras::disconnect_placeholder_pulls(view!(self, now), &mut self.out);
                 self.cameras.mark_dirty();
             }
             Event::Machine(sample) => self.server.machine = sample,
+            Event::Stored(stored) => {
+                self.server.stored = stored;
+                self.server.update_kept(&self.settings);
+            }
             Event::Diagnostics(reports) => {
                 self.health.probing.update_diagnostics(&reports);
                 self.problems.diagnostics = reports;
@@ -221,23 +228,41 @@ impl Node {
             }
             Event::Archived(archived) => self.archived = Some(archived),
             Event::TerminationNotice(notice) => self.machine.lifecycle.update(now.mono, notice),
+            Event::ShutdownRequested(timeout) => {
+                requested = Some(DrainRequest::ShutDown { deadline: now.mono + timeout })
+            }
             Event::Standby(is_in_standby) => self.machine.is_in_standby = Some(is_in_standby),
             Event::NewClientsExpected(left) => self.machine.new_clients_until = Some(now.mono + left),
             Event::HookAnswered { number, answer } => self.machine.lifecycle.answered(now.mono, number, &answer),
             Event::TermsSaved { terms, done } => self.sizing.election.saved(now.mono, terms, done),
             Event::Inventory(news) => self.cameras.update_inventory(news, &mut self.out),
             Event::PathsCompared(paths) => self.cameras.paths_compared(paths),
-            Event::CameraProbed { stream, hash, answer } => {
-                self.cameras.camera_probed(now.mono, &stream, &hash, answer);
+            Event::CamerasProbed(results) => {
+                for result in results {
+                    self.cameras.camera_probed(now.mono, &result.stream, &result.hash, result.answer);
+                }
             }
             Event::BalancerPolled { poller, state } => self.publishing.balancers.polled(now.mono, poller, state),
+            Event::BalancerReported { poller, state } => {
+                self.publishing.balancers.state_reported(now.mono, &poller, state)
+            }
             Event::WorkerReport { report, via } => self.worker_reported(report, via),
             Event::DrainRequested { ticket, order } if order.dry_run => {
                 let answer = self.drain.dry_run(&order, &self.observation(now), self.view(now));
                 self.out.push(Effect::Answer { ticket, answer });
             }
-            Event::DrainRequested { ticket, order } => {
-                requested = Some(DrainRequest::DrainByOperator { ticket, order })
+            Event::DrainRequested { ticket, mut order } => {
+                // A drained instance terminates itself, which must not discard recordings without `--force`.
+                let is_planned_stop = order.ordered_by.is_operator() && order.within_seconds.is_none();
+                let is_instance = self.settings.facts.instance.is_some();
+                if is_planned_stop && is_instance && !order.force && !order.keep && self.must_keep_recordings() {
+                    tracing::warn!(
+                        "the instance is kept after this drain, because {}",
+                        server::retention::HOLDS_RECORDINGS
+                    );
+                    order.keep = true;
+                }
+                requested = Some(DrainRequest::DrainByOperator { ticket, order });
             }
             Event::UndrainRequested { ticket } => {
                 requested = Some(DrainRequest::UndrainByOperator { ticket: Some(ticket) })
@@ -252,6 +277,7 @@ impl Node {
             Event::ProtectRequested { protected } => self.sizing.controls.protect(protected),
             Event::ForgetRequested { stream } => {
                 self.health.availability.forget(&stream);
+                self.problems.recordings.forget(stream.as_str());
                 self.publishing.balancers.forget(now.mono, stream.as_str());
                 self.out.push(Effect::SaveAvailability);
             }
@@ -332,6 +358,9 @@ impl Node {
                 keep: false,
             });
         }
+        // A drain that was waiting for admission when the shutdown began may have been refused since.
+        let shutdown = self.drain.shutdown_deadline().filter(|_| self.drain.state == NodeState::Active);
+        drain_requests.extend(shutdown.map(|deadline| DrainRequest::ShutDown { deadline }));
         drain_requests.extend(self.machine.drain_request(view!(self, now), self.drain.is_kept_by_cloud()));
         drain_requests
     }
@@ -340,9 +369,11 @@ impl Node {
     fn handle_drain_requests(&mut self, now: Now, drain_requests: impl IntoIterator<Item = DrainRequest>) {
         for request in drain_requests {
             let constraints = Constraints {
+                holds_recordings: self.must_keep_recordings(),
                 is_protected: self.sizing.controls.is_protected(),
                 is_withdrawn_by_cloud: self.machine.is_in_standby == Some(true) || self.is_listed_as_terminating(),
-                is_terminating: self.sizing.cloud.as_ref().is_some_and(Cloud::is_terminating)
+                is_terminating: self.is_shutting_down()
+                    || self.sizing.cloud.as_ref().is_some_and(Cloud::is_terminating)
                     || self.machine.is_leaving(),
             };
             self.drain.handle(request, view!(self, now), constraints, &mut self.out);
@@ -420,6 +451,14 @@ impl Node {
         own.is_some() && self.fleet.others().any(|member| member.instance() == own && needs_it(member))
     }
 
+    /// Whether this node holds the only copy of recordings that an operator asked to keep. That no longer counts once
+    /// an operator has forced a renewal, or the cloud is taking the instance away regardless.
+    fn must_keep_recordings(&self) -> bool {
+        self.server.kept.is_some()
+            && !self.machine.is_leaving()
+            && !self.sizing.controls.is_renewed_by_force(&self.settings.facts)
+    }
+
     fn unarchived(&self) -> u32 {
         self.archived.as_ref().map_or(0, |archived| archived.left)
     }
@@ -434,7 +473,7 @@ impl Node {
     fn when_drained(&self) -> WhenDrained {
         let is_protected = self.sizing.controls.is_protected() && !self.drain.was_manual();
         let stays = is_protected || self.drain.keeps_machine() || self.is_replaced() || self.shares_instance();
-        if stays { WhenDrained::Keep } else { WhenDrained::Terminate }
+        if stays || self.is_shutting_down() { WhenDrained::Keep } else { WhenDrained::Terminate }
     }
 
     /// Whether a reader that connects now would receive frames.
@@ -456,6 +495,10 @@ impl Node {
         self.publishing.publish(view!(self, now), parts, &mut self.out);
         self.sizing.controls.publish(&mut self.out);
         self.out.take()
+    }
+
+    fn is_shutting_down(&self) -> bool {
+        self.drain.shutdown_deadline().is_some()
     }
 
     const fn view(&self, now: Now) -> View<'_> {

@@ -11,6 +11,8 @@ pub mod detect;
 pub mod kinds;
 pub mod names;
 pub mod own;
+mod recordings;
+mod supervisor;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,7 +21,7 @@ use std::time::Duration;
 use mtxfleet_leader::Member;
 use mtxfleet_wire::{
     EventKind, HealthView, Mono, NodeFacts, NodeId, NodeState, Problem, ProblemReport, Role, SCHEMA, Severity,
-    StreamName, Subject, UnixMillis,
+    StreamName, Subject, UnixMillis, counted,
 };
 
 use super::View;
@@ -28,6 +30,7 @@ use super::publishing::Parts;
 use super::tracking::is_due;
 use kinds::Kind;
 use names::StableNames;
+pub use supervisor::Supervisor;
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(900);
 /// A problem is resolved only after it has been absent for this long, because a report may be late.
@@ -37,6 +40,7 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct ProblemTracker {
+    pub recordings: recordings::RecordingHolders,
     updated_at: Option<Mono>,
     /// The problems that this node's adapters have detected.
     pub diagnostics: Vec<ProblemReport>,
@@ -71,7 +75,7 @@ impl ProblemTracker {
     /// Called about once per second.
     pub fn update(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let now = view.now;
-        for (key, (kind, subject, remedy)) in detect::all(view, of) {
+        for (key, (kind, subject, remedy)) in detect::all(view, of, &self.recordings.problems(view)) {
             let known = self.known.remove(&key);
             let (since, reported) = known.map_or(((now.mono, now.wall), false), |known| (known.since, known.reported));
             self.known.insert(key, OpenProblem { kind, subject, remedy, since, seen: now.mono, reported });
@@ -123,7 +127,7 @@ impl ProblemTracker {
                 (false, ..) => "This agent has just started. Try again in a few seconds.".to_owned(),
                 (true, false, _) => problem_counts(&problems),
                 (true, true, false) => "This agent has just started and has not reached MediaMTX yet.".to_owned(),
-                (true, true, true) => all_well(view),
+                (true, true, true) => healthy_summary(view),
             },
             problems,
         }
@@ -149,7 +153,12 @@ fn problem(kind: &Kind, of: &[&OpenProblem], view: View<'_>) -> Problem {
     let remedy = of.first().map_or(kind.remedy, |known| known.remedy.as_ref());
     // If the subject is not a node, adapt the remedy to this agent's own installation.
     let facts = NodeId::new(first).ok().and_then(|node| view.fleet.get(&node)?.peer.facts.as_ref());
-    let remedy = adapt_remedy(remedy, facts.unwrap_or(&view.settings.facts));
+    // Nodes do not gossip their supervisor, so assume that they all have this node's.
+    let remedy = view
+        .settings
+        .supervisor
+        .translate(remedy)
+        .unwrap_or_else(|| adapt_remedy(remedy, facts.unwrap_or(&view.settings.facts)));
     Problem {
         problem: kind.id.to_owned(),
         severity: kind.severity,
@@ -179,22 +188,24 @@ fn adapt_remedy(remedy: &str, NodeFacts { unit, config, .. }: &NodeFacts) -> Str
     if config.is_empty() { remedy } else { remedy.replace(&format!("{directory}agent.toml"), config) }
 }
 
-fn all_well(view: View<'_>) -> String {
+fn healthy_summary(view: View<'_>) -> String {
     let serving = |role| view.fleet.everyone().filter(|member| member.serves(role)).count();
     let owned = view.fleet.everyone().flat_map(Member::streams).filter(|stream| stream.owned);
     let (ingestion, distribution) = (serving(Role::Ingestion), serving(Role::Distribution));
     let cameras = owned.filter(|stream| stream.ready).count();
     format!(
-        "All well: {ingestion} ingestion and {distribution} distribution node(s) in service, {cameras} \
-         camera(s) streaming."
+        "Healthy: {} and {} in service, {} streaming.",
+        counted(ingestion, "ingestion node"),
+        counted(distribution, "distribution node"),
+        counted(cameras, "camera")
     )
 }
 
 fn problem_counts(problems: &[Problem]) -> String {
     let of = |severity| problems.iter().filter(|problem| problem.severity == severity).count();
-    let counts = [(of(Severity::Critical), "critical"), (of(Severity::Warning), "warning(s)")];
-    let parts = counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
-    format!("Problems found: {}.", parts.collect::<Vec<_>>().join(", "))
+    let counts = [(of(Severity::Critical), "critical problem"), (of(Severity::Warning), "warning")];
+    let parts = counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| counted(count, what));
+    format!("Needs attention: {}.", parts.collect::<Vec<_>>().join(" and "))
 }
 
 /// Returns the `/v1/health` response for an agent that has not processed any event yet.

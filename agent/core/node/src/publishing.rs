@@ -1,6 +1,7 @@
 //! Publishes this node's state to gossip, the registry, load balancers, the resolver and disk. State is published when
 //! it changes, and the load report about once per second.
 
+mod balancer_states;
 pub mod balancers;
 mod neighbours;
 mod projection;

@@ -6,21 +6,24 @@ mod own_file;
 mod players;
 pub mod readers;
 mod refused;
+pub mod retention;
 pub mod sample;
 mod streams;
 pub mod traffic;
+pub mod version;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mtxfleet_drain::{ObservedCamera, Pull};
 use mtxfleet_leader::Fleet;
-use mtxfleet_wire::{Bitrate, CameraSource, Mono, Role, ServerHealth, StreamName, StreamReport};
+use mtxfleet_wire::{Bitrate, CameraSource, KeptRecordings, Mono, Role, ServerHealth, StreamName, StreamReport};
 
 use super::NodeSettings;
 use super::tracking::present_since;
 use claims::Claims;
 use readers::Readers;
+use retention::StoredStream;
 use sample::{MachineSample, OwnFile, PathSample, ServerProblem, ServerSample};
 use traffic::Traffic;
 
@@ -40,6 +43,10 @@ pub struct Server {
     pub carried: Carried,
     pub last_new_session: Option<Mono>,
     pub machine: MachineSample,
+    /// The recordings on the disk. `None` if their directory is unknown or cannot be read.
+    pub stored: Option<BTreeMap<StreamName, StoredStream>>,
+    /// The recordings that an operator asked to keep and that exist only on this node.
+    pub kept: Option<KeptRecordings>,
     /// Warnings about MediaMTX settings that do not work in a fleet.
     pub notes: Vec<String>,
     /// MediaMTX's configuration as last seen. It is kept while MediaMTX is down.
@@ -105,6 +112,7 @@ impl Server {
             self.notes.iter().for_each(|note| tracing::warn!(note, "MediaMTX's configuration needs attention"));
             self.own_file = sample.own_file;
         }
+        self.update_kept(settings);
         (self.sampled_at, self.paths) = (Some(sample.at), sample.paths);
         // MediaMTX normally lists paths in this order already.
         self.paths.sort_by(|a, b| a.name.cmp(&b.name));
@@ -133,11 +141,13 @@ impl Server {
         let sessions = played_to.map(|session| (self.readers.players.get(session).copied(), self.sessions[session]));
         let elsewhere =
             fleet.others_alive().flat_map(|member| &member.peer.load).flat_map(|load| load.arrived.iter().copied());
+        let mut players = players::count(at, sessions, elsewhere);
+        players.viewers += self.readers.balancer_streams();
         let ours = |stream: &&StreamReport| stream.owned && stream.ready;
         Carried {
             cameras: self.streams.iter().filter(ours).count() as u32,
             workers: self.readers.workers(),
-            players: players::count(at, sessions, elsewhere),
+            players,
             inbound: self.inbound(role),
         }
     }

@@ -40,6 +40,8 @@ pub struct NodeSettings {
     pub recording_dir: Option<PathBuf>,
     /// Whether recordings must be uploaded to the archive before the instance is terminated.
     pub archives: bool,
+    /// Whether `[recording]` sets a retention for any camera.
+    pub has_retention: bool,
     /// Whether the agent exits when a drain completes.
     pub exit_when_drained: bool,
     /// A peer that is silent for this long is considered dead.
@@ -59,6 +61,7 @@ pub struct NodeSettings {
     /// The rules for replacing failed instances, used while this node is the orchestrator.
     pub replace: ReplaceSettings,
     pub expected: Expected,
+    pub supervisor: crate::problems::Supervisor,
     /// The networks that `[access]` users may connect from, excluding the load balancers that it lists.
     pub client_networks: Vec<Network>,
 }

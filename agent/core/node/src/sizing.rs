@@ -267,7 +267,13 @@ impl Sizing {
         has_term: bool,
     ) -> Vec<NodeView> {
         let now = view.now.mono;
-        let of_role = || view.fleet.everyone_of(view.role()).filter(|member| !member.is_in(NodeState::Offline));
+        // A dead node whose instance no longer exists carries no load, and is no sign of a network partition.
+        let is_gone = |member: &Member| {
+            member.is_presumed_dead() && self.cloud.as_ref().is_some_and(|cloud| cloud.has_removed(now, member))
+        };
+        let of_role = || {
+            view.fleet.everyone_of(view.role()).filter(|member| !member.is_in(NodeState::Offline) && !is_gone(member))
+        };
         let is_split = looks_partitioned(of_role().filter(|member| member.is_missed()).count(), of_role().count());
         let cloud = self.cloud.as_ref();
         let mut nodes = orchestrator.nodes(of_role().map(|member| match cloud {

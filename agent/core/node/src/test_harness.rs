@@ -40,6 +40,7 @@ pub fn settings(role: Role) -> NodeSettings {
         records: true,
         recording_dir: Some("/recordings".into()),
         archives: false,
+        has_retention: false,
         exit_when_drained: false,
         dead_after: Duration::from_secs(5),
         cameras: None,
@@ -67,6 +68,7 @@ pub fn settings(role: Role) -> NodeSettings {
             writes_file: true,
             two_keys: false,
         },
+        supervisor: crate::problems::Supervisor::Systemd,
         client_networks: Vec::new(),
     }
 }

@@ -148,8 +148,23 @@ pub struct BalancerRecord {
     pub cameras: BTreeSet<StreamName>,
     /// Clients that the nodes repeatedly reject.
     pub refused: Vec<crate::Refusal>,
+    /// Clients that are connected straight through to one node, and that a drain of that node will disconnect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unprotected: Vec<UnprotectedClients>,
     /// When the record was created, according to the balancer's clock.
     pub updated: UnixMillis,
+}
+
+/// Cameras or viewers of one stream that a balancer cannot protect from a drain, all for the same reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct UnprotectedClients {
+    /// The path that the clients requested. It may be empty, and need not be a valid stream name.
+    pub stream: String,
+    /// True for cameras and false for viewers.
+    pub publishes: bool,
+    pub reason: String,
+    pub count: u32,
 }
 
 /// The number of viewers and cameras that each balancer serves, for one stream or for all streams.
@@ -185,8 +200,9 @@ impl<'a> BalancerClients<'a> {
 /// Formats the clients of a single stream.
 impl std::fmt::Display for BalancerClients<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let cameras = self.cameras.keys().map(|balancer| format!("camera at {balancer}"));
-        let viewers = self.viewers.iter().map(|(balancer, count)| format!("{count} watching at {balancer}"));
+        let cameras = self.cameras.keys().map(|balancer| format!("camera via {balancer}"));
+        let viewers =
+            self.viewers.iter().map(|(balancer, count)| format!("{} via {balancer}", crate::counted(count, "viewer")));
         f.pad(&cameras.chain(viewers).collect::<Vec<_>>().join(", "))
     }
 }
@@ -267,8 +283,9 @@ pub enum DrainRefusal {
     AlreadyOffline,
     /// Too few nodes of this role would remain in service.
     #[error(
-        "only {serving} {role} node(s) would remain, and the minimum is {minimum}; start another node first, or \
-     use --force"
+        "{} would remain in service, but cluster.min_{role} is {minimum}; add a node, lower that setting with \
+         `mtxfleet settings edit`, or use --force",
+        crate::counted(serving, &format!("{role} node"))
     )]
     BelowMinimum { role: crate::Role, serving: u32, minimum: u32 },
     /// Redis is unreachable, so concurrent drains cannot be checked against the minimum number of nodes.

@@ -5,6 +5,9 @@
 //! node can add fields. Increase [`SCHEMA`] only when an older reader would misinterpret a record.
 
 mod access;
+mod backoff;
+mod balancer;
+mod balancer_worker;
 mod cameras;
 mod causes;
 mod checkpoint;
@@ -15,6 +18,7 @@ mod ids;
 mod notice;
 mod orchestration;
 mod playback;
+mod plural;
 mod refusals;
 mod registry;
 mod rendezvous;
@@ -26,6 +30,9 @@ mod text;
 mod units;
 
 pub use access::*;
+pub use backoff::*;
+pub use balancer::*;
+pub use balancer_worker::*;
 pub use cameras::*;
 pub use causes::*;
 pub use checkpoint::*;
@@ -36,6 +43,7 @@ pub use ids::*;
 pub use notice::*;
 pub use orchestration::*;
 pub use playback::*;
+pub use plural::*;
 pub use refusals::*;
 pub use registry::*;
 pub use rendezvous::*;

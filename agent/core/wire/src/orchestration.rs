@@ -276,6 +276,9 @@ pub struct Renewal {
     /// the time of the request is considered new, even if the request named a different image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_images: Option<BTreeSet<ImageId>>,
+    /// Whether machines are replaced even if they hold the only copy of recordings.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
     /// The node whose agent received the request.
     pub by: NodeId,
     #[serde(default)]
@@ -284,10 +287,10 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Whether this value is newer than `other`. For equal versions, the copy with `old_images` wins, because older
-    /// agents drop that field when they relay the value.
+    /// Whether this value is newer than `other`. For equal versions, the copy with `old_images` or `force` wins,
+    /// because older agents drop those fields when they relay the value.
     pub fn supersedes(&self, other: &Self) -> bool {
-        let (own, others) = (self.old_images.is_some(), other.old_images.is_some());
+        let (own, others) = ((self.old_images.is_some(), self.force), (other.old_images.is_some(), other.force));
         (self.version, &self.by, own) > (other.version, &other.by, others)
     }
 }
@@ -305,6 +308,10 @@ pub struct RenewalCommand {
     /// this field reject the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageId>,
+    /// Replace machines even if their recordings are lost with them. Agents that do not support this field reject the
+    /// request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
     /// A free-text reason, which is stored with the request.
     #[serde(default)]
     pub why: String,
@@ -330,6 +337,7 @@ mod tests {
     #[test]
     fn renewal_with_images_supersedes_a_copy_without_them() {
         let renewal = |version, images: Option<&str>| Renewal {
+            force: false,
             version,
             since: 1,
             stopped: false,

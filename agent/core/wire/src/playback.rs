@@ -77,3 +77,45 @@ pub struct UnansweredNode {
     pub node: NodeId,
     pub why: String,
 }
+
+/// What an ingestion node gossips about its recordings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RecordingReport {
+    /// How long MediaMTX keeps the recordings of cameras without an override. 0 means forever. Absent if unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention_seconds: Option<u64>,
+    /// Whether `[recording]` sets a retention for any camera.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub fleet_retention: bool,
+    /// The recordings that an operator asked to keep and that exist only on this node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kept: Option<KeptRecordings>,
+}
+
+/// A summary of the recordings that would be lost with a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct KeptRecordings {
+    /// The number of streams.
+    pub streams: u32,
+    /// The names of the first ten streams.
+    pub first: Vec<StreamName>,
+    /// The approximate period that the recordings cover. Absent if the agent cannot read the files.
+    pub from: Option<UnixMillis>,
+    pub to: Option<UnixMillis>,
+}
+
+impl KeptRecordings {
+    pub const MAX_NAMES: usize = 10;
+}
+
+impl std::fmt::Display for KeptRecordings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "recordings of {}", crate::StreamList { count: self.streams, first: self.first.clone() })?;
+        let minute = |time: UnixMillis| time.to_rfc3339().chars().take(16).collect::<String>().replace('T', " ");
+        self.from.zip(self.to).map_or(Ok(()), |(from, to)| write!(f, " from {} to {} UTC", minute(from), minute(to)))
+    }
+}

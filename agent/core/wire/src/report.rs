@@ -202,6 +202,7 @@ pub struct LoadReport {
     pub cameras: Option<u32>,
     /// The number of AI workers that read from this node. A worker with several connections counts once.
     pub workers: Option<u32>,
+    /// The number of viewer connections. A load balancer has one for each stream, however many viewers share it.
     pub viewers: Option<u32>,
     /// Web players that have just opened their next session on this node and should no longer be counted on their
     /// previous node. Each entry is a hash of the player's name and the session number.
@@ -253,6 +254,13 @@ pub struct LoadReport {
     /// The number of recordings that must be kept and exist only on this node.
     #[serde(default)]
     pub unarchived: u32,
+    /// The retention and the recordings that exist only on this node. Distribution nodes and older agents omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recording: Option<crate::RecordingReport>,
+    /// A keyed hash of the settings in `mediamtx.own_settings` that all nodes of a role should share. Empty if there
+    /// are none, and absent if the agent does not write `mediamtx.yml`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_settings: Option<String>,
     /// Human-readable warnings about MediaMTX settings that are unsuitable for a fleet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,

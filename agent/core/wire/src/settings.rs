@@ -58,7 +58,7 @@ pub struct SettingsView {
     pub own: Vec<String>,
 }
 
-/// A connected client that has no valid credentials and would be rejected if it reconnected. `GET /v1/strangers` lists
+/// A connected client that has no valid credentials and would be rejected if it reconnected. `GET /v1/unauthenticated-clients` lists
 /// these clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

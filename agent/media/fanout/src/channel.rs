@@ -1,412 +1,270 @@
-//! One stream: frames of the upstream, handed to every reader. Never waits.
+//! Distributes the frames of one stream to its viewers, and caches the latest group of pictures for new ones. Nothing
+//! here blocks, so a slow viewer cannot delay the others.
 
-use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+mod subscriber;
+
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use mtxfleet_ai_client::{Frame, ParameterSets, Track};
-use tokio::sync::mpsc;
+use mtxfleet_ai_client::ParameterSets;
+use mtxfleet_codec::{Codec, fmtp_with_parameter_sets, sdp_parameter_sets};
+use mtxfleet_rtsp::KeyframeClock;
+use mtxfleet_rtsp::sdp::Description;
+use mtxfleet_sys::clock::Clock;
+use subscriber::Subscriber;
+pub(crate) use subscriber::{Counters, QUEUE_ITEMS, Sink};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::packet::{Numbering, Unit};
-use crate::sdp;
-use crate::writer::{self, Idle, Outgoing};
+use crate::packet::{InputFrame, Numbering, Unit};
+use crate::writer::Outgoing;
 
-/// Frames and answers that wait for one reader. Of 25 pictures and 50 pieces of sound a second: half a minute.
-pub(crate) const QUEUE_ITEMS: usize = 2048;
+/// The limits of the cached group of pictures. It must fit into a viewer's queue.
+const MAX_CACHED_UNITS: usize = 1024;
+const MAX_CACHED_BYTES: usize = 8 << 20;
 
-/// Bytes of them. 16 s of 8 Mbit/s.
-const QUEUE_BYTES: usize = 16 << 20;
+/// If a video track has had no recognizable keyframe for this long, slow viewers may resume at any frame.
+const MAX_KEYFRAME_WAIT: Duration = Duration::from_secs(30);
 
-/// What is kept since the last keyframe for readers to come, at most: less than the queue that it goes into. A stream
-/// that needs more lets a reader wait for the next keyframe.
-const KEPT_ITEMS: usize = 1024;
-const KEPT_BYTES: usize = 8 << 20;
+/// How often [`Channel::keep_alive`] must be called. Recorders commonly give up after 5 s without a byte.
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Between two sender reports of a track to one reader; the first goes before its first packet.
-const REPORT_PERIOD: Duration = Duration::from_secs(5);
-
-/// How often it is looked who got nothing. MediaMTX ends a source that sends nothing for 10 s.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(3);
-
-/// How long one reader may hold up a stream that catches up. What comes live meanwhile waits at the server, which keeps a few
-/// seconds of it.
-const HOLDS_UP: Duration = Duration::from_secs(5);
-
-/// What became of the packets for one reader.
-#[derive(Debug, Default)]
-pub(crate) struct Counters {
-    /// Given to its queue.
-    pub packets: AtomicU64,
-    /// Not given, since the queue was full or a keyframe was waited for after that; or left out again, since newer ones came.
-    pub discarded: AtomicU64,
-    /// Bytes in the queue.
-    pub queued: AtomicUsize,
-}
-
-impl Counters {
-    /// Packets given and packets discarded.
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        (self.packets.load(Relaxed), self.discarded.load(Relaxed))
-    }
-}
-
-/// Who reads, and where its packets go.
-#[derive(Debug, Clone)]
-pub(crate) struct Reader {
-    /// The interleaved channels of RTP and RTCP, for each track that was set up.
-    pub channels: Vec<Option<(u8, u8)>>,
-    pub queue: mpsc::Sender<Outgoing>,
-    pub counters: Arc<Counters>,
-    pub idle: Arc<Idle>,
-    /// It leaves unless video goes on, whatever reports say.
-    pub wants_fillers: bool,
-}
-
-/// When the frame after this one comes.
+/// Who reads from a channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Following {
+pub(crate) enum Audience {
+    Viewers,
+    /// A MediaMTX that pulls the stream. It discards all packets before the first sender report, and all video before
+    /// the first IDR frame or parameter set. It is therefore sent both of these first.
+    MediaMtx,
+}
+
+/// Whether another frame is already waiting behind the one being pushed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NextFrame {
     Later,
-    /// Both go into the readers' queues, and from there out with one call.
-    AtOnce,
+    /// Both frames are queued, so that they go out in one system call.
+    Ready,
 }
 
-/// The first packet that a reader gets of a track.
+/// Where a viewer's packets of one track start, for the `RTP-Info` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FirstPacket {
+pub(crate) struct StartPosition {
     pub sequence: u16,
     pub timestamp: u32,
 }
 
-#[derive(Debug)]
-pub(crate) struct Channel {
-    pub tracks: Vec<Track>,
-    name: String,
-    /// Cancelled when the upstream is over: readers are closed then.
-    pub closed: CancellationToken,
-    /// The track whose keyframes begin what is kept.
-    main: Option<usize>,
-    inner: Mutex<Inner>,
+/// The fixed properties of one track. Each payload format of each SDP media section is a track.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TrackInfo {
+    /// The index of the media section, which is the number in the control URL.
+    pub media: usize,
+    pub ssrc: u32,
+    is_video: bool,
+    codec: Codec,
+    clock_rate: u32,
 }
 
 #[derive(Debug)]
-struct Inner {
-    sdp: Vec<u8>,
-    /// The tracks' parameter sets as they are in it, Annex B.
-    parameter_sets: Vec<Bytes>,
-    numberings: Vec<Numbering>,
-    kept: Kept,
-    readers: Vec<Subscriber>,
-    /// [`Counters::counts`] of all readers that have left.
+pub(crate) struct Channel {
+    pub tracks: Vec<TrackInfo>,
+    /// Cancelled when the upstream has ended, which disconnects the viewers.
+    pub closed: CancellationToken,
+    pub keyframes: KeyframeClock,
+    audience: Audience,
+    /// The first video track. Its keyframes start the cache.
+    main_track: Option<usize>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    sdp: Description,
+    tracks: Vec<TrackState>,
+    cache: Cache,
+    subscribers: Vec<Subscriber>,
+    /// The packets sent to, and discarded for, all viewers that have left.
     past: (u64, u64),
     next_id: u64,
 }
 
-/// Everything since the last keyframe, of all tracks; nothing while none is held.
+#[derive(Debug)]
+struct TrackState {
+    numbering: Numbering,
+    /// The current parameter sets in Annex B form. May be empty.
+    parameter_sets: Bytes,
+    /// The camera reconnected with new parameter sets that appear only in its SDP. Connected viewers cannot know them
+    /// unless they are inserted into the stream.
+    inserts_parameter_sets: bool,
+    last_keyframe: Instant,
+}
+
+/// The frames of all tracks since the latest keyframe. It is empty if that keyframe is missing or they do not fit.
 #[derive(Debug, Default)]
-struct Kept {
-    units: VecDeque<Arc<Unit>>,
+struct Cache {
+    units: Vec<Arc<Unit>>,
     bytes: usize,
 }
 
-#[derive(Debug)]
-struct Subscriber {
-    id: u64,
-    to: Reader,
-    tracks: Vec<SubscribedTrack>,
-    /// It has lost frames, which are counted, and has not caught up since.
-    behind: bool,
-    /// It was given nothing since this was last looked at.
-    got_nothing: bool,
-    /// How long it may still hold the stream up.
-    holds_up: Duration,
-}
-
-/// One track of one reader.
-#[derive(Debug)]
-struct SubscribedTrack {
-    video: bool,
-    wait: Wait,
-    report_due: Instant,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wait {
-    /// For nothing: sound is never waited for, video flows.
-    No,
-    /// Video, for the keyframe that it begins with, or goes on with after frames that nobody has.
-    Begin,
-    /// Video, for the keyframe after frames were discarded for this reader; what passes meanwhile is counted too.
-    GoOn,
-}
-
 impl Channel {
-    pub(crate) fn new(stream: &str, tracks: Vec<Track>) -> Self {
-        let numbering = |track: &Track| {
-            // The low bits of a random UUID are random.
-            let random = uuid::Uuid::new_v4().as_u128();
-            Numbering::new(random as u32, track.payload_type, (random >> 96) as u16)
-        };
-        let inner = Inner {
-            sdp: sdp::describe(stream, &tracks),
-            parameter_sets: tracks.iter().map(|track| track.parameter_sets.clone()).collect(),
-            numberings: tracks.iter().map(numbering).collect(),
-            kept: Kept::default(),
-            readers: Vec::new(),
-            past: (0, 0),
-            next_id: 0,
-        };
+    pub(crate) fn new(sdp: Description, audience: Audience) -> Self {
+        let (mut infos, mut tracks) = (Vec::new(), Vec::new());
+        for (media, format) in sdp.formats() {
+            let (encoding, clock_rate) = format.encoding().unwrap_or_default();
+            // The low bits of a version 4 UUID are random.
+            let (codec, ssrc) = (Codec::from_encoding(&encoding), uuid::Uuid::new_v4().as_u128() as u32);
+            infos.push(TrackInfo { media, ssrc, is_video: sdp.medias[media].kind == "video", codec, clock_rate });
+            tracks.push(TrackState {
+                // The upstream accepts at most 64 media sections, so the channel fits.
+                numbering: Numbering::new(ssrc, codec, format.payload_type, 2 * media as u8),
+                parameter_sets: sdp_parameter_sets(codec, format.fmtp.as_deref().unwrap_or_default()),
+                inserts_parameter_sets: false,
+                last_keyframe: Instant::now(),
+            });
+        }
+        let state = State { sdp, tracks, cache: Cache::default(), subscribers: Vec::new(), past: (0, 0), next_id: 0 };
         Self {
-            name: stream.to_owned(),
-            main: tracks.iter().position(is_video),
-            tracks,
+            main_track: infos.iter().position(|track| track.is_video),
+            tracks: infos,
             closed: CancellationToken::new(),
-            inner: Mutex::new(inner),
+            keyframes: KeyframeClock::default(),
+            audience,
+            state: Mutex::new(state),
         }
     }
 
-    pub(crate) fn ssrc(&self, track: usize) -> Option<u32> {
-        self.lock().numberings.get(track).map(|numbering| numbering.ssrc)
+    /// The SDP to serve, with the camera's current parameter sets.
+    pub(crate) fn sdp(&self) -> Vec<u8> {
+        self.lock().sdp.to_served_bytes()
     }
 
-    /// Lets a reader have packets: first `answer` (which is told where each track starts, as far as that is known), then
-    /// everything since the last keyframe, then what comes. `None` when the reader's queue is closed or full.
-    pub(crate) fn join(&self, reader: Reader, answer: impl FnOnce(&[Option<FirstPacket>]) -> Vec<u8>) -> Option<u64> {
-        let now = Instant::now();
-        let inner = &mut *self.lock();
-        let id = inner.next_id;
-        let taken =
-            |video| SubscribedTrack { video, wait: if video { Wait::Begin } else { Wait::No }, report_due: now };
-        let mut joined = Subscriber {
-            id,
-            tracks: self.tracks.iter().map(is_video).map(taken).collect(),
-            to: reader,
-            behind: false,
-            got_nothing: false,
-            holds_up: HOLDS_UP,
-        };
-        let start = |track: usize| {
-            let mut kept = inner.kept.units.iter().filter(|unit| unit.track == track);
-            let first = kept.find(|unit| unit.keyframe || joined.tracks[track].wait == Wait::No)?;
-            Some(FirstPacket { sequence: first.sequence, timestamp: first.timestamp })
+    pub(crate) fn has_tracks_of(&self, sdp: &Description) -> bool {
+        self.lock().sdp.has_same_tracks(sdp)
+    }
+
+    /// Adds a viewer and returns its ID, or `None` if its queue is closed or full.
+    ///
+    /// The viewer is sent the result of `response` first. With `use_cache` it then gets the cached frames. The argument
+    /// of `response` tells where each track starts, if that is known.
+    pub(crate) fn join(
+        &self,
+        sink: Sink,
+        use_cache: bool,
+        response: impl FnOnce(&[Option<StartPosition>]) -> Vec<u8>,
+    ) -> Option<u64> {
+        let State { tracks, cache, subscribers, next_id, .. } = &mut *self.lock();
+        let cached = if use_cache { &cache.units[..] } else { &[] };
+        let start = |track: usize| match cached.iter().find(|unit| unit.track == track) {
+            Some(unit) => Some(StartPosition { sequence: unit.sequence, timestamp: unit.timestamp }),
+            // Like MediaMTX, name a slightly earlier time, because the next frame may be a B-frame.
+            None => tracks[track].numbering.position().map(|(sequence, latest)| StartPosition {
+                sequence,
+                timestamp: latest.wrapping_sub(self.tracks[track].clock_rate / 10),
+            }),
         };
         let starts: Vec<_> = (0..self.tracks.len()).map(start).collect();
-        joined.to.queue.try_send(Outgoing::Message(answer(&starts))).ok()?;
-        inner.kept.units.iter().for_each(|unit| joined.offer(unit, Following::AtOnce, now));
-        inner.readers.push(joined);
-        inner.next_id += 1;
-        Some(id)
+        sink.queue.try_send(Outgoing::Message(response(&starts))).ok()?;
+        let mut subscriber = Subscriber::new(*next_id, sink, &self.tracks, self.audience);
+        let now = Instant::now();
+        cached.iter().for_each(|unit| subscriber.offer(unit, &tracks[unit.track], NextFrame::Ready, now));
+        subscribers.push(subscriber);
+        *next_id += 1;
+        Some(*next_id - 1)
     }
 
-    /// Without effect when it is not there.
+    /// Removes a viewer. An unknown ID is ignored.
     pub(crate) fn leave(&self, id: u64) {
-        let Inner { readers, past, .. } = &mut *self.lock();
-        *past = readers.extract_if(.., |reader| reader.id == id).fold(*past, |sum, reader| reader.added_to(sum));
+        let State { subscribers, past, .. } = &mut *self.lock();
+        *past = subscribers.extract_if(.., |subscriber| subscriber.id == id).fold(*past, |sum, gone| gone.add_to(sum));
     }
 
-    /// A reader gets these [`Reader::channels`] from now on, video from the next keyframe.
-    pub(crate) fn select(&self, id: u64, channels: &[Option<(u8, u8)>]) {
-        if let Some(reader) = self.lock().readers.iter_mut().find(|reader| reader.id == id) {
-            reader.to.channels = channels.to_vec();
-            reader.tracks.iter_mut().filter(|taken| taken.video).for_each(|taken| taken.wait = Wait::Begin);
-        }
-    }
-
-    /// With the parameter sets that the camera has now.
-    pub(crate) fn sdp(&self) -> Vec<u8> {
-        self.lock().sdp.clone()
-    }
-
-    /// The next frame of the upstream.
-    pub(crate) fn push(&self, frame: &Frame, following: Following) {
-        let inner = &mut *self.lock();
-        if let Some(sets) = &frame.parameter_sets
-            && inner.parameter_sets.get(frame.track).is_some_and(|known| *known != sets.annex_b)
-        {
-            inner.parameter_sets[frame.track] = sets.annex_b.clone();
-            inner.sdp = sdp::describe(&self.name, &self.tracks_with(&inner.parameter_sets));
-        }
-        if let Some(numbering) = inner.numberings.get_mut(frame.track) {
-            let unit = numbering.unit(frame);
-            inner.hand_out(unit, following, self.main);
-        }
-    }
-
-    /// Frames are missing here. What follows them shows something that the camera never saw, and decoders do not say so: video
-    /// goes on at the next keyframe, for those who read as for those who join.
-    pub(crate) fn gap(&self, track: usize) {
-        let inner = &mut *self.lock();
-        if self.main == Some(track) {
-            inner.kept = Kept::default();
-        }
-        let taken = inner.readers.iter_mut().map(|reader| &mut reader.tracks[track]);
-        taken.filter(|taken| taken.video && taken.wait == Wait::No).for_each(|taken| taken.wait = Wait::Begin);
-    }
-
-    /// Keeps readers that got nothing for a while: keyframes may be far apart, and a camera away. To be called every [`LOOK_EVERY`].
-    /// `is_alive`: all of them are told so.
-    pub(crate) fn keep_alive(&self, is_alive: bool) {
-        let inner = &mut *self.lock();
-        for reader in &mut inner.readers {
-            if !std::mem::replace(&mut reader.got_nothing, true) {
-                continue;
+    /// Sends the next frame to all viewers. `parameter_sets` are those that apply to the frame, if it is a keyframe.
+    pub(crate) fn push(&self, mut frame: InputFrame<'_>, parameter_sets: Option<&ParameterSets>, next: NextFrame) {
+        let State { sdp, tracks, cache, subscribers, .. } = &mut *self.lock();
+        let Some(track) = tracks.get_mut(frame.track) else { return };
+        let mut to_insert: &[u8] = &[];
+        if let Some(ParameterSets { annex_b, in_frame }) = parameter_sets {
+            if *annex_b != track.parameter_sets {
+                track.parameter_sets = annex_b.clone();
+                track.inserts_parameter_sets |= !in_frame;
+                let old =
+                    sdp.formats().nth(frame.track).and_then(|(_, format)| format.fmtp.clone()).unwrap_or_default();
+                sdp.set_fmtp(frame.track, fmtp_with_parameter_sets(self.tracks[frame.track].codec, &old, annex_b));
             }
-            if is_alive {
-                reader.keep_alive(&inner.numberings);
-            }
-            if let Some(track) = self.main.filter(|_| reader.to.wants_fillers)
-                && let Some(Some((rtp, _))) = reader.to.channels.get(track)
-                && let Some(packet) = inner.numberings[track].filler(self.tracks[track].codec)
-            {
-                let _ = reader.to.queue.try_send(Outgoing::Filler { rtp: *rtp, track, packet });
+            if track.inserts_parameter_sets && !in_frame {
+                to_insert = annex_b;
             }
         }
+        let is_time_estimated = frame.wall.is_none() && self.audience == Audience::MediaMtx;
+        if is_time_estimated {
+            // Ingestion nodes also stamp frames with their own clock, so this is close to what they will report.
+            frame.wall = Some(UNIX_EPOCH + Duration::from_millis(Clock::wall().0));
+        }
+        let mut unit = Unit { is_time_estimated, ..track.numbering.unit(frame, to_insert) };
+        if frame.is_keyframe {
+            track.last_keyframe = unit.received;
+        }
+        unit.is_resume_point |= unit.received - track.last_keyframe > MAX_KEYFRAME_WAIT;
+        let unit = Arc::new(unit);
+        subscribers.iter_mut().for_each(|subscriber| subscriber.offer(&unit, track, next, unit.received));
+        let is_main_keyframe = frame.is_keyframe && self.main_track == Some(frame.track);
+        if is_main_keyframe {
+            self.keyframes.tick();
+        }
+        cache.add(unit, is_main_keyframe);
     }
 
-    /// Whether the next frame should wait, for this long, until readers have taken some of those before it. Only for frames that
-    /// come faster than a camera sends. Who is behind already is not waited for.
+    /// Records that frames are missing before the next frame of `track`. Forwarding continues, as in MediaMTX, but new
+    /// viewers no longer start from the damaged group of pictures.
+    pub(crate) fn gap(&self, track: usize, lost_packets: u64) {
+        let state = &mut *self.lock();
+        if self.main_track == Some(track) {
+            state.cache = Cache::default();
+        }
+        state.tracks.get_mut(track).into_iter().for_each(|track| track.numbering.skip(lost_packets));
+    }
+
+    /// Keeps viewers connected while no frames arrive. They are sent RTCP packets only if `send_rtcp` is set.
+    pub(crate) fn keep_alive(&self, send_rtcp: bool) {
+        let State { tracks, subscribers, .. } = &mut *self.lock();
+        subscribers.iter_mut().for_each(|subscriber| subscriber.keep_alive(tracks, self.main_track, send_rtcp));
+    }
+
+    /// Whether the next frame should be delayed by `pause` so that viewers can empty their queues. This is only for
+    /// frames that arrive faster than real time.
     pub(crate) fn should_wait(&self, pause: Duration) -> bool {
-        let mut wait = false;
-        for reader in &mut self.lock().readers {
-            wait |= reader.should_wait(pause);
-        }
-        wait
+        self.lock().subscribers.iter_mut().fold(false, |wait, subscriber| subscriber.should_wait(pause) | wait)
     }
 
-    /// Packets given to readers and packets discarded, by reader.
-    pub(crate) fn readers(&self) -> Vec<(u64, u64)> {
-        self.lock().readers.iter().map(|reader| reader.to.counters.counts()).collect()
+    /// The packets sent and the packets discarded, for each viewer.
+    pub(crate) fn viewers(&self) -> Vec<(u64, u64)> {
+        self.lock().subscribers.iter().map(|subscriber| subscriber.add_to((0, 0))).collect()
     }
 
-    /// The same of all readers that there were, together.
+    /// The packets sent and the packets discarded, summed over all current and former viewers.
     pub(crate) fn totals(&self) -> (u64, u64) {
-        let inner = self.lock();
-        inner.readers.iter().fold(inner.past, |sum, reader| reader.added_to(sum))
+        let state = self.lock();
+        state.subscribers.iter().fold(state.past, |sum, subscriber| subscriber.add_to(sum))
     }
 
-    /// As they are described to who comes now.
-    fn tracks_with(&self, parameter_sets: &[Bytes]) -> Vec<Track> {
-        let with = |(track, sets): (&Track, &Bytes)| {
-            let sets = ParameterSets { annex_b: sets.clone(), in_frame: true };
-            let units: Vec<Bytes> = sets.nal_units().collect();
-            let fmtp = if units.is_empty() { track.fmtp.clone() } else { sdp::with_parameter_sets(track, &units) };
-            Track { fmtp, ..track.clone() }
-        };
-        self.tracks.iter().zip(parameter_sets).map(with).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Inner {
-    fn hand_out(&mut self, unit: Unit, following: Following, main: Option<usize>) {
-        let (now, unit) = (unit.came, Arc::new(unit));
-        self.readers.iter_mut().for_each(|reader| reader.offer(&unit, following, now));
-        self.kept.add(unit, main);
-    }
-}
-
-impl Kept {
-    fn add(&mut self, unit: Arc<Unit>, main: Option<usize>) {
-        if unit.keyframe && main == Some(unit.track) {
+impl Cache {
+    fn add(&mut self, unit: Arc<Unit>, starts_group: bool) {
+        if starts_group {
             *self = Self::default();
         } else if self.units.is_empty() {
             return;
         }
         self.bytes += unit.bytes.len();
-        self.units.push_back(unit);
-        if self.bytes > KEPT_BYTES || self.units.len() > KEPT_ITEMS {
+        self.units.push(unit);
+        if self.bytes > MAX_CACHED_BYTES || self.units.len() > MAX_CACHED_UNITS {
             *self = Self::default();
         }
     }
-}
-
-impl Subscriber {
-    fn added_to(&self, sum: (u64, u64)) -> (u64, u64) {
-        let (packets, discarded) = self.to.counters.counts();
-        (sum.0 + packets, sum.1 + discarded)
-    }
-
-    fn keep_alive(&self, numberings: &[Numbering]) {
-        let set_up = self.to.channels.iter().zip(numberings).find_map(|(channels, of)| Some(((*channels)?.1, of)));
-        let Some((rtcp, numbering)) = set_up else { return };
-        // Where there is no room it has enough to read.
-        let _ = self.to.queue.try_send(Outgoing::Message(writer::interleaved(rtcp, &numbering.sign_of_life())));
-    }
-
-    fn should_wait(&mut self, pause: Duration) -> bool {
-        let queued = self.to.counters.queued.load(Relaxed);
-        if queued == 0 {
-            self.holds_up = HOLDS_UP;
-        }
-        let waits = self.is_half_full() && !self.behind && !self.to.queue.is_closed() && !self.holds_up.is_zero();
-        if waits {
-            self.holds_up = self.holds_up.saturating_sub(pause);
-        }
-        waits
-    }
-
-    fn is_half_full(&self) -> bool {
-        self.to.counters.queued.load(Relaxed) > QUEUE_BYTES / 2
-            || self.to.queue.capacity() < self.to.queue.max_capacity() / 2
-    }
-
-    /// All of a frame or nothing: after a frame that had no room, decoding needs a keyframe.
-    fn offer(&mut self, unit: &Arc<Unit>, following: Following, now: Instant) {
-        let Reader { channels, queue, counters, idle, .. } = &self.to;
-        let Some((rtp, rtcp)) = channels.get(unit.track).copied().flatten() else { return };
-        let taken = &mut self.tracks[unit.track];
-        match taken.wait {
-            Wait::Begin if !unit.keyframe => return,
-            Wait::GoOn if !unit.keyframe => return self.discard(unit),
-            _ => {}
-        }
-        let report = unit.report.is_some() && now >= taken.report_due;
-        // Counted first: it is taken off again as soon as the unit is written.
-        let queued = counters.queued.fetch_add(unit.bytes.len(), Relaxed);
-        let outgoing = Outgoing::Unit { rtp, rtcp, unit: Arc::clone(unit), report, video: taken.video };
-        let is_given = match following {
-            _ if queued > 0 && queued + unit.bytes.len() > QUEUE_BYTES => false,
-            Following::Later => idle.write(outgoing, queue, &counters.queued),
-            Following::AtOnce => queue.try_send(outgoing).is_ok(),
-        };
-        if !is_given {
-            counters.queued.fetch_sub(unit.bytes.len(), Relaxed);
-            return self.discard(unit);
-        }
-        counters.packets.fetch_add(unit.packets, Relaxed);
-        if report {
-            taken.report_due = now + REPORT_PERIOD;
-        }
-        taken.wait = Wait::No;
-        self.got_nothing = false;
-        // One that is slow for good gets some frames now and then: that is no news each time.
-        if self.behind && self.tracks.iter().all(|taken| taken.wait != Wait::GoOn) && !self.is_half_full() {
-            self.behind = false;
-            let discarded = self.to.counters.discarded.load(Relaxed);
-            tracing::info!(reader = self.id, discarded, "a reader that was behind has caught up");
-        }
-    }
-
-    /// Sound goes on with the next packet that has room, video at a keyframe.
-    fn discard(&mut self, unit: &Unit) {
-        self.to.counters.discarded.fetch_add(unit.packets, Relaxed);
-        if self.tracks[unit.track].video {
-            self.tracks[unit.track].wait = Wait::GoOn;
-        }
-        if !std::mem::replace(&mut self.behind, true) && !self.to.queue.is_closed() {
-            tracing::warn!(reader = self.id, "a reader takes its packets too slowly: frames are discarded for it");
-        }
-    }
-}
-
-fn is_video(track: &Track) -> bool {
-    track.media == "video"
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The relay's own figures in Prometheus's text format, in front of those of its upstreams.
+//! Renders the Prometheus metrics of the relay, followed by the worker metrics of its upstreams.
 
 use std::fmt::Write as _;
 
@@ -6,42 +6,42 @@ use mtxfleet_ai_client::Metrics;
 
 use crate::streams::{StreamStatus, Totals};
 
-type Figure = (&'static str, &'static str, &'static str, fn(&Totals) -> f64);
+type Metric = (&'static str, &'static str, &'static str, fn(&Totals) -> f64);
 
-/// Named as the agent's own where it relays to its MediaMTX.
-const FIGURES: [Figure; 5] = [
-    ("streams", "gauge", "Streams open now.", |all| all.streams as f64),
+/// The agent of a relaying node exports the same names.
+const METRICS: [Metric; 5] = [
+    ("streams", "gauge", "Streams that are currently open.", |all| all.streams as f64),
     ("not_opened_total", "counter", "Streams that could not be read from the fleet.", |all| all.not_opened as f64),
-    ("packets_total", "counter", "RTP packets given to readers.", |all| all.packets as f64),
-    ("discarded_packets_total", "counter", "RTP packets not given: a reader took them too slowly.", |all| {
+    ("packets_total", "counter", "RTP packets sent to viewers.", |all| all.packets as f64),
+    ("discarded_packets_total", "counter", "RTP packets skipped because a viewer read too slowly.", |all| {
         all.discarded_packets as f64
     }),
-    ("lost_packets_total", "counter", "RTP packets that no leg and no recording brought.", |all| {
+    ("lost_packets_total", "counter", "RTP packets that neither a node nor a recording supplied.", |all| {
         all.lost_packets as f64
     }),
 ];
 
-const READERS: &str = "# HELP mtxfleet_relay_readers Readers connected now.\n# TYPE mtxfleet_relay_readers gauge\n";
+const READERS: &str =
+    "# HELP mtxfleet_relay_readers Viewers that are currently playing.\n# TYPE mtxfleet_relay_readers gauge\n";
 
-/// What a relay without streams shows, for the reference.
+/// Renders the metrics of a relay without streams, for the reference documentation.
 pub fn empty() -> String {
     page(&Totals::default(), &[], &Metrics::default())
 }
 
-/// Of all streams that there were, of those that are open, and of their upstreams as workers.
 pub(crate) fn page(totals: &Totals, open: &[StreamStatus], upstreams: &Metrics) -> String {
     let mut text = String::new();
-    for (name, kind, help, figure) in FIGURES {
-        // Writing to a `String` does not fail.
+    for (name, kind, help, value) in METRICS {
+        // Writing to a `String` cannot fail.
         let _ = writeln!(
             text,
             "# HELP mtxfleet_relay_{name} {help}\n# TYPE mtxfleet_relay_{name} {kind}\nmtxfleet_relay_{name} {}",
-            figure(totals)
+            value(totals)
         );
     }
     text.push_str(READERS);
     for status in open {
-        // Names of streams hold nothing that would have to be escaped.
+        // Stream names contain no characters that need escaping.
         let _ = writeln!(text, "mtxfleet_relay_readers{{stream=\"{}\"}} {}", status.stream, status.readers.len());
     }
     text + &upstreams.render()
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_has_the_sums_and_each_streams_readers() {
+    fn page_has_the_totals_and_the_viewers_of_each_stream() {
         let totals = Totals { streams: 1, packets: 70, discarded_packets: 7, lost_packets: 3, ..Totals::default() };
         let stream = StreamName::new("site/cam1").expect("a name");
         let open = [StreamStatus { stream, readers: vec![(60, 0), (10, 7)] }];

@@ -1,170 +1,199 @@
-//! RTP and RTCP packets as readers get them: payloads as they came, headers of our own (RFC 3550). No I/O.
+//! Serializes each frame once for all viewers. Packets keep everything that they arrived with, except for the SSRC and
+//! the offsets that join one leg's sequence numbers and timestamps to the next one's.
 
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::{BufMut as _, Bytes};
-use mtxfleet_ai_client::{Codec, Frame, ParameterSets};
+use mtxfleet_ai_client::LegKey;
+use mtxfleet_codec::{Codec, NalKind, RtpPacket, SenderReport, nal_units};
+use mtxfleet_rtsp::message::INTERLEAVED_PREFIX_LEN;
 use tokio::time::Instant;
 
-/// From 1900, where NTP begins, to 1970, in seconds.
+/// Seconds from the NTP epoch (1900) to the Unix epoch (1970).
 const NTP_TO_UNIX: u64 = 2_208_988_800;
 
-pub(crate) const RTP_HEADER: usize = 12;
+/// The RTCP packet type of a receiver report (RFC 3550, section 6.4.2).
+const RECEIVER_REPORT: u8 = 201;
 
-/// `$`, channel and length, before each packet on a connection (RFC 2326, section 10.12).
-pub(crate) const PREFIX: usize = 4;
-
-/// A sender report without report blocks.
-pub(crate) const REPORT: usize = 28;
-
-/// The packets of one frame. Shared by all readers.
+/// The packets of one frame, shared by all viewers.
 #[derive(Debug)]
 pub(crate) struct Unit {
     pub track: usize,
-    /// Decoding can begin here.
-    pub keyframe: bool,
-    /// As most readers get them: interleaved, on the [`usual_channel`].
+    /// A viewer that has skipped frames may resume here.
+    pub is_resume_point: bool,
+    /// The packets with their interleaved prefixes, on the track's default channel.
     pub bytes: Vec<u8>,
-    /// How many these are.
     pub packets: u64,
-    /// Of the first packet.
+    /// The sequence number of the first packet.
     pub sequence: u16,
-    /// Of every packet, in ticks of the track's clock.
     pub timestamp: u32,
-    /// When it was numbered.
-    pub came: Instant,
-    /// Goes out before the packets where one is due; `None` while the camera's time is not known.
-    pub report: Option<[u8; REPORT]>,
+    pub received: Instant,
+    /// A sender report for this frame's timestamp, or `None` if its wall-clock time is unknown.
+    pub report: Option<[u8; SenderReport::LEN]>,
+    /// The report holds this machine's time, because the upstream has not sent a report yet.
+    pub is_time_estimated: bool,
 }
 
-/// The channel of RTP that clients ask for, as a rule. The client library takes no more than 16 tracks, so it fits.
-pub(crate) const fn usual_channel(track: usize) -> u8 {
-    2 * track as u8
+/// A frame from the upstream.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct InputFrame<'a> {
+    pub track: usize,
+    pub packets: &'a [RtpPacket],
+    /// The leg whose sequence numbers the packets carry, or `None` for a frame from a recording.
+    pub leg: Option<LegKey>,
+    pub timestamp: u32,
+    pub is_keyframe: bool,
+    pub wall: Option<SystemTime>,
 }
 
-/// Where each packet stands in interleaved `bytes`, behind its prefix.
-pub(crate) fn places(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
-    let at = |start: usize| match bytes.get(start..)? {
-        [_, _, high, low, ..] => Some(start + PREFIX..start + PREFIX + usize::from(u16::from_be_bytes([*high, *low]))),
-        _ => None,
+/// Iterates over the positions of the packets in interleaved `bytes`, excluding their prefixes.
+pub(crate) fn packet_ranges(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
+    let at = |prefix: usize| {
+        let [_, _, high, low, ..] = bytes.get(prefix..)? else { return None };
+        let start = prefix + INTERLEAVED_PREFIX_LEN;
+        Some(start..start + usize::from(u16::from_be_bytes([*high, *low])))
     };
-    std::iter::successors(at(0), move |last| at(last.end))
+    std::iter::successors(at(0), move |previous| at(previous.end))
 }
 
-/// What a track's packets are numbered with.
+/// Writes the RTP headers of one track.
 #[derive(Debug)]
 pub(crate) struct Numbering {
     pub ssrc: u32,
+    codec: Codec,
     payload_type: u8,
-    next_sequence: u16,
-    last_timestamp: u32,
-    /// Packets and payload bytes so far, as sender reports tell them.
-    packets: u32,
-    octets: u32,
+    /// The interleaved channel that most viewers choose for this track.
+    channel: u8,
+    /// The leg of the previous frame, and the offset that is added to that leg's sequence numbers.
+    leg: Option<LegKey>,
+    offset: u16,
+    /// The next sequence number and the latest timestamp. `None` before the first packet.
+    position: Option<(u16, u32)>,
+    /// The totals for sender reports.
+    packet_count: u32,
+    octet_count: u32,
 }
 
 impl Numbering {
-    pub(crate) const fn new(ssrc: u32, payload_type: u8, first_sequence: u16) -> Self {
-        Self { ssrc, payload_type, next_sequence: first_sequence, last_timestamp: 0, packets: 0, octets: 0 }
-    }
-
-    /// Numbers the packets of the next frame of the track. A keyframe without parameter sets gets the camera's last ones, so
-    /// that whoever reads on learns of a camera that came back with others.
-    pub(crate) fn unit(&mut self, frame: &Frame) -> Unit {
-        let missing = frame.parameter_sets.as_ref().filter(|sets| !sets.in_frame);
-        let sets: Vec<Bytes> = missing.into_iter().flat_map(ParameterSets::nal_units).collect();
-        let mut payloads: Vec<_> = frame.packets().map(|packet| (&packet.payload[..], packet.marker)).collect();
-        // An access unit delimiter has to stay first.
-        let delimiters = payloads.iter().take_while(|(payload, _)| is_delimiter(frame.codec, payload)).count();
-        payloads.splice(delimiters..delimiters, sets.iter().map(|set| (&set[..], false)));
-        self.number(frame.track, frame.keyframe, frame.rtp_time, frame.wall, &payloads)
-    }
-
-    /// `payloads` have their marker bits with them.
-    pub(crate) fn number(
-        &mut self,
-        track: usize,
-        keyframe: bool,
-        rtp_time: i64,
-        wall: Option<SystemTime>,
-        payloads: &[(&[u8], bool)],
-    ) -> Unit {
-        // The lower 32 bits: RTP times wrap.
-        let timestamp = rtp_time as u32;
-        self.last_timestamp = timestamp;
-        let report = wall.and_then(to_ntp).map(|ntp| self.report(ntp, timestamp));
-        let (sequence, mut packets) = (self.next_sequence, 0);
-        let mut bytes =
-            Vec::with_capacity(payloads.iter().map(|(payload, _)| PREFIX + RTP_HEADER + payload.len()).sum());
-        for (payload, marker) in payloads {
-            // The upstream's packets came behind such a length too, with headers at least as long.
-            let Ok(length) = u16::try_from(RTP_HEADER + payload.len()) else { continue };
-            bytes.put_slice(&[b'$', usual_channel(track)]);
-            bytes.put_u16(length);
-            self.packet(&mut bytes, timestamp, payload, *marker);
-            packets += 1;
+    pub(crate) const fn new(ssrc: u32, codec: Codec, payload_type: u8, channel: u8) -> Self {
+        Self {
+            ssrc,
+            codec,
+            payload_type,
+            channel,
+            leg: None,
+            offset: 0,
+            position: None,
+            packet_count: 0,
+            octet_count: 0,
         }
-        Unit { track, keyframe, bytes, packets, sequence, timestamp, came: Instant::now(), report }
     }
 
-    fn packet(&mut self, to: &mut Vec<u8>, timestamp: u32, payload: &[u8], marker: bool) {
-        to.put_slice(&[0x80, (u8::from(marker) << 7) | (self.payload_type & 0x7f)]);
-        to.put_u16(self.next_sequence);
-        to.put_u32(timestamp);
-        to.put_u32(self.ssrc);
-        to.put_slice(payload);
-        self.next_sequence = self.next_sequence.wrapping_add(1);
-        self.packets = self.packets.wrapping_add(1);
-        self.octets = self.octets.wrapping_add(payload.len() as u32);
+    pub(crate) const fn position(&self) -> Option<(u16, u32)> {
+        self.position
     }
 
-    /// Filler data, which decoders pass over (H.264, section 7.3.2.7; H.265, section 7.3.2.8), with the numbers of the last packet.
-    pub(crate) fn filler(&self, codec: Codec) -> Option<Vec<u8>> {
-        let payload: &[u8] = match codec {
-            Codec::H264 => &[12, 0xff, 0x80],
-            Codec::H265 => &[38 << 1, 1, 0xff, 0x80],
-            _ => return None,
+    /// Leaves a gap in the sequence numbers, so that viewers can see that packets were lost between two legs.
+    pub(crate) fn skip(&mut self, lost_packets: u64) {
+        if let Some((next, _)) = &mut self.position {
+            *next = next.wrapping_add(lost_packets as u16);
+        }
+    }
+
+    /// Serializes the next frame. `parameter_sets` are inserted before it, in Annex B form, and are usually empty.
+    pub(crate) fn unit(&mut self, frame: InputFrame<'_>, parameter_sets: &[u8]) -> Unit {
+        let InputFrame { track, packets, leg, timestamp, is_keyframe, wall } = frame;
+        let first = packets.first().map_or(0, |packet| packet.sequence);
+        // Within one leg the offset stays constant, which preserves the camera's own gaps.
+        if std::mem::replace(&mut self.leg, leg) != leg || leg.is_none() {
+            self.offset = self.position.map_or(0, |(next, _)| next.wrapping_sub(first));
+        }
+        let mut unit = Unit {
+            track,
+            is_resume_point: is_keyframe,
+            bytes: Vec::with_capacity(packets.iter().map(|packet| INTERLEAVED_PREFIX_LEN + packet.wire_len()).sum()),
+            packets: 0,
+            sequence: first.wrapping_add(self.offset),
+            timestamp,
+            received: Instant::now(),
+            report: wall.and_then(to_ntp).map(|ntp| self.report(ntp, timestamp)),
+            is_time_estimated: false,
         };
-        let mut last = Self::new(self.ssrc, self.payload_type, self.next_sequence.wrapping_sub(1));
-        let mut packet = Vec::new();
-        last.packet(&mut packet, self.last_timestamp, payload, true);
-        Some(packet)
+        let mut to_insert = parameter_sets;
+        for packet in packets {
+            // An access unit delimiter must stay first.
+            if !to_insert.is_empty() && !self.codec.payload_has(&packet.payload, |kind| kind == NalKind::Delimiter) {
+                for nal in nal_units(std::mem::take(&mut to_insert)) {
+                    self.append(&mut unit, &RtpPacket::new(packet.sequence, 0, false, Bytes::copy_from_slice(nal)));
+                    self.offset = self.offset.wrapping_add(1);
+                }
+            }
+            self.append(&mut unit, packet);
+        }
+        unit
     }
 
-    /// A receiver report about nobody (RFC 3550, section 6.4.2), as who has sent nothing yet sends it.
-    pub(crate) fn sign_of_life(&self) -> [u8; 8] {
+    fn append(&mut self, unit: &mut Unit, packet: &RtpPacket) {
+        let sequence = packet.sequence.wrapping_add(self.offset);
+        self.write(&mut unit.bytes, self.channel, packet, sequence, unit.timestamp);
+        unit.packets += 1;
+        self.position = Some((sequence.wrapping_add(1), unit.timestamp));
+        self.packet_count = self.packet_count.wrapping_add(1);
+        self.octet_count = self.octet_count.wrapping_add(packet.payload.len() as u32);
+    }
+
+    fn write(&self, out: &mut Vec<u8>, channel: u8, packet: &RtpPacket, sequence: u16, timestamp: u32) {
+        // Only a parameter set from an SDP can be too long, because all other packets arrived with the same prefix.
+        let Ok(length) = u16::try_from(packet.wire_len()) else { return };
+        out.put_slice(&[b'$', channel]);
+        out.put_u16(length);
+        packet.write(out, self.payload_type, sequence, timestamp, self.ssrc);
+    }
+
+    /// Returns interleaved packets with `parameter_sets`, numbered so that they directly precede `unit`.
+    pub(crate) fn parameter_sets_before(&self, unit: &Unit, channel: u8, parameter_sets: &[u8]) -> Vec<u8> {
+        let mut sequence = unit.sequence.wrapping_sub(nal_units(parameter_sets).count() as u16);
+        let mut bytes = Vec::new();
+        for nal in nal_units(parameter_sets) {
+            self.write(
+                &mut bytes,
+                channel,
+                &RtpPacket::new(0, 0, false, Bytes::copy_from_slice(nal)),
+                sequence,
+                unit.timestamp,
+            );
+            sequence = sequence.wrapping_add(1);
+        }
+        bytes
+    }
+
+    /// Returns an interleaved packet of filler data with the numbers of the latest packet, if the codec has filler data.
+    pub(crate) fn filler(&mut self, channel: u8) -> Option<Vec<u8>> {
+        let packet = RtpPacket::new(0, 0, true, Bytes::from_static(mtxfleet_codec::filler(self.codec)?));
+        // If no frame has arrived yet, the first one must continue from the filler's sequence number.
+        let (next, timestamp) = *self.position.get_or_insert((0, 0));
+        let mut bytes = Vec::new();
+        self.write(&mut bytes, channel, &packet, next.wrapping_sub(1), timestamp);
+        Some(bytes)
+    }
+
+    /// Returns an empty receiver report, which is what a participant sends while it has no media.
+    pub(crate) const fn keepalive(&self) -> [u8; 8] {
         let [a, b, c, d] = self.ssrc.to_be_bytes();
-        [0x80, 201, 0, 1, a, b, c, d]
+        [0x80, RECEIVER_REPORT, 0, 1, a, b, c, d]
     }
 
-    /// RFC 3550, section 6.4.1.
-    fn report(&self, ntp: u64, timestamp: u32) -> [u8; REPORT] {
-        let mut report = [0; REPORT];
-        report[..4].copy_from_slice(&[0x80, 200, 0, 6]);
-        report[4..8].copy_from_slice(&self.ssrc.to_be_bytes());
-        report[8..16].copy_from_slice(&ntp.to_be_bytes());
-        report[16..20].copy_from_slice(&timestamp.to_be_bytes());
-        report[20..24].copy_from_slice(&self.packets.to_be_bytes());
-        report[24..].copy_from_slice(&self.octets.to_be_bytes());
-        report
+    fn report(&self, ntp: u64, timestamp: u32) -> [u8; SenderReport::LEN] {
+        let Self { ssrc, packet_count, octet_count, .. } = *self;
+        SenderReport { ssrc, ntp, timestamp, packet_count, octet_count }.to_bytes()
     }
 }
 
-/// H.264 type 9, H.265 type 35, in a packet of its own.
-fn is_delimiter(codec: Codec, payload: &[u8]) -> bool {
-    match (codec, payload.first()) {
-        (Codec::H264, Some(first)) => first & 0x1f == 9,
-        (Codec::H265, Some(first)) => (first >> 1) & 0x3f == 35,
-        _ => false,
-    }
-}
-
-/// Seconds since 1900 with 32 bits of fraction; `None` before 1970.
+/// Converts to seconds since 1900 with 32 fractional bits, which wrap in 2036. Returns `None` before 1970.
 fn to_ntp(wall: SystemTime) -> Option<u64> {
     let since = wall.duration_since(UNIX_EPOCH).ok()?;
     let fraction = (u64::from(since.subsec_nanos()) << 32) / 1_000_000_000;
-    // Wraps in 2036, as NTP does.
     Some((since.as_secs().wrapping_add(NTP_TO_UNIX) << 32) | fraction)
 }
 
@@ -172,45 +201,72 @@ fn to_ntp(wall: SystemTime) -> Option<u64> {
 mod tests {
     use std::time::Duration;
 
+    use mtxfleet_codec::RtpHeader;
+    use mtxfleet_stitch::{Stitch, StitchConfig};
+
     use super::*;
 
-    fn numbered(numbering: &mut Numbering, rtp_time: i64, wall: Option<SystemTime>, count: usize) -> Unit {
-        let payloads: Vec<_> = (1..=count).map(|number| (&b"payload"[..], number == count)).collect();
-        numbering.number(1, true, rtp_time, wall, &payloads)
+    fn two_legs() -> [Option<LegKey>; 2] {
+        let mut stitch = Stitch::new(Vec::new(), StitchConfig::default());
+        [(); 2].map(|()| Some(stitch.open_leg(Duration::ZERO)))
     }
 
-    fn packets(unit: &Unit) -> impl Iterator<Item = &[u8]> {
-        places(&unit.bytes).map(|place| &unit.bytes[place])
+    fn frame(packets: &[RtpPacket], leg: Option<LegKey>) -> InputFrame<'_> {
+        InputFrame { track: 0, packets, leg, timestamp: 9, is_keyframe: true, wall: None }
     }
 
-    #[test]
-    fn numbers_go_on_without_a_gap_across_frames_and_wraps() {
-        let mut numbering = Numbering::new(0x0102_0304, 96, 65_534);
-        let first = numbered(&mut numbering, -1, None, 3);
-        let second = numbered(&mut numbering, (1 << 32) + 5, None, 1);
-        let sequences: Vec<_> =
-            packets(&first).chain(packets(&second)).map(|p| u16::from_be_bytes([p[2], p[3]])).collect();
-        assert_eq!(sequences, [65_534, 65_535, 0, 1]);
-        assert_eq!((first.timestamp, second.timestamp), (u32::MAX, 5));
-        assert_eq!((first.sequence, second.sequence), (65_534, 1));
+    fn slices(sequences: &[u16]) -> Vec<RtpPacket> {
+        sequences.iter().map(|sequence| RtpPacket::new(*sequence, 0, false, Bytes::from_static(&[0x65, 1]))).collect()
     }
 
-    #[test]
-    fn a_packet_is_the_payload_behind_a_header_of_our_own() {
-        let unit = numbered(&mut Numbering::new(0x0102_0304, 96, 7), 9, None, 2);
-        let first = b"$\x02\x00\x13\x80\x60\x00\x07\x00\x00\x00\x09\x01\x02\x03\x04payload";
-        let last = b"$\x02\x00\x13\x80\xe0\x00\x08\x00\x00\x00\x09\x01\x02\x03\x04payload";
-        assert_eq!((unit.packets, unit.bytes), (2, [*first, *last].concat()), "the marker stays where it was");
+    /// The sequence number and the first payload byte of each packet.
+    fn sent(unit: &Unit) -> Vec<(u16, u8)> {
+        let packets = packet_ranges(&unit.bytes).map(|range| &unit.bytes[range]);
+        packets.map(|packet| (RtpHeader::parse(packet).unwrap().sequence, packet[12])).collect()
     }
 
     #[test]
-    fn a_report_tells_the_cameras_time_of_the_frame_and_what_was_sent_before() {
-        let mut numbering = Numbering::new(1, 96, 0);
-        assert_eq!(numbered(&mut numbering, 0, None, 2).report, None);
-        let wall = UNIX_EPOCH + Duration::from_millis(1_500);
-        let report = numbered(&mut numbering, 77, Some(wall), 1).report.expect("the time is known");
-        let word = |at: usize| u32::from_be_bytes([report[at], report[at + 1], report[at + 2], report[at + 3]]);
-        assert_eq!((word(8), word(12)), (2_208_988_801, 1 << 31));
-        assert_eq!((word(16), word(20), word(24)), (77, 2, 14));
+    fn sequence_numbers_keep_the_cameras_gaps_and_continue_across_legs_and_recordings() {
+        let (mut numbering, [old, new]) = (Numbering::new(1, Codec::H264, 96, 0), two_legs());
+        let mut push = |sequences: &[u16], leg, lost| {
+            numbering.skip(lost);
+            sent(&numbering.unit(frame(&slices(sequences), leg), &[])).iter().map(|sent| sent.0).collect::<Vec<_>>()
+        };
+        assert_eq!(push(&[65_534, 65_535, 1], old, 0), [65_534, 65_535, 1]);
+        assert_eq!(push(&[5], old, 3), [5]);
+        assert_eq!([push(&[0, 1], None, 0), push(&[0], None, 0)].concat(), [6, 7, 8]);
+        assert_eq!(push(&[700, 702], new, 0), [9, 11]);
+        assert_eq!(push(&[40], old, 2), [14], "two packets were lost between the legs");
+    }
+
+    #[test]
+    fn only_payload_type_ssrc_and_timestamp_of_a_packet_are_rewritten() {
+        let received = Bytes::from_static(b"\x90\xe1\x00\x07timessrc\xbe\xde\x00\x01wordpayload");
+        let packets = [RtpPacket::from_parts(&RtpHeader::parse(&received).unwrap(), received)];
+        let unit = Numbering::new(0x0102_0304, Codec::Other, 96, 2).unit(frame(&packets, None), &[]);
+        assert_eq!(
+            unit.bytes,
+            b"$\x02\x00\x1b\x90\xe0\x00\x07\x00\x00\x00\x09\x01\x02\x03\x04\xbe\xde\x00\x01wordpayload"
+        );
+    }
+
+    #[test]
+    fn inserted_parameter_sets_follow_the_delimiter_and_shift_later_packets() {
+        let (mut numbering, [leg, _]) = (Numbering::new(1, Codec::H264, 96, 0), two_legs());
+        let packets = [vec![RtpPacket::new(1, 0, false, Bytes::from_static(&[0x09, 0xf0]))], slices(&[2])].concat();
+        let unit = numbering.unit(frame(&packets, leg), &[0, 0, 0, 1, 0x67, 1, 0, 0, 0, 1, 0x68, 2]);
+        assert_eq!(sent(&unit), [(1, 0x09), (2, 0x67), (3, 0x68), (4, 0x65)]);
+        assert_eq!(sent(&numbering.unit(frame(&slices(&[3]), leg), &[])), [(5, 0x65)]);
+    }
+
+    #[test]
+    fn sender_report_has_the_frames_wall_time_and_the_totals_before_it() {
+        let (mut numbering, packets) = (Numbering::new(1, Codec::H264, 96, 0), slices(&[1, 2]));
+        assert_eq!(numbering.unit(frame(&packets, None), &[]).report, None);
+        let wall = Some(UNIX_EPOCH + Duration::from_millis(1_500));
+        let report = numbering.unit(InputFrame { wall, ..frame(&packets, None) }, &[]).report.unwrap();
+        let ntp = (2_208_988_801 << 32) | (1 << 31);
+        let expected = SenderReport { ssrc: 1, ntp, timestamp: 9, packet_count: 2, octet_count: 4 };
+        assert_eq!(SenderReport::parse(&report), Some(expected));
     }
 }

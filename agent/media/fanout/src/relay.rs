@@ -1,4 +1,5 @@
-//! The outside: configuration, the listener, status and end.
+//! The front end for `mtxfleet relay`: a local RTSP server, without authentication, for programs that cannot use the
+//! worker library.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,44 +7,51 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use mtxfleet_ai_client::{MetricsListener, StreamConfig};
+use mtxfleet_rtsp::message::read_raw;
+use mtxfleet_rtsp::unavailable;
 use mtxfleet_wire::StreamName;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::channel::Audience;
 use crate::session;
 use crate::streams::{StreamStatus, Streams, StreamsSettings};
 
-/// A worker id has no more characters than this.
-const LONGEST_WORKER: usize = 128;
+/// The maximum length of a worker ID.
+const MAX_WORKER_ID_LEN: usize = 128;
 
-/// After an error of `accept` that comes back at once (no file descriptor is left).
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// The delay after `accept` fails. Without it the loop would spin while no file descriptor is free.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Begin with [`RelayConfig::new`] and change fields as needed.
+/// How long a refused viewer may take to send its request, and how many such viewers are waited for at a time.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_PENDING_REFUSALS: usize = 64;
+
+/// Start from [`RelayConfig::new`] and change fields as needed.
 #[derive(Debug, Clone)]
 pub struct RelayConfig {
-    /// Where local readers connect.
+    /// The address that viewers connect to.
     pub listen: SocketAddr,
-    /// How every stream is opened; `stream`, `worker` and `rtp_packets` are filled in for each.
+    /// The template for every upstream. The relay fills in `stream` and `worker`.
     pub upstream: StreamConfig,
-    /// Streams are read as worker `PREFIX.STREAM`. Two relays of a fleet must not share it.
+    /// Each stream is read as the worker `PREFIX.STREAM`. Every relay of a fleet needs its own prefix.
     pub worker_prefix: String,
-    /// How long an upstream stays open after its last reader has left.
+    /// How long an upstream stays open after its last viewer has left.
     pub linger: Duration,
-    /// Streams open at a time.
+    /// The maximum number of open streams.
     pub max_streams: usize,
-    /// Connections of readers at a time.
+    /// The maximum number of viewer connections.
     pub max_connections: usize,
-    /// Newest first: a reader that is slower than its camera has frames left out, so that what it is sent is at most so old. It
-    /// goes on at keyframes, and no recordings are read. `None`: it gets every frame for which there is room, however late.
+    /// If set, frames are skipped so that a slow viewer is never further behind than this, and recordings are not read.
+    /// Otherwise a viewer gets every frame that fits into its queue.
     pub latest: Option<Duration>,
-    /// Where Prometheus finds the figures of the relay and its upstreams; `None`: nowhere.
+    /// The address of the Prometheus endpoint, if there is to be one.
     pub metrics: Option<SocketAddr>,
 }
 
 impl RelayConfig {
-    /// 10 s of lingering, 64 streams, 256 connections, no page of figures.
+    /// The defaults are a linger time of 10 s, 64 streams, 256 connections and no metrics endpoint.
     pub fn new(listen: SocketAddr, upstream: StreamConfig, worker_prefix: impl Into<String>) -> Self {
         Self {
             listen,
@@ -61,24 +69,23 @@ impl RelayConfig {
         StreamConfig {
             stream: stream.as_str().to_owned(),
             worker: worker(&self.worker_prefix, stream),
-            rtp_packets: true,
-            // What is recorded is old, and would go out as new.
+            // Recorded frames are old, so a viewer of the latest frames must not get them.
             recordings: self.upstream.recordings && self.latest.is_none(),
             ..self.upstream.clone()
         }
     }
 }
 
-/// Why a relay cannot start. Nothing is left running then.
+/// Why a relay could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("the relay cannot read from the fleet as it is configured")]
+    #[error("the settings for reading from the fleet are invalid")]
     Upstream(#[source] mtxfleet_ai_client::Error),
     #[error("cannot listen on {0}; choose another address")]
     Listen(SocketAddr, #[source] std::io::Error),
 }
 
-/// A relay that runs. Dropping it ends it; [`Relay::stop`] also waits until upstreams are closed.
+/// A running relay. Dropping it stops it. [`Relay::stop`] also waits until the upstreams are closed.
 #[derive(Debug)]
 pub struct Relay {
     address: SocketAddr,
@@ -87,10 +94,10 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Listens, and opens upstreams as readers come.
+    /// Starts listening. Upstreams are opened when viewers ask for them.
     ///
     /// # Errors
-    /// When the configuration of the upstream is not valid, or an address cannot be listened on.
+    /// Fails if the upstream configuration is invalid or an address cannot be bound.
     pub async fn start(config: RelayConfig) -> Result<Self, Error> {
         let probe = StreamConfig {
             stream: "any".to_owned(),
@@ -101,18 +108,25 @@ impl Relay {
         let listener = listening(config.listen, TcpListener::bind(config.listen).await)?;
         let address = listening(config.listen, listener.local_addr())?;
         if !address.ip().is_loopback() {
-            tracing::warn!(%address, "whoever reaches this address can read every stream: the relay asks for no password");
+            tracing::warn!(%address, "anyone who can reach this address can read every stream, because the relay has no authentication");
         }
         let RelayConfig { linger, max_streams, max_connections, latest, metrics, .. } = config;
         let upstream = Box::new(move |stream: &StreamName| Some(config.of_stream(stream)));
-        let streams = Streams::new(StreamsSettings { upstream, linger, max_streams, latest, waits: false });
+        let streams = Streams::new(StreamsSettings {
+            upstream,
+            linger,
+            max_streams,
+            latest,
+            audience: Audience::Viewers,
+            waits_for_camera: false,
+        });
         let metrics = match metrics {
             Some(listen) => {
                 let streams = Arc::clone(&streams);
                 let page = move || streams.metrics();
                 let listener = listening(listen, MetricsListener::start(listen, page).await)?;
                 if !listener.address().ip().is_loopback() {
-                    tracing::warn!(address = %listener.address(), "whoever reaches this address sees the names of all streams");
+                    tracing::warn!(address = %listener.address(), "anyone who can reach this address can see the names of all streams");
                 }
                 Some(listener)
             }
@@ -123,22 +137,21 @@ impl Relay {
         Ok(Self { address, streams, metrics })
     }
 
-    /// Where it listens.
+    /// The RTSP address, with the actual port if port 0 was configured.
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Where the figures are.
     pub fn metrics_address(&self) -> Option<SocketAddr> {
         self.metrics.as_ref().map(MetricsListener::address)
     }
 
-    /// Streams that are open, by name.
+    /// The open streams, sorted by name.
     pub fn status(&self) -> Vec<StreamStatus> {
         self.streams.status()
     }
 
-    /// Cuts the readers off and closes the upstreams, with TEARDOWN; a few seconds at most.
+    /// Disconnects the viewers and closes the upstreams with TEARDOWN. This takes a few seconds at most.
     pub async fn stop(self) {
         self.streams.shutdown.cancel();
         self.streams.tasks.close();
@@ -156,39 +169,44 @@ fn listening<T>(at: SocketAddr, listening: std::io::Result<T>) -> Result<T, Erro
     listening.map_err(|error| Error::Listen(at, error))
 }
 
-/// Does not end.
+/// Accepts viewers until the future is dropped.
 pub(crate) async fn accept(listener: TcpListener, streams: Arc<Streams>, max: usize) {
-    let places = Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)));
+    let permits = Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)));
+    let refusals = Arc::new(Semaphore::new(MAX_PENDING_REFUSALS));
     loop {
         let (socket, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted; if files ran out, raise `ulimit -n`");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tracing::warn!(%error, "cannot accept a connection; if file descriptors ran out, raise `ulimit -n`");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        match Arc::clone(&places).try_acquire_owned() {
-            Ok(place) => {
-                session::spawn(&streams, place, socket, BytesMut::with_capacity(16 * 1024));
+        match Arc::clone(&permits).try_acquire_owned() {
+            Ok(permit) => {
+                session::spawn(&streams, permit, socket, BytesMut::new());
             }
             Err(_) => {
-                tracing::warn!(%peer, max, "refused: as many readers as are allowed are connected");
-                refuse(socket).await;
+                tracing::warn!(%peer, max, "refused a viewer because the connection limit is reached");
+                tokio::spawn(refuse(socket, Arc::clone(&refusals).try_acquire_owned().ok()));
             }
         }
     }
 }
 
-/// The answer fits into the socket's empty buffer, so this does not wait.
-async fn refuse(mut socket: TcpStream) {
-    let _ = socket.write_all(b"RTSP/1.0 503 Service Unavailable\r\n\r\n").await;
+/// Answers with 503. With a `permit` it first waits for the request, so that the response can repeat the `CSeq`.
+async fn refuse(mut socket: TcpStream, permit: Option<OwnedSemaphorePermit>) {
+    let mut buffer = BytesMut::new();
+    let wait = if permit.is_some() { REFUSAL_TIMEOUT } else { Duration::ZERO };
+    let request = tokio::time::timeout(wait, read_raw(&mut socket, &mut buffer)).await;
+    let request = if let Ok(Ok(Some((_, bytes)))) = request { bytes } else { buffer };
+    _ = socket.write_all(&unavailable(&request)).await;
 }
 
-/// `relay-1.site~cam1`: one worker for each stream. Worker ids have no slash.
+/// Returns the worker ID for one stream, such as `relay-1.site~cam1`. Worker IDs cannot contain slashes.
 pub fn worker(prefix: &str, stream: &StreamName) -> String {
     let all = format!("{prefix}.{}", stream.as_str().replace('/', "~"));
-    all.chars().take(LONGEST_WORKER).collect()
+    all.chars().take(MAX_WORKER_ID_LEN).collect()
 }
 
 #[cfg(test)]
@@ -196,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_wants_the_newest_frames_gets_none_of_a_recording() {
+    fn relay_for_the_latest_frames_reads_no_recordings() {
         let upstream = StreamConfig::new("", "", "rtsp://127.0.0.1:1", "lab");
         let config = RelayConfig::new(([127, 0, 0, 1], 0).into(), upstream, "relay-1");
         let newest = RelayConfig { latest: Some(Duration::from_secs(2)), ..config.clone() };
@@ -205,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn each_stream_has_a_worker_id_that_is_valid() {
+    fn every_stream_gets_a_valid_worker_id() {
         for stream in ["cam1", "site/cam1", &"x".repeat(256)] {
             let stream = StreamName::new(stream).expect("a name");
             mtxfleet_wire::WorkerId::new(worker("relay-1", &stream)).expect("a worker id");

@@ -1,4 +1,5 @@
-//! The relay for a load balancer: connections that it lets in, each to one stream, whose readers wait for a camera that is away.
+//! The front end for `mtxfleet balancer`. The balancer authenticates each viewer for one stream and then passes the
+//! connection here. Viewers stay connected while their camera is offline.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,21 +7,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Socket, Successor, plain_fd};
+use mtxfleet_rtsp::sdp::Description;
+use mtxfleet_rtsp::{HandoverConnection, HandoverKind, KeyframeClock, Socket, Successor, plain_fd};
 use mtxfleet_wire::StreamName;
 use tokio::net::TcpStream;
 
-use crate::message::MessageReader;
-use crate::session::{self, Movable, Opened};
+use crate::channel::Audience;
+use crate::session::{self, Connection, Movable};
 use crate::streams::{JoinError, Lease, StreamStatus, Streams, StreamsSettings, Totals, Upstream};
 use crate::unread::Unread;
 
+/// How long an upstream may take to notice that its camera has reconnected with other tracks.
+const TRACK_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+
 pub struct SharedConfig {
-    /// How a stream is opened; `None` when it cannot be.
     pub upstream: Box<Upstream>,
-    /// How long an upstream stays open after its last reader has left.
+    /// How long an upstream stays open after its last viewer has left.
     pub linger: Duration,
-    /// Streams open at a time.
+    /// The maximum number of open streams.
     pub max_streams: usize,
     pub successor: Successor,
 }
@@ -31,92 +35,117 @@ impl std::fmt::Debug for SharedConfig {
     }
 }
 
-/// Dropping it ends every stream.
+/// The streams that a balancer's viewers share. Dropping it closes all of them.
 #[derive(Debug)]
 pub struct Shared {
     streams: Arc<Streams>,
     successor: Successor,
 }
 
-/// A stream that is open for one viewer.
+/// Keeps a stream open for one viewer.
 #[derive(Debug)]
 pub struct Joined(Lease);
 
-impl Joined {
-    /// Tracks that its readers get.
-    pub fn tracks(&self) -> usize {
-        self.0.channel.tracks.len()
-    }
-}
-
-/// One who was let in.
+/// An authenticated viewer.
 #[derive(Debug)]
 pub struct Viewer {
-    /// The connection's two ends, own and other.
+    /// The local and the remote address of the connection.
     pub ends: (SocketAddr, SocketAddr),
-    /// It would rather skip frames than be later than this; `None`: it gets every frame for which there is room.
+    /// If set, frames are skipped so that the viewer is never further behind than this.
     pub latest: Option<Duration>,
-    /// By which a successor lets him in.
-    pub errand: HandoverKind,
+    /// The message with which a new process admits this viewer during a handover.
+    pub handover: HandoverKind,
 }
 
 impl Shared {
     pub fn new(config: SharedConfig) -> Self {
         let SharedConfig { upstream, linger, max_streams, successor } = config;
-        let settings = StreamsSettings { upstream, linger, max_streams, latest: None, waits: true };
+        let audience = Audience::Viewers;
+        let settings =
+            StreamsSettings { upstream, linger, max_streams, latest: None, audience, waits_for_camera: true };
         Self { streams: Streams::new(settings), successor }
     }
 
-    /// To be called for a connection as soon as it is there.
+    /// Sets the socket options for a viewer. Call it as soon as a connection is accepted.
     pub fn prepare(socket: &TcpStream) {
         session::prepare(socket);
     }
 
-    /// A stream, as soon as it delivers. May be dropped while it waits.
+    /// Waits until the stream is open. Cancel-safe.
+    ///
+    /// `sdp` is what a node has just described to the viewer. If the open stream has other tracks, its upstream is about
+    /// to end, and the stream is opened again.
     ///
     /// # Errors
-    /// [`JoinError`].
-    pub async fn join(&self, stream: &StreamName) -> Result<Joined, JoinError> {
+    /// See [`JoinError`].
+    pub async fn join(&self, stream: &StreamName, sdp: Option<&Description>) -> Result<Joined, JoinError> {
+        let lease = self.streams.join(stream).await?;
+        if sdp.is_none_or(|sdp| lease.channel.has_tracks_of(sdp)) {
+            return Ok(Joined(lease));
+        }
+        let closed = tokio::time::timeout(TRACK_CHANGE_TIMEOUT, lease.channel.closed.cancelled()).await;
+        closed.map_err(|_| JoinError::TracksDiffer)?;
         self.streams.join(stream).await.map(Joined)
     }
 
-    /// Serves the viewer this stream, and no other, until the connection ends or the successor has it. `read` was read of it already, from
-    /// the request on that is to be answered.
-    pub async fn serve(&self, joined: Joined, viewer: Viewer, socket: Socket, read: BytesMut) {
-        self.go_on(Opened::new(Arc::clone(&self.streams), Some(joined.0)), viewer, socket, read).await;
+    /// Serves the joined stream to the viewer. `buffer` starts with the request that is to be answered first.
+    ///
+    /// Returns the connection and its unanswered bytes if the viewer sends TEARDOWN or asks for another stream. Returns
+    /// `None` if the connection has ended or was handed over to a new process.
+    pub async fn serve(
+        &self,
+        joined: Joined,
+        viewer: Viewer,
+        socket: Socket,
+        buffer: BytesMut,
+    ) -> Option<(Socket, BytesMut)> {
+        self.run(Connection::new(Arc::clone(&self.streams), Some(joined.0)), viewer, socket, buffer).await
     }
 
-    /// The same for one whom the process before this one has served.
+    /// Like [`Self::serve`], for a viewer that the previous process hands over.
     ///
     /// # Errors
-    /// When he stays there.
-    pub async fn take_over(&self, joined: Joined, viewer: Viewer, call: HandoverConnection) -> io::Result<()> {
-        let mut opened = Opened::new(Arc::clone(&self.streams), Some(joined.0));
-        let (socket, read) = opened.take_over(call).await?;
-        self.go_on(opened, viewer, Socket::Left(socket), read).await;
-        Ok(())
+    /// Fails if the handover fails. The viewer then stays with the previous process.
+    pub async fn take_over(
+        &self,
+        joined: Joined,
+        viewer: Viewer,
+        call: HandoverConnection,
+    ) -> io::Result<Option<(Socket, BytesMut)>> {
+        let mut connection = Connection::new(Arc::clone(&self.streams), Some(joined.0));
+        let (socket, buffer) = connection.take_over(call).await?;
+        Ok(self.run(connection, viewer, Socket::Left(socket), buffer).await)
     }
 
-    async fn go_on(&self, opened: Opened, viewer: Viewer, socket: Socket, read: BytesMut) {
-        let Viewer { ends: (own, peer), latest, errand } = viewer;
+    async fn run(
+        &self,
+        connection: Connection,
+        viewer: Viewer,
+        socket: Socket,
+        buffer: BytesMut,
+    ) -> Option<(Socket, BytesMut)> {
+        let Viewer { ends: (own, peer), latest, handover } = viewer;
         let latest = latest.map(|latest| (latest, Unread::new(own, peer)));
         let plain = plain_fd(&socket).and_then(|socket| socket.try_clone_to_owned().ok());
-        let movable = plain.map(|socket| Movable { successor: self.successor.clone(), errand, socket });
-        let (from, to) = tokio::io::split(socket);
-        opened.serve(MessageReader::after(read, from), to, Some(peer), latest, movable).await;
+        let movable = plain.map(|socket| Movable { successor: self.successor.clone(), kind: handover, socket });
+        connection.serve(socket, buffer, peer, latest, movable).await
     }
 
-    /// Streams that are open, by name.
+    /// The open streams, sorted by name.
     pub fn status(&self) -> Vec<StreamStatus> {
         self.streams.status()
     }
 
-    /// Since the start.
+    /// Returns the keyframe clock of an open stream.
+    pub fn keyframes(&self, stream: &StreamName) -> Option<KeyframeClock> {
+        self.streams.keyframes(stream)
+    }
+
     pub fn totals(&self) -> Totals {
         self.streams.totals()
     }
 
-    /// For Prometheus: the same figures as `mtxfleet relay` has.
+    /// The same Prometheus metrics that `mtxfleet relay` exports.
     pub fn metrics(&self) -> String {
         self.streams.metrics()
     }

@@ -1,16 +1,17 @@
-//! A reader that comes from another process, or got packets of his own, goes on with the numbers that he knows: his packets get them as
-//! they are written. No I/O.
+//! Per-viewer offsets for SSRC, sequence numbers and timestamps. A viewer needs them after it was handed over from
+//! another process, or after it was sent filler packets, so that its numbers continue without a jump.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use mtxfleet_codec::RtpHeader;
 use mtxfleet_wire::fnv1a;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::packet::{RTP_HEADER, Unit, places};
+use crate::packet::{Unit, packet_ranges};
 
-/// From the numbers of a track to those of one reader.
+/// Converts a track's numbers to those of one viewer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shift {
     pub ssrc: u32,
@@ -19,67 +20,73 @@ pub(crate) struct Shift {
 }
 
 impl Shift {
-    /// RFC 3550, section 5.1.
-    pub(crate) fn packet(self, packet: &mut [u8]) {
+    const fn none(ssrc: u32) -> Self {
+        Self { ssrc, sequence: 0, timestamp: 0 }
+    }
+
+    /// Rewrites an RTP header (RFC 3550, section 5.1).
+    pub(crate) fn apply_to_packet(self, packet: &mut [u8]) {
         let sequence = u16::from_be_bytes([packet[2], packet[3]]).wrapping_add(self.sequence);
         packet[2..4].copy_from_slice(&sequence.to_be_bytes());
-        self.time(&mut packet[4..8]);
+        self.shift_timestamp(&mut packet[4..8]);
         packet[8..12].copy_from_slice(&self.ssrc.to_be_bytes());
     }
 
-    /// RFC 3550, section 6.4.1.
-    pub(crate) fn report(self, report: &mut [u8]) {
+    /// Rewrites a sender report (RFC 3550, section 6.4.1).
+    pub(crate) fn apply_to_report(self, report: &mut [u8]) {
         report[4..8].copy_from_slice(&self.ssrc.to_be_bytes());
-        self.time(&mut report[16..20]);
+        self.shift_timestamp(&mut report[16..20]);
     }
 
-    fn time(self, at: &mut [u8]) {
-        let time = u32::from_be_bytes([at[0], at[1], at[2], at[3]]).wrapping_add(self.timestamp);
-        at.copy_from_slice(&time.to_be_bytes());
+    fn shift_timestamp(self, field: &mut [u8]) {
+        let timestamp = u32::from_be_bytes([field[0], field[1], field[2], field[3]]).wrapping_add(self.timestamp);
+        field.copy_from_slice(&timestamp.to_be_bytes());
     }
 }
 
-/// One track of one reader.
+/// What has been written to one viewer on one track.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Written {
     pub last: Option<Arc<Unit>>,
     pub shift: Option<Shift>,
 }
 
-/// Where a reader is with a track, in words that another process understands.
+/// A viewer's position in a track, as it is sent to a new process. The field names must stay compatible with the
+/// previous release.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Position {
     ssrc: u32,
-    last: Option<Last>,
+    last: Option<LastFrame>,
 }
 
-/// The last frame that he got.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Last {
+struct LastFrame {
+    /// The hash of the payloads.
     content: u64,
     age: Duration,
-    /// Two processes have the same, unless a camera began anew while only one of them read it.
+    /// The timestamp before the shift. Both processes have the same value, unless the camera reconnected while only one
+    /// of them was reading it.
     own_timestamp: u32,
-    /// As he saw them.
+    /// The numbers that the viewer saw.
     sequence: u16,
     timestamp: u32,
 }
 
 impl Written {
-    /// A packet with the numbers of the track's last one comes behind that; all later ones make room for it.
-    pub(crate) fn one_more(&mut self, packet: &mut [u8]) {
+    /// Numbers an extra packet that has the numbers of the track's latest packet. All later packets move up by one.
+    pub(crate) fn insert(&mut self, packet: &mut [u8]) {
         let ssrc = u32::from_be_bytes([packet[8], packet[9], packet[10], packet[11]]);
-        let shift = self.shift.get_or_insert(Shift { ssrc, sequence: 0, timestamp: 0 });
+        let shift = self.shift.get_or_insert(Shift::none(ssrc));
         shift.sequence = shift.sequence.wrapping_add(1);
-        shift.packet(packet);
+        shift.apply_to_packet(packet);
     }
 
-    /// `ssrc` is the track's own.
+    /// `ssrc` is the track's SSRC in this process.
     pub(crate) fn position(&self, ssrc: u32) -> Position {
-        let shift = self.shift.unwrap_or(Shift { ssrc, sequence: 0, timestamp: 0 });
-        let last = self.last.as_ref().map(|unit| Last {
-            content: content(unit),
-            age: unit.came.elapsed(),
+        let shift = self.shift.unwrap_or(Shift::none(ssrc));
+        let last = self.last.as_ref().map(|unit| LastFrame {
+            content: content_hash(unit),
+            age: unit.received.elapsed(),
             own_timestamp: unit.timestamp,
             sequence: unit.sequence.wrapping_add(shift.sequence),
             timestamp: unit.timestamp.wrapping_add(shift.timestamp),
@@ -89,21 +96,24 @@ impl Written {
 }
 
 impl Position {
-    /// The same among this process's frames of the track, as of `told`; `None` where they lack his last one. Of several alike, as silence
-    /// and a still scene have, that of the same time counts; unless it `must_be_sure`, else the one that came when his did.
-    pub(crate) fn among<'a>(
+    /// Finds the viewer's last frame among this process's `units`. The position was recorded at `recorded_at`.
+    ///
+    /// Silence and still scenes produce identical frames, so the frame with the same timestamp is preferred. Unless
+    /// `exact_only` is set, the fallback is the identical frame that arrived closest in time.
+    pub(crate) fn locate<'a>(
         &self,
         units: impl DoubleEndedIterator<Item = &'a Arc<Unit>> + Clone,
-        told: Instant,
-        must_be_sure: bool,
+        recorded_at: Instant,
+        exact_only: bool,
     ) -> Option<Written> {
-        let Some(last) = &self.last else {
-            return Some(Written { last: None, shift: Some(Shift { ssrc: self.ssrc, sequence: 0, timestamp: 0 }) });
+        let Some(last) = &self.last else { return Some(Written { last: None, shift: Some(Shift::none(self.ssrc)) }) };
+        let is_identical = |unit: &&Arc<Unit>| content_hash(unit) == last.content;
+        let distance = |unit: &&Arc<Unit>| {
+            let expected = unit.received + last.age;
+            expected.max(recorded_at) - expected.min(recorded_at)
         };
-        let is_alike = |unit: &&Arc<Unit>| content(unit) == last.content;
-        let apart = |unit: &&Arc<Unit>| (unit.came + last.age).max(told) - (unit.came + last.age).min(told);
-        let unit = match units.clone().filter(|unit| unit.timestamp == last.own_timestamp).rfind(is_alike) {
-            None if !must_be_sure => units.filter(is_alike).min_by_key(apart),
+        let unit = match units.clone().filter(|unit| unit.timestamp == last.own_timestamp).rfind(is_identical) {
+            None if !exact_only => units.filter(is_identical).min_by_key(distance),
             found => found,
         }?;
         let sequence = last.sequence.wrapping_sub(unit.sequence);
@@ -112,31 +122,43 @@ impl Position {
     }
 }
 
-fn content(unit: &Unit) -> u64 {
-    places(&unit.bytes).fold(0, |hash: u64, place| hash.rotate_left(1) ^ fnv1a(&unit.bytes[place][RTP_HEADER..]))
+fn content_hash(unit: &Unit) -> u64 {
+    let packets = packet_ranges(&unit.bytes).map(|range| &unit.bytes[range]);
+    let payloads = packets.filter_map(|packet| Some(&packet[RtpHeader::parse(packet)?.payload]));
+    payloads.fold(0, |hash: u64, payload| hash.rotate_left(1) ^ fnv1a(payload))
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use mtxfleet_codec::{Codec, RtpPacket};
+    use mtxfleet_rtsp::message::INTERLEAVED_PREFIX_LEN;
+
     use super::*;
-    use crate::packet::{Numbering, PREFIX};
+    use crate::packet::{InputFrame, Numbering};
 
     #[tokio::test(start_paused = true)]
-    async fn of_frames_that_are_alike_a_reader_goes_on_behind_the_one_that_came_with_his() {
-        let (mut old, mut new) = (Numbering::new(1, 0, 100), Numbering::new(2, 0, 7));
-        let unit = |of: &mut Numbering, time| Arc::new(of.number(0, true, time, None, &[(b"silence", true)]));
-        let (mut his, mut ours) = (Vec::new(), Vec::new());
+    async fn among_identical_frames_the_viewer_continues_after_the_one_that_arrived_at_the_same_time() {
+        let [mut old, mut new] = [1, 2].map(|ssrc| Numbering::new(ssrc, Codec::Other, 0, 0));
+        let unit = |numbering: &mut Numbering, timestamp| {
+            let packets = &[RtpPacket::new(timestamp as u16, 0, true, Bytes::from_static(b"silence"))];
+            Arc::new(
+                numbering
+                    .unit(InputFrame { track: 0, packets, leg: None, timestamp, is_keyframe: true, wall: None }, &[]),
+            )
+        };
+        let (mut old_units, mut new_units) = (Vec::new(), Vec::new());
         for number in 0..5 {
             tokio::time::advance(Duration::from_millis(20)).await;
-            his.push(unit(&mut old, 160 * number));
-            ours.push(unit(&mut new, 9_000 + 160 * number));
+            old_units.push(unit(&mut old, 160 * number));
+            new_units.push(unit(&mut new, 9_000 + 160 * number));
         }
-        let position = Written { last: Some(Arc::clone(&his[2])), shift: None }.position(1);
-        assert!(position.among(ours.iter(), Instant::now(), true).is_none());
-        let shift = position.among(ours.iter(), Instant::now(), false).expect("it is there").shift.expect("one");
-        let mut next = ours[3].bytes[PREFIX..].to_vec();
-        shift.packet(&mut next);
-        assert_eq!(next, his[3].bytes[PREFIX..]);
-        assert!(position.among(ours[..0].iter(), Instant::now(), false).is_none());
+        let position = Written { last: Some(Arc::clone(&old_units[2])), shift: None }.position(1);
+        assert!(position.locate(new_units.iter(), Instant::now(), true).is_none());
+        let shift = position.locate(new_units.iter(), Instant::now(), false).unwrap().shift.unwrap();
+        let mut next = new_units[3].bytes[INTERLEAVED_PREFIX_LEN..].to_vec();
+        shift.apply_to_packet(&mut next);
+        assert_eq!(next, old_units[3].bytes[INTERLEAVED_PREFIX_LEN..]);
+        assert!(position.locate(new_units[..0].iter(), Instant::now(), false).is_none());
     }
 }

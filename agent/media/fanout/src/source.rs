@@ -1,5 +1,5 @@
-//! The relay as a media server's own source: connections that a resolver hands over, streams that are read from their
-//! owners, and followed when these change.
+//! The front end for a relaying distribution node. The agent's resolver passes MediaMTX's source connections here. Each
+//! stream is read directly from its owner, and moves without a gap when the owner changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,90 +10,97 @@ use mtxfleet_wire::{NodeId, StreamName};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use crate::channel::Audience;
 use crate::session;
 use crate::streams::{StreamStatus, Streams, StreamsSettings, Totals};
 
-/// MediaMTX keeps a stream for a while after its last reader itself; this is for one that is started again.
+/// MediaMTX already keeps a stream open after its last viewer, so this only needs to cover a restart of the source.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// MediaMTX gives a source 10 s to answer.
-const OPEN_WITHIN: Duration = Duration::from_secs(8);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// An owner that does not answer, as one whose machine is gone, is asked again, or the next one is.
+/// After this long without a response, the connection to the owner is retried.
 const LEG_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// MediaMTX ends a source that sends nothing for 10 s; nothing is read for nobody much longer.
+/// MediaMTX closes a source after 10 s of silence, so retrying for much longer would serve no one.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
 pub struct SourceConfig {
-    /// For whom streams are pulled.
+    /// The node that the streams are pulled for.
     pub node: NodeId,
-    /// For the owners' servers.
+    /// The credentials for the owners' MediaMTX.
     pub credentials: Option<Credentials>,
-    /// How they are reached (as they are named).
-    pub entrance: Option<Arc<dyn Connector>>,
-    /// Connections, each of one stream, at a time.
+    /// Opens the connections to owners. Without it, plain TCP is used.
+    pub connector: Option<Arc<dyn Connector>>,
+    /// The maximum number of connections. Each carries one stream.
     pub max_streams: usize,
 }
 
-/// Where a stream is; `None` when nobody knows, or may be asked for it.
+/// Returns a receiver that tracks a stream's owner, or `None` if no usable owner is known.
 pub type Find = dyn Fn(&StreamName) -> Option<watch::Receiver<Option<Owner>>> + Send + Sync;
 
-/// Dropping it ends every stream.
+/// The streams that an agent relays to its MediaMTX. Dropping it closes all of them.
 #[derive(Debug)]
 pub struct Source {
     streams: Arc<Streams>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-/// Room for one connection.
+/// Reserves a slot for one connection.
 #[derive(Debug)]
 pub struct ReaderPermit(OwnedSemaphorePermit);
 
 impl Source {
-    /// Nothing is opened before a connection comes. Needs a tokio runtime only then.
+    /// Opens nothing and needs no Tokio runtime until the first connection is adopted.
     pub fn new(config: SourceConfig, find: Box<Find>) -> Self {
-        let places = Arc::new(Semaphore::new(config.max_streams.min(Semaphore::MAX_PERMITS)));
-        let SourceConfig { node, credentials, entrance, max_streams } = config;
+        let permits = Arc::new(Semaphore::new(config.max_streams.min(Semaphore::MAX_PERMITS)));
+        let SourceConfig { node, credentials, connector, max_streams } = config;
         let upstream = move |stream: &StreamName| {
             let follow = Follow { owner: find(stream)?, node: node.clone() };
             Some(StreamConfig {
-                open_timeout: OPEN_WITHIN,
+                open_timeout: OPEN_TIMEOUT,
                 leg_timeout: LEG_TIMEOUT,
                 give_up_after: Some(GIVE_UP_AFTER),
-                connector: entrance.clone(),
+                connector: connector.clone(),
                 ..StreamConfig::following(stream.as_str(), follow, credentials.clone())
             })
         };
-        // A stream that lingers has no connection any more.
+        // Lingering streams have no connection, so there can be more streams than connections.
         let max_streams = max_streams.saturating_mul(2);
         let upstream = Box::new(upstream);
-        let settings = StreamsSettings { upstream, linger: LINGER, max_streams, latest: None, waits: false };
-        Self { streams: Streams::new(settings), places }
+        let settings = StreamsSettings {
+            upstream,
+            linger: LINGER,
+            max_streams,
+            latest: None,
+            audience: Audience::MediaMtx,
+            waits_for_camera: false,
+        };
+        Self { streams: Streams::new(settings), permits }
     }
 
-    /// `None` when as many connections as are allowed are served.
-    pub fn place(&self) -> Option<ReaderPermit> {
-        Arc::clone(&self.places).try_acquire_owned().ok().map(ReaderPermit)
+    /// Returns `None` if the connection limit is reached.
+    pub fn permit(&self) -> Option<ReaderPermit> {
+        Arc::clone(&self.permits).try_acquire_owned().ok().map(ReaderPermit)
     }
 
-    /// Serves a connection of which `read` was read already, in a task of its own.
-    pub fn adopt(&self, place: ReaderPermit, socket: TcpStream, read: &[u8]) {
-        session::spawn(&self.streams, place.0, socket, BytesMut::from(read));
+    /// Serves a connection in a new task. `read` holds the bytes that were already read from it.
+    pub fn adopt(&self, permit: ReaderPermit, socket: TcpStream, read: &[u8]) {
+        session::spawn(&self.streams, permit.0, socket, BytesMut::from(read));
     }
 
-    /// Whether somebody is served, or waits for a stream to open.
+    /// Whether any connection or upstream is open.
     pub fn is_in_use(&self) -> bool {
         !self.streams.tasks.is_empty()
     }
 
-    /// Streams that are open, by name.
+    /// The open streams, sorted by name.
     pub fn status(&self) -> Vec<StreamStatus> {
         self.streams.status()
     }
 
-    /// Since the start.
     pub fn totals(&self) -> Totals {
         self.streams.totals()
     }

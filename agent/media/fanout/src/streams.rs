@@ -1,4 +1,5 @@
-//! Opens the upstream of a stream for its first reader, closes it some time after the last.
+//! Opens the upstream of a stream for its first viewer, feeds it to the channel, and closes it some time after the last
+//! viewer has left.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -6,79 +7,91 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_ai_client::{Item, Metrics, State, Status, StitchCounters, Stream, StreamConfig};
+use mtxfleet_rtsp::KeyframeClock;
+use mtxfleet_rtsp::http_tunnel::Tunnels;
+use mtxfleet_rtsp::threads::MediaThread;
 use mtxfleet_wire::StreamName;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::channel::{self, Channel, Following};
+use crate::channel::{Audience, Channel, KEEPALIVE_INTERVAL, NextFrame};
 use crate::metrics;
+use crate::packet::InputFrame;
 
-/// A frame that came longer ago was held back, as those that follow a recording are: more come at once.
-const LATE: Duration = Duration::from_secs(1);
+/// A frame that is older than this was held back, for example behind a recording, so a burst of frames follows it.
+const BURST_AGE: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether readers have room for what comes faster than a camera sends.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+/// How often the viewers' queues are checked while a burst waits for them.
+const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What one stream is doing.
+/// Limits the log volume for a camera that loses packets constantly.
+const GAP_WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The state of one open stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamStatus {
     pub stream: StreamName,
-    /// For each reader, the packets given to it and those discarded since it was too slow.
+    /// For each playing viewer, the packets sent to it and the packets skipped because it was too slow.
     pub readers: Vec<(u64, u64)>,
 }
 
-/// What all streams together did.
+/// Totals over all streams since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Open now.
+    /// Streams that are currently open.
     pub streams: usize,
-    /// That could not be opened.
+    /// Failed attempts to open a stream.
     pub not_opened: u64,
-    /// Packets given to readers.
+    /// Packets sent to viewers.
     pub packets: u64,
-    /// Packets not given, since a reader took them too slowly.
+    /// Packets skipped because a viewer read too slowly.
     pub discarded_packets: u64,
-    /// Times that a leg took over from another.
+    /// How often one leg took over from another.
     pub handovers: u64,
-    /// Of these, without proof that nothing is missing.
+    /// Handovers in which frames may have been lost.
     pub unproven_handovers: u64,
-    /// Packets that no leg brought.
+    /// Packets that neither a leg nor a recording supplied.
     pub lost_packets: u64,
 }
 
 /// Why a stream cannot be read.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum JoinError {
-    #[error("as many streams as are allowed are open")]
+    #[error("the limit on open streams is reached")]
     TooMany,
     #[error("{0}")]
     NotOpened(String),
+    #[error("the node describes other tracks than the open stream has")]
+    TracksDiffer,
 }
 
 #[derive(Debug)]
 pub(crate) struct Streams {
     pub settings: StreamsSettings,
     open: Mutex<Open>,
-    /// Follows what is opened.
+    /// The worker metrics of all upstreams.
     upstreams: Metrics,
-    /// Cancelled when the relay ends.
+    /// Cancelled when the server stops.
     pub shutdown: CancellationToken,
     pub tasks: TaskTracker,
+    pub tunnels: Tunnels,
 }
 
+/// Returns the configuration for reading a stream, or `None` if the stream cannot be read.
 pub type Upstream = dyn Fn(&StreamName) -> Option<StreamConfig> + Send + Sync;
 
 pub(crate) struct StreamsSettings {
-    /// How a stream is opened; `None` when it cannot be.
     pub upstream: Box<Upstream>,
-    /// How long an upstream stays open without readers.
+    /// How long an upstream stays open without viewers.
     pub linger: Duration,
     pub max_streams: usize,
-    /// A reader that is further behind has frames left out.
+    /// Frames are skipped for viewers that fall further behind than this.
     pub latest: Option<Duration>,
-    /// Readers are told that the stream is alive while nobody delivers it, too, so that they wait for it.
-    pub waits: bool,
+    pub audience: Audience,
+    /// Keepalives continue while no node delivers the stream, so that viewers wait for the camera to return.
+    pub waits_for_camera: bool,
 }
 
 impl std::fmt::Debug for StreamsSettings {
@@ -90,29 +103,28 @@ impl std::fmt::Debug for StreamsSettings {
 #[derive(Debug)]
 struct Entry {
     state: watch::Receiver<Opening>,
-    /// Connections that hold the stream.
+    /// The number of connections that hold a lease on the stream.
     leases: watch::Sender<usize>,
 }
 
 #[derive(Debug, Clone)]
 enum Opening {
-    Busy,
+    InProgress,
     Open(Arc<Channel>, watch::Receiver<Status>),
     Failed(String),
 }
 
-/// What there is.
 #[derive(Debug, Default)]
 struct Open {
     streams: HashMap<StreamName, Entry>,
-    /// Taken from `streams`, and not in `past` yet.
+    /// Streams that have left `streams` but are not yet counted in `past`.
     closing: Vec<Entry>,
-    /// Of streams that are closed.
+    /// The totals of closed streams.
     past: Totals,
 }
 
 impl Open {
-    /// Who comes now opens it anew; it still counts.
+    /// The next viewer opens the stream again. The old entry still counts towards the totals.
     fn close(&mut self, stream: &StreamName) {
         self.closing.extend(self.streams.remove(stream));
     }
@@ -129,7 +141,7 @@ impl Totals {
     }
 }
 
-/// Keeps an upstream open. Dropped, it counts no more.
+/// Keeps an upstream open until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Lease {
     pub stream: StreamName,
@@ -155,25 +167,25 @@ impl Drop for LeaseCount {
 
 impl Streams {
     pub(crate) fn new(settings: StreamsSettings) -> Arc<Self> {
-        let (open, upstreams, shutdown, tasks) = Default::default();
-        Arc::new(Self { settings, open, upstreams, shutdown, tasks })
+        let (open, upstreams, shutdown, tasks, tunnels) = Default::default();
+        Arc::new(Self { settings, open, upstreams, shutdown, tasks, tunnels })
     }
 
-    /// A stream's channel, as soon as its upstream delivers. May be dropped while it waits.
+    /// Waits until the stream is open, and opens it if necessary. Cancel-safe.
     pub(crate) async fn join(self: &Arc<Self>, stream: &StreamName) -> Result<Lease, JoinError> {
         let (mut state, held) = self.entry(stream)?;
-        // The state is told before its sender is gone.
-        let state = state.wait_for(|state| !matches!(state, Opening::Busy)).await.map(|state| state.clone());
+        // The final state is always sent before the sender is dropped.
+        let state = state.wait_for(|state| !matches!(state, Opening::InProgress)).await.map(|state| state.clone());
         match state {
             Ok(Opening::Open(channel, _)) => Ok(Lease { stream: stream.clone(), channel, _held: held }),
             Ok(Opening::Failed(why)) => Err(JoinError::NotOpened(why)),
-            Ok(Opening::Busy) | Err(_) => Err(JoinError::NotOpened("the relay is ending".to_owned())),
+            Ok(Opening::InProgress) | Err(_) => Err(JoinError::NotOpened("the server is stopping".to_owned())),
         }
     }
 
     pub(crate) fn status(&self) -> Vec<StreamStatus> {
         let of = |(stream, entry): (&StreamName, &Entry)| match &*entry.state.borrow() {
-            Opening::Open(channel, _) => Some(StreamStatus { stream: stream.clone(), readers: channel.readers() }),
+            Opening::Open(channel, _) => Some(StreamStatus { stream: stream.clone(), readers: channel.viewers() }),
             _ => None,
         };
         let mut all: Vec<_> = self.lock().streams.iter().filter_map(of).collect();
@@ -181,7 +193,13 @@ impl Streams {
         all
     }
 
-    /// For Prometheus.
+    pub(crate) fn keyframes(&self, stream: &StreamName) -> Option<KeyframeClock> {
+        match &*self.lock().streams.get(stream)?.state.borrow() {
+            Opening::Open(channel, _) => Some(channel.keyframes.clone()),
+            _ => None,
+        }
+    }
+
     pub(crate) fn metrics(&self) -> String {
         metrics::page(&self.totals(), &self.status(), &self.upstreams)
     }
@@ -207,36 +225,39 @@ impl Streams {
         if open.streams.len() >= self.settings.max_streams {
             return Err(JoinError::TooMany);
         }
-        let (sender, state) = watch::channel(Opening::Busy);
+        let (sender, state) = watch::channel(Opening::InProgress);
         let leases = watch::Sender::new(0);
         let held = LeaseCount::new(&leases);
         open.streams.insert(stream.clone(), Entry { state: state.clone(), leases: leases.clone() });
-        self.tasks.spawn(Arc::clone(self).run(stream.clone(), sender, leases));
+        let upstream = Arc::clone(self).run(stream.clone(), sender, leases);
+        self.tasks.spawn(MediaThread::of_stream(stream.as_str()).run(upstream));
         Ok((state, held))
     }
 
     /// Owns one upstream from its opening to its end.
     async fn run(self: Arc<Self>, name: StreamName, state: watch::Sender<Opening>, leases: watch::Sender<usize>) {
-        tracing::info!(stream = %name, "opening");
+        tracing::info!(stream = %name, "opening the upstream");
         let opening = async {
-            let config = (self.settings.upstream)(&name).ok_or("nobody is known to own it")?;
-            // VLC waits 5 s for an answer. MediaMTX waits as long for an answer as for packets, and is told why there are none.
-            let opened = match config.follow {
-                None => Stream::open_without_packets(config).await,
-                Some(_) => Stream::open(config).await,
+            let config = (self.settings.upstream)(&name).ok_or("no owner of the stream is known")?;
+            let config = StreamConfig { rtp_packets: true, transparent: true, ..config };
+            // Viewers are answered before the first packet, because VLC waits only 5 s. MediaMTX waits as long for a
+            // response as for packets, and an error response tells it why there are none.
+            let opened = match self.settings.audience {
+                Audience::Viewers => Stream::open_without_packets(config).await,
+                Audience::MediaMtx => Stream::open(config).await,
             };
             opened.map_err(|error| error.to_string())
         };
         let opened = tokio::select! {
             opened = opening => opened,
-            () = self.shutdown.cancelled() => Err("the relay is ending".to_owned()),
+            () = self.shutdown.cancelled() => Err("the server is stopping".to_owned()),
         };
         let mut upstream = match opened {
             Ok(upstream) => upstream,
             Err(why) => {
                 tracing::warn!(
                     stream = %name, why,
-                    "cannot be opened; the next reader tries again: see whether `mtxfleet streams` has it"
+                    "cannot open the stream; check that `mtxfleet streams` lists it"
                 );
                 let mut open = self.lock();
                 open.past.not_opened += 1;
@@ -247,32 +268,33 @@ impl Streams {
             }
         };
         self.upstreams.add(&upstream);
-        let channel = Arc::new(Channel::new(name.as_str(), upstream.tracks().to_vec()));
+        let channel = Arc::new(Channel::new(upstream.sdp().clone(), self.settings.audience));
         let tracks: Vec<String> = upstream.tracks().iter().map(ToString::to_string).collect();
-        tracing::info!(stream = %name, ?tracks, "open");
+        tracing::info!(stream = %name, ?tracks, "the upstream is open");
         state.send_replace(Opening::Open(Arc::clone(&channel), upstream.watch()));
-        // In a task of its own, so that a frame does not have it looked at.
-        let tending = Arc::clone(&self).tend(name.clone(), Arc::clone(&channel), upstream.watch(), leases.clone());
+        // A separate task, so that its timers are not polled for every frame.
+        let supervising =
+            Arc::clone(&self).supervise(name.clone(), Arc::clone(&channel), upstream.watch(), leases.clone());
         let why = tokio::select! {
             why = forward(&name, &mut upstream, &channel) => why,
-            Ok(why) = AbortOnDropHandle::new(tokio::spawn(tending)) => why.to_owned(),
+            Ok(why) = AbortOnDropHandle::new(tokio::spawn(supervising)) => why.to_owned(),
         };
-        // Who comes now opens it anew; after `tend` ended for want of readers it is gone already.
+        // From here on, a new viewer opens the stream again.
         self.forget(&name, &leases);
         channel.closed.cancel();
         let counted = upstream.close().await;
         {
-            // In one step: a sum that falls for a moment is read as a counter that began anew.
+            // Both changes happen under one lock, because Prometheus would read a brief dip as a counter reset.
             let mut open = self.lock();
             open.closing.retain(|entry| !entry.leases.same_channel(&leases));
             open.past.add(&channel, &counted);
         }
         tracing::info!(stream = %name, why, frames = counted.frames, handovers = counted.handovers,
-            lost_packets = counted.lost_packets, "closed");
+            lost_packets = counted.lost_packets, "the upstream is closed");
     }
 
-    /// Keeps readers who get nothing, until the stream is needed no more.
-    async fn tend(
+    /// Sends keepalives to idle viewers, and returns the reason when the stream is no longer needed.
+    async fn supervise(
         self: Arc<Self>,
         name: StreamName,
         channel: Arc<Channel>,
@@ -280,25 +302,25 @@ impl Streams {
         leases: watch::Sender<usize>,
     ) -> &'static str {
         let mut unused = pin!(unused(leases.subscribe(), self.settings.linger));
-        let mut look = tokio::time::interval(channel::LOOK_EVERY);
+        let mut keepalive = tokio::time::interval(KEEPALIVE_INTERVAL);
         loop {
             tokio::select! {
                 () = &mut unused => {
                     if self.forget_unused(&name, &leases) {
-                        return "nobody reads it any more";
+                        return "the stream has no viewers";
                     }
                     unused.set(self::unused(leases.subscribe(), self.settings.linger));
                 }
-                _ = look.tick() => {
+                _ = keepalive.tick() => {
                     let delivers = matches!(upstream.borrow().state, State::Live | State::Moving);
-                    channel.keep_alive(self.settings.waits || delivers);
+                    channel.keep_alive(self.settings.waits_for_camera || delivers);
                 }
-                () = self.shutdown.cancelled() => return "the relay is ending",
+                () = self.shutdown.cancelled() => return "the server is stopping",
             }
         }
     }
 
-    /// False when somebody came just now.
+    /// Returns false if a viewer has just joined.
     fn forget_unused(&self, stream: &StreamName, leases: &watch::Sender<usize>) -> bool {
         let mut open = self.lock();
         let unused = *leases.borrow() == 0;
@@ -308,7 +330,7 @@ impl Streams {
         unused
     }
 
-    /// Without effect where the stream was opened anew meanwhile.
+    /// Does nothing if the stream has been opened again in the meantime.
     fn forget(&self, stream: &StreamName, leases: &watch::Sender<usize>) {
         let mut open = self.lock();
         if open.streams.get(stream).is_some_and(|entry| entry.leases.same_channel(leases)) {
@@ -320,7 +342,7 @@ impl Streams {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A stream that is open without an upstream.
+    /// Adds an open stream that has no upstream.
     #[cfg(test)]
     pub(crate) fn adopt(&self, stream: &StreamName, channel: Arc<Channel>) {
         let (_, status) = watch::channel(Status::opening());
@@ -328,27 +350,35 @@ impl Streams {
         self.lock().streams.insert(stream.clone(), Entry { state, leases: watch::Sender::new(0) });
     }
 
-    /// Connections that hold a stream.
     #[cfg(test)]
     pub(crate) fn leases(&self, stream: &StreamName) -> Option<watch::Receiver<usize>> {
         self.lock().streams.get(stream).map(|entry| entry.leases.subscribe())
     }
 }
 
-/// Frames from the upstream to the channel, until the upstream ends.
+/// Pushes frames to the channel until the upstream ends, and returns the reason.
 pub(crate) async fn forward(name: &StreamName, upstream: &mut Stream, channel: &Channel) -> String {
+    let mut last_warning = None;
     loop {
         match upstream.next().await {
             Some(Ok(Item::Frame(frame))) => {
-                if frame.recorded || frame.received.elapsed() >= LATE {
+                if frame.recorded || frame.received.elapsed() >= BURST_AGE {
                     wait_for_room(channel).await;
                 }
-                channel.push(&frame, if upstream.has_more() { Following::AtOnce } else { Following::Later });
+                let ((packets, leg), track, is_keyframe) = (frame.raw_packets(), frame.track, frame.keyframe);
+                // RTP timestamps wrap at 32 bits.
+                let input =
+                    InputFrame { track, packets, leg, timestamp: frame.rtp_time as u32, is_keyframe, wall: frame.wall };
+                let next = if upstream.has_more() { NextFrame::Ready } else { NextFrame::Later };
+                channel.push(input, frame.parameter_sets.as_ref(), next);
             }
             Some(Ok(Item::Discontinuity(gap))) => {
-                tracing::warn!(stream = %name, track = gap.track, lost_packets = gap.lost_packets,
-                    after = gap.after, before = gap.before, kind = ?gap.kind, "frames are missing here");
-                channel.gap(gap.track);
+                if last_warning.is_none_or(|logged: Instant| logged.elapsed() >= GAP_WARNING_INTERVAL) {
+                    last_warning = Some(Instant::now());
+                    tracing::warn!(stream = %name, track = gap.track, lost_packets = gap.lost_packets,
+                        after = gap.after, before = gap.before, kind = ?gap.kind, "frames are missing here");
+                }
+                channel.gap(gap.track, gap.lost_packets.unwrap_or(0));
             }
             Some(Err(error)) => return error.to_string(),
             None => return "the upstream ended".to_owned(),
@@ -356,17 +386,17 @@ pub(crate) async fn forward(name: &StreamName, upstream: &mut Stream, channel: &
     }
 }
 
-/// Frames of a recording come as fast as it can be read. Bounded by what the readers may hold up.
+/// Slows down frames from a recording, which arrive as fast as it can be read. Each viewer limits its share of the wait.
 async fn wait_for_room(channel: &Channel) {
-    while channel.should_wait(LOOK_AGAIN) {
-        tokio::time::sleep(LOOK_AGAIN).await;
+    while channel.should_wait(BACKPRESSURE_POLL_INTERVAL) {
+        tokio::time::sleep(BACKPRESSURE_POLL_INTERVAL).await;
     }
 }
 
-/// Ends when nobody has held the stream for `linger`.
+/// Returns when the stream has had no lease for the whole of `linger`.
 async fn unused(mut leases: watch::Receiver<usize>, linger: Duration) {
     loop {
-        // The sender lives as long as the task that waits here.
+        // The caller holds a sender, so this cannot fail.
         let _ = leases.wait_for(|count| *count == 0).await;
         if tokio::time::timeout(linger, leases.wait_for(|count| *count > 0)).await.is_err() {
             return;
@@ -377,15 +407,14 @@ async fn unused(mut leases: watch::Receiver<usize>, linger: Duration) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::channel::tests::{Seat, video};
+    use crate::channel::tests::{TestViewer, VIDEO, channel};
 
-    /// A recording is read far faster than its camera sent.
     #[tokio::test(start_paused = true)]
-    async fn frames_that_come_in_a_burst_wait_for_who_takes_them_and_no_longer_than_a_while_for_who_does_not() {
+    async fn burst_waits_for_a_slow_viewer_but_only_briefly_for_a_stalled_one() {
         const FRAMES: u32 = 500;
-        let channel = Channel::new("cam1", vec![video()]);
-        let (mut reads, stalled) = (Seat::join(&channel, 64), Seat::join(&channel, 64));
-        let began = tokio::time::Instant::now();
+        let channel = channel(&[VIDEO]);
+        let (mut reads, stalled) = (TestViewer::join(&channel, 64), TestViewer::join(&channel, 64));
+        let began = Instant::now();
         let pushing = async {
             for number in 0..FRAMES {
                 wait_for_room(&channel).await;
@@ -412,32 +441,33 @@ mod tests {
             linger: Duration::ZERO,
             max_streams: 1,
             latest: None,
-            waits: false,
+            audience: Audience::Viewers,
+            waits_for_camera: false,
         };
         let streams = Streams::new(settings);
-        let (name, channel) = (StreamName::new("cam1").expect("valid"), Arc::new(Channel::new("cam1", vec![video()])));
-        let _seats = [Seat::join(&channel, 64), Seat::join(&channel, 64)];
+        let (name, channel) = (StreamName::new("cam1").expect("valid"), Arc::new(channel(&[VIDEO])));
+        let _viewers = [TestViewer::join(&channel, 64), TestViewer::join(&channel, 64)];
         (0..3).for_each(|number| channel.push_test_unit(0, true, number, 100));
-        // What a reader got who has left counts, too.
+        // Packets sent to a viewer that has left still count.
         channel.leave(0);
         channel.push_test_unit(0, true, 3, 100);
         streams.adopt(&name, channel);
         assert_eq!((streams.totals().streams, streams.totals().packets), (1, 7));
         let leases = streams.lock().streams[&name].leases.clone();
         assert!(streams.forget_unused(&name, &leases));
-        assert_eq!((streams.totals().streams, streams.totals().packets), (0, 7), "it closes");
+        assert_eq!((streams.totals().streams, streams.totals().packets), (0, 7), "the stream is closing");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_is_unused_only_after_nobody_came_back_for_the_whole_time() {
+    async fn stream_is_unused_only_after_a_full_linger_time_without_viewers() {
         let leases = watch::Sender::new(1);
         let mut unused = pin!(unused(leases.subscribe(), Duration::from_secs(10)));
         let mut waits = async |seconds| tokio::time::timeout(Duration::from_secs(seconds), &mut unused).await.is_err();
-        assert!(waits(60).await, "one holds it");
+        assert!(waits(60).await, "a viewer holds a lease");
         leases.send_replace(0);
         assert!(waits(9).await);
         leases.send_replace(1);
-        assert!(waits(60).await, "one came back");
+        assert!(waits(60).await, "a viewer returned");
         leases.send_replace(0);
         assert!(waits(9).await);
         assert!(!waits(2).await);

@@ -1,5 +1,5 @@
-//! What a reader on this machine was sent and has not read. The kernel takes megabytes for it, which are many seconds of a
-//! camera: who is to get the newest frames must not be given more than it reads.
+//! Measures how much data a viewer has been sent but has not read yet. Socket buffers can hold many seconds of video, so
+//! a viewer that asked for the latest frames must not be sent data faster than it reads.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _};
@@ -9,91 +9,91 @@ use std::time::Duration;
 use socket2::{Domain, Socket, Type};
 use tokio::time::Instant;
 
-/// Pictures that may wait in the kernel: a program that keeps up has read the one before when the next one comes.
-const PICTURES: usize = 2;
+/// The number of video frames that may be in socket buffers. A viewer that keeps up reads each frame before the next.
+const MAX_UNREAD_FRAMES: usize = 2;
 
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One connection of the relay.
+/// Tracks the unread data of one viewer's connection.
 #[derive(Debug)]
 pub(crate) struct Unread {
     own: SocketAddr,
-    reader: SocketAddr,
-    /// Bytes sent up to the end of each picture that may not be read yet.
-    pictures: VecDeque<u64>,
+    viewer: SocketAddr,
+    /// For each video frame that may still be unread, the number of bytes sent up to its end.
+    frame_ends: VecDeque<u64>,
     sent: u64,
 }
 
 impl Unread {
-    pub(crate) const fn new(own: SocketAddr, reader: SocketAddr) -> Self {
-        Self { own, reader, pictures: VecDeque::new(), sent: 0 }
+    pub(crate) const fn new(own: SocketAddr, viewer: SocketAddr) -> Self {
+        Self { own, viewer, frame_ends: VecDeque::new(), sent: 0 }
     }
 
-    pub(crate) fn sent(&mut self, bytes: usize, picture: bool) {
+    pub(crate) fn sent(&mut self, bytes: usize, is_video: bool) {
         self.sent += bytes as u64;
-        if picture {
-            self.pictures.push_back(self.sent);
+        if is_video {
+            self.frame_ends.push_back(self.sent);
         }
     }
 
-    /// Waits until the reader has read what it has, nearly.
+    /// Waits until at most [`MAX_UNREAD_FRAMES`] frames are unread.
     ///
     /// # Errors
-    /// When it reads nothing at all for `patience`.
-    pub(crate) async fn read(&mut self, patience: Duration) -> io::Result<()> {
+    /// Fails if the viewer reads nothing for `timeout`.
+    pub(crate) async fn wait_until_read(&mut self, timeout: Duration) -> io::Result<()> {
         let (mut least, mut progress) = (u64::MAX, Instant::now());
-        while self.pictures.len() > PICTURES {
-            let unread = in_kernel(self.own, self.reader);
+        while self.frame_ends.len() > MAX_UNREAD_FRAMES {
+            let unread = in_kernel(self.own, self.viewer);
             let read = self.sent.saturating_sub(unread);
-            self.pictures.retain(|end| *end > read);
-            if self.pictures.len() <= PICTURES {
+            self.frame_ends.retain(|end| *end > read);
+            if self.frame_ends.len() <= MAX_UNREAD_FRAMES {
                 break;
             }
             if unread < least {
                 (least, progress) = (unread, Instant::now());
-            } else if progress.elapsed() >= patience {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "the reader takes no data"));
+            } else if progress.elapsed() >= timeout {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "the viewer accepts no data"));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 }
 
-/// Bytes between the two ends of a connection, as far as the kernel knows them: of a reader in a container it knows our end alone.
-fn in_kernel(own: SocketAddr, reader: SocketAddr) -> u64 {
-    let (_, unacknowledged) = queues(own, reader).unwrap_or_default();
-    let (received, _) = queues(reader, own).unwrap_or_default();
-    // What has arrived and is not acknowledged yet is in both.
+/// The bytes in the socket buffers at both ends. For a viewer in a container or on another machine, only our end is known.
+fn in_kernel(own: SocketAddr, viewer: SocketAddr) -> u64 {
+    let (_, unacknowledged) = queues(own, viewer).unwrap_or_default();
+    let (received, _) = queues(viewer, own).unwrap_or_default();
+    // Bytes that have arrived but are not acknowledged yet appear in both queues.
     unacknowledged.max(received).into()
 }
 
-/// Bytes that one socket has received and sent, and that still wait: sock_diag(7). `/proc/net/tcp` has the same, but for all sockets of
-/// the machine, which takes from 10 ms to seconds.
+/// Returns the lengths of a socket's receive and send queues, using sock_diag(7). `/proc/net/tcp` has the same values, but
+/// it lists every socket of the machine, which can take seconds.
 fn queues(from: SocketAddr, to: SocketAddr) -> Option<(u32, u32)> {
     const AF_NETLINK: i32 = 16;
     const NETLINK_SOCK_DIAG: i32 = 4;
     const BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
     const TCP: u8 = 6;
-    const LISTENS: u8 = 10;
-    // A socket that listens for both knows a reader by IPv4 as `::ffff:a.b.c.d`, which knows nothing of that.
+    const TCP_LISTEN: u8 = 10;
+    // A dual-stack listener sees an IPv4 viewer as `::ffff:a.b.c.d`, but the viewer's own socket is plain IPv4.
     let address = |of: SocketAddr| match of.ip().to_canonical() {
         IpAddr::V4(ip) => (Domain::IPV4, [&ip.octets()[..], &[0; 12]].concat()),
         IpAddr::V6(ip) => (Domain::IPV6, ip.octets().to_vec()),
     };
     let ((family, source), (_, destination)) = (address(from), address(to));
-    // `nlmsghdr` of a request; `inet_diag_req_v2` for any state; its ends, at any interface, without a cookie.
+    // The request is an `nlmsghdr` and an `inet_diag_req_v2` for these addresses, in any state and on any interface.
     let head = [&72_u32.to_ne_bytes()[..], &BY_FAMILY, &1_u16.to_ne_bytes(), &[0; 8]].concat();
     let wanted = [i32::from(family) as u8, TCP, 0, 0, 0xff, 0xff, 0xff, 0xff];
     let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();
-    let question = [&head[..], &wanted, &ports, &source, &destination, &[0; 4], &[0xff; 8]].concat();
+    let request = [&head[..], &wanted, &ports, &source, &destination, &[0; 4], &[0xff; 8]].concat();
 
     let mut kernel = Socket::new(AF_NETLINK.into(), Type::DGRAM, Some(NETLINK_SOCK_DIAG.into())).ok()?;
-    kernel.set_nonblocking(true).and_then(|()| kernel.send(&question)).ok()?;
-    // `nlmsghdr` and `inet_diag_msg`. Where there is no such connection, it may be of whoever listens at that port.
-    let mut answer = [0; 80];
-    kernel.read(&mut answer).ok().filter(|_| answer[4..6] == BY_FAMILY && answer[17] != LISTENS)?;
-    let word = |at: usize| u32::from_ne_bytes([answer[at], answer[at + 1], answer[at + 2], answer[at + 3]]);
+    kernel.set_nonblocking(true).and_then(|()| kernel.send(&request)).ok()?;
+    // The response is an `nlmsghdr` and an `inet_diag_msg`. If no such connection exists, it may describe a listener.
+    let mut response = [0; 80];
+    kernel.read(&mut response).ok().filter(|_| response[4..6] == BY_FAMILY && response[17] != TCP_LISTEN)?;
+    let word = |at: usize| u32::from_ne_bytes([response[at], response[at + 1], response[at + 2], response[at + 3]]);
     Some((word(72), word(76)))
 }
 
@@ -105,11 +105,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_a_reader_has_not_read_is_waited_for_and_one_that_reads_nothing_is_given_up() {
+    async fn waits_for_unread_data_and_times_out_if_the_viewer_reads_nothing() {
         for (address, reached_at) in [("127.0.0.1:0", "127.0.0.1"), ("[::1]:0", "::1"), ("[::]:0", "127.0.0.1")] {
             let Ok(listener) = TcpListener::bind(address).await else { continue };
             let at = (reached_at, listener.local_addr().expect("bound").port());
-            let mut reader = TcpStream::connect(at).await.expect("it listens");
+            let mut viewer = TcpStream::connect(at).await.expect("it listens");
             let (mut own, peer) = listener.accept().await.expect("it connects");
             let mut unread = Unread::new(own.local_addr().expect("connected"), peer);
             own.write_all(&[7; 5_000]).await.expect("room");
@@ -117,11 +117,14 @@ mod tests {
             assert_eq!(in_kernel(unread.own, peer), 5_000);
             let began = Instant::now();
             (0..1_000).for_each(|_| _ = in_kernel(unread.own, peer));
-            assert!(began.elapsed() < Duration::from_secs(3), "all other readers wait meanwhile");
-            let given_up = unread.read(Duration::from_millis(50)).await;
-            assert_eq!(given_up.expect_err("nothing is read").kind(), io::ErrorKind::TimedOut);
-            reader.read_exact(&mut [0; 5_000]).await.expect("sent");
-            unread.read(Duration::from_secs(30)).await.expect("all is read");
+            assert!(
+                began.elapsed() < Duration::from_secs(3),
+                "the query must be fast, because it blocks other viewers"
+            );
+            let timed_out = unread.wait_until_read(Duration::from_millis(50)).await;
+            assert_eq!(timed_out.expect_err("nothing is read").kind(), io::ErrorKind::TimedOut);
+            viewer.read_exact(&mut [0; 5_000]).await.expect("sent");
+            unread.wait_until_read(Duration::from_secs(30)).await.expect("all is read");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! What goes out on one connection.
+//! Writes responses and frames to one viewer's connection.
+//!
+//! While the viewer keeps up, the channel writes each frame directly to the socket through [`IdleWriter`]. The writer
+//! task runs only when something had to be queued.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -10,91 +13,95 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use mtxfleet_rtsp::Socket;
+use mtxfleet_rtsp::message::{INTERLEAVED_PREFIX_LEN, interleave};
+use tokio::io::{AsyncWrite, AsyncWriteExt as _, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::backlog::Backlog;
 use crate::channel::Counters;
-use crate::packet::{PREFIX, Unit, places, usual_channel};
+use crate::packet::{Unit, packet_ranges};
 use crate::shift::Written;
 use crate::unread::Unread;
 
-/// Written with one call, about; a larger frame is written whole.
+/// Queued frames are combined into writes of about this size. A larger frame is written whole.
 const BATCH_BYTES: usize = 64 * 1024;
 
-/// A reader that takes nothing at all for this long is cut off. A slow one takes some now and then, seldom where it looks at
-/// few frames: the kernel lets more be written only when a third of its buffer is free.
-const TAKES_NOTHING: Duration = Duration::from_secs(60);
+/// A viewer that accepts no data for this long is disconnected. The timeout is long because the kernel accepts more
+/// data only when a third of its buffer is free, which takes a while for a slow viewer.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Something to be sent.
+/// Tells a handover what has been written. The writer stays paused until the inner sender is dropped.
+type PauseRequest = oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>;
+
+/// An item in a viewer's queue.
 #[derive(Debug)]
 pub(crate) enum Outgoing {
-    /// An answer, or a packet that is [`interleaved`].
+    /// Bytes to send as they are: an RTSP response or interleaved packets.
     Message(Vec<u8>),
-    /// A frame, on the interleaved channels of its track; a sender report before it where `report` says so.
-    Unit { rtp: u8, rtcp: u8, unit: Arc<Unit>, report: bool, video: bool },
-    /// A packet for this reader alone, with the numbers of the track's last one.
-    Filler { rtp: u8, track: usize, packet: Vec<u8> },
-    /// All before this is written, and nothing after it until the sender that is given back is dropped.
-    Pause(oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>),
+    /// A frame, with the viewer's channels for its track. `with_report` sends the frame's sender report before it.
+    Unit { rtp: u8, rtcp: u8, unit: Arc<Unit>, with_report: bool, is_video: bool },
+    /// An interleaved packet for this viewer only. It has the numbers of the track's latest packet.
+    Filler { track: usize, packet: Vec<u8> },
+    /// Pauses the writer after everything before this item has been written.
+    Pause(PauseRequest),
 }
 
-/// Where a reader stands who comes from another process.
+/// The state of a viewer that was handed over by the previous process.
 #[derive(Debug, Default)]
-pub(crate) struct Before {
-    /// By track.
+pub(crate) struct Inherited {
+    /// One entry per track.
     pub written: Vec<Written>,
-    /// What was taken from his queue, and is still to be written.
-    pub next: VecDeque<Outgoing>,
+    /// Items that were already taken from the queue and must be written first.
+    pub pending: VecDeque<Outgoing>,
 }
 
-/// A connection, and what is written to it next.
 struct Writer {
-    to: Box<dyn AsyncWrite + Send + Unpin>,
+    socket: WriteHalf<Socket>,
     batch: Batch,
 }
 
-/// Where a [`Writer`] lies while nothing waits for it. Who has a frame then writes it himself, which spares it the queue and the
-/// waking of a task.
+/// Holds a viewer's writer while its queue is empty. The channel can then write a frame without queueing it and
+/// without waking a task.
 #[derive(Default)]
-pub(crate) struct Idle(Mutex<Option<Writer>>);
+pub(crate) struct IdleWriter(Mutex<Option<Writer>>);
 
-impl std::fmt::Debug for Idle {
+impl std::fmt::Debug for IdleWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Idle").finish_non_exhaustive()
+        f.debug_struct("IdleWriter").finish_non_exhaustive()
     }
 }
 
-impl Idle {
-    /// Writes a frame at once, or else puts it into `queue`. Never waits. False where there is no room for it.
+impl IdleWriter {
+    /// Writes a frame immediately if the writer is idle, and otherwise queues it. Returns false if the queue is full.
     pub(crate) fn write(&self, frame: Outgoing, queue: &mpsc::Sender<Outgoing>, queued: &AtomicUsize) -> bool {
         let mut idle = self.lock();
-        let Some(Writer { to, batch }) = idle.as_mut().filter(|_| queue.capacity() == queue.max_capacity()) else {
+        let Some(Writer { socket, batch }) = idle.as_mut().filter(|_| queue.capacity() == queue.max_capacity()) else {
             return queue.try_send(frame).is_ok();
         };
         let (bytes, context) = (batch.bytes_of(&frame), &mut Context::from_waker(Waker::noop()));
-        batch.bytes = match Pin::new(&mut *to).poll_write(context, &bytes) {
-            Poll::Ready(Ok(taken)) => bytes[taken..].to_vec(),
+        batch.bytes = match Pin::new(&mut *socket).poll_write(context, &bytes) {
+            Poll::Ready(Ok(written)) => bytes[written..].to_vec(),
             Poll::Ready(Err(_)) | Poll::Pending => bytes.into_owned(),
         };
-        if batch.bytes.is_empty() && matches!(Pin::new(to).poll_flush(context), Poll::Ready(Ok(()))) {
-            batch.is_written(queued);
+        if batch.bytes.is_empty() && matches!(Pin::new(socket).poll_flush(context), Poll::Ready(Ok(()))) {
+            batch.mark_written(queued);
         } else {
-            // Wakes its task for the rest, or for the error.
+            // Wake the writer task, which writes the remainder or reports the error.
             _ = queue.try_send(Outgoing::Message(Vec::new()));
         }
         true
     }
 
-    /// The writer lies here until `backlog` has something for it.
-    #[expect(clippy::expect_used, reason = "nobody else takes it")]
-    async fn wait(&self, writer: Writer, backlog: &mut Backlog) -> (Writer, Option<Outgoing>) {
+    /// Lends the writer out until `backlog` has an item or is closed.
+    #[expect(clippy::expect_used, reason = "only this function removes the writer")]
+    async fn park(&self, writer: Writer, backlog: &mut Backlog) -> (Writer, Option<Outgoing>) {
         let (mut writer, mut next) = (Some(writer), pin!(backlog.next()));
         poll_fn(|context| {
-            // Taken from the queue under this lock, so that no frame passes it.
+            // The lock is held while the queue is read, so that a direct write cannot overtake a queued item.
             let mut idle = self.lock();
             *idle = writer.take().or_else(|| idle.take());
-            next.as_mut().poll(context).map(|next| (idle.take().expect("it lies there"), next))
+            next.as_mut().poll(context).map(|next| (idle.take().expect("the writer is parked"), next))
         })
         .await
     }
@@ -104,27 +111,29 @@ impl Idle {
     }
 }
 
-/// Writes what comes in `queue`, until the queue is closed, the connection fails, or the reader takes nothing any more. With
-/// `latest`, frames are left out for a reader that is further behind, and it is given no more than it reads.
+/// Writes the items of `queue` until it is closed, and then returns the socket.
+///
+/// With `latest`, frames are skipped for a viewer that falls further behind than the given time, and the kernel's
+/// buffers are kept nearly empty.
 pub(crate) async fn write_all(
-    to: impl AsyncWrite + Send + Unpin + 'static,
+    socket: WriteHalf<Socket>,
     queue: mpsc::Receiver<Outgoing>,
-    (counters, idle): (Arc<Counters>, Arc<Idle>),
+    (counters, idle): (Arc<Counters>, Arc<IdleWriter>),
     latest: Option<(Duration, Unread)>,
-    Before { written, next }: Before,
-) -> io::Result<()> {
+    Inherited { written, pending }: Inherited,
+) -> io::Result<WriteHalf<Socket>> {
     let (latest, mut unread) = latest.unzip();
-    let mut backlog = Backlog::new(queue, Arc::clone(&counters), latest).after(next);
-    let mut writer = Writer { to: Box::new(to), batch: Batch { written, ..Batch::default() } };
+    let mut backlog = Backlog::new(queue, Arc::clone(&counters), latest).starting_with(pending);
+    let mut writer = Writer { socket, batch: Batch { written, ..Batch::default() } };
     loop {
         let first;
         (writer, first) = match unread {
-            None => idle.wait(writer, &mut backlog).await,
+            None => idle.park(writer, &mut backlog).await,
             Some(_) => (writer, backlog.next().await),
         };
-        let Writer { to, batch } = &mut writer;
-        let Some(first) = first else { return to.shutdown().await };
-        let picture = matches!(first, Outgoing::Unit { video: true, .. });
+        let Some(first) = first else { return Ok(writer.socket) };
+        let Writer { socket, batch } = &mut writer;
+        let is_video = matches!(first, Outgoing::Unit { is_video: true, .. });
         batch.append(first);
         while unread.is_none()
             && batch.bytes.len() < BATCH_BYTES
@@ -133,47 +142,47 @@ pub(crate) async fn write_all(
         {
             batch.append(next);
         }
-        let sent = write(to, &batch.bytes).await?;
-        batch.is_written(&counters.queued);
+        let length = batch.bytes.len();
+        write(socket, &batch.bytes).await?;
+        batch.mark_written(&counters.queued);
         if let Some(pause) = batch.pause.take() {
-            let (goes_on, ended) = oneshot::channel();
-            _ = pause.send((batch.written.clone(), goes_on));
-            _ = ended.await;
+            let (guard, resumed) = oneshot::channel();
+            _ = pause.send((batch.written.clone(), guard));
+            _ = resumed.await;
         }
         if let Some(unread) = &mut unread {
-            unread.sent(sent, picture);
-            // Before the next one is chosen, so that it is new then.
-            unread.read(TAKES_NOTHING).await?;
+            unread.sent(length, is_video);
+            // Wait before choosing the next frame, so that it is still recent when it is sent.
+            unread.wait_until_read(WRITE_TIMEOUT).await?;
         }
     }
 }
 
-/// All of it, for as long as some is taken now and then. Gives its length.
-async fn write(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<usize> {
-    let mut left = bytes;
-    while !left.is_empty() {
-        match patiently(to.write(left)).await? {
+/// Writes all of `bytes`. The timeout restarts whenever the viewer accepts some of them.
+async fn write(socket: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        match with_timeout(socket.write(bytes)).await? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
-            taken => left = &left[taken..],
+            written => bytes = &bytes[written..],
         }
     }
-    // TLS keeps what the socket did not take at once.
-    patiently(to.flush()).await.map(|()| bytes.len())
+    // TLS buffers what the socket did not accept immediately.
+    with_timeout(socket.flush()).await
 }
 
-async fn patiently<T>(writing: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let done = tokio::time::timeout(TAKES_NOTHING, writing).await;
-    done.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the reader takes no data"))?
+async fn with_timeout<T>(writing: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let result = tokio::time::timeout(WRITE_TIMEOUT, writing).await;
+    result.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the viewer accepts no data"))?
 }
 
-/// What is written with one call.
+/// The bytes for the next write.
 #[derive(Default)]
 struct Batch {
     bytes: Vec<u8>,
-    /// Those of packets, as [`Counters::queued`] counts them.
-    of_units: usize,
+    /// How many bytes to subtract from [`Counters::queued`] after the write.
+    unit_bytes: usize,
     written: Vec<Written>,
-    pause: Option<oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>>,
+    pause: Option<PauseRequest>,
 }
 
 impl Batch {
@@ -185,51 +194,46 @@ impl Batch {
         self.bytes.extend_from_slice(&bytes);
     }
 
-    /// As this reader is to get it; it counts as given from now on.
+    /// Returns the item with this viewer's channels and numbers, and records it as written.
     fn bytes_of<'a>(&mut self, outgoing: &'a Outgoing) -> Cow<'a, [u8]> {
-        let (rtp, rtcp, unit, report) = match outgoing {
+        let (rtp, rtcp, unit, with_report) = match outgoing {
             Outgoing::Message(message) => return message.into(),
             Outgoing::Pause(_) => return Cow::default(),
-            Outgoing::Filler { rtp, track, packet } => {
-                let mut bytes = interleaved(*rtp, packet);
-                of_track(&mut self.written, *track).one_more(&mut bytes[PREFIX..]);
+            Outgoing::Filler { track, packet } => {
+                let mut bytes = packet.clone();
+                self.track(*track).insert(&mut bytes[INTERLEAVED_PREFIX_LEN..]);
                 return bytes.into();
             }
-            Outgoing::Unit { rtp, rtcp, unit, report, video: _ } => (*rtp, *rtcp, unit, *report),
+            Outgoing::Unit { rtp, rtcp, unit, with_report, is_video: _ } => (*rtp, *rtcp, unit, *with_report),
         };
-        let Written { last, shift } = of_track(&mut self.written, unit.track);
+        self.unit_bytes += unit.bytes.len();
+        let Written { last, shift } = self.track(unit.track);
         let mut bytes = Cow::from(&unit.bytes);
-        if shift.is_some() || rtp != usual_channel(unit.track) {
-            let own = bytes.to_mut();
-            for place in places(&unit.bytes) {
-                own[place.start - PREFIX + 1] = rtp;
-                shift.inspect(|shift| shift.packet(&mut own[place]));
+        if shift.is_some() || unit.bytes.get(1) != Some(&rtp) {
+            let copy = bytes.to_mut();
+            for range in packet_ranges(&unit.bytes) {
+                copy[range.start - INTERLEAVED_PREFIX_LEN + 1] = rtp;
+                shift.inspect(|shift| shift.apply_to_packet(&mut copy[range]));
             }
         }
-        if let Some(mut report) = unit.report.filter(|_| report) {
-            shift.inspect(|shift| shift.report(&mut report));
-            bytes = [&interleaved(rtcp, &report), &*bytes].concat().into();
+        if let Some(mut report) = unit.report.filter(|_| with_report) {
+            shift.inspect(|shift| shift.apply_to_report(&mut report));
+            bytes = [&interleave(rtcp, &report), &*bytes].concat().into();
         }
-        self.of_units += unit.bytes.len();
         *last = Some(Arc::clone(unit));
         bytes
     }
 
-    fn is_written(&mut self, queued: &AtomicUsize) {
-        // Its memory goes to the next reader, while the processor still has it at hand.
-        self.bytes = Vec::new();
-        queued.fetch_sub(std::mem::take(&mut self.of_units), Relaxed);
+    fn track(&mut self, track: usize) -> &mut Written {
+        self.written.resize(self.written.len().max(track + 1), Written::default());
+        &mut self.written[track]
     }
-}
 
-fn of_track(written: &mut Vec<Written>, track: usize) -> &mut Written {
-    written.resize(written.len().max(track + 1), Written::default());
-    &mut written[track]
-}
-
-/// One small packet, to be sent as it is.
-pub(crate) fn interleaved(channel: u8, packet: &[u8]) -> Vec<u8> {
-    [&[b'$', channel], &(packet.len() as u16).to_be_bytes(), packet].concat()
+    fn mark_written(&mut self, queued: &AtomicUsize) {
+        // Freeing the buffer lets the next viewer reuse the memory while it is still in the CPU cache.
+        self.bytes = Vec::new();
+        queued.fetch_sub(std::mem::take(&mut self.unit_bytes), Relaxed);
+    }
 }
 
 #[cfg(test)]

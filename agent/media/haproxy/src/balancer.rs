@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mediamtx_config::Haproxy;
 use mtxfleet_proxy::agents::Agents;
+use mtxfleet_proxy::control_files::{DrainFile, Presence};
+use mtxfleet_proxy::drain::DrainSettings;
 use mtxfleet_proxy::fleet::{Fleet, SAVED_FILE, server_name};
-use mtxfleet_proxy::process::{Process, RtspSettings};
+use mtxfleet_proxy::process::{Ports, Process, RtspSettings};
 use mtxfleet_wire::{Mono, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -47,6 +50,11 @@ pub struct Config {
     pub worker_token_file: Option<PathBuf>,
     /// The address on which the RTSP process serves its metrics.
     pub metrics: Option<SocketAddr>,
+    /// The address on which the RTSP process serves `/readyz` and `/livez`.
+    pub health: Option<SocketAddr>,
+    pub drain: DrainSettings,
+    /// The number of the RTSP process's media threads.
+    pub threads: Option<NonZeroUsize>,
 }
 
 /// The reason why the balancer cannot start. A running HAProxy is not affected.
@@ -105,6 +113,8 @@ pub struct Balancer {
     reloaded: Option<Instant>,
     /// The error from the last poll, so that a persistent error is logged only once.
     last_error: String,
+    /// Tells the RTSP process that the balancer has not been stopped.
+    _running: std::fs::File,
 }
 
 impl Balancer {
@@ -113,11 +123,16 @@ impl Balancer {
     /// # Errors
     /// Returns an [`Error`] if the directory, the certificate or the settings cannot be used.
     pub fn new(config: Config) -> Result<Self, Error> {
-        let Config { agents, token, frontends, dir, haproxy, rtsp, worker_token_file, metrics } = config;
+        let Config { agents, token, frontends, dir, haproxy, rtsp, worker_token_file, metrics, health, drain, threads } =
+            config;
         let failed = |error| Error::Directory(dir.clone(), error);
         std::fs::create_dir_all(&dir).map_err(failed)?;
         let dir = dir.canonicalize().map_err(failed)?;
         let certificate = certificate_of(&frontends).map_err(Error::Certificate)?;
+        let running = Presence::Supervisor.announce(&dir).map_err(failed)?;
+        if DrainFile::read(&dir).is_some_and(|drain| drain.until_restart) {
+            DrainFile::remove(&dir).map_err(failed)?;
+        }
         let rtsp_settings = RtspSettings {
             name: frontends.name.clone(),
             agents: agents.clone(),
@@ -128,6 +143,14 @@ impl Balancer {
             send_proxy: frontends.send_proxy,
             max_connections: frontends.max_connections,
             metrics,
+            health,
+            ports: Ports {
+                for_cameras: frontends.ingestion.or(frontends.ingestion_rtmp).is_some(),
+                for_viewers: frontends.distribution.or(frontends.distribution_rtmp).is_some(),
+                in_haproxy: frontends.binds().next().is_some(),
+            },
+            drain,
+            threads,
             program: RtspSettings::executable_id().map_err(failed)?,
         };
         let program = Program::new(&haproxy, &dir);
@@ -146,6 +169,7 @@ impl Balancer {
             has_run: false,
             reloaded: None,
             last_error: String::new(),
+            _running: running,
             frontends,
             dir,
         })
@@ -194,9 +218,10 @@ impl Balancer {
         // Update the RTSP process first, before HAProxy is reloaded without its RTSP frontends.
         let has_other_settings = running.as_ref().is_some_and(|running| running.description != self.description);
         let rtsp = self.rtsp.ensure_running(has_other_settings).await;
-        if running.is_none() && !self.rtsp.has_run() {
-            // Another balancer has the RTSP ports, so do not start a HAProxy alongside it.
-            rtsp.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
+        let are_ports_taken = rtsp.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+        // Do not start HAProxy alongside another balancer, or reopen the ports that a drain has closed.
+        if running.is_none() && !self.rtsp.has_run() && are_ports_taken || DrainFile::read(&self.dir).is_some() {
+            return rtsp;
         }
         match running {
             // No agent has reported the fleet yet, so leave HAProxy's servers unchanged.
@@ -204,7 +229,7 @@ impl Balancer {
             Some(running) => self.update_haproxy(now, &running).await?,
             None if is_our_fleet || now >= Mono(STARTUP_WAIT) => {
                 let written = self.write();
-                let started = self.program.start(self.frontends.binds());
+                let started = self.start_haproxy().await;
                 written.and(started)?;
             }
             None => {}
@@ -219,6 +244,16 @@ impl Balancer {
             // Report a certificate error last, so that HAProxy still follows the fleet with its old certificate.
             _ => renewal,
         }
+    }
+
+    async fn start_haproxy(&mut self) -> io::Result<()> {
+        // After a cancelled drain, HAProxy may still be finishing its sessions. A reload reopens its ports.
+        let may_reload = self.has_run && self.reloaded.is_none_or(|reloaded| reloaded.elapsed() >= MIN_RELOAD_INTERVAL);
+        if may_reload && self.program.reload().await.is_ok() {
+            self.reloaded = Some(Instant::now());
+            return Ok(());
+        }
+        self.program.start(self.frontends.binds())
     }
 
     /// Opens the HLS streams of draining nodes on other nodes, so that they are ready when the viewers are

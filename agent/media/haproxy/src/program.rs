@@ -85,7 +85,10 @@ impl Program {
             if self.started.is_some_and(|started| started.elapsed() < RESTART_DELAY) {
                 return Ok(());
             }
-            tracing::error!(%status, "HAProxy exited; see its last log lines for the reason");
+            // HAProxy exits successfully when a drain stops it.
+            if !status.success() {
+                tracing::error!(%status, "HAProxy exited; see its last log lines for the reason");
+            }
             self.child = None;
         }
         check_ports_free(binds)?;

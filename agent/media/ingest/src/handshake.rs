@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_fanout::message::{Headers as _, parse};
+use mtxfleet_rtsp::message::{Headers as _, read_raw};
 use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::{ConnectionGuard, Socket, request_bytes};
 use mtxfleet_wire::NodeId;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout};
 
 use crate::Publishing;
@@ -95,8 +95,7 @@ impl Connection {
     async fn call(&mut self, request: &Request<Vec<u8>>) -> io::Result<Response<Vec<u8>>> {
         self.socket.write_all(&request_bytes(request)).await?;
         loop {
-            let (message, _) =
-                read_message(&mut self.socket, &mut self.read).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let (message, _) = read_raw(&mut self.socket, &mut self.read).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             if let Message::Response(answer) = message {
                 self.note_session(&answer);
                 return Ok(answer);
@@ -107,23 +106,6 @@ impl Connection {
     pub(crate) fn note_session(&mut self, answer: &Response<Vec<u8>>) {
         let named = answer.text(&headers::SESSION).and_then(|session| session.split(';').next());
         self.session = named.map(str::to_owned).or_else(|| self.session.take());
-    }
-}
-
-/// Reads the next RTSP message and returns it with its raw bytes, or `None` at end of file. This function is cancel
-/// safe.
-pub(crate) async fn read_message(
-    from: &mut (impl tokio::io::AsyncRead + Unpin),
-    read: &mut BytesMut,
-) -> io::Result<Option<(Message<Vec<u8>>, BytesMut)>> {
-    loop {
-        if let Some((message, length)) = parse(read)? {
-            return Ok(Some((message, read.split_to(length))));
-        }
-        read.reserve(16 * 1024);
-        if from.read_buf(read).await? == 0 {
-            return Ok(None);
-        }
     }
 }
 

@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 pub(crate) use handover::take_over;
-use mtxfleet_fanout::message::parse;
+use mtxfleet_rtsp::message::parse;
 use mtxfleet_rtsp::node::Node;
+use mtxfleet_rtsp::threads::{self, MediaThread};
 use mtxfleet_rtsp::{HandoverConnection, SessionInfo, Socket, path};
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
@@ -42,6 +43,10 @@ const MAX_REPLAY: Duration = Duration::from_millis(4500);
 /// A camera that sends nothing for this long is disconnected. This matches the MediaMTX timeout that `mtxfleet render
 /// mediamtx` sets.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// A camera that has sent no packet for this long is not published to another node. It may have reconnected elsewhere,
+/// and publishing this connection would replace the new one.
+const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 /// How long the node has to read the remaining packets after the camera disconnects.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,6 +78,7 @@ pub(crate) struct Held {
     resend_from: Option<Mono>,
     /// The time at which the camera disconnected.
     disconnected_at: Option<Mono>,
+    last_packet_at: Mono,
 }
 
 enum Event {
@@ -119,12 +125,19 @@ impl Held {
             now,
             resend_from: None,
             disconnected_at: None,
+            last_packet_at: now,
         }
     }
 
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
+        MediaThread::least_busy().run(self.serve()).await;
+    }
+
+    async fn serve(mut self) {
+        threads::move_here(&mut self.camera);
+        self.legs.iter_mut().for_each(|leg| threads::move_here(&mut leg.connection.socket));
         self.schedule_handover(0);
-        let mut superseded = pin!(self.claim.superseded.clone().cancelled_owned());
+        let mut superseded = pin!(self.claim.state.superseded.clone().cancelled_owned());
         let registration = self.publishing.settings.sessions.register(SessionInfo {
             user: self.handshake.user.clone(),
             address: self.publishing.settings.send_proxy.then_some(self.handshake.client),
@@ -166,7 +179,9 @@ impl Held {
                         self.schedule_handover(tries + 1);
                     }
                 },
-                Event::Tick if registration.revoked.is_cancelled() => break "its access was revoked".to_owned(),
+                Event::Tick if registration.revoked.is_cancelled() => {
+                    break "its access was revoked, or the balancer is draining".to_owned();
+                }
                 Event::Tick => self.send(),
             }
             if let Some(why) = self.follow_plan() {
@@ -240,6 +255,7 @@ impl Held {
             }
             if is_keyframe {
                 self.ring.mark_keyframe();
+                self.claim.state.keyframes.tick();
             }
             length += next;
         }
@@ -248,6 +264,7 @@ impl Held {
 
     fn push_to_ring(&mut self, arrived: Mono, length: usize) {
         if length > 0 {
+            self.last_packet_at = arrived;
             self.ring.push(arrived, self.read.split_to(length).freeze());
         }
     }
@@ -352,7 +369,11 @@ impl Held {
     fn follow_plan(&mut self) -> Option<EndReason> {
         let now = self.now;
         let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());
-        let ranked = || self.publishing.ranked(&self.claim.path);
+        let is_silent = self.disconnected_at.is_none() && now.since(self.last_packet_at) >= SILENT_AFTER;
+        self.claim
+            .state
+            .set_silent_at(is_silent.then(|| self.legs.iter().map(|leg| leg.connection.node.clone()).collect()));
+        let ranked = || if is_silent { Vec::new() } else { self.publishing.ranked(&self.claim.path) };
         let is_stuck = |id| self.legs.iter().any(|leg| leg.id == id && leg.is_stuck(now));
         for command in self.plan.step(now, &nodes, ranked, is_stuck) {
             match command {

@@ -5,17 +5,14 @@
 mod order;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use mtxfleet_codec::{Codec, NalKind, Payload, RtpHeader};
 
 use self::order::Layout;
-use crate::video::{SECOND, payload, units};
+use crate::video::{SECOND, payload};
 
 /// How far the injected keyframe precedes the next frame by default, in ticks of the 90 kHz video clock (RFC 6184,
 /// section 8.2.1).
 const DEFAULT_LEAD_TICKS: u32 = 3_000;
-
-/// The H.264 payload types for aggregation packets (STAP-A) and fragmentation units (FU-A), from RFC 6184, section 5.2.
-const STAP_A: u8 = 24;
-const FU_A: u8 = 28;
 
 /// Holds a camera's last keyframe and builds copies of it.
 #[derive(Debug, Default)]
@@ -63,15 +60,15 @@ impl KeyframeInjector {
 
     /// Returns the slice header layout and the picture order count for the copy.
     fn picture_order(&self, channel: u8, replaced: &[u8]) -> Option<(Layout, u32)> {
-        let sent = self.keyframe(channel).flat_map(|(_, payload)| whole_units(payload));
+        let sent =
+            self.keyframe(channel).flat_map(|(_, payload)| Payload::parse(Codec::H264, payload).complete_units());
         let layout = sent.chain(self.h264.as_ref()?.iter().map(Vec::as_slice)).find_map(Layout::from_sps)?;
-        let slices = of_channel(replaced, channel).flat_map(|(_, payload)| match payload {
-            [first, fu_header, slice @ ..] if first & 0x1f == FU_A => {
-                Vec::from_iter((fu_header & 0x80 != 0).then_some((*fu_header, slice)))
-            }
-            _ => whole_units(payload).into_iter().filter_map(|unit| Some((*unit.first()?, &unit[1..]))).collect(),
-        });
-        let mut numbers = slices.filter_map(|(kind, slice)| layout.read(kind & 0x1f, slice));
+        let slices =
+            of_channel(replaced, channel).flat_map(|(_, payload)| match Payload::parse(Codec::H264, payload) {
+                Payload::Fragment { header, is_first, data } => Vec::from_iter(is_first.then_some((header[0], data))),
+                other => other.complete_units().filter_map(|unit| Some((*unit.first()?, &unit[1..]))).collect(),
+            });
+        let mut numbers = slices.filter_map(|(header, slice)| layout.read(Codec::H264.nal_type(header), slice));
         let number = numbers.next()?;
         // Most encoders count in steps of two. MediaMTX detects steps of one by an odd count, so make the copy's count
         // odd in that case.
@@ -82,35 +79,28 @@ impl KeyframeInjector {
 
 /// Rewrites the picture order count in an RTP payload. Returns `None` if no IDR slice starts in the payload.
 fn renumbered(payload: &[u8], layout: Layout, number: u32) -> Option<Vec<u8>> {
-    match payload {
-        [first, fu_header, slice @ ..] if first & 0x1f == FU_A && fu_header & 0x9f == 0x85 => {
-            Some([&payload[..2], &layout.write(slice, number)?].concat())
-        }
-        [first, slice @ ..] if first & 0x1f == 5 => Some([&payload[..1], &layout.write(slice, number)?].concat()),
-        [first, aggregated @ ..] if first & 0x1f == STAP_A => {
+    let is_idr = |nal: &[u8]| Codec::H264.nal_kind(nal) == NalKind::KeySlice;
+    let rewrite =
+        |slice: &[u8]| Some([&payload[..payload.len() - slice.len()], &layout.write(slice, number)?].concat());
+    match Payload::parse(Codec::H264, payload) {
+        Payload::Fragment { header, is_first: true, data } if is_idr(&header) => rewrite(data),
+        Payload::Single(nal) if is_idr(nal) => rewrite(&nal[1..]),
+        Payload::Aggregate(units) => {
             let sized = |unit: &[u8]| {
-                let is_slice = unit.first().is_some_and(|first| first & 0x1f == 5);
                 let unit =
-                    is_slice.then(|| renumbered(unit, layout, number)).flatten().unwrap_or_else(|| unit.to_vec());
+                    is_idr(unit).then(|| renumbered(unit, layout, number)).flatten().unwrap_or_else(|| unit.to_vec());
                 [&(unit.len() as u16).to_be_bytes()[..], &unit].concat()
             };
-            Some(std::iter::once(*first).chain(units(aggregated).flat_map(sized)).collect())
+            Some(std::iter::once(payload[0]).chain(units.flat_map(sized)).collect())
         }
         _ => None,
-    }
-}
-
-fn whole_units(payload: &[u8]) -> Vec<&[u8]> {
-    match payload {
-        [first, aggregated @ ..] if first & 0x1f == STAP_A => units(aggregated).collect(),
-        _ => vec![payload],
     }
 }
 
 /// Returns the RTP packets on `channel`, each split into its headers (interleaved and RTP) and its payload.
 fn of_channel(bytes: &[u8], channel: u8) -> impl Iterator<Item = (&[u8], &[u8])> {
     let of_channel = packets(bytes).filter(move |packet| packet[1] == channel);
-    of_channel.filter_map(|packet| Some(packet.split_at(packet.len() - payload(&packet[4..])?.1.len())))
+    of_channel.filter_map(|packet| Some(packet.split_at(4 + RtpHeader::parse(&packet[4..])?.payload.start)))
 }
 
 /// Splits interleaved data into packets, each including its four-byte prefix (RFC 2326, section 10.12).

@@ -8,8 +8,8 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
-use mtxfleet_fanout::message::parse;
 use mtxfleet_rtsp::Socket;
+use mtxfleet_rtsp::message::parse;
 use mtxfleet_wire::Mono;
 use rtsp_types::Message;
 use tokio::io::AsyncWrite as _;

@@ -39,5 +39,4 @@ mod video;
 mod choice;
 
 mod srtp;
-
-pub use publishing::{PublishSettings, Publishing, Status};
+pub use publishing::{PublishSettings, Publishing, SilentCamera, Status};

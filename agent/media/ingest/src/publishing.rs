@@ -7,11 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::BytesMut;
 use mtxfleet_rtsp::node::{self, Node};
-use mtxfleet_rtsp::{AuthFailures, HandoverConnection, Load, Sessions, Slot, Socket, Successor, Tickets};
+use mtxfleet_rtsp::{
+    AuthFailures, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Socket, Successor, Tickets, Unprotected,
+};
 use mtxfleet_wire::{Mono, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
 use crate::handshake::Connection;
 use crate::ring::RETENTION;
@@ -46,22 +48,50 @@ pub struct Status {
     pub lost_bytes: u64,
 }
 
+/// A held camera that is connected but sends no packets.
+#[derive(Debug)]
+pub struct SilentCamera {
+    pub path: String,
+    /// The nodes to which it is published.
+    pub nodes: Vec<NodeId>,
+    /// Cancelling it disconnects the camera.
+    pub supersede: CancellationToken,
+}
+
+/// What other tasks can see of a held camera.
+#[derive(Debug, Default)]
+pub(crate) struct CameraState {
+    /// Cancelled when another camera takes over the path.
+    pub superseded: CancellationToken,
+    pub keyframes: KeyframeClock,
+    /// While the camera is silent, the nodes to which it is published.
+    silent_at: Mutex<Option<Vec<NodeId>>>,
+}
+
+impl CameraState {
+    pub(crate) fn set_silent_at(&self, nodes: Option<Vec<NodeId>>) {
+        *lock(&self.silent_at) = nodes;
+    }
+}
+
 /// The shared state of all connections to a balancer's ingestion ports.
 #[derive(Debug)]
 pub struct Publishing {
     pub(crate) settings: PublishSettings,
     pub(crate) began: Instant,
     load: Load<NodeId>,
-    /// The held cameras by path. Replacing an entry cancels the task of the previous camera.
-    cameras: Mutex<BTreeMap<String, DropGuard>>,
+    /// The connections that are passed to one node instead of being held.
+    pub unprotected: Unprotected,
+    /// The held cameras by path.
+    cameras: Mutex<BTreeMap<String, Arc<CameraState>>>,
     /// The counters. The `cameras` field is always empty here.
     counters: Mutex<Status>,
 }
 
 impl Publishing {
     pub fn new(settings: PublishSettings) -> Arc<Self> {
-        let (load, cameras, counters) = Default::default();
-        Arc::new(Self { settings, began: Instant::now(), load, cameras, counters })
+        let (load, unprotected, cameras, counters) = Default::default();
+        Arc::new(Self { settings, began: Instant::now(), load, unprotected, cameras, counters })
     }
 
     /// Serves a connection until it closes or is handed to the successor process.
@@ -88,6 +118,19 @@ impl Publishing {
     pub fn status(&self) -> Status {
         let cameras = lock(&self.cameras).keys().cloned().collect();
         Status { cameras, ..*self.counters() }
+    }
+
+    pub fn silent_cameras(&self) -> Vec<SilentCamera> {
+        let silent = |(path, state): (&String, &Arc<CameraState>)| {
+            let nodes = lock(&state.silent_at).clone()?;
+            Some(SilentCamera { path: path.clone(), nodes, supersede: state.superseded.clone() })
+        };
+        lock(&self.cameras).iter().filter_map(silent).collect()
+    }
+
+    /// Returns the keyframe clock of the camera that publishes `path`.
+    pub fn keyframes(&self, path: &str) -> Option<KeyframeClock> {
+        lock(&self.cameras).get(path).map(|state| state.keyframes.clone())
     }
 
     pub(crate) fn counters(&self) -> MutexGuard<'_, Status> {
@@ -120,11 +163,11 @@ impl Publishing {
 
     /// Registers a camera as the publisher of `path`. Any camera that held the path before is superseded.
     pub(crate) fn claim(self: &Arc<Self>, path: &str) -> Claim {
-        let superseded = CancellationToken::new();
-        // Drop the old guard while holding the lock, because dropping the old `Claim` checks its token under the same
-        // lock.
-        drop(lock(&self.cameras).insert(path.to_owned(), superseded.clone().drop_guard()));
-        Claim { publishing: Arc::clone(self), path: path.to_owned(), superseded }
+        let state = Arc::<CameraState>::default();
+        if let Some(previous) = lock(&self.cameras).insert(path.to_owned(), Arc::clone(&state)) {
+            previous.superseded.cancel();
+        }
+        Claim { publishing: Arc::clone(self), path: path.to_owned(), state }
     }
 }
 
@@ -133,14 +176,13 @@ impl Publishing {
 pub(crate) struct Claim {
     publishing: Arc<Publishing>,
     pub path: String,
-    /// Cancelled when another camera takes over the path.
-    pub superseded: CancellationToken,
+    pub state: Arc<CameraState>,
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
         let mut cameras = lock(&self.publishing.cameras);
-        if !self.superseded.is_cancelled() {
+        if cameras.get(&self.path).is_some_and(|current| Arc::ptr_eq(current, &self.state)) {
             cameras.remove(&self.path);
         }
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_fanout::message::{Headers as _, interleaved};
+use mtxfleet_rtsp::message::{Headers as _, interleaved, read_raw};
 use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::{ConnectionGuard, Slot, Socket, Splice, path, request_bytes, unavailable, user_of};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
@@ -15,7 +15,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout};
 
 use crate::Publishing;
-use crate::handshake::{self, Connection, Handshake, read_message};
+use crate::handshake::{self, Connection, Handshake};
 use crate::held::Held;
 use crate::srtp::{Decrypting, SecureSetup};
 
@@ -45,7 +45,7 @@ pub(crate) async fn serve(
     };
     let mut read = BytesMut::new();
     // Data that does not parse as RTSP may be RTSP over HTTP, so let a node handle it.
-    let mut message = with_timeout(read_message(&mut client, &mut read)).await;
+    let mut message = with_timeout(read_raw(&mut client, &mut read)).await;
     let path = match &message {
         Ok(Some((Message::Request(request), _))) => path(request).to_owned(),
         Ok(None) => return Ok(()),
@@ -90,7 +90,7 @@ pub(crate) async fn serve(
         let sent = Instant::now();
         node.socket.write_all(with_ticket.as_ref().map(request_bytes).as_deref().unwrap_or(&bytes)).await?;
         let answer = loop {
-            match with_timeout(read_message(&mut node.socket, &mut node.read)).await? {
+            match with_timeout(read_raw(&mut node.socket, &mut node.read)).await? {
                 Some((Message::Response(answer), bytes)) => {
                     let for_srtp = secure.take().and_then(|setup| setup.accept(&answer, &mut srtp_tracks));
                     client.write_all(for_srtp.as_deref().unwrap_or(&bytes)).await?;
@@ -117,6 +117,7 @@ pub(crate) async fn serve(
                     let why = accepted.cannot_be_held.unwrap_or("the camera sent no ANNOUNCE");
                     publishing.counters().passed_on += 1;
                     tracing::info!(client = %address, path, why, "cannot hold this camera, so it will be disconnected when its node drains or fails");
+                    let _reported = publishing.unprotected.add(self::path(&request), true, why);
                     return splice(client, node, &[&read]).await;
                 };
                 let handshake = Handshake {
@@ -134,9 +135,9 @@ pub(crate) async fn serve(
         }
         message = loop {
             tokio::select! {
-                message = with_timeout(read_message(&mut client, &mut read)) => break message,
+                message = with_timeout(read_raw(&mut client, &mut read)) => break message,
                 // Watch the node as well, because it closes the connection of a client that it rejects.
-                message = read_message(&mut node.socket, &mut node.read) => match message? {
+                message = read_raw(&mut node.socket, &mut node.read) => match message? {
                     Some((_, bytes)) => client.write_all(&bytes).await?,
                     None => return Ok(()),
                 },

@@ -1,21 +1,13 @@
 //! Finds frame boundaries and keyframes in a camera's H.264 or H.265 RTP packets. The ring buffer uses them as starting
 //! points. This module does no I/O.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use mtxfleet_codec::{Codec, Keyframe, KeyframeDetector, RtpHeader, nal_units, sdp_parameter_sets};
 use rtsp_types::Request;
 use sdp_types::{Media, Session};
 
 /// One second in ticks of the video clock (RFC 6184, section 8.2.1). Frames are assumed to be reordered by less than
 /// this.
 pub const SECOND: u32 = 90_000;
-
-/// The codecs whose keyframes can be detected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Codec {
-    H264,
-    H265,
-}
 
 /// The first video track of a camera.
 #[derive(Debug)]
@@ -25,8 +17,8 @@ pub struct Video {
     codec: Codec,
     /// The track's `fmtp` attribute from the SDP.
     format: String,
-    /// The RTP timestamp of the current frame, and whether the frame is known to be a keyframe.
-    current_frame: Option<(u32, bool)>,
+    /// The timestamp of the frame that is arriving, and what its packets have shown so far.
+    current_frame: Option<(u32, KeyframeDetector)>,
     /// The latest presentation timestamp seen so far.
     newest: Option<u32>,
 }
@@ -52,10 +44,9 @@ impl Video {
             let found = media.attributes.iter().find(|attribute| attribute.attribute == name);
             found.and_then(|attribute| attribute.value.clone()).unwrap_or_default()
         };
-        let codec = |media: &Media| match attribute(media, "rtpmap").to_ascii_uppercase().split([' ', '/']).nth(1) {
-            Some("H264") => Some(Codec::H264),
-            Some("H265") => Some(Codec::H265),
-            _ => None,
+        let codec = |media: &Media| {
+            let codec = attribute(media, "rtpmap").split([' ', '/']).nth(1).map(Codec::from_encoding);
+            codec.filter(|codec| *codec != Codec::Other)
         };
         let track = |(index, (setup, channel)): (usize, &(Request<Vec<u8>>, u8))| {
             let url = setup.request_uri().map_or("", |url| url.as_str());
@@ -77,70 +68,35 @@ impl Video {
 
     /// Returns the parameter sets from the SDP (RFC 6184, section 8.1), or `None` if the track is not H.264.
     pub fn h264(&self) -> Option<Vec<Vec<u8>>> {
-        let sets = self.format.split([';', ' ']).find_map(|pair| pair.strip_prefix("sprop-parameter-sets="));
-        let decoded = sets.unwrap_or_default().split(',').filter_map(|set| STANDARD.decode(set).ok());
-        (self.codec == Codec::H264).then(|| decoded.collect())
+        let parameters = self.format.split_once(' ').map_or("", |(_payload_type, parameters)| parameters);
+        let sets = sdp_parameter_sets(self.codec, parameters);
+        (self.codec == Codec::H264).then(|| nal_units(&sets).map(<[u8]>::to_vec).collect())
     }
 
     pub fn classify(&mut self, channel: u8, packet: &[u8]) -> PacketKind {
         let Some((time, payload)) = payload(packet).filter(|_| channel == self.channel) else {
             return PacketKind::default();
         };
-        let known = self.current_frame.filter(|(last, _)| *last == time);
-        let was_keyframe = known.is_some_and(|(_, is_keyframe)| is_keyframe);
-        let is_keyframe = was_keyframe || begins_keyframe(self.codec, payload);
-        self.current_frame = Some((time, is_keyframe));
+        let known = self.current_frame.take().filter(|(last, _)| *last == time);
+        let begins = known.is_none();
+        let mut detector = known.map_or_else(|| KeyframeDetector::new(self.codec), |(_, detector)| detector);
+        // MediaMTX starts a recording only at an IDR frame, so a node cannot be started at a recovery point.
+        let was_keyframe = detector.found() == Some(Keyframe::Idr);
+        detector.push(payload);
+        let is_keyframe = detector.found() == Some(Keyframe::Idr);
+        self.current_frame = Some((time, detector));
         let is_late = self.newest.is_some_and(|newest| (1..SECOND).contains(&newest.wrapping_sub(time)));
         if !is_late {
             self.newest = Some(time);
         }
-        PacketKind {
-            begins: known.is_none(),
-            is_late: is_late && known.is_none(),
-            is_keyframe: is_keyframe && !was_keyframe,
-        }
+        PacketKind { begins, is_late: is_late && begins, is_keyframe: is_keyframe && !was_keyframe }
     }
 }
 
 /// Returns the timestamp and payload of an RTP packet (RFC 3550, section 5.1).
 pub fn payload(packet: &[u8]) -> Option<(u32, &[u8])> {
-    let [first, _, _, _, a, b, c, d, _, _, _, _, rest @ ..] = packet else { return None };
-    let rest = rest.get(4 * usize::from(first & 0x0f)..)?;
-    let rest = match (first & 0x10, rest) {
-        (0, rest) => rest,
-        (_, [_, _, high, low, rest @ ..]) => rest.get(4 * usize::from(u16::from_be_bytes([*high, *low]))..)?,
-        _ => return None,
-    };
-    Some((u32::from_be_bytes([*a, *b, *c, *d]), rest))
-}
-
-/// Returns the NAL units of an aggregation packet, in which each unit has a two-byte length prefix.
-pub fn units(mut aggregated: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        let [high, low, rest @ ..] = aggregated else { return None };
-        let (unit, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])))?;
-        aggregated = rest;
-        Some(unit)
-    })
-}
-
-/// Whether an RTP payload contains the start of a keyframe slice (RFC 6184, section 5.2, and RFC 7798, section 4.4).
-fn begins_keyframe(codec: Codec, payload: &[u8]) -> bool {
-    let is_idr = |first: u8| match codec {
-        Codec::H264 => first & 0x1f == 5,
-        Codec::H265 => (16..=21).contains(&((first >> 1) & 0x3f)),
-    };
-    let many = |aggregated| units(aggregated).any(|unit| unit.first().is_some_and(|first| is_idr(*first)));
-    match (codec, payload) {
-        (Codec::H264, [first, units @ ..]) if first & 0x1f == 24 => many(units),
-        (Codec::H264, [first, fragment, ..]) if first & 0x1f == 28 => fragment & 0x80 != 0 && fragment & 0x1f == 5,
-        (Codec::H265, [first, _, units @ ..]) if (first >> 1) & 0x3f == 48 => many(units),
-        (Codec::H265, [first, _, fragment, ..]) if (first >> 1) & 0x3f == 49 => {
-            fragment & 0x80 != 0 && (16..=21).contains(&(fragment & 0x3f))
-        }
-        (_, [first, ..]) => is_idr(*first),
-        _ => false,
-    }
+    let header = RtpHeader::parse(packet)?;
+    Some((header.timestamp, &packet[header.payload]))
 }
 
 #[cfg(test)]
@@ -182,6 +138,8 @@ mod tests {
             (2, 4, &[0x01], PacketKind { is_late: true, ..seen(begins) }),
             (2, 5, &[0x01], PacketKind { is_late: true, ..seen(begins) }),
             (2, 9, &[0x41], seen(begins)),
+            (2, 10, &[0x7c, 0x87, 1, 0, 0], seen(begins)),
+            (2, 10, &[0x7c, 0x47, 1, 0x65], seen(found)),
         ] {
             assert_eq!(h264.classify(channel, &packet(time, payload)), wanted, "{time} {payload:x?}");
         }

@@ -8,8 +8,8 @@ use mtxfleet_wire::NodeId;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+use crate::listeners::ACCEPT_RETRY_DELAY;
 use crate::nodes::Nodes;
-use crate::server::ACCEPT_RETRY_DELAY;
 
 /// Forwards each accepted connection to the next agent in round-robin order.
 pub(super) async fn serve(listener: TcpListener, nodes: Arc<Nodes>) {

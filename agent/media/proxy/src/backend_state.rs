@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mediamtx_config::haproxy::HAS_WEIGHTS;
-use mtxfleet_wire::NodeId;
+use mtxfleet_wire::{BalancerState, NodeId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -43,10 +43,12 @@ impl BackendState {
 /// Polls all agents concurrently. Agents that do not respond are omitted, so their previous state stays in effect.
 pub(super) async fn poll_all(
     balancer: &str,
+    own_state: Option<BalancerState>,
     agents: impl Iterator<Item = (NodeId, SocketAddr)>,
 ) -> HashMap<NodeId, BackendState> {
+    let state_line = own_state.map(BalancerState::to_line).unwrap_or_default();
     let asking = agents.map(|(node, agent)| {
-        let greeting = format!("{balancer}/rtsp/{node}\n{HAS_WEIGHTS}\n");
+        let greeting = format!("{balancer}/rtsp/{node}\n{HAS_WEIGHTS}\n{state_line}");
         async move {
             let state = timeout(TIMEOUT, poll_one(agent, &greeting)).await;
             Some((node, state.ok()?.ok()??))

@@ -1,8 +1,8 @@
 //! The handover from one proxy process to the next, over the Unix socket `rtsp.sock` in the balancer's directory.
 //!
 //! The new process takes the listening sockets first, so no connecting client is refused. It then takes over
-//! `rtsp.sock`, and the old process hands over its connections one by one ([`mtxfleet_rtsp::Successor`]). TLS
-//! connections cannot be handed over, so the old process keeps running until the last of them closes.
+//! `rtsp.sock`, and the old process hands over its connections one by one ([`mtxfleet_rtsp::Successor`]). Clients'
+//! TLS connections cannot be handed over, so the old process keeps running until the last of them closes.
 
 use std::io;
 use std::net::TcpListener;
@@ -19,10 +19,6 @@ pub(super) fn path(dir: &Path) -> PathBuf {
 /// Returns the identity (settings hash) of the running proxy process, or `None` if none is running.
 pub(super) async fn running_identity(dir: &Path) -> io::Result<Option<String>> {
     Ok(request(dir, &HandoverKind::GetSettings).await?.map(|(identity, _)| identity))
-}
-
-pub(super) async fn retire(dir: &Path) -> io::Result<()> {
-    request(dir, &HandoverKind::Retire).await.map(drop)
 }
 
 /// Takes the listening sockets from the running process, which then stops accepting clients. Returns an empty list if
@@ -65,7 +61,7 @@ impl ControlSocket {
     ) {
         loop {
             let Ok((stream, _)) = self.0.accept().await else {
-                tokio::time::sleep(crate::server::ACCEPT_RETRY_DELAY).await;
+                tokio::time::sleep(crate::listeners::ACCEPT_RETRY_DELAY).await;
                 continue;
             };
             let mut call = HandoverConnection::from(stream);

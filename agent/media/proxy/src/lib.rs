@@ -13,7 +13,9 @@
 //! - `gate` handles each viewer connection. Cameras are handled by `mtxfleet_ingest`.
 //! - `agents`, `fleet` and `backend_state` track the nodes, and `nodes` chooses one for each connection.
 //! - `upstream` chooses the credentials with which a shared stream is read.
-//! - `record` reports the proxy's clients to the agents.
+//! - `record` reports the proxy's clients to the agents, and `heartbeat` reports its state and receives drain requests.
+//! - `drain` takes the balancer out of service, using `control_files`, `listeners` and `connections`. `health` tells the
+//!   load balancer in front.
 
 pub mod process;
 
@@ -36,6 +38,22 @@ mod tls;
 mod record;
 
 mod revocation;
+
+mod superseded;
+
+mod heartbeat;
+
+pub mod drain;
+
+pub mod control_files;
+
+mod listeners;
+
+mod connections;
+
+mod health;
+
+pub mod metrics;
 
 pub mod agents;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mtxfleet_rtsp::node::{self, Encryption, Node};
 use mtxfleet_rtsp::{ConnectionGuard, Load, Socket, Tickets};
-use mtxfleet_wire::{Mono, NodeId, Role, Rtsps, rendezvous_score};
+use mtxfleet_wire::{BalancerState, Mono, NodeId, Role, Rtsps, rendezvous_score};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -37,6 +37,9 @@ pub(super) struct Nodes {
     name: String,
     known: watch::Sender<Arc<Vec<Node>>>,
     cluster: watch::Sender<String>,
+    agent_checks: watch::Sender<Vec<(NodeId, SocketAddr)>>,
+    /// The state that agent checks report. A retired process reports none.
+    balancer_state: watch::Sender<Option<BalancerState>>,
     /// The time of the last failed connection attempt to each node.
     failed: Mutex<HashMap<SocketAddr, Instant>>,
     /// The number of forwarded connections per node.
@@ -53,6 +56,8 @@ impl Nodes {
             name: name.to_owned(),
             known,
             cluster,
+            agent_checks: watch::Sender::default(),
+            balancer_state: watch::Sender::default(),
             failed: Mutex::default(),
             load: Load::default(),
             send_proxy,
@@ -81,9 +86,9 @@ impl Nodes {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let checks = fleet.nodes.iter().map(|(id, node)| (id.clone(), node.agent_check)).collect::<Vec<_>>();
-            let (view, responses) =
-                tokio::join!(agents.poll(&fleet), backend_state::poll_all(&self.name, checks.into_iter()));
+            self.agent_checks
+                .send_replace(fleet.nodes.iter().map(|(id, node)| (id.clone(), node.agent_check)).collect());
+            let (view, responses) = tokio::join!(agents.poll(&fleet), self.check_agents());
             if let Ok(view) = view
                 && fleet.accepts_response_from(agents.last(), &view.cluster)
             {
@@ -94,6 +99,16 @@ impl Nodes {
             states.retain(|node, _| fleet.nodes.contains_key(node));
             self.update(&fleet, &states, |node| responses.contains_key(node));
         }
+    }
+
+    pub(super) fn set_balancer_state(&self, state: Option<BalancerState>) {
+        self.balancer_state.send_replace(state);
+    }
+
+    /// Asks every agent for its backend state, which also tells it this balancer's state.
+    pub(super) async fn check_agents(&self) -> HashMap<NodeId, BackendState> {
+        let (agents, own_state) = (self.agent_checks.borrow().clone(), *self.balancer_state.borrow());
+        backend_state::poll_all(&self.name, own_state, agents.into_iter()).await
     }
 
     pub(super) fn update(
@@ -202,6 +217,15 @@ impl Nodes {
             None => login,
         }
     }
+    /// Counts an inherited connection whose peer is a node's plain or TLS port.
+    pub(super) fn count_connection_to(&self, peer: SocketAddr) -> Option<ConnectionGuard> {
+        let has_peer = |node: &&Node| match &node.encryption {
+            Encryption::Pinned(tls) if peer == SocketAddr::new(node.rtsp.ip(), tls.port) => true,
+            _ => peer == node.rtsp,
+        };
+        self.known.borrow().iter().find(has_peer).map(|node| self.load.add(node.rtsp))
+    }
+
     pub(super) fn mark_failed(&self, node: SocketAddr) {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).insert(node, Instant::now());
     }

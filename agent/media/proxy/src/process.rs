@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,10 +15,15 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
+use crate::control_files::{DrainFile, Presence};
+use crate::drain::{DrainSettings, haproxy};
 use crate::handover;
 
 /// How long to wait for a new process to come up before starting another.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
+
+/// The time that the balancer's processes need to exit once it is drained.
+const EXIT_TIME: Duration = Duration::from_secs(3);
 
 /// The kind of client that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,8 +39,17 @@ pub struct Bind {
     pub tls: bool,
 }
 
+/// Which ports the balancer has, including those of HAProxy.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ports {
+    pub for_cameras: bool,
+    pub for_viewers: bool,
+    pub in_haproxy: bool,
+}
+
 /// The settings of the proxy process, which it reads as JSON from standard input.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct RtspSettings {
     /// The balancer's name. It is the prefix of the worker names under which the proxy reads streams.
     pub name: String,
@@ -48,6 +63,12 @@ pub struct RtspSettings {
     pub max_connections: Option<u32>,
     /// The address on which to serve Prometheus metrics.
     pub metrics: Option<SocketAddr>,
+    /// The address on which to serve `/readyz` and `/livez`.
+    pub health: Option<SocketAddr>,
+    pub ports: Ports,
+    pub drain: DrainSettings,
+    /// The number of media threads. The default is one per core.
+    pub threads: Option<NonZeroUsize>,
     /// Identifies the executable, so that an upgrade changes the settings and triggers a handover.
     pub program: String,
 }
@@ -58,6 +79,10 @@ impl RtspSettings {
     pub fn executable_id() -> io::Result<String> {
         let file = std::fs::metadata("/proc/self/exe")?;
         Ok(format!("{}-{}-{}", file.ino(), file.len(), file.mtime()))
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.binds.iter().map(|bind| bind.address).chain(self.health)
     }
 
     pub(super) fn identity(&self) -> io::Result<String> {
@@ -81,8 +106,9 @@ impl Process {
         Self { program, dir: dir.to_owned(), settings, child: None, started: None, has_run: false }
     }
 
-    /// Ensures that a proxy process is running with the current settings, or retires it if there are no listen
-    /// addresses. The proxy process outlives its parent. Set `has_ports` if HAProxy may still hold the ports, which it
+    /// Ensures that a proxy process is running with the current settings. It is needed even without listen
+    /// addresses, because it performs drains. The proxy process outlives its parent.
+    /// Set `has_ports` if HAProxy may still hold the ports, which it
     /// does until it is reloaded.
     ///
     /// # Errors
@@ -90,9 +116,6 @@ impl Process {
     /// of the addresses.
     pub async fn ensure_running(&mut self, has_ports: bool) -> io::Result<()> {
         let running = handover::running_identity(&self.dir).await?;
-        if self.settings.binds.is_empty() {
-            return if running.is_some() { handover::retire(&self.dir).await } else { Ok(()) };
-        }
         if running.as_deref() == Some(&*self.settings.identity()?) {
             self.has_run = true;
             return Ok(());
@@ -105,7 +128,7 @@ impl Process {
             return Ok(());
         }
         if running.is_none() && !has_ports {
-            check_ports_free(self.settings.binds.iter().map(|bind| bind.address))?;
+            check_ports_free(self.settings.addresses())?;
         }
         self.start().await
     }
@@ -126,6 +149,33 @@ impl Process {
         self.child = Some(child);
         Ok(())
     }
+}
+
+/// Completes a stop of the supervisor, which must have released its [`Presence`]. With `drain_within`, it drains the
+/// balancer and waits for its processes to exit. Returns whether they have exited.
+///
+/// # Errors
+/// Fails if the drain cannot be stored in `dir`.
+pub async fn finish_stop(dir: &Path, drain_within: Option<Duration>) -> io::Result<bool> {
+    let earlier = DrainFile::read(dir);
+    if let Some(limit) = drain_within {
+        let reason = "the balancer is stopping".to_owned();
+        let file = earlier.unwrap_or(DrainFile { reason, within: None, until_restart: true });
+        DrainFile { within: Some(limit - EXIT_TIME.min(limit / 4)), ..file }.write(dir)?;
+    } else if earlier.is_none() {
+        return Ok(false);
+    }
+    let exit = async {
+        while Presence::Proxy.is_running(dir) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let has_exited = tokio::time::timeout(drain_within.unwrap_or(EXIT_TIME), exit).await.is_ok();
+    if has_exited {
+        // The proxy has stopped HAProxy, unless the proxy itself was not running.
+        haproxy::terminate(dir).await;
+    }
+    Ok(has_exited)
 }
 
 /// Checks that nothing listens on these addresses. HAProxy uses `SO_REUSEPORT` for seamless reloads, so it would

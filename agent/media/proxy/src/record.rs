@@ -54,6 +54,7 @@ fn record(name: &str, gate: &Gate, publishing: &Publishing) -> BalancerRecord {
         viewers: watched.map(|stream| (stream.stream, stream.readers.len() as u32)).collect(),
         cameras: cameras.filter_map(|path| StreamName::new(path).ok()).collect(),
         refused: gate.logins.repeated_failures(),
+        unprotected: [gate.unprotected.list(), publishing.unprotected.list()].concat(),
         updated: Clock::wall(),
     }
 }

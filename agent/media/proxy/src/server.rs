@@ -1,8 +1,9 @@
 //! The main loop of the RTSP proxy process. It listens for cameras and viewers and dispatches their connections. After
-//! a successor has taken over, the process exits when its last connection is gone.
+//! a successor has taken over, the process exits when its last connection is gone. It also exits when the balancer
+//! is both drained and stopped.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener as Listener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,48 +12,46 @@ use std::time::Duration;
 use bytes::BytesMut;
 use mtxfleet_ai_client::{MetricsListener, StreamConfig};
 use mtxfleet_fanout::{Shared, SharedConfig, worker};
-use mtxfleet_ingest::{PublishSettings, Publishing, Status};
+use mtxfleet_ingest::{PublishSettings, Publishing};
 use mtxfleet_rtsp::{
     Admission, AgentClient, AuthFailures, ClientKind, HandoverConnection, HandoverKind, Sessions, Slot, Socket, Splice,
-    Successor, Tickets, unavailable,
+    Successor, Tickets, transfer, unavailable,
 };
-use mtxfleet_wire::StreamName;
-use socket2::{Domain, Protocol, Type};
+use mtxfleet_wire::{BalancerSession, StreamName};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio_util::task::TaskTracker;
 
 use crate::agents::Agents;
-use crate::any_agent;
+use crate::connections::Connections;
+use crate::control_files::Presence;
+use crate::drain::{Clients, Drain, MediaClient};
 use crate::fleet::Fleet;
 use crate::gate::{Client, Gate, Totals};
 use crate::handover::{self, ControlSocket};
+use crate::health::Health;
+use crate::heartbeat::Heartbeat;
+use crate::metrics::Metrics;
 use crate::nodes::Nodes;
 use crate::process::{Bind, ListenerKind, RtspSettings};
-use crate::record;
 use crate::revocation::RevocationPoller;
+use crate::superseded::disconnect_superseded_cameras;
 use crate::tls::Certificate;
 use crate::upstream::Viewers;
+use crate::{any_agent, listeners, record};
 
 /// How long to wait for the first node list before accepting clients, so that early clients are not rejected. HAProxy's
 /// startup waits equally long.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The delay after a failed `accept`. It prevents a busy loop when the process has run out of file descriptors.
-pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
 const METRICS_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The length of the kernel's queue of connections waiting to be accepted.
-const BACKLOG: i32 = 1024;
 
 /// How long a shared stream stays open after its last viewer leaves.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// A shared stream switches to another node if its node does not respond for this long, for example because the machine
-/// is frozen.
-const LEG_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a node may take to open a stream. It can be slow while many viewers authenticate. A frozen node is detected
+/// much sooner, because it does not answer OPTIONS.
+const LEG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// File descriptors reserved for everything other than client connections.
 const RESERVED_FDS: u64 = 256;
@@ -69,16 +68,19 @@ struct Server {
     certificate: Option<Certificate>,
     admission: Admission,
     refusals: Semaphore,
+    connections: Connections,
 }
 
-/// Runs the proxy until another process has taken over and all remaining connections have closed.
+/// Runs the proxy until another process has taken over and all remaining connections have closed, or until the
+/// balancer is drained and stopped.
 ///
 /// # Errors
 /// Fails if an address cannot be bound or the TLS certificate cannot be loaded.
 pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
+    let _running = Presence::Proxy.announce(dir)?;
     // Test the addresses first, because the previous process stops accepting clients once it has handed over its
     // listeners.
-    settings.binds.iter().try_for_each(|bind| bound(bind.address).map(drop))?;
+    settings.addresses().try_for_each(|address| listeners::bind(address).map(drop))?;
     let nodes = Arc::new(
         Nodes::new(&settings.name, settings.send_proxy).with_tickets(Tickets::new(settings.worker_token_file.clone())),
     );
@@ -92,93 +94,80 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     tokio::spawn(any_agent::serve(to_agents, Arc::clone(&nodes)));
 
     let successor = Successor::at(handover::path(dir));
-    let (succeeded, connections) = (successor.started.clone(), TaskTracker::new());
+    let (succeeded, drain) = (successor.started.clone(), Arc::new(Drain::new(dir, settings.drain)));
     let server = Arc::new(Server::new(&settings, nodes, &agents_url, successor)?);
     let agent_client = AgentClient::new(settings.worker_token_file.clone());
     let revocations = RevocationPoller::new(&settings.name, server.gate.sessions.clone(), agent_client);
     tokio::spawn(revocations.run(server.gate.nodes.watch()));
-    let sockets = listen(&settings.binds, handover::take_listeners(dir).await?)?;
+    // Listen before the previous process stops, so that no health check fails during an upgrade.
+    let health = settings.health.map(|address| listeners::listen(&listeners::bind(address)?)).transpose()?;
+    let sockets = listeners::bind_all(&settings.binds, handover::take_listeners(dir).await?)?;
     let calls = ControlSocket::listen(dir)?;
-    for (bind, socket) in settings.binds.iter().zip(&sockets) {
-        let listener = TcpListener::from_std(socket.try_clone()?)?;
+    for (bind, socket) in settings.binds.iter().copied().zip(&sockets) {
         tracing::info!(address = %bind.address, who = ?bind.who, tls = bind.tls, "listening for RTSP connections");
-        let accepting = accept(Arc::clone(&server), *bind, listener, connections.clone());
+        let server = Arc::clone(&server);
+        let admit = move |socket, peer| server.admit(bind, socket, peer);
+        let accepting = listeners::accept_while_open(socket.try_clone()?, drain.stage.subscribe(), admit);
         tokio::spawn(succeeded.clone().run_until_cancelled_owned(accepting));
     }
-    if let Some(listen) = settings.metrics {
-        tokio::spawn(succeeded.clone().run_until_cancelled_owned(serve_metrics(listen, Arc::clone(&server))));
+    let (nodes, connections) = (&server.gate.nodes, &server.connections);
+    if let Some(listener) = health {
+        let health =
+            Health { drain: Arc::clone(&drain), nodes: Arc::clone(nodes), needs_haproxy: settings.ports.in_haproxy };
+        tokio::spawn(succeeded.clone().run_until_cancelled_owned(health.serve(listener)));
     }
-    let identity = settings.identity()?;
-    let serving = async {
-        let take_over = |kind, call| drop(connections.spawn(Arc::clone(&server).take_over(kind, call)));
-        calls.serve(&identity, sockets, take_over).await;
+    if let Some(listen) = settings.metrics {
+        let metrics = serve_metrics(listen, Arc::clone(&server), Arc::clone(&drain));
+        tokio::spawn(succeeded.clone().run_until_cancelled_owned(metrics));
+    }
+    let (identity, mut heartbeat) = (settings.identity()?, Heartbeat::new(&settings, nodes, &drain, connections));
+    let lifetime = async {
+        let take_over = |kind, call| connections.spawn(Arc::clone(&server).take_over(kind, call));
+        let is_replaced = tokio::select! {
+            () = calls.serve(&identity, sockets, take_over) => true,
+            () = drain.wait_until_drained_and_stopped() => false,
+            () = heartbeat.run() => false,
+        };
         succeeded.cancel();
-        connections.close();
-        tracing::info!(connections = connections.len(), "no longer accepting connections");
-        connections.wait().await;
+        if is_replaced {
+            let _retired = Presence::RetiredProxy.announce(dir);
+            drain.is_retired.store(true, Relaxed);
+            nodes.set_balancer_state(None);
+            tracing::info!(connections = connections.count(), "no longer accepting connections");
+            connections.wait_until_empty().await;
+        } else {
+            // Tell the agents that the balancer is drained, so that they do not report it as down.
+            nodes.set_balancer_state(Some(drain.state()));
+            tokio::join!(heartbeat.report(), nodes.check_agents());
+        }
+    };
+    let serving = async {
+        tokio::select! {
+            () = lifetime => {}
+            () = drain.run(&*server) => {}
+            () = disconnect_superseded_cameras(&server.publishing, &agents_url) => {}
+        }
     };
     record::report_while(serving, &settings, &agents_url, &server.gate, &server.publishing).await;
     tracing::info!("all connections are closed or handed over, exiting");
     Ok(())
 }
 
-/// Returns one listener per address, reusing those inherited from the previous process where possible.
-fn listen(binds: &[Bind], inherited: Vec<Listener>) -> io::Result<Vec<Listener>> {
-    let mut inherited: Vec<_> = inherited.into_iter().map(|socket| (socket.local_addr().ok(), socket)).collect();
-    let socket = |bind: &Bind| {
-        if let Some(at) = inherited.iter().position(|(address, _)| *address == Some(bind.address)) {
-            return Ok(inherited.swap_remove(at).1);
-        }
-        listen_at(bind.address)
-    };
-    binds.iter().map(socket).collect()
-}
+impl Clients for Server {
+    fn connections(&self) -> &Connections {
+        &self.connections
+    }
 
-fn listen_at(address: SocketAddr) -> io::Result<Listener> {
-    let socket = bound(address)?;
-    socket.listen(BACKLOG)?;
-    Ok(socket.into())
-}
-
-fn bound(address: SocketAddr) -> io::Result<socket2::Socket> {
-    let named = |error: io::Error| io::Error::new(error.kind(), format!("{address}: {error}"));
-    let socket =
-        socket2::Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP)).map_err(named)?;
-    socket.set_reuse_address(true)?;
-    // HAProxy may still hold the port. It releases the port when it is reloaded.
-    socket.set_reuse_port(true)?;
-    socket.set_nonblocking(true)?;
-    socket.bind(&address.into()).map_err(named)?;
-    Ok(socket)
-}
-
-async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connections: TaskTracker) {
-    loop {
-        let (socket, peer) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection (if file descriptors ran out, raise `ulimit -n`)");
-                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                continue;
-            }
+    fn media_clients(&self) -> Vec<MediaClient> {
+        let mut sessions = self.gate.sessions.list();
+        // A camera and its viewers leave together, so that those viewers are interrupted only once.
+        sessions.sort_by(|(a, _), (b, _)| a.stream.cmp(&b.stream));
+        let client = |(session, disconnect): (BalancerSession, _)| {
+            let of_viewers = || self.gate.shared.keyframes(&StreamName::new(session.stream.as_str()).ok()?);
+            let keyframes = self.publishing.keyframes(&session.stream).or_else(of_viewers);
+            MediaClient { keyframes: keyframes.unwrap_or_default(), disconnect }
         };
-        let server = Arc::clone(&server);
-        let kind = if bind.who == ListenerKind::Cameras { ClientKind::Camera } else { ClientKind::Viewer };
-        let Some(slot) = server.admission.admit(kind) else {
-            tracing::warn!(%peer, "connection rejected: the connection limit has been reached");
-            if bind.who == ListenerKind::Cameras {
-                server.publishing.count_refused();
-            }
-            tokio::spawn(async move { server.refuse(socket).await });
-            continue;
-        };
-        connections.spawn(async move {
-            if let Err(error) = slot.supervise(server.serve(bind, socket, peer, &slot)).await {
-                tracing::debug!(%peer, %error, "connection closed with an error");
-            }
-        });
-        // An evicted connection closes its socket before the next one is accepted.
-        tokio::task::yield_now().await;
+        sessions.into_iter().map(client).collect()
     }
 }
 
@@ -202,9 +191,45 @@ impl Server {
             tickets: Arc::clone(&nodes.tickets),
             sessions: sessions.clone(),
         });
-        let gate = Gate { nodes, viewers, shared, totals: Totals::default(), successor, logins, sessions };
+        let gate = Gate {
+            nodes,
+            viewers,
+            shared,
+            totals: Totals::default(),
+            successor,
+            logins,
+            sessions,
+            tunnels: Default::default(),
+            unprotected: Default::default(),
+        };
         let admission = Admission::new(max, settings.binds.iter().any(|bind| bind.who == ListenerKind::Cameras));
-        Ok(Self { gate, publishing, certificate, admission, refusals: Semaphore::new(MAX_PENDING_REFUSALS) })
+        Ok(Self {
+            gate,
+            publishing,
+            certificate,
+            admission,
+            refusals: Semaphore::new(MAX_PENDING_REFUSALS),
+            connections: Connections::default(),
+        })
+    }
+
+    /// Serves or refuses a new connection in its own task.
+    fn admit(self: &Arc<Self>, bind: Bind, socket: TcpStream, peer: SocketAddr) {
+        let server = Arc::clone(self);
+        let kind = if bind.who == ListenerKind::Cameras { ClientKind::Camera } else { ClientKind::Viewer };
+        let Some(slot) = self.admission.admit(kind) else {
+            tracing::warn!(%peer, "connection rejected: the connection limit has been reached");
+            if bind.who == ListenerKind::Cameras {
+                self.publishing.count_refused();
+            }
+            tokio::spawn(async move { server.refuse(socket).await });
+            return;
+        };
+        self.connections.spawn(async move {
+            if let Err(error) = slot.supervise(server.serve(bind, socket, peer, &slot)).await {
+                tracing::debug!(%peer, %error, "connection closed with an error");
+            }
+        });
     }
 
     async fn refuse(&self, mut socket: TcpStream) {
@@ -253,11 +278,9 @@ impl Server {
     }
 
     async fn take_over_splice(&self, call: HandoverConnection) -> io::Result<()> {
-        let splice = Splice::take_over(call).await?;
-        let _counted = match &splice.node {
-            Socket::Left(node) => node.peer_addr().ok().map(|node| self.gate.nodes.load.add(node)),
-            Socket::Right(_) => None,
-        };
+        let mut splice = Splice::take_over(call).await?;
+        let peer = transfer::tcp_mut(&mut splice.node).and_then(|node| node.peer_addr().ok());
+        let _counted = peer.and_then(|peer| self.gate.nodes.count_connection_to(peer));
         splice.run(&self.gate.successor).await
     }
 }
@@ -271,13 +294,13 @@ fn upstream(
     url: String,
 ) -> Box<mtxfleet_fanout::Upstream> {
     // Include the process ID, because the old and the new process both read during a handover.
-    let prefix = format!("{}-{}", settings.name, std::process::id());
+    let prefix = mtxfleet_wire::balancer_worker_prefix(&settings.name, std::process::id());
     let (token, nodes, viewers) = (settings.worker_token_file.clone(), Arc::clone(nodes), Arc::clone(viewers));
     Box::new(move |stream: &StreamName| {
         Some(StreamConfig {
             agents: vec![url.clone()],
             worker_token_file: token.clone(),
-            rtp_packets: true,
+            open_timeout: LEG_TIMEOUT,
             leg_timeout: LEG_TIMEOUT,
             connector: Some(viewers.connector(stream)),
             ..StreamConfig::new(stream.as_str(), worker(&prefix, stream), "rtsp://fleet.invalid", nodes.cluster())
@@ -293,10 +316,10 @@ fn default_max_connections() -> usize {
 
 /// Serves the metrics endpoint and never returns. Binding is retried, because the previous process may hold the port a
 /// little longer.
-async fn serve_metrics(listen: SocketAddr, server: Arc<Server>) {
+async fn serve_metrics(listen: SocketAddr, server: Arc<Server>, drain: Arc<Drain>) {
     loop {
-        let server = Arc::clone(&server);
-        match MetricsListener::start(listen, move || metrics_page(&server)).await {
+        let (server, drain) = (Arc::clone(&server), Arc::clone(&drain));
+        match MetricsListener::start(listen, move || metrics_page(&server, !drain.state().is_in_service())).await {
             Ok(_listens) => return std::future::pending().await,
             Err(error) => tracing::info!(%listen, %error, "cannot listen for metrics requests, will retry"),
         }
@@ -304,53 +327,28 @@ async fn serve_metrics(listen: SocketAddr, server: Arc<Server>) {
     }
 }
 
-fn metrics_page(server: &Server) -> String {
+fn metrics_page(server: &Server, is_draining: bool) -> String {
     let Gate { totals, shared, .. } = &server.gate;
-    let viewers = render_metrics(totals.shared.load(Relaxed), totals.passed.load(Relaxed), &server.publishing.status());
-    viewers + &shared.metrics()
-}
-
-/// Renders this process's metrics in the Prometheus text format.
-pub fn render_metrics(shared: u64, passed: u64, cameras: &Status) -> String {
-    let metric = |name: &str, kind: &str, help: &str, value: u64| {
-        let name = format!("mtxfleet_balancer_{name}");
-        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+    let metrics = Metrics {
+        shared: totals.shared.load(Relaxed),
+        passed: totals.passed.load(Relaxed),
+        cameras: server.publishing.status(),
+        connections: server.connections.count(),
+        is_draining,
     };
-    let counter = |name: &str, help: &str, value: u64| metric(name, "counter", help, value);
-    let Status { cameras, moved, rescued, passed_on, refused, lost_bytes } = cameras;
-    [
-        counter("shared_total", "Viewer connections served from a shared stream.", shared),
-        counter(
-            "passed_total",
-            "Connections forwarded to a node: workers, and viewers of streams that cannot be shared.",
-            passed,
-        ),
-        metric(
-            "cameras",
-            "gauge",
-            "Publishing cameras whose connections the balancer currently holds.",
-            cameras.len() as u64,
-        ),
-        counter("cameras_moved_total", "Moves of a held camera to another node.", *moved),
-        counter("cameras_rescued_total", "Moves of a held camera that were caused by a node failure.", *rescued),
-        counter(
-            "cameras_passed_total",
-            "Camera connections that could not be held and were forwarded to a single node.",
-            *passed_on,
-        ),
-        counter("cameras_refused_total", "Camera connections rejected because of the connection limit.", *refused),
-        counter(
-            "cameras_lost_bytes_total",
-            "Bytes from held cameras that were dropped because no node accepted them in time.",
-            *lost_bytes,
-        ),
-    ]
-    .concat()
+    metrics.render() + &shared.metrics()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener) {
+        loop {
+            let (socket, peer) = listeners::accept(&listener).await;
+            server.admit(bind, socket, peer);
+        }
+    }
 
     #[tokio::test]
     async fn camera_over_the_connection_limit_is_rejected_and_counted() -> io::Result<()> {
@@ -358,7 +356,7 @@ mod tests {
         let server = Arc::new(Server::new(&settings, Arc::new(Nodes::new("lb-1", false)), "", Successor::default())?);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let bind = Bind { address: listener.local_addr()?, who: ListenerKind::Cameras, tls: false };
-        tokio::spawn(accept(Arc::clone(&server), bind, listener, TaskTracker::new()));
+        tokio::spawn(accept(Arc::clone(&server), bind, listener));
         let first = server.admission.admit(ClientKind::Camera).expect("the slot is free");
         first.authenticated();
         let mut second = TcpStream::connect(bind.address).await?;
@@ -366,15 +364,15 @@ mod tests {
         let mut answer = String::new();
         tokio::time::timeout(Duration::from_secs(10), second.read_to_string(&mut answer)).await??;
         assert!(answer.starts_with("RTSP/1.0 503 ") && answer.contains("\r\nCSeq: 7\r\n"), "{answer}");
-        assert!(metrics_page(&server).contains("\nmtxfleet_balancer_cameras_refused_total 1\n"));
+        assert!(metrics_page(&server, false).contains("\nmtxfleet_balancer_cameras_refused_total 1\n"));
         Ok(())
     }
 
     #[tokio::test]
     async fn bind_failure_leaves_the_previous_process_running() -> io::Result<()> {
         _ = rustls::crypto::ring::default_provider().install_default();
-        let (dir, taken) = (tempfile::tempdir()?, Listener::bind("127.0.0.1:0")?);
-        let old = listen_at(([127, 0, 0, 1], 0).into())?;
+        let (dir, taken) = (tempfile::tempdir()?, std::net::TcpListener::bind("127.0.0.1:0")?);
+        let old = listeners::bind(([127, 0, 0, 1], 0).into())?;
         let binds = [old.local_addr()?, taken.local_addr()?].map(|address| Bind {
             address,
             who: ListenerKind::Viewers,
@@ -394,7 +392,7 @@ mod tests {
         let server = Arc::new(Server::new(&settings, Arc::new(Nodes::new("lb-1", false)), "", Successor::default())?);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
-        tokio::spawn(accept(server, Bind { address, who, tls: false }, listener, TaskTracker::new()));
+        tokio::spawn(accept(server, Bind { address, who, tls: false }, listener));
         Ok(address)
     }
 

@@ -3,17 +3,18 @@
 //! viewer's. If rejections continue, the affected viewers are disconnected and must authenticate again.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use mtxfleet_ai_client::{Connector, Credentials, Route, open_tunnel};
+use mtxfleet_ai_client::{Connector, Credentials, LegCredentials, NodeConnection};
 use mtxfleet_rtsp::Registration;
-use mtxfleet_rtsp::node::{self, Encryption};
-use mtxfleet_wire::{StreamName, split_ticket_user};
+use mtxfleet_rtsp::node;
+use mtxfleet_wire::StreamName;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -37,12 +38,15 @@ pub(super) struct Access {
 }
 
 impl Access {
-    fn credentials(&self) -> Option<Credentials> {
-        self.login.clone().map(|(user, password)| Credentials { user, password })
+    /// A value that is equal for viewers with the same credentials and query.
+    fn id(&self) -> u64 {
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        HASHER.hash_one((&self.login, &self.query))
     }
 
-    fn pass(&self, rtsp: String) -> Route {
-        Route { rtsp, is_tunnel: false, login: self.credentials(), query: self.query.clone() }
+    fn pass(&self) -> LegCredentials {
+        let login = self.login.clone().map(|(user, password)| Credentials { user, password });
+        LegCredentials { id: self.id(), login, query: self.query.clone() }
     }
 }
 
@@ -57,6 +61,8 @@ impl std::fmt::Debug for Access {
 struct Viewer {
     id: u64,
     access: Access,
+    /// The cached [`Access::id`].
+    access_id: u64,
     was_refused: bool,
     expired: CancellationToken,
 }
@@ -111,7 +117,7 @@ impl Viewers {
         let (expired, mut streams) = (CancellationToken::new(), self.lock());
         let viewers = &mut streams.entry(stream.clone()).or_default().viewers;
         let id = viewers.iter().map(|viewer| viewer.id + 1).max().unwrap_or_default();
-        viewers.push(Viewer { id, access, was_refused: false, expired: expired.clone() });
+        viewers.push(Viewer { id, access_id: access.id(), access, was_refused: false, expired: expired.clone() });
         ViewerGuard { viewers: Arc::clone(self), stream: stream.clone(), id, expired, registration: None }
     }
 
@@ -143,9 +149,9 @@ struct Upstream {
 }
 
 impl Upstream {
-    async fn prepare_leg(&self, requested: Option<&str>, apart: bool) -> io::Result<Route> {
+    async fn prepare_leg(&self, requested: Option<&str>, apart: bool) -> io::Result<NodeConnection> {
         let nodes = &self.viewers.nodes;
-        let (node, mut access) = {
+        let (node, access) = {
             let mut streams = self.viewers.lock();
             let watched =
                 streams.get_mut(&self.stream).and_then(|stream| Some((stream.viewers.last()?.access.clone(), stream)));
@@ -161,19 +167,17 @@ impl Upstream {
         };
         // A move request contains the address that the node advertises, which may be a host name.
         let address = match node.parse() {
-            Ok(address) => Some(address),
-            Err(_) => tokio::net::lookup_host(&node).await?.next(),
+            Ok(address) => address,
+            Err(_) => tokio::net::lookup_host(&node).await?.next().ok_or(io::ErrorKind::NotFound)?,
         };
-        if let Some(login) = access.login.take() {
-            access.login = Some(nodes.credentials_at(address, login).await);
+        let mut pass = access.pass();
+        if let Some(login) = access.login {
+            let (user, password) = nodes.credentials_at(Some(address), login).await;
+            pass.login = Some(Credentials { user, password });
         }
-        let (encryption, proxied_client) = (nodes.encryption_of(address)?, nodes.proxied_address(access.client));
-        let Some(address) = address.filter(|_| encryption != Encryption::Plain || proxied_client.is_some()) else {
-            return Ok(access.pass(node));
-        };
-        let server = node::open(address, &encryption, proxied_client).await;
-        let tunnel = open_tunnel(server.inspect_err(|_| nodes.mark_failed(address))?).await?;
-        Ok(Route { is_tunnel: true, ..access.pass(tunnel.to_string()) })
+        let socket =
+            node::open(address, &nodes.encryption_of(Some(address))?, nodes.proxied_address(access.client)).await;
+        Ok(NodeConnection { socket: socket.inspect_err(|_| nodes.mark_failed(address))?, address: node, pass })
     }
 
     fn choose(&self, stream: &mut Stream, apart: bool) -> io::Result<SocketAddr> {
@@ -187,23 +191,26 @@ impl Upstream {
 }
 
 impl Connector for Upstream {
-    fn route<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, io::Result<Route>> {
+    fn connect<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, io::Result<NodeConnection>> {
         self.prepare_leg(node, apart).boxed()
     }
 
-    fn viewer(&self) -> Option<(Route, IpAddr)> {
+    fn viewer(&self) -> Option<(LegCredentials, IpAddr)> {
         let access = self.viewers.lock().get(&self.stream)?.viewers.last()?.access.clone();
-        Some((access.pass(String::new()), access.client.ip()))
+        Some((access.pass(), access.client.ip()))
     }
 
-    fn refused(&self, pass: &Route) {
+    /// A node disconnects a leg whose user is revoked, so a leg may only use the credentials of a current viewer.
+    fn is_outdated(&self, pass: &LegCredentials) -> bool {
+        let is_unused = |stream: &Stream| stream.viewers.iter().all(|viewer| viewer.access_id != pass.id);
+        self.viewers.lock().get(&self.stream).is_some_and(is_unused)
+    }
+
+    fn refused(&self, pass: &LegCredentials) {
         let mut streams = self.viewers.lock();
         let Some(stream) = streams.get_mut(&self.stream) else { return };
-        let has_login = |viewer: &Viewer| match pass.login.as_ref().map(|login| split_ticket_user(&login.user)) {
-            Some((name, Some(_))) => viewer.access.login.as_ref().is_some_and(|(user, _)| user == name),
-            _ => viewer.access.credentials() == pass.login,
-        };
-        let uses_rejected_credentials = |viewer: &Viewer| has_login(viewer) && viewer.access.query == pass.query;
+
+        let uses_rejected_credentials = |viewer: &Viewer| viewer.access_id == pass.id;
         stream.viewers.iter_mut().for_each(|viewer| viewer.was_refused |= uses_rejected_credentials(viewer));
         // Move the rejected viewers to the front, so that their credentials are tried last.
         stream.viewers.sort_by_key(|viewer| !uses_rejected_credentials(viewer));
@@ -234,8 +241,8 @@ mod tests {
         let connector = viewers.connector(&stream);
         for (number, user) in ["bob", "ann"].into_iter().cycle().take(13).enumerate() {
             assert!(!watching.iter().any(|viewer| viewer.expired.is_cancelled()), "{number}");
-            let pass = connector.route(None, false).await.expect("a node is known");
-            assert_eq!((pass.login.as_ref().map(|login| &*login.user), &*pass.rtsp), (Some(user), "127.0.0.1:1"));
+            let (pass, _) = connector.viewer().expect("a viewer");
+            assert_eq!(pass.login.as_ref().map(|login| &*login.user), Some(user));
             connector.refused(&pass);
             tokio::time::advance(Duration::from_secs(5)).await;
         }
@@ -250,9 +257,23 @@ mod tests {
         let (good, expired) = (add(0), Vec::from_iter((1..=25).map(add)));
         let connector = viewers.connector(&stream);
         for _ in &expired {
-            connector.refused(&connector.route(None, false).await.expect("a node is known"));
+            connector.refused(&connector.viewer().expect("a viewer").0);
             tokio::time::advance(Duration::from_secs(3)).await;
         }
         assert!(expired.iter().all(|viewer| viewer.expired.is_cancelled()) && !good.expired.is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn leg_is_outdated_when_no_remaining_viewer_has_its_credentials() {
+        let node = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let at = node.local_addr().expect("bound");
+        let (viewers, stream) = (Viewers::new(Nodes::with_node(at)), StreamName::new("cam1").expect("a name"));
+        let add = |token| viewers.add(&stream, Access { login: None, query: format!("token={token}"), client: at });
+        let ([_other, first, second], connector) = ([1, 2, 2].map(add), viewers.connector(&stream));
+        let NodeConnection { pass, .. } = connector.connect(None, false).await.expect("the node listens");
+        drop(second);
+        assert!(!connector.is_outdated(&pass));
+        drop(first);
+        assert!(connector.is_outdated(&pass));
     }
 }

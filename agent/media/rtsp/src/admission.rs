@@ -142,7 +142,8 @@ impl Slot {
         }
     }
 
-    pub(crate) async fn until_authenticated(&self) {
+    /// Waits until [`Self::authenticated`] has been called.
+    pub async fn until_authenticated(&self) {
         self.0.signals.authenticated.cancelled().await;
     }
 

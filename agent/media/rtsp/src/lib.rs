@@ -2,6 +2,16 @@
 //! counts the connections to each node, tracks authentication failures, and forwards bytes between a client and a node.
 //! During an upgrade, it also hands open connections to the new balancer process.
 
+pub mod client;
+
+pub mod http_tunnel;
+
+pub mod message;
+
+pub mod sdp;
+
+pub mod target;
+
 pub mod node;
 
 mod admission;
@@ -20,13 +30,25 @@ mod successor;
 
 mod tickets;
 
+mod keyframe_clock;
+
+mod node_tls;
+
+pub mod threads;
+
+pub mod transfer;
+
+mod unprotected;
+
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 pub use admission::{Admission, ClientKind, HANDSHAKE_TIMEOUT, Slot};
 pub use agent_client::AgentClient;
 pub use auth_failures::{AuthFailures, parse_basic_auth, user_of};
+pub use keyframe_clock::KeyframeClock;
 pub use load::{ConnectionGuard, Load};
+pub use node_tls::TlsSnapshot;
 pub use sessions::{Registration, SessionInfo, Sessions};
 pub use splice::Splice;
 pub use successor::{HandoverConnection, HandoverKind, Successor};
@@ -34,6 +56,7 @@ pub use tickets::Tickets;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
+pub use unprotected::Unprotected;
 
 /// Returns the 503 response for a client that gets no node or no connection slot. `request` is what the client has sent.
 pub fn unavailable(request: &[u8]) -> Vec<u8> {
@@ -55,14 +78,14 @@ pub fn request_bytes(request: &rtsp_types::Request<Vec<u8>>) -> Vec<u8> {
     bytes
 }
 
-pub trait Duplex: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin {}
-impl<T: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin> Duplex for T {}
+pub trait Duplex: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin + std::any::Any {}
+impl<T: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin + 'static> Duplex for T {}
 
 /// A plain TCP connection (left) or a TLS connection (right).
 pub type Socket = Either<TcpStream, Box<dyn Duplex>>;
 
 /// Returns the file descriptor of a plain TCP connection, which can be passed to another process. Returns `None` for
-/// TLS connections, because their session state cannot be passed along.
+/// TLS connections, which need [`transfer`].
 pub fn plain_fd(socket: &Socket) -> Option<BorrowedFd<'_>> {
     match socket {
         Either::Left(plain) => Some(plain.as_fd()),

@@ -27,6 +27,16 @@ impl<K: Ord> Load<K> {
         ConnectionGuard { _entry: Arc::clone(nodes.entry(node).or_default()) }
     }
 
+    /// Every key that has connections, with their number.
+    pub fn counts(&self) -> Vec<(K, usize)>
+    where
+        K: Clone,
+    {
+        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = entries.iter().map(|(key, entry)| (key.clone(), Arc::strong_count(entry) - 1));
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+
     pub fn of(&self, node: &K) -> usize {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(node).map_or(0, |entry| Arc::strong_count(entry) - 1)
     }

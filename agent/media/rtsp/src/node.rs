@@ -5,13 +5,14 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use mtxfleet_ai_client::{Tls, Trust};
+use mtxfleet_tls::{Trusted, trusting};
 use mtxfleet_wire::{NodeId, Role, Rtsps};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::Socket;
+use crate::node_tls::NodeTls;
+use crate::{Socket, threads};
 
 /// A machine that is down does not refuse connections, so only a timeout detects it. Connecting within a site takes
 /// milliseconds.
@@ -58,10 +59,10 @@ pub enum Encryption {
 pub async fn open(mut node: SocketAddr, encryption: &Encryption, client: Option<SocketAddr>) -> io::Result<Socket> {
     let tls = match encryption {
         Encryption::Plain => None,
-        Encryption::AnyCertificate => Some(Tls::of_this_machine()),
+        Encryption::AnyCertificate => Some(Trusted::Any),
         Encryption::Pinned(Rtsps { port, fingerprint }) => {
             node.set_port(*port);
-            Some(Tls::new(&Trust::Certificate(fingerprint.clone()), "localhost"))
+            Some(Trusted::Only(fingerprint.clone()))
         }
     };
     let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(node)).await??;
@@ -70,10 +71,9 @@ pub async fn open(mut node: SocketAddr, encryption: &Encryption, client: Option<
     if let Some(client) = client {
         server.write_all(&proxy_header(client, node)).await?;
     }
-    match tls.transpose().map_err(io::Error::other)? {
-        Some(tls) => Ok(Socket::Right(Box::new(timeout(TLS_HANDSHAKE_TIMEOUT, tls.wrap(server)).await??))),
-        None => Ok(Socket::Left(server)),
-    }
+    let Some(trusted) = tls else { return Ok(Socket::Left(server)) };
+    let handshake = async move { timeout(TLS_HANDSHAKE_TIMEOUT, NodeTls::connect(trusting(trusted), server)).await };
+    Ok(Socket::Right(Box::new(threads::on_control_thread(handshake).await??)))
 }
 
 /// Builds a PROXY protocol version 2 header (HAProxy's `proxy-protocol.txt`, section 2.2). Both addresses must be in

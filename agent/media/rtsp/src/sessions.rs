@@ -1,5 +1,5 @@
 //! Lists the authenticated cameras and viewers that the balancer serves itself, so that it can disconnect one whose access is
-//! revoked. A connection that is only passed to a node is not listed, because that node disconnects it.
+//! revoked, or all of them in a drain. A connection that is only passed to a node is not listed, because that node disconnects it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -36,7 +36,7 @@ pub struct SessionInfo {
 pub struct Registration {
     sessions: Sessions,
     id: u64,
-    /// Cancelled when the session must be disconnected.
+    /// Cancelled when the session must be disconnected, and when it has ended.
     pub revoked: CancellationToken,
 }
 
@@ -76,5 +76,6 @@ impl Sessions {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.sessions.lock().open.remove(&self.id);
+        self.revoked.cancel();
     }
 }

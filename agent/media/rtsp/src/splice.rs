@@ -3,16 +3,19 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
-use crate::{HandoverConnection, HandoverKind, Slot, Socket, Successor, adopt, header_value, plain_fd};
+use crate::threads::{self, MediaThread};
+use crate::{HandoverConnection, HandoverKind, Slot, Socket, Successor, TlsSnapshot, header_value, transfer};
 
 const READ_SIZE: usize = 32 * 1024;
 
@@ -25,6 +28,11 @@ const ACCEPTANCE_HEADERS: [&[u8]; 2] = [b"\r\nTransport: ", b"\r\nRTP-Info: "];
 
 /// How much of the start of each direction is searched for those headers and for the cookie of an HTTP tunnel.
 const MAX_INSPECTED_BYTES: usize = 64 * 1024;
+
+/// The pending bytes for the node and for the client, and the TLS state of the connection to the node. A process of an
+/// earlier release rejects a third element, so it never takes over a connection that it cannot decrypt.
+#[derive(Serialize, Deserialize)]
+struct Handover(Vec<u8>, Vec<u8>, #[serde(default, skip_serializing_if = "Option::is_none")] Option<TlsSnapshot>);
 
 #[derive(Debug)]
 pub struct Splice {
@@ -81,8 +89,13 @@ impl Splice {
     ///
     /// # Errors
     /// Fails if reading from or writing to either socket fails.
-    pub async fn run(mut self, successor: &Successor) -> io::Result<()> {
-        let are_plain = plain_fd(&self.client).is_some() && plain_fd(&self.node).is_some();
+    pub async fn run(self, successor: &Successor) -> io::Result<()> {
+        MediaThread::least_busy().run(self.forward(successor.clone())).await
+    }
+
+    async fn forward(mut self, successor: Successor) -> io::Result<()> {
+        [&mut self.client, &mut self.node].into_iter().for_each(threads::move_here);
+        let can_hand_over = transfer::can_export(&self.client) && transfer::can_export(&self.node);
         for tries in 0.. {
             let Self { client, node, for_node, for_client } = &mut self;
             let (mut ended, mut last) = ([false; 2], None);
@@ -97,7 +110,7 @@ impl Splice {
             });
             let handover = tokio::select! {
                 ended = passing => return ended,
-                handover = successor.connect(&HandoverKind::Splice, tries), if are_plain => handover,
+                handover = successor.connect(&HandoverKind::Splice, tries), if can_hand_over => handover,
             };
             match self.hand_over(handover).await {
                 Ok(()) => break,
@@ -108,8 +121,9 @@ impl Splice {
     }
 
     async fn hand_over(&mut self, mut handover: HandoverConnection) -> io::Result<()> {
-        let files: Vec<_> = [&self.client, &self.node].into_iter().filter_map(plain_fd).collect();
-        handover.send_json(&[&self.for_node[..], &self.for_client[..]], &files).await?;
+        let ((client, _), (node, tls)) = (transfer::export(&mut self.client)?, transfer::export(&mut self.node)?);
+        let state = Handover(self.for_node.to_vec(), self.for_client.to_vec(), tls);
+        handover.send_json(&state, &[client.as_fd(), node.as_fd()]).await?;
         handover.give().await
     }
 
@@ -118,11 +132,10 @@ impl Splice {
     /// # Errors
     /// Fails if the handover does not complete. The previous process then keeps the connection.
     pub async fn take_over(mut handover: HandoverConnection) -> io::Result<Self> {
-        let (pending, files) = handover.receive_json::<[Vec<u8>; 2]>().await?;
+        let (Handover(for_node, for_client, tls), files) = handover.receive_json().await?;
         let [client, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
-        let [for_node, for_client] = pending.map(|bytes| BytesMut::from(&bytes[..]));
-        let taken =
-            Self { client: Socket::Left(adopt(client)?), node: Socket::Left(adopt(node)?), for_node, for_client };
+        let (client, node) = (transfer::import(client, None)?, transfer::import(node, tls)?);
+        let taken = Self { client, node, for_node: for_node[..].into(), for_client: for_client[..].into() };
         handover.take().await.map(|()| taken)
     }
 }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
+use mtxfleet_wire::Backoff;
 use rustix::cmsg_space;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
@@ -87,7 +88,7 @@ impl Successor {
         // token's lock.
         self.started.child_token().cancelled().await;
         loop {
-            let pause = INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(tries)).min(MAX_BACKOFF);
+            let pause = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).after(tries);
             tokio::time::sleep(pause + STAGGER_INTERVAL * (self.next_slot.fetch_add(1, Relaxed) % STAGGER_SLOTS)).await;
             match HandoverConnection::to(&self.socket, kind).await {
                 Ok(call) => return call,

@@ -1,13 +1,14 @@
 //! Groups the packets of one track on one leg into access units.
 //!
-//! Legs use TCP, so packets arrive in order and a jump in sequence numbers means that this leg will never deliver the
-//! missing packets. A unit is complete when its start and end were both seen and no sequence number is missing.
-//! Incomplete units are dropped, and the next complete unit records the size of the gap.
+//! RTSP runs over TCP here, so packets arrive in order, and a jump in the sequence numbers means that this leg will never
+//! deliver the packets in between. A unit is complete if its start and its end were seen and no packet is missing. An
+//! incomplete unit is dropped, and the next unit records the gap. In transparent mode it is kept and marked as damaged.
 
 use std::time::Duration;
 
-use crate::payload::{self, UnitStart};
-use crate::types::{Codec, RtpPacket};
+use mtxfleet_codec::{Codec, Keyframe, NalKind, RtpPacket, UnitStart};
+
+use crate::types::StitchConfig;
 
 /// The bytes charged for a buffered packet in addition to its payload: the `RtpPacket` and the allocation behind
 /// `Bytes`.
@@ -21,6 +22,15 @@ const STALE_WINDOW: i16 = 64;
 /// [`Codec::Other`] track is treated as a unit. Units then need not wait for the next timestamp.
 const SINGLE_PACKET_THRESHOLD: u32 = 4;
 
+/// A unit whose end cannot be recognized is emitted after this much time without a packet.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A unit whose end cannot be recognized is emitted at this age, even if packets keep arriving.
+const MAX_UNIT_AGE: Duration = Duration::from_secs(2);
+
+/// After this many sequence gaps on one leg, the camera is assumed to cause them, so every leg has the same gaps.
+const HABITUAL_GAPS: u32 = 4;
+
 /// What the legs of a track have learned about how the sender packetizes access units.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PacketizationHints {
@@ -33,11 +43,13 @@ pub(crate) struct PacketizationHints {
     /// True if a [`Codec::Other`] track has had multi-packet units (MJPEG, metadata). Such payloads do not show whether
     /// a packet starts a unit.
     multi_packet: bool,
+    /// The sender has set the marker bit at least once.
+    has_markers: bool,
 }
 
 impl Default for PacketizationHints {
     fn default() -> Self {
-        Self { end: UnitEnd::Marker, starts: [0; 2], first_starts: [0; 2], multi_packet: false }
+        Self { end: UnitEnd::Marker, starts: [0; 2], first_starts: [0; 2], multi_packet: false, has_markers: false }
     }
 }
 
@@ -80,6 +92,10 @@ pub(crate) struct Unit {
     pub(crate) len: usize,
     pub(crate) keyframe: bool,
     pub(crate) start: UnitStart,
+    /// Packets of this unit may be missing. Only transparent mode keeps such units.
+    pub(crate) damaged: bool,
+    /// The number of sequence numbers that are skipped inside this unit.
+    pub(crate) missing: u64,
     pub(crate) gap: Gap,
     pub(crate) received: Duration,
     /// The content hash, computed on first use.
@@ -92,7 +108,7 @@ impl Unit {
     }
 
     pub(crate) fn hash(&mut self, codec: Codec) -> u64 {
-        *self.hash.get_or_insert_with(|| payload::content_hash(codec, &self.packets))
+        *self.hash.get_or_insert_with(|| crate::content_hash(codec, &self.packets))
     }
 }
 
@@ -115,9 +131,10 @@ pub(crate) enum Gap {
 pub(crate) struct Assembler {
     codec: Codec,
     max_unit_bytes: usize,
+    transparent: bool,
     /// The extended sequence number and timestamp of the last packet.
     last: Option<(i64, i64)>,
-    /// The unit being assembled. Its `last_seq`, `gap` and `received` are set when the unit ends.
+    /// The unit being assembled. Until it ends, `received` is the time of its first packet.
     open: Option<Unit>,
     /// True if the last packet belonged to a unit that cannot be completed.
     skipping: bool,
@@ -129,13 +146,17 @@ pub(crate) struct Assembler {
     ended_in_slice: bool,
     typical_packets: usize,
     lone_packets: u32,
+    /// The open unit is the one in which the leg started, so its first packets may have been sent earlier.
+    may_lack_start: bool,
+    gaps: u32,
 }
 
 impl Assembler {
-    pub(crate) fn new(codec: Codec, max_unit_bytes: usize) -> Self {
+    pub(crate) fn new(codec: Codec, config: &StitchConfig) -> Self {
         Self {
             codec,
-            max_unit_bytes,
+            max_unit_bytes: config.max_buffered_bytes,
+            transparent: config.transparent,
             last: None,
             open: None,
             skipping: false,
@@ -144,6 +165,8 @@ impl Assembler {
             ended_in_slice: false,
             typical_packets: 4,
             lone_packets: 0,
+            may_lack_start: false,
+            gaps: 0,
         }
     }
 
@@ -159,6 +182,7 @@ impl Assembler {
     /// Returns whether nothing is missing between the last complete unit and the last packet.
     pub(crate) fn is_whole(&self) -> bool {
         match (&self.open, self.whole_until, self.last) {
+            _ if self.gaps >= HABITUAL_GAPS => true,
             (Some(open), Some(until), _) => open.first_seq == until + 1,
             (None, Some(until), Some((last, _))) => last == until,
             _ => false,
@@ -178,6 +202,7 @@ impl Assembler {
         hints: &mut PacketizationHints,
         mut whole: impl FnMut(Unit),
     ) {
+        hints.has_markers |= packet.marker;
         let Some((last_seq, last_time)) = self.last else {
             let (seq, time) = match joining.near {
                 Some((seq, time)) => (extend_seq(seq, packet.sequence), extend_time(time, packet.timestamp)),
@@ -186,71 +211,122 @@ impl Assembler {
             self.last = Some((seq, time));
             let start = match self.codec {
                 Codec::Other if joining.begins(seq, time) => UnitStart::Sure,
-                _ => payload::unit_start(self.codec, &packet.payload),
+                _ => self.codec.unit_start(&packet.payload),
             };
-            self.begin(seq, time, packet, start);
+            // The first unit of an unknown codec is probably complete, and no other leg has it.
+            self.may_lack_start = self.codec != Codec::Other || joining.near.is_some();
+            self.begin(now, seq, time, packet, start);
             return self.end_with_packet(now, hints, &mut whole);
         };
         let step = packet.sequence.wrapping_sub(last_seq as u16) as i16;
-        if step <= 0 && step > -STALE_WINDOW {
+        let is_duplicate = step <= 0 && step > -STALE_WINDOW;
+        if is_duplicate && !self.transparent {
             return;
         }
         let seq = last_seq + i64::from(step);
         let time = extend_time(last_time, packet.timestamp);
         self.last = Some((seq, time));
-        if step == 1 {
-            match &mut self.open {
-                Some(open) if open.time == time => {
-                    open.len += packet.payload.len();
-                    open.keyframe = open.keyframe || payload::is_keyframe(self.codec, &packet.payload);
-                    open.packets.push(packet);
-                    if open.cost() > self.max_unit_bytes {
-                        self.open = None;
-                        self.skipping = true;
-                    }
+        if step != 1 && self.transparent {
+            self.gaps = self.gaps.saturating_add(1);
+            if let Some(open) = &mut self.open {
+                open.damaged = true;
+            }
+        }
+        let follows = step == 1;
+        match &mut self.open {
+            Some(open) if open.time == time && (follows || self.transparent) => {
+                open.len += packet.payload.len();
+                open.missing += u64::try_from(i64::from(step) - 1).unwrap_or(0);
+                open.packets.push(packet);
+                if open.cost() > self.max_unit_bytes {
+                    self.open = None;
+                    self.skipping = !self.transparent;
                 }
-                Some(_) => {
-                    self.finish(now, seq - 1, hints, &mut whole);
-                    self.begin(seq, time, packet, UnitStart::Sure);
-                }
-                None if time != last_time => self.begin(seq, time, packet, UnitStart::Sure),
-                None if self.skipping => {}
-                // A new frame starts with the timestamp of the previous frame, so the sender's clock went back.
-                None if self.ended_in_slice && payload::unit_start(self.codec, &packet.payload) != UnitStart::No => {
-                    self.begin(seq, time, packet, UnitStart::Sure);
-                }
-                None => {
-                    // Either the marker bit came too early or several units share a timestamp. Both are handled the
-                    // same way.
+            }
+            Some(_) if follows => {
+                self.finish(now, last_seq, hints, &mut whole);
+                self.begin(now, seq, time, packet, UnitStart::Sure);
+            }
+            None if follows && time == last_time && self.skipping => {}
+            None if follows => {
+                if time == last_time && self.was_marked_early(&packet) {
                     hints.end = UnitEnd::NextTimestamp;
-                    self.begin(seq, time, packet, UnitStart::Sure);
                 }
+                self.begin(now, seq, time, packet, UnitStart::Sure);
             }
-        } else {
-            self.open = None;
-            if step < 0 {
-                self.whole_until = None;
+            _ => {
+                if self.transparent {
+                    self.finish(now, last_seq, hints, &mut whole);
+                }
+                if step <= 0 {
+                    self.whole_until = None;
+                }
+                // With the old timestamp it is the tail of a unit whose middle is missing.
+                let start = if time == last_time { UnitStart::No } else { self.codec.unit_start(&packet.payload) };
+                self.begin(now, seq, time, packet, start);
             }
-            // An unchanged timestamp means that this packet is the tail of a unit whose middle was lost.
-            let start =
-                if time == last_time { UnitStart::No } else { payload::unit_start(self.codec, &packet.payload) };
-            self.begin(seq, time, packet, start);
         }
         self.end_with_packet(now, hints, &mut whole);
     }
 
-    fn begin(&mut self, seq: i64, time: i64, packet: RtpPacket, start: UnitStart) {
-        self.skipping = start == UnitStart::No;
+    /// Whether `packet`, which has the timestamp of the unit that just ended, continues that unit.
+    ///
+    /// It starts a new unit if it starts a picture, which happens when the sender's clock stands still or steps back.
+    /// With other codecs the marker is always trusted, because metadata tracks often have a constant timestamp.
+    fn was_marked_early(&self, packet: &RtpPacket) -> bool {
+        let starts_picture = self.ended_in_slice && self.codec.unit_start(&packet.payload) != UnitStart::No;
+        self.codec != Codec::Other && !starts_picture
+    }
+
+    /// Emits the open unit if neither a marker nor a new timestamp can be expected to end it. The leg received its most
+    /// recent packet at `last_packet`.
+    pub(crate) fn flush_overdue(
+        &mut self,
+        now: Duration,
+        last_packet: Duration,
+        hints: &mut PacketizationHints,
+        mut whole: impl FnMut(Unit),
+    ) {
+        let (Some(open), Some((last_seq, _))) = (&self.open, self.last) else { return };
+        let is_overdue =
+            now.saturating_sub(last_packet) >= IDLE_TIMEOUT || now.saturating_sub(open.received) >= MAX_UNIT_AGE;
+        let expects_marker = hints.has_markers && hints.end == UnitEnd::Marker;
+        let may_flush = match self.codec {
+            Codec::Other => self.transparent || !expects_marker,
+            // An incomplete frame stays back where possible, because a recording may supply the complete one.
+            Codec::H264 | Codec::H265 => self.transparent && !expects_marker,
+        };
+        if is_overdue && may_flush {
+            if self.codec == Codec::Other && !hints.has_markers {
+                hints.end = UnitEnd::EachPacket;
+            }
+            self.finish(now, last_seq, hints, &mut whole);
+        }
+    }
+
+    fn begin(&mut self, now: Duration, seq: i64, time: i64, packet: RtpPacket, start: UnitStart) {
+        self.skipping = start == UnitStart::No && !self.transparent;
         if self.skipping {
             self.open = None;
             return;
         }
         let mut packets = Vec::with_capacity(self.typical_packets);
-        let keyframe = payload::is_keyframe(self.codec, &packet.payload);
         let len = packet.payload.len();
         packets.push(packet);
-        let (first_seq, last_seq, gap, received) = (seq, seq, Gap::None, Duration::ZERO);
-        self.open = Some(Unit { time, first_seq, last_seq, packets, len, keyframe, start, gap, received, hash: None });
+        self.open = Some(Unit {
+            time,
+            first_seq: seq,
+            last_seq: seq,
+            packets,
+            len,
+            keyframe: false,
+            start,
+            damaged: false,
+            missing: 0,
+            gap: Gap::None,
+            received: now,
+            hash: None,
+        });
     }
 
     #[inline]
@@ -269,7 +345,10 @@ impl Assembler {
     fn finish(&mut self, now: Duration, last_seq: i64, hints: &mut PacketizationHints, whole: &mut impl FnMut(Unit)) {
         let Some(open) = self.open.take() else { return };
         self.observe_end(&open, hints);
-        if !self.starts_whole(&open, hints) {
+        let keyframe = mtxfleet_codec::keyframe(self.codec, &open.packets);
+        let has_start = open.start != UnitStart::No && self.starts_whole(&open, keyframe == Some(Keyframe::Idr), hints);
+        let may_lack_start = std::mem::take(&mut self.may_lack_start);
+        if !has_start && (!self.transparent || may_lack_start) {
             return;
         }
         let gap = match self.whole_until {
@@ -279,22 +358,23 @@ impl Assembler {
             None => Gap::First,
         };
         self.began = true;
-        self.ended_in_slice = open.packets.last().is_some_and(|packet| payload::is_slice(self.codec, &packet.payload));
+        self.ended_in_slice =
+            open.packets.last().is_some_and(|packet| self.codec.payload_has(&packet.payload, NalKind::is_slice));
         self.whole_until = Some(last_seq);
         self.typical_packets = open.packets.len().clamp(1, 64);
-        let keyframe = open.keyframe || payload::is_recovery_point(self.codec, &open.packets);
-        whole(Unit { last_seq, keyframe, gap, received: now, ..open });
+        let keyframe = keyframe.is_some() && (self.codec == Codec::Other || open.start != UnitStart::No);
+        whole(Unit { last_seq, keyframe, damaged: open.damaged || !has_start, gap, received: now, ..open });
     }
 
     /// Returns whether the unit's start was received, judging by how the sender has started earlier units. Also updates
     /// the hints.
-    fn starts_whole(&self, open: &Unit, hints: &mut PacketizationHints) -> bool {
+    fn starts_whole(&self, open: &Unit, is_idr: bool, hints: &mut PacketizationHints) -> bool {
         if self.codec == Codec::Other {
             hints.multi_packet |= open.packets.len() > 1;
-            return open.start == UnitStart::Sure || !hints.multi_packet;
+            return open.start == UnitStart::Sure || !hints.multi_packet || hints.end == UnitEnd::EachPacket;
         }
-        let nal_type = payload::first_nal_type(self.codec, &open.packets[0].payload);
-        let (class, bit) = (usize::from(open.keyframe), 1 << nal_type);
+        let nal_type = self.codec.first_nal_type(&open.packets[0].payload);
+        let (class, bit) = (usize::from(is_idr), 1 << nal_type);
         if open.start == UnitStart::Sure {
             hints.starts[class] |= bit;
             return true;
@@ -306,7 +386,7 @@ impl Assembler {
             hints.first_starts[class] |= bit;
             return true;
         }
-        !open.keyframe || hints.first_starts[class] & bit != 0 || payload::leads_keyframe(self.codec, nal_type)
+        !is_idr || hints.first_starts[class] & bit != 0 || self.codec.leads_keyframe(nal_type)
     }
 
     /// Detects [`Codec::Other`] tracks whose units are single packets without marker bits.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alignment::UnitSummary;
-use crate::payload;
 use crate::types::{Codec, RtpPacket, StitchConfig};
 
 #[derive(Debug)]
@@ -116,7 +115,7 @@ impl History {
     pub(crate) fn since(&mut self, since: Duration, codec: Codec) -> Vec<UnitSummary> {
         let skipped = self.entries.partition_point(|entry| entry.received < since);
         for (entry, packets) in self.entries.range_mut(skipped..).rev().zip(self.packets.iter().rev()) {
-            entry.hash.get_or_insert_with(|| payload::content_hash(codec, packets));
+            entry.hash.get_or_insert_with(|| crate::content_hash(codec, packets));
         }
         self.entries.range(skipped..).copied().collect()
     }

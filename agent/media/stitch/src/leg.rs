@@ -54,7 +54,7 @@ impl LegTrack {
             key,
             place: LegState::Searching,
             closed: false,
-            assembler: Assembler::new(codec, config.max_buffered_bytes),
+            assembler: Assembler::new(codec, config),
             queue: VecDeque::new(),
             queue_cost: 0,
             met: None,
@@ -82,6 +82,16 @@ impl LegTrack {
             count += 1;
         });
         count
+    }
+
+    /// Queues the open unit if it is overdue, and returns the number of units queued.
+    pub(crate) fn flush_overdue(&mut self, now: Duration, hints: &mut PacketizationHints) -> usize {
+        let before = self.queue.len();
+        self.assembler.flush_overdue(now, self.last_active, hints, |unit| {
+            self.queue_cost += unit.cost();
+            self.queue.push_back(unit);
+        });
+        self.queue.len() - before
     }
 
     pub(crate) fn offsets(&self) -> Option<Offsets> {
@@ -217,7 +227,8 @@ impl LegTrack {
     /// Returns whether the front of the queue directly follows the last emitted unit.
     #[inline]
     pub(crate) fn continues_from(&self, history: &History) -> bool {
-        let Some((front, offsets)) = self.front() else { return false };
+        // A damaged unit waits like one that follows a gap, because another leg may have it complete.
+        let Some((front, offsets)) = self.front().filter(|(front, _)| !front.damaged) else { return false };
         if front.gap == Gap::None && self.met.is_some() && self.met == history.next_index().checked_sub(1) {
             return true;
         }

@@ -42,7 +42,7 @@
 //! let mut stitch = Stitch::new(vec![video], StitchConfig::default());
 //! let leg = stitch.open_leg(Duration::ZERO);
 //! # let payload = Bytes::from_static(&[0x65, 0x88, 0x84]);
-//! let packet = RtpPacket { sequence: 7, timestamp: 3_600, marker: true, payload };
+//! let packet = RtpPacket::new(7, 3_600, true, payload);
 //! stitch.push(Duration::from_millis(40), leg, TrackId(0), packet);
 //! while let Some(output) = stitch.poll() {
 //!     match output {
@@ -79,11 +79,11 @@ mod unevenness;
 
 mod assembler;
 
-mod payload;
+mod hash;
 
 mod types;
 
-pub use payload::{annex_b, content_hash, is_slice};
+pub use hash::content_hash;
 pub use stitch::Stitch;
 pub use types::{
     AccessUnit, Codec, Counters, Discontinuity, DiscontinuityKind, LegKey, Output, RtpPacket, StitchConfig,

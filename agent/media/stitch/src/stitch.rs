@@ -69,7 +69,7 @@ impl Stitch {
     /// Applies timeouts. Call this about ten times per second, whether or not packets arrive.
     pub fn tick(&mut self, now: Duration) {
         for track in &mut self.tracks {
-            track.advance(now, &mut self.sink);
+            track.tick(now, &mut self.sink);
         }
         self.report_covered(now);
     }

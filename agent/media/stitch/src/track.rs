@@ -64,6 +64,20 @@ impl Track {
         }
     }
 
+    /// Emits units that have waited too long for their end, and applies the other time rules.
+    pub(crate) fn tick(&mut self, now: Duration, sink: &mut Sink) {
+        // `on_units` may remove closed legs, so the length is checked on each pass.
+        let mut at = 0;
+        while let Some(leg) = self.legs.get_mut(at) {
+            let units = leg.flush_overdue(now, &mut self.hints);
+            if units > 0 {
+                self.on_units(now, at, units, sink);
+            }
+            at += 1;
+        }
+        self.advance(now, sink);
+    }
+
     /// Returns the context for a leg's first packet. The packet is unwrapped near the end of the output or, if nothing
     /// was emitted yet, near another leg's last packet.
     fn joining(&self, at: usize, now: Duration) -> JoinContext {
@@ -187,6 +201,7 @@ impl Track {
             self.history.mark_renumbered();
         }
         sink.counters.frames += 1;
+        sink.counters.lost_packets += unit.missing;
         sink.outputs.push_back(Output::Unit(AccessUnit {
             track: self.id,
             rtp_time: time,
@@ -289,7 +304,7 @@ impl Track {
             _ if !over => return false,
             _ => {}
         }
-        self.switch_without_proof(at, now, others_ended, sink)
+        self.switch_without_proof(at, now, others_ended, over, sink)
     }
 
     /// Returns whether the numbering of a leg's first unit plausibly continues the output. The sequence number must be
@@ -297,6 +312,10 @@ impl Track {
     /// values (RFC 3550 section 5.1), both hold by chance for one in several million legs.
     fn continues_numbers(&self, at: usize) -> bool {
         let (Some(front), Some(last)) = (self.legs[at].queue.front(), self.history.last()) else { return false };
+        // The timestamp of a metadata track may never change, which leaves only the sequence numbers to compare.
+        if self.config.codec == Codec::Other && front.time == last.time && front.first_seq == last.last_seq + 1 {
+            return true;
+        }
         let clock = f64::from(self.config.clock_rate.max(1));
         let by_time = (front.time - last.time) as f64 / clock;
         let by_clock = front.received.as_secs_f64() - last.received.as_secs_f64();
@@ -340,14 +359,23 @@ impl Track {
 
     /// Switches to a leg at a keyframe and reports an unproven switch. If another leg is still running, the keyframe
     /// must have just arrived, so that few frames are repeated or skipped.
-    fn switch_without_proof(&mut self, at: usize, now: Duration, others_ended: bool, sink: &mut Sink) -> bool {
+    fn switch_without_proof(
+        &mut self,
+        at: usize,
+        now: Duration,
+        others_ended: bool,
+        over: bool,
+        sink: &mut Sink,
+    ) -> bool {
         let (Some((end, end_time)), key) =
             (self.history.last().map(|last| (last.received, last.time)), self.legs[at].key)
         else {
             return false;
         };
         let since = if others_ended { end } else { now };
-        let fits = |unit: &Unit| unit.keyframe && unit.received >= since;
+        // The next keyframe may be far away or unrecognizable, and a viewer of MediaMTX would not have to wait for it.
+        let any_unit = self.limits.transparent && others_ended && over;
+        let fits = |unit: &Unit| (unit.keyframe || any_unit) && unit.received >= since;
         let Some(keyframe) = self.legs[at].queue.iter().position(fits) else { return false };
         for _ in 0..keyframe {
             self.legs[at].pop();
@@ -376,7 +404,10 @@ impl Track {
         let Some(since) = self.legs.iter().filter_map(|leg| Some(leg.front()?.0.received)).min() else {
             return false;
         };
-        let others = self.legs.iter().any(|leg| !leg.closed && leg.front().is_none() && leg.place != LegState::Retired);
+        // A leg on a cold path can stay silent until the next keyframe. Waiting for it would delay viewers at every gap.
+        let is_silent = |leg: &LegTrack| self.limits.transparent && leg.assembler.last().is_none();
+        let may_fill = |leg: &LegTrack| !leg.closed && leg.front().is_none() && leg.place != LegState::Retired;
+        let others = self.legs.iter().any(|leg| may_fill(leg) && !is_silent(leg));
         if others && now.saturating_sub(since) < self.limits.straggler_wait {
             return false;
         }

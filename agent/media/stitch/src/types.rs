@@ -4,19 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::payload;
-
-/// The payload format of a track.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Codec {
-    /// RFC 6184, packetization modes 0 and 1.
-    H264,
-    /// RFC 7798, without DONL fields (`sprop-max-don-diff` is 0).
-    H265,
-    /// Any other format. Access units are delimited only by timestamp and marker bit, and each counts as a keyframe.
-    Other,
-}
+pub use mtxfleet_codec::{Codec, RtpPacket};
 
 /// Describes one track of the session. Tracks are listed in SDP order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,15 +21,6 @@ pub struct TrackId(pub usize);
 /// Identifies a leg. Returned by [`Stitch::open_leg`](crate::Stitch::open_leg) and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LegKey(pub(crate) u32);
-
-/// The fields of an RTP packet that the stitch uses (RFC 3550 section 5.1).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RtpPacket {
-    pub sequence: u16,
-    pub timestamp: u32,
-    pub marker: bool,
-    pub payload: Bytes,
-}
 
 /// Time and memory limits. The defaults suit cameras of up to about 30 Mbit/s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +50,9 @@ pub struct StitchConfig {
     /// The number of consecutive, equally spaced matching content hashes that proves alignment between legs with
     /// different numbering.
     pub min_run: usize,
+    /// Emits every packet, for a caller that forwards the stream instead of decoding it. Incomplete access units,
+    /// duplicates and reordered packets come out as they arrived, unless another leg has the complete access unit.
+    pub transparent: bool,
 }
 
 impl Default for StitchConfig {
@@ -85,6 +67,7 @@ impl Default for StitchConfig {
             alignment_wait: Duration::from_secs(3),
             straggler_wait: Duration::from_secs(2),
             min_run: 3,
+            transparent: false,
         }
     }
 }
@@ -112,8 +95,7 @@ pub struct AccessUnit {
     /// A timestamp is unique on its track, with two exceptions: the camera's clock goes back, or the sender sets the
     /// marker bit too early. An early marker splits one unit in two, after which the track ignores marker bits.
     pub rtp_time: i64,
-    /// True if a decoder can start here: H.264 NAL unit type 5, H.265 types 16 to 21, or a recovery point SEI. Always
-    /// true for [`Codec::Other`].
+    /// A decoder can start here, according to [`mtxfleet_codec::keyframe`].
     pub keyframe: bool,
     /// The unmodified packets, with their leg's own sequence numbers and timestamps.
     pub packets: Arc<Vec<RtpPacket>>,
@@ -128,12 +110,12 @@ impl AccessUnit {
     /// a four-byte start code. Unrecognized payloads are omitted. For [`Codec::Other`], returns the concatenated
     /// payloads.
     pub fn annex_b(&self, codec: Codec) -> Bytes {
-        payload::annex_b(codec, &self.packets)
+        mtxfleet_codec::annex_b(codec, &self.packets)
     }
 
     /// Hashes the VCL NAL units independently of their packetization. If there are none, hashes all payload bytes.
     pub fn content_hash(&self, codec: Codec) -> u64 {
-        payload::content_hash(codec, &self.packets)
+        crate::content_hash(codec, &self.packets)
     }
 }
 

@@ -36,7 +36,13 @@ impl Held {
         bytes.extend(content.to_be_bytes());
         bytes.resize(PAYLOAD, 0x11);
         self.0.fetch_add(PAYLOAD, Ordering::Relaxed);
-        RtpPacket { sequence, timestamp, marker, payload: Bytes::from_owner(Payload(bytes, self.clone())) }
+        RtpPacket {
+            sequence,
+            timestamp,
+            marker,
+            payload: Bytes::from_owner(Payload(bytes, self.clone())),
+            extras: None,
+        }
     }
 
     fn bytes(&self) -> usize {

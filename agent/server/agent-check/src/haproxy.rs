@@ -29,6 +29,7 @@ use mediamtx_config::haproxy::HAS_WEIGHTS;
 use mtxfleet_node::effect::BackendState;
 use mtxfleet_node::publishing::ready_tracker::ReadyTracker;
 use mtxfleet_state_dir::state_file::StateFile;
+use mtxfleet_wire::BalancerState;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -80,6 +81,8 @@ pub struct Poll {
     /// The state that the poller received. It may differ from the current state if this record is read late.
     pub state: BackendState,
     pub from: IpAddr,
+    /// The state that `mtxfleet balancer` sent as its third line.
+    pub balancer: Option<BalancerState>,
 }
 
 /// Counters since the responder started.
@@ -231,7 +234,7 @@ async fn handle(mut stream: TcpStream, peer: SocketAddr, responder: Arc<Responde
         let _ = tokio::time::timeout(RESPONSE_TIMEOUT, players::answer(sent, stream, state)).await;
         return;
     }
-    let Greeting { name, has_weights } = Greeting::of(&sent);
+    let Greeting { name, has_weights, balancer } = Greeting::of(&sent);
     let poller = if name.is_empty() { peer.ip().to_string() } else { name };
     let answer = async {
         let state = responder.state_for(&poller).await?;
@@ -244,7 +247,7 @@ async fn handle(mut stream: TcpStream, peer: SocketAddr, responder: Arc<Responde
         return;
     };
     responder.counters.send_modify(|counted| counted.answered += 1);
-    if polls.try_send(Poll { poller, state, from: peer.ip() }).is_err() {
+    if polls.try_send(Poll { poller, state, from: peer.ip(), balancer }).is_err() {
         responder.counters.send_modify(|counted| counted.unreported += 1);
     }
 }
@@ -255,6 +258,7 @@ pub(crate) struct Greeting {
     name: String,
     /// True if the poller's servers have a weight large enough to take a percentage of.
     has_weights: bool,
+    balancer: Option<BalancerState>,
 }
 
 /// Reads until the first newline, the size limit, the timeout or the end of the stream. HAProxy sends all lines
@@ -285,6 +289,7 @@ impl Greeting {
         Self {
             name: name.chars().map(printable).collect(),
             has_weights: name != first || lines.next().is_some_and(|line| line.trim_ascii() == HAS_WEIGHTS.as_bytes()),
+            balancer: lines.next().and_then(|line| BalancerState::from_line(&String::from_utf8_lossy(line))),
         }
     }
 }

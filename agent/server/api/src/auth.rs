@@ -256,8 +256,8 @@ impl Auth {
         if !is_first {
             self.count(EndpointGroup::Recordings, Principal::Worker, false);
         }
-        let why = "this fleet lets a worker fetch recordings only of streams that its credentials may read. Older \
-         releases of the worker library do not send credentials";
+        let why = "the worker's RTSP user name or password is wrong or missing, or that user may not watch this stream. \
+         Older releases of the worker library do not send credentials";
         // This header asks the worker to send its credentials along with its token.
         Err(ApiError::unauthorised(why).with_header(CREDENTIALS_HEADER, "wanted"))
     }
@@ -333,7 +333,7 @@ impl Auth {
             let counts = auth.counts.lock().unwrap_or_else(PoisonError::into_inner);
             let sample = |(&(group, principal, allowed), &count): (&(EndpointGroup, Principal, bool), &u64)| {
                 let answer = if allowed { "allowed" } else { "refused" };
-                LOGINS.labelled(&[("door", group.name()), ("as", principal.name()), ("answer", answer)], count as f64)
+                LOGINS.labelled(&[("scope", group.name()), ("as", principal.name()), ("answer", answer)], count as f64)
             };
             counts.iter().map(sample).collect()
         })
@@ -379,8 +379,8 @@ fn playback_request(credential: Option<(&str, &str)>, from: Option<IpAddr>, stre
 
 metrics! {
     METRICS;
-    counter LOGINS = "mtxfleet_http_logins_total",
+    counter LOGINS = "mtxfleet_http_auth_requests_total",
         "Requests to this agent that required credentials, by endpoint group, kind of client and result. \
-         Labels: `door`: `orders`, `reports`, `recordings`, `settings`; `as`: `operator`, `worker`, \
+         Labels: `scope`: `orders`, `reports`, `recordings`, `settings`; `as`: `operator`, `worker`, \
          `agent`, `user`, `unknown`, `none`; `answer`: `allowed`, `refused`.";
 }

@@ -89,6 +89,19 @@ fn cannot_renew(order: &RenewalCommand, members: &[MemberView]) -> Option<String
     if launched.is_empty() {
         return Some(format!("no {role} machine was launched by a cloud driver, so none can be replaced"));
     }
+    let holds = |member: &&MemberView| {
+        let is_launched = member.facts.as_ref().is_some_and(|facts| {
+            facts.role == role && facts.instance.is_some() && (order.image.is_none() || facts.image != order.image)
+        });
+        is_launched && member.load.as_ref().and_then(|load| load.recording.as_ref()?.kept.as_ref()).is_some()
+    };
+    let holders: Vec<&str> = members.iter().filter(holds).map(|member| member.node.as_str()).collect();
+    if !holders.is_empty() && !order.force && order.step == mtxfleet_wire::RenewalStep::Begin {
+        return Some(format!(
+            "the recordings on {} are not in an archive and would be lost; configure [archive] first, or pass --force",
+            holders.join(", ")
+        ));
+    }
     let image_is_unknown = order.image.is_some() && launched.iter().all(|facts| facts.image.is_none());
     image_is_unknown.then(|| format!("no {role} machine reports its image, as machines on AWS do: omit the image"))
 }
@@ -108,6 +121,7 @@ pub(super) async fn forget(
     if let Some((node, _)) = app.now().streams.iter().find(has_it) {
         return Err(ApiError::conflict(format!("cannot forget {stream}, because it is currently live on {node}")));
     }
+    app.balancers.forget(stream.as_str());
     send_to_event_loop(&app, |answer| HttpRequest::Forget { stream, answer }).await.map(Json)
 }
 

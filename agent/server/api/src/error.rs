@@ -63,6 +63,10 @@ impl ApiError {
         Self { status, text: text.into(), extra: None, headers: Vec::new() }
     }
 
+    pub(super) fn is_not_found(&self) -> bool {
+        self.status == StatusCode::NOT_FOUND
+    }
+
     pub(super) fn bad(text: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
@@ -93,10 +97,10 @@ impl ApiError {
         Self::conflict(refusal.to_string()).with(&refusal)
     }
 
-    /// A 503 response without `Retry-After`, because the condition is not expected to clear within seconds.
+    /// A 503 response that lists the reasons. Its `Retry-After` is longer, because a start or a drain takes a while.
     pub(super) fn not_ready(reasons: &[String]) -> Self {
         let fields = NotReady { ready: false, reasons: reasons.to_vec() };
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, reasons.join("; ")).with(&fields)
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, reasons.join("; ")).with_header("retry-after", "5").with(&fields)
     }
 
     pub(super) fn with_header(mut self, name: &'static str, value: &'static str) -> Self {
@@ -127,6 +131,12 @@ impl ApiError {
 }
 
 /// Leaves the body empty. [`render_errors`] fills it in, because the body needs the request path.
+impl std::fmt::Display for ApiError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         (self.status, AppendHeaders(self.headers.clone()), Extension(self)).into_response()

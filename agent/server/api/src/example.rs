@@ -26,6 +26,7 @@ pub fn settings_handle() -> SettingsHandle {
     let api = "http://127.0.0.1:9".parse().expect("a URL");
     let server = MediaMtxSettings { api, credentials: None, timeout: Duration::from_secs(3) };
     SettingsHandle {
+        overlay: None,
         revocations: Arc::default(),
         history: watch::channel(Arc::default()).1,
         changes: mpsc::channel(1).0,

@@ -45,6 +45,11 @@ pub enum SettingsRefusal {
     Invalid(String),
 }
 
+/// Adds the settings that are declared in a file to a replicated version.
+pub trait SettingsOverlay: std::fmt::Debug + Send + Sync {
+    fn apply(&self, replicated: &str) -> String;
+}
+
 /// The API's access to the fleet settings, for reading and changing them.
 #[derive(Debug, Clone)]
 pub struct SettingsHandle {
@@ -52,6 +57,8 @@ pub struct SettingsHandle {
     pub changes: mpsc::Sender<SettingsRequest>,
     /// The keys that this node's configuration file overrides.
     pub own: watch::Receiver<Vec<String>>,
+    /// Set if this node has declared settings.
+    pub overlay: Option<Arc<dyn SettingsOverlay>>,
     pub key: ClusterKey,
     /// Used with the authenticator to list connected clients that lack valid credentials.
     pub mediamtx: Arc<MediaMtx>,
@@ -85,6 +92,10 @@ pub(super) fn add_to(api: &mut Routes) {
         .needs(RequiredAuth::Operator)
         .returns::<Vec<SettingsVersion>>();
     api.get("/v1/strangers", unauthenticated_clients)
+        .summary("The former name of `GET /v1/unauthenticated-clients`.")
+        .needs(RequiredAuth::Operator)
+        .returns::<Vec<UnauthenticatedClientView>>();
+    api.get("/v1/unauthenticated-clients", unauthenticated_clients)
         .summary("Lists the clients connected to this node that would be rejected if they reconnected.")
         .needs(RequiredAuth::Operator)
         .returns::<Vec<UnauthenticatedClientView>>();
@@ -114,6 +125,7 @@ async fn show(
         None => history.newest(),
     };
     let text = found.map(|version| version.text.to_string()).unwrap_or_default();
+    let text = app.settings.overlay.as_ref().map(|overlay| overlay.apply(&text)).unwrap_or(text);
     let own = app.settings.own.borrow().clone();
     Ok(Json(SettingsView { version: found.map(|version| history.view(version)), text, own }))
 }

@@ -21,6 +21,7 @@ mod amplification;
 mod api;
 mod auth;
 pub mod backfill;
+mod balancers;
 mod budget;
 mod cache;
 mod certificate;
@@ -33,6 +34,7 @@ mod events;
 pub mod example;
 mod feed;
 pub mod fleet_settings;
+mod former_metrics;
 pub mod metrics;
 mod openapi;
 mod page;
@@ -54,7 +56,7 @@ pub use feed::EventFeed;
 pub use metrics::{Metrics, metric_definitions};
 pub use openapi::document;
 pub use page::live::Days;
-pub use recordings::PlaybackSettings;
+pub use recordings::{PlaybackSettings, timeline};
 pub use reference::page as reference;
 
 use std::net::SocketAddr;
@@ -248,11 +250,13 @@ impl HttpServer {
         metrics.register_collector(auth.collector());
         let budget = budget::Budget::new(limits.response_budget);
         let client = settings.playback.agent_login.client().build().map_err(std::io::Error::other)?;
-        let recordings = recordings::Recordings::new(settings.playback, budget.clone());
-        let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client);
+        let recordings = Arc::new(recordings::Recordings::new(settings.playback, budget.clone()));
+        let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client.clone());
         let days = Days::default();
         let mut tasks = vec![tokio::spawn(days.clone().record(snapshot.clone()))];
+        tasks.push(tokio::spawn(days.drains.clone().record(snapshot.clone(), workers.clone(), client)));
         let router = routes::router(routes::App {
+            balancers: balancers::Balancers::default(),
             snapshot,
             requests,
             reloads: settings.reloads,

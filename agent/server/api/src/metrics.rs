@@ -13,7 +13,7 @@ use mtxfleet_wire::{
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric as Point, MetricFamily, MetricType};
 use prometheus::{Encoder, TextEncoder};
 
-use super::{Snapshot, amplification, auth, drains, serve};
+use super::{Snapshot, amplification, auth, drains, former_metrics, serve};
 
 /// The source of `/metrics`. It combines the snapshot's metrics with those of registered collectors.
 #[derive(Default)]
@@ -39,6 +39,8 @@ impl Metrics {
         for collector in self.collectors.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             samples.extend(collector());
         }
+        let former: Vec<Sample> = samples.iter().filter_map(former_metrics::copy).collect();
+        samples.extend(former);
         let mut families = families(samples);
         families.push(drains::phases(&snapshot.drained));
         let mut text = Vec::new();
@@ -97,8 +99,8 @@ metrics! {
     gauge PHASE_AGE = "mtxfleet_drain_phase_seconds", "Time spent in the current drain phase.";
     gauge CAMERAS = "mtxfleet_cameras",
         "Ready streams that this node owns, plus unresponsive cameras that it pulls.";
-    gauge WORKERS = "mtxfleet_workers", "Distinct AI workers reading from this node.";
-    gauge VIEWERS = "mtxfleet_viewers", "Readers on this node other than workers and other nodes.";
+    gauge WORKERS = "mtxfleet_workers", "Distinct AI workers reading from this node. Load balancers are not included.";
+    gauge VIEWERS = "mtxfleet_viewers", "Viewer connections to this node. A load balancer has one for each stream that it shares.";
     gauge INBOUND = "mtxfleet_inbound_bytes_per_second",
         "Traffic received by MediaMTX, excluding cameras that another node has taken over.";
     gauge OUTBOUND = "mtxfleet_outbound_bytes_per_second", "Traffic sent by MediaMTX.";
@@ -110,11 +112,11 @@ metrics! {
     gauge SERVER = "mtxfleet_mediamtx_up", "1 if MediaMTX is responding normally.";
     gauge SAMPLE_AGE = "mtxfleet_sample_age_seconds",
         "Age of the latest MediaMTX and machine metrics. They are ignored once older than 10 s.";
-    gauge HEALTH_FAULT = "mtxfleet_node_ill",
-        "1 for each health check that is failing on this node. Labels: `ill`: `server`, `api`, `rtsp`, \
+    gauge HEALTH_FAULT = "mtxfleet_node_health_check_failing",
+        "1 for each health check that is failing on this node. Labels: `check`: `server`, `api`, `rtsp`, \
          `streams`, `disk`.";
     gauge RESTARTS = "mtxfleet_mediamtx_restarts", "Restarts of MediaMTX by the agent since the node became unhealthy.";
-    gauge NEEDS_REPLACEMENT = "mtxfleet_node_hopeless", "1 if this node has asked to be replaced.";
+    gauge NEEDS_REPLACEMENT = "mtxfleet_node_needs_replacement", "1 if this node has asked to be replaced.";
     gauge UNREACHABLE = "mtxfleet_peers_unreachable", "Live nodes whose RTSP port this node cannot reach.";
     gauge AVAILABILITY = "mtxfleet_availability_ratio",
         "Fraction of the observed time in which this node or a cluster was available. Labels: `of`: `node`, \
@@ -168,7 +170,7 @@ metrics! {
 /// Returns all metrics that this crate defines, for the generated reference.
 pub fn metric_definitions() -> impl Iterator<Item = &'static Metric> {
     let lists = [METRICS, amplification::METRICS, auth::METRICS, drains::METRICS, serve::METRICS];
-    lists.into_iter().flatten().copied()
+    lists.into_iter().flatten().copied().chain(former_metrics::definitions())
 }
 
 fn of_snapshot(snapshot: &Snapshot) -> Vec<Sample> {
@@ -246,7 +248,7 @@ fn this_node(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
     ];
     if let Some(health) = &load.health {
         for fault in HealthFault::ALL {
-            samples.push(HEALTH_FAULT.labelled(&[("ill", fault.as_str())], flag(health.faults.contains(&fault))));
+            samples.push(HEALTH_FAULT.labelled(&[("check", fault.as_str())], flag(health.faults.contains(&fault))));
         }
         samples.push(RESTARTS.sample(f64::from(health.restarts)));
         samples.push(NEEDS_REPLACEMENT.sample(flag(health.needs_replacement)));

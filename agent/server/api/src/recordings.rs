@@ -10,13 +10,16 @@
 //! which listens only on loopback.
 //!
 //! A former owner keeps its recordings for a while, so every ingestion node is queried and no ownership history is
-//! needed. Older recordings, and those of nodes that no longer exist, come from the archive (`archived`).
+//! needed. Older recordings, and those of nodes that no longer exist, come from the archive (`archived`). A request
+//! by time that names no node is joined from all of these (`clips`).
 
 mod archived;
+mod clips;
 mod directories;
 mod query;
 mod segments;
 mod sources;
+pub mod timeline;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -48,7 +51,7 @@ use super::routes::AppState;
 use directories::Directories;
 pub(super) use query::{ListQuery, PlaybackQuery};
 use query::{PLAYBACK_USAGE, PlaybackRange, check_time};
-use sources::{Peer, dead, holder, owner, peers, source};
+use sources::{Peer, dead, owner, peers, source};
 
 /// The maximum number of concurrent playback responses per agent. Most are waiting for a worker to read, and cost only
 /// a connection.
@@ -154,18 +157,18 @@ impl Recordings {
         view
     }
 
-    /// Chooses the node for a request that names none, and returns it with the start time of its recording. This is the
-    /// node that owned the stream at the requested time, which may not be the current owner.
-    async fn holder(
-        &self,
-        snapshot: &Snapshot,
-        stream: &StreamName,
-        wanted: &PlaybackRange,
-    ) -> Result<(NodeId, UnixMillis), ApiError> {
-        let listed = self.listed(snapshot, stream, &wanted.list_query()).await;
-        // If the lists fail, fall back to the current owner, whose start time is then unknown.
-        let owner = || Some((owner(snapshot, stream)?, UnixMillis(u64::MAX)));
-        holder(&listed, wanted).or_else(owner).ok_or_else(|| recording_not_found(stream))
+    /// Lists the recordings of `stream` on all ingestion nodes and in the archive.
+    async fn list_all(&self, snapshot: &Snapshot, stream: &StreamName, query: &ListQuery) -> RecordingsView {
+        let (mut view, (archived, unanswered)) =
+            tokio::join!(self.listed(snapshot, stream, query), self.archived_spans(stream, query));
+        if !query.here {
+            view.unanswered.extend(dead(snapshot));
+        }
+        view.spans.extend(archived);
+        view.unanswered.extend(unanswered);
+        view.spans.sort_by_key(|span| span.start);
+        view.segments.sort_by_key(|segment| segment.start);
+        view
     }
 
     /// Serves the recording from `peer`, or from this node if `peer` is `None`.
@@ -277,16 +280,7 @@ pub(super) async fn list(
     for time in [&query.start, &query.end].into_iter().flatten() {
         check_time(time)?;
     }
-    let snapshot = app.now();
-    let listed = app.recordings.listed(&snapshot, &stream, &query);
-    let (mut view, (archived, unanswered)) = tokio::join!(listed, app.recordings.archived_spans(&stream, &query));
-    if !query.here {
-        view.unanswered.extend(dead(&snapshot));
-    }
-    view.spans.extend(archived);
-    view.unanswered.extend(unanswered);
-    view.spans.sort_by_key(|span| span.start);
-    view.segments.sort_by_key(|segment| segment.start);
+    let view = app.recordings.list_all(&app.now(), &stream, &query).await;
     app.recordings.budget.write(&view).map(json)
 }
 
@@ -298,39 +292,27 @@ pub(super) async fn playback(
     let Query(query) = query.map_err(|_| ApiError::bad(PLAYBACK_USAGE))?;
     let wanted = PlaybackRange::of(&query)?;
     let snapshot = app.now();
-    // If the request names a node, do not fall back to the archive.
-    let may_be_archived = !query.here && query.node.as_deref().is_none_or(|node| node == Archive::NAME);
-    let archived = async |since| match may_be_archived {
-        true => app.recordings.archived(&stream, &wanted, since).await,
-        false => Ok(None),
-    };
-    let mut rest = None;
-    let source_node = match &query.node {
-        _ if query.here => Ok(snapshot.node.node.to_string()),
-        Some(node) => Ok(node.clone()),
-        None => {
-            let held = app.recordings.holder(&snapshot, &stream, &wanted).await;
-            // Try the archive first, in case the node has already deleted the start of the requested range.
-            if let Ok((_, since)) = held
-                // Subtract 1 ms, because the node's start time is rounded up and the archive's are rounded down.
-                && let Ok(Some(answer)) = archived(UnixMillis(since.0.saturating_sub(1))).await
-            {
-                return Ok(answer);
-            }
-            held.map(|(node, since)| {
-                rest = wanted.rest(since);
-                node.to_string()
-            })
+    let recordings = &app.recordings;
+    let node = match (&query.node, &wanted) {
+        _ if query.here => Some(snapshot.node.node.to_string()),
+        (Some(node), _) if node == Archive::NAME => {
+            let archived = recordings.archived(&stream, &wanted, Duration::ZERO).await?;
+            return archived.ok_or_else(|| recording_not_found(&stream));
         }
+        (Some(node), _) => Some(node.clone()),
+        (None, PlaybackRange::Segment(position)) => {
+            let listed = recordings.listed(&snapshot, &stream, &ListQuery::default()).await;
+            listed.segments.iter().find(|segment| segment.run == position.run).map(|segment| segment.node.to_string())
+        }
+        (None, PlaybackRange::Time { .. }) => match recordings.clip(&snapshot, &stream, &wanted).await? {
+            Some(clip) => return Ok(clip),
+            None => None,
+        },
     };
-    let answer = match source_node.and_then(|name| source(&snapshot, &name)) {
-        Ok(from) => app.recordings.serve_from_node(from, &stream, rest.as_ref().unwrap_or(&wanted)).await,
-        Err(nowhere) => Err(nowhere),
-    };
-    match answer {
-        Ok(answer) => Ok(answer),
-        Err(error) => archived(UnixMillis(u64::MAX)).await?.ok_or(error),
-    }
+    // If the lists have nothing, they may have failed, so try the current owner.
+    let node =
+        node.or_else(|| Some(owner(&snapshot, &stream)?.to_string())).ok_or_else(|| recording_not_found(&stream))?;
+    recordings.serve_from_node(source(&snapshot, &node)?, &stream, &wanted).await
 }
 
 /// Increments a counter for as long as the guard exists.

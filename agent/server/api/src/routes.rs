@@ -38,8 +38,9 @@ pub(super) struct App {
     pub feed: EventFeed,
     pub metrics: Arc<Metrics>,
     pub auth: Arc<Auth>,
-    pub recordings: Recordings,
+    pub recordings: Arc<Recordings>,
     pub workers: WorkerRecords,
+    pub balancers: super::balancers::Balancers,
     pub record: Arc<CachedFile>,
     pub answers: ResponseCache,
     pub live: Arc<Live>,
@@ -233,8 +234,13 @@ pub(super) fn api() -> Routes {
         .summary("Returns a recording as fragmented MP4, or the frame index of a segment.")
         .details(
             "Playback starts at the last keyframe at or before `start` and covers what MediaMTX has written \
-             so far, which lags by 200 ms. Playback from the archive ends where recording was restarted, \
-             so request the rest separately. Returns 404 if nothing was recorded at that time.\n\nEach \
+             so far, which lags by 200 ms. Without `node`, the recordings of all nodes and the archive are \
+             joined, with every frame once. With `node`, playback ends where recording was restarted. Returns 404 if \
+             nothing was recorded in that time.\n\nThe header `mtxfleet-gaps` lists the parts that were not recorded, as \
+             comma-separated `START/END` times, and ends with `...` if there are more than 60. `mtxfleet-unanswered` \
+             lists the nodes whose recordings could not be considered. `mtxfleet-start` is the time at which the \
+             recording starts within the range. If a source fails or the codec changes within the range, the response \
+             is aborted.\n\nEach \
              agent serves up to 128 playback requests at once and returns 503 beyond that. Request one \
              minute at a time so that other clients get their turn. The response ends if its source sends \
              no data for 10 s.",
@@ -251,6 +257,7 @@ pub(super) fn api() -> Routes {
         .returns::<serde_json::Value>();
     fleet_settings::add_to(&mut api);
     super::access::add_to(&mut api);
+    super::balancers::add_to(&mut api);
     page::add_to(&mut api);
     api
 }

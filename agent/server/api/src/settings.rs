@@ -82,7 +82,10 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
 }
 
 /// Validates a token. Short tokens are rejected because they could be guessed over the network.
-fn token(text: &str) -> Result<Secret, String> {
+///
+/// # Errors
+/// Fails if the token is too short or too long, or has characters other than visible ASCII.
+pub fn token(text: &str) -> Result<Secret, String> {
     let fits = text.len() >= 16 && text.len() <= 512 && text.chars().all(|c| c.is_ascii_graphic());
     if fits {
         Ok(Secret::new(text))

@@ -130,6 +130,7 @@ fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequ
     let workers = WorkerRecords::new(None, snapshot.clone(), Arc::clone(&auth), reqwest::Client::new());
     let budget = Budget::new(Limits::default().response_budget);
     routes::App {
+        balancers: Default::default(),
         snapshot,
         requests,
         reloads: mpsc::channel(1).0,
@@ -137,7 +138,7 @@ fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequ
         metrics: Arc::default(),
         workers,
         auth,
-        recordings: super::recordings::Recordings::new(no_playback(), budget.clone()),
+        recordings: Arc::new(super::recordings::Recordings::new(no_playback(), budget.clone())),
         record: Arc::new(CachedFile::new(PathBuf::from("/nowhere"), budget.clone())),
         live: Arc::new(super::page::live::Live::new(super::Days::default(), budget.clone())),
         answers: ResponseCache::new(budget),
@@ -272,6 +273,8 @@ async fn reads_serve_the_latest_snapshot() {
     let (status, body) = api.get("/readyz").await;
     assert_eq!(status, 503);
     assert!(body.contains("the agent is starting"), "{body}");
+    let not_ready = api.client.get(api.url("/readyz")).timeout(LIMIT).send().await.expect("a response");
+    assert_eq!(not_ready.headers()["retry-after"], "5");
     assert_eq!(api.get("/v1/drain").await.0, 404);
 
     let mut snapshot = full_snapshot();
@@ -376,6 +379,20 @@ async fn renewal_with_an_image_requires_machines_that_report_theirs() {
 }
 
 #[tokio::test]
+async fn renewal_that_would_lose_recordings_asks_for_force() {
+    let (api, mut snapshot) = (api().await, full_snapshot());
+    let mut machine = snapshot.node.clone();
+    machine.facts.as_mut().expect("set").instance = mtxfleet_wire::InstanceId::new("i-1").ok();
+    let recording = mtxfleet_wire::RecordingReport { kept: Some(Default::default()), ..Default::default() };
+    machine.load.as_mut().expect("set").recording = Some(recording);
+    snapshot.fleet.members = vec![machine];
+    api.snapshot.send_replace(Arc::new(snapshot));
+    let (status, body) =
+        api.send(reqwest::Method::POST, "/v1/renew", Some("secret"), r#"{"role":"distribution"}"#).await;
+    assert!(status == 409 && body["error"].as_str().is_some_and(|text| text.contains("--force")), "{body}");
+}
+
+#[tokio::test]
 async fn decisions_are_filtered_by_role_and_count() {
     let api = api().await;
     let mut snapshot = Snapshot::starting("test", &node(), UnixMillis(1));
@@ -454,8 +471,10 @@ async fn reports_accept_any_valid_token_and_are_counted() {
     for (answer, by, door) in
         [("allowed", "worker", "reports"), ("allowed", "operator", "reports"), ("refused", "worker", "orders")]
     {
-        let line = format!("mtxfleet_http_logins_total{{door=\"{door}\",as=\"{by}\",answer=\"{answer}\"}} 1");
-        assert!(metrics_text.contains(&line), "{line} is not in:\n{metrics_text}");
+        for (name, label) in [("mtxfleet_http_auth_requests_total", "scope"), ("mtxfleet_http_logins_total", "door")] {
+            let line = format!("{name}{{{label}=\"{door}\",as=\"{by}\",answer=\"{answer}\"}} 1");
+            assert!(metrics_text.contains(&line), "{line} is not in:\n{metrics_text}");
+        }
     }
 }
 

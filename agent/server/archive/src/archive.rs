@@ -10,6 +10,7 @@
 mod cleanup;
 mod on_disk;
 mod playback;
+mod settings_copy;
 mod upload;
 
 #[cfg(test)]
@@ -96,11 +97,19 @@ impl Archive {
     /// # Errors
     /// Fails if there are neither configured keys nor a role.
     pub fn new(archive: &settings::Archive, role: Option<(Signer, String)>) -> anyhow::Result<Self> {
-        let region = archive.region.clone().or(role.as_ref().map(|(_, region)| region.clone()));
+        let mut region = archive.region.clone().or(role.as_ref().map(|(_, region)| region.clone()));
         let keys = match (&archive.keys, role) {
             (Some((id, secret)), _) => Keys::Fixed { id: id.clone(), secret: secret.expose().to_owned() },
             (None, Some((aws, _))) => Keys::InstanceRole(aws),
-            (None, None) => anyhow::bail!("archive.access_key is missing"),
+            (None, None) => {
+                let Some(identity) = mtxfleet_aws::PodIdentity::from_env().map_err(anyhow::Error::msg)? else {
+                    anyhow::bail!(
+                        "archive.access_key is missing, and this pod has no AWS identity; set the key, or give the pod's service account an IAM role"
+                    );
+                };
+                region = region.or_else(|| identity.region.clone());
+                Keys::Pod(Box::new(identity))
+            }
         };
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
         Ok(Self { storage: Storage::new(&archive.url, region, keys, Clock::wall)?, max_segments: MAX_SEGMENTS })

@@ -55,8 +55,20 @@ impl Archive {
         _: &StreamName,
         _: UnixMillis,
         _: Duration,
-        _: UnixMillis,
+        _: Duration,
     ) -> Result<Option<Empty<io::Result<Bytes>>>, String> {
+        match *self {}
+    }
+
+    /// # Errors
+    /// Never fails.
+    pub async fn load_settings(&self, _: &str) -> anyhow::Result<Option<Vec<u8>>> {
+        match *self {}
+    }
+
+    /// # Errors
+    /// Never fails.
+    pub async fn save_settings(&self, _: &str, _: &std::path::Path, _: u64) -> anyhow::Result<()> {
         match *self {}
     }
 

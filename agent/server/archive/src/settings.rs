@@ -16,10 +16,10 @@ pub struct Archive {
 
 /// Reads `[archive]`. Returns `None` if the section is absent or invalid. `has_recordings` is true if
 /// `mediamtx.recording_dir` is set or this node does not record.
-pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Option<Archive> {
+pub fn archive(section: &Section<'_>, may_have_role: bool, has_recordings: bool) -> Option<Archive> {
     section.about(
         "S3-compatible object storage, which lets [recordings outlive their \
-         machine](../guide/cameras.md#recordings-that-outlive-their-machine). Use the same values on every \
+         machine](../connect/recordings.md#archive-to-object-storage). Use the same values on every \
          node.",
     );
     let example = "https://s3.eu-central-1.amazonaws.com/recordings";
@@ -36,7 +36,7 @@ pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Opt
         .otherwise("the instance's region")
         .optional("eu-central-1", printable);
     let key = section
-        .key("access_key", "Access key ID. Required unless `cloud.driver` is `aws`.")
+        .key("access_key", "Access key ID. Required unless `cloud.driver` is `aws` or the pod has an AWS identity.")
         .otherwise("the instance's IAM role")
         .optional("AKIA...", printable);
     let secret = section.key("secret_key", "Secret key for `access_key`.").secret("secret_key_file", "...", printable);
@@ -52,8 +52,11 @@ pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Opt
     }
     if key.is_some() != secret.is_some() {
         section.refuse("access_key", "access_key and secret_key belong together; set both or neither");
-    } else if key.is_none() && !is_aws {
-        section.refuse("access_key", "is missing; an IAM role can only be used with [cloud] driver = \"aws\"");
+    } else if key.is_none() && !may_have_role {
+        section.refuse(
+            "access_key",
+            "is missing; an IAM role can only be used with [cloud] driver = \"aws\" or in Kubernetes",
+        );
     }
     Some(Archive { url: url?, region, keys: key.zip(secret.map(Secret::new)) })
 }

@@ -3,6 +3,8 @@
 //!
 //! If the key set cannot be refreshed, the cached keys stay in use. MediaMTX instead rejects all clients when its
 //! hourly refresh fails.
+//!
+//! We do not use `jsonwebtoken`, because it has no backend for `ring` and would add a second cryptography library.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,8 +8,8 @@
 //!  GET /v1/playback (user credentials) ----------+         3. JSON Web Tokens
 //!                                                          4. access.http (request is forwarded)
 //! ```
-//! MediaMTX rejects every client while no process answers its requests. The agent and `mtxfleet doorman` therefore both
-//! listen on `access.doorman` with `SO_REUSEPORT`, and Linux passes each connection to one of them.
+//! MediaMTX rejects every client while no process answers its requests. The agent and `mtxfleet auth-fallback` therefore both
+//! listen on `access.auth_listen` with `SO_REUSEPORT`, and Linux passes each connection to one of them.
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -344,11 +344,11 @@ impl Authenticator {
 
 metrics! {
     METRICS;
-    counter ANSWERS = "mtxfleet_access_answers_total",
+    counter ANSWERS = "mtxfleet_auth_requests_total",
         "Authentication requests that this agent decided. Some rejections are normal: RTSP clients first \
          try without credentials, and so does a balancer that opens streams for HLS viewers every 30 s \
          during a drain. Labels: `answer`: `allowed`, `refused`.";
-    counter UNANSWERED = "mtxfleet_access_unanswered_total", "Requests rejected because the authentication server (`access.http`) did not respond.";
+    counter UNANSWERED = "mtxfleet_auth_server_failures_total", "Requests rejected because the authentication server (`access.http`) did not respond.";
 }
 
 #[cfg(test)]

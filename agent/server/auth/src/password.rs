@@ -14,6 +14,11 @@ use sha2::{Digest as _, Sha256};
 const MEMORY_KIB: u32 = 4096;
 const PASSES: u32 = 3;
 
+/// Whether MediaMTX would treat the text as a hash rather than as a plain password.
+pub fn is_hash(text: &str) -> bool {
+    text.starts_with("sha256:") || text.starts_with("argon2:")
+}
+
 /// Validates the format of a password hash.
 ///
 /// # Errors

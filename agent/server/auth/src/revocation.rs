@@ -26,7 +26,7 @@ const MAX_APPLY_WAIT: Duration = Duration::from_secs(3);
 /// and moves a shared stream to another viewer's credentials.
 pub const BALANCER_HEAD_START: Duration = Duration::from_millis(2500);
 
-/// Other nodes and `mtxfleet doorman` may accept the old credentials for a little longer than this node.
+/// Other nodes and `mtxfleet auth-fallback` may accept the old credentials for a little longer than this node.
 const PROPAGATION_MARGIN: Duration = Duration::from_secs(10);
 
 /// A balancer that reaches no agent for less than this time still learns of a revocation afterwards.
@@ -58,7 +58,7 @@ impl Grant {
         })
     }
 
-    /// Whether this is what an open fleet grants. `mtxfleet close` withdraws it without disconnecting anyone.
+    /// Whether this is what an open fleet grants. `mtxfleet require-auth` withdraws it without disconnecting anyone.
     const fn is_open_access(&self) -> bool {
         self.user.is_none() && self.networks.is_empty() && self.path.is_empty()
     }

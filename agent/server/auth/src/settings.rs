@@ -1,9 +1,9 @@
 //! Reads the `[access]` section, which says who may publish, watch and play recordings. Without it, anyone who can
 //! reach the ports may publish and watch.
 //!
-//! Users alone are written to MediaMTX's configuration, so MediaMTX authenticates them without the agent. With an
-//! authentication server or tokens, MediaMTX asks the agent's `Authenticator` instead, because it supports only one
-//! method at a time.
+//! If the section lists only users, they are written to MediaMTX's configuration, and MediaMTX authenticates them
+//! without the agent. MediaMTX supports only one authentication method at a time. If the section also has an
+//! authentication server or tokens, MediaMTX therefore asks the agent's `Authenticator` about every client.
 
 use std::net::SocketAddr;
 
@@ -110,7 +110,7 @@ impl Access {
 pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     section.about(
         "Authentication: who may publish, watch and play recordings. Without this section, [anyone who can \
-         reach the ports](../security.md) may publish and watch. Set the whole section either in the fleet \
+         reach the ports](../operate/users.md) may publish and watch. Set the whole section either in the fleet \
          settings or in a node's own file.",
     );
     let http_url = |text: &str| match http_url(text)? {
@@ -132,14 +132,14 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         .key(
             "balancers",
             "Addresses of load balancers that [forward their clients' \
-             addresses](../guide/balancers.md#client-addresses). Required if any user has `networks`. Use \
+             addresses](../operate/balancers.md#client-addresses). Required if any user has `networks`. Use \
              `[]` if there are none.",
         )
         .list(&["10.0.0.3"], |text| text.parse::<Network>());
     let http = section
         .key(
             "http",
-            "URL of an [authentication server](../security.md#your-own-login-server) that implements \
+            "URL of an [authentication server](../operate/users.md#external-authentication) that implements \
              MediaMTX's HTTP authentication. It decides on clients that match no user in this section.",
         )
         .optional("https://login.example/mediamtx", http_url);
@@ -157,7 +157,7 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         .text("mediamtx_permissions", text);
     let auth_listen = section
         .key(
-            "doorman",
+            "auth_listen",
             "Loopback address on which the agent receives MediaMTX's authentication requests. Used only with `http` \
      or `jwks`.",
         )
@@ -251,7 +251,7 @@ fn user(section: &Section<'_>, balancers: &[Network], has_balancers_key: bool) -
              is checked, never that of a load balancer in `balancers`.",
         )
         .list(&["10.1.0.0/16"], |text| text.parse::<Network>());
-    let publish = section.key("publish", "Streams that this user may publish.").list(&["gate/*"], streams);
+    let publish = section.key("publish", "Streams that this user may publish. In each list of streams, an entry that starts with `~` is a regular expression.").list(&["gate/*"], streams);
     let watch = section
         .key("watch", "Streams that this user may read. Workers and relays need this permission too.")
         .list(&["*"], streams);
@@ -308,8 +308,16 @@ fn without(networks: &[Network], balancers: &[Network]) -> Vec<Network> {
     })
 }
 
-/// Converts a stream pattern, in which `*` matches any characters, to MediaMTX's path syntax.
-fn streams(pattern: &str) -> Result<String, String> {
+/// Converts a stream pattern, in which `*` matches any characters, to MediaMTX's path syntax. A pattern that starts
+/// with `~` is a regular expression, as in MediaMTX.
+///
+/// # Errors
+/// Fails if the pattern is invalid.
+pub fn streams(pattern: &str) -> Result<String, String> {
+    if let Some(regex) = pattern.strip_prefix('~') {
+        let invalid = |error| format!("{pattern:?} is not a valid regular expression: {error}");
+        return regex_lite::Regex::new(regex).map(|_| pattern.to_owned()).map_err(invalid);
+    }
     let fits = |c: char| c.is_ascii_alphanumeric() || "_-./*".contains(c);
     if pattern.is_empty() || !pattern.chars().all(fits) {
         return Err(format!(
@@ -323,7 +331,11 @@ fn streams(pattern: &str) -> Result<String, String> {
     })
 }
 
-fn name(text: &str) -> Result<String, String> {
+/// Validates a user name.
+///
+/// # Errors
+/// Fails if the name is reserved, or has a character that MediaMTX rejects.
+pub fn name(text: &str) -> Result<String, String> {
     // Accept the same characters as MediaMTX (`conf/credential.go`), but reject names with a special meaning.
     let fits = |c: char| c.is_ascii_alphanumeric() || "!$()*+.;<=>[]^_-{}@#&".contains(c);
     match text {

@@ -15,6 +15,7 @@ mod client;
 mod clients;
 mod closing;
 mod commands;
+mod disabled;
 pub mod file;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -27,12 +28,15 @@ mod removed_paths;
 pub mod rtsp;
 mod security;
 pub mod settings;
+pub mod stored;
+pub mod version;
 mod warm_reader;
 mod warmer;
 
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
@@ -50,7 +54,7 @@ pub use mtxfleet_sys::rfc3339;
 pub use paths_by_file::PathsByFile;
 pub use poller::poll_server;
 pub use pulls::{MARK, MARK_KEY, Pulls, camera_path};
-pub use recorded::{Deletable, MAX_RETENTION};
+pub use recorded::Deletable;
 pub use removed_paths::{Configurations, RemovedPaths};
 pub use warmer::{Warmer, WarmerSettings};
 
@@ -95,6 +99,8 @@ pub struct MediaMtx {
     /// Held after a change to the configuration file, for as long as MediaMTX would ignore another change.
     pub reload_cooldown: Arc<Mutex<()>>,
     pub file_status: watch::Sender<FileStatus>,
+    /// The paths that the operator has removed from the configuration file. The end of a drain must not restore them.
+    pub dropped_paths: watch::Sender<BTreeSet<String>>,
     /// Changes whenever the server responds on a new connection, which means that it may have restarted.
     starts: watch::Sender<u64>,
     /// The marks on MediaMTX's paths at the last comparison. Updated when a poll finds different ones.
@@ -148,6 +154,7 @@ impl MediaMtx {
             configuring: Mutex::default(),
             reload_cooldown: Arc::default(),
             file_status: watch::Sender::default(),
+            dropped_paths: watch::Sender::default(),
             starts: watch::Sender::default(),
             marks,
             tls_only_at: Arc::default(),
@@ -246,10 +253,9 @@ impl Poller {
             self.off_until = Default::default();
             (self.configured_until, self.own_file) = (None, Arc::default());
         }
-        let mut sessions = Vec::new();
+        let (mut sessions, mut unlisted) = (Vec::new(), Vec::new());
         for protocol in PROTOCOLS {
-            let off_until = &mut self.off_until[protocol as usize];
-            if off_until.is_some_and(|until| at < until) {
+            if self.off_until[protocol as usize].is_some_and(|until| at < until) {
                 continue;
             }
             match listing::sessions(&mut self.client, protocol).await? {
@@ -257,8 +263,12 @@ impl Poller {
                     self.counts[protocol as usize] = of_kind.len();
                     sessions.append(&mut of_kind);
                 }
-                None => *off_until = Some(at + DISABLED_PROTOCOL_RETRY),
+                None => unlisted.push(protocol),
             }
+        }
+        disabled::confirm(&mut self.client, &unlisted).await?;
+        for protocol in unlisted {
+            self.off_until[protocol as usize] = Some(at + DISABLED_PROTOCOL_RETRY);
         }
         if self.configured_until.is_none_or(|until| at >= until) {
             self.read_configuration(at, &paths).await?;

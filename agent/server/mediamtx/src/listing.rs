@@ -2,8 +2,10 @@
 //! needs are parsed.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use mediamtx_config::{Retention, overridden_stream};
+use mtxfleet_node::server::retention::Retentions;
 use mtxfleet_node::server::sample::{
     AcceptedSources, OwnFile, PathSample, Protocol, ServerProblem, SessionSample, SessionState,
 };
@@ -128,10 +130,26 @@ pub(super) async fn own_file(client: &mut Client, file: &mut OwnFile) -> Result<
     // These are the operator's own paths, because inventory cameras are never pulled on demand.
     file.on_demand = paths.iter().filter(|path| path.is_on_demand()).map(|path| path.name.clone()).collect();
     file.has_passwords_in_paths = paths.iter().any(ConfiguredPath::has_passwords);
+    file.retentions = retentions(&paths);
     (file.accepts, file.recorded) = (takes(&paths), recorded(&paths));
     let asks = paths.iter().find(|path| is_wildcard(&path.name) && !path.source_fingerprint.is_empty());
     file.trusts = asks.map(|path| path.source_fingerprint.clone()).unwrap_or_default();
     Ok(marks(paths))
+}
+
+fn retentions(paths: &[ConfiguredPath]) -> Retentions {
+    let (mut default, mut streams) = (None, BTreeMap::new());
+    for path in paths.iter().filter(|path| path.record.is_some()) {
+        let Some(retention) = Retention::of_mediamtx(&path.record_delete_after) else { continue };
+        match overridden_stream(&path.name) {
+            // A path with the stream's exact name takes precedence over its override.
+            Some(stream) => _ = streams.entry(stream).or_insert(retention),
+            None if is_wildcard(&path.name) => default = default.max(Some(retention)),
+            None => _ = streams.insert(path.name.clone(), retention),
+        }
+    }
+    streams.retain(|_, retention| Some(*retention) != default);
+    Retentions { default, streams }
 }
 
 fn recorded(paths: &[ConfiguredPath]) -> Option<BTreeSet<String>> {
@@ -329,6 +347,8 @@ pub(super) struct ConfiguredPath {
     record_format: String,
     #[serde(default)]
     pub(super) record_delete_after: String,
+    #[serde(default)]
+    pub(super) record_segment_duration: String,
     publish_user: Option<IgnoredAny>,
     publish_pass: Option<IgnoredAny>,
     #[serde(rename = "publishIPs")]

@@ -32,6 +32,8 @@ const SETTINGS: [&str; 6] =
 
 /// MediaMTX starts reloading 10 ms after a change, but takes longer on a busy machine.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// The additional time for each camera. Giving up too early is costly, because the cameras are then added one by one.
+const RELOAD_TIMEOUT_PER_CAMERA: Duration = Duration::from_millis(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maps every configured path to its value of [`MARK_KEY`].
@@ -134,9 +136,9 @@ impl PathsByFile {
                 }
             }
         };
-        let has_read = tokio::time::timeout(RELOAD_TIMEOUT, has_read).await;
-        Ok(has_read
-            .with_context(|| format!("MediaMTX did not reload its configuration file within {RELOAD_TIMEOUT:?}"))??)
+        let timeout = RELOAD_TIMEOUT + RELOAD_TIMEOUT_PER_CAMERA * desired.pull.len() as u32;
+        let has_read = tokio::time::timeout(timeout, has_read).await;
+        Ok(has_read.with_context(|| format!("MediaMTX did not reload its configuration file within {timeout:?}"))??)
     }
 }
 

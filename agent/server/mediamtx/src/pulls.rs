@@ -15,8 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use mediamtx_config::override_path;
 use mtxfleet_node::effect::DesiredPulls;
-use mtxfleet_node::event::{Event, PullsReport};
+use mtxfleet_node::event::{Event, ProbeResult, PullsReport};
 use mtxfleet_node::inventory::Camera;
 use mtxfleet_wire::StreamName;
 use tokio::sync::{mpsc, watch};
@@ -43,11 +44,14 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// When an unexpected camera path is found, the node has this long to decide to keep it while its readers move.
 const UNEXPECTED_PATH_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
+/// The minimum time between two batches of probe results.
+const PROBE_BATCH_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A handle to the task that reconciles camera paths. Dropping it stops the task and leaves the paths unchanged.
 #[derive(Debug)]
 pub struct Pulls {
     desired: watch::Sender<Option<DesiredPulls>>,
-    events: mpsc::Sender<Event>,
+    probe_results: mpsc::UnboundedSender<ProbeResult>,
 }
 
 impl Pulls {
@@ -57,7 +61,9 @@ impl Pulls {
         let (orders, wanted) = watch::channel(None);
         let (events, seen) = mpsc::channel(4);
         tokio::spawn(reconcile_forever(mediamtx, by_file, wanted, events.clone()));
-        (Self { desired: orders, events }, seen)
+        let (probe_results, results) = mpsc::unbounded_channel();
+        tokio::spawn(report_probes(results, events));
+        (Self { desired: orders, probe_results }, seen)
     }
 
     /// Replaces the desired set of cameras.
@@ -77,7 +83,7 @@ impl Pulls {
 
     /// Probes a camera after the given delay, to find out why it sends no data.
     pub fn probe(&self, camera: Arc<Camera>, after: Duration) {
-        let events = self.events.clone();
+        let results = self.probe_results.clone();
         tokio::spawn(async move {
             tokio::time::sleep(after).await;
             let answer = camera::probe(&camera).await;
@@ -85,17 +91,29 @@ impl Pulls {
             // Log at debug level, because this repeats while the camera is down and the node reports the reason itself.
             tracing::debug!(stream = %camera.name, result, "probed camera");
             let (stream, hash) = (camera.name.clone(), camera.hash.clone());
-            let _ = events.send(Event::CameraProbed { stream, hash, answer }).await;
+            let _ = results.send(ProbeResult { stream, hash, answer });
         });
     }
 }
 
 /// Returns the name of a pulled camera's path, and its settings as a JSON object.
 pub fn camera_path(camera: &Camera) -> (String, String) {
-    (
-        camera.name.to_string(),
-        camera.path_settings(&format!("{MARK}{} {}", camera.hash, camera.settings_hash)).to_string(),
-    )
+    (camera.name.to_string(), camera.path_settings(&mark_of(camera)).to_string())
+}
+
+fn mark_of(camera: &Camera) -> String {
+    format!("{MARK}{} {}", camera.hash, camera.settings_hash)
+}
+
+/// Sends probe results to the node. A lone result is sent immediately, and those that follow it are batched.
+async fn report_probes(mut results: mpsc::UnboundedReceiver<ProbeResult>, events: mpsc::Sender<Event>) {
+    let mut batch = Vec::new();
+    while results.recv_many(&mut batch, usize::MAX).await > 0 {
+        if events.send(Event::CamerasProbed(std::mem::take(&mut batch))).await.is_err() {
+            return;
+        }
+        tokio::time::sleep(PROBE_BATCH_INTERVAL).await;
+    }
 }
 
 async fn reconcile_forever(
@@ -238,7 +256,8 @@ impl MediaMtx {
             if is_outdated() {
                 return Ok(None);
             }
-            match self.put_path(verb, &camera.name, &camera_path(camera).1).await.map_err(without_urls) {
+            let settings = self.with_recording_override(camera, &present).await?;
+            match self.put_path(verb, &camera.name, &settings).await.map_err(without_urls) {
                 Ok(true) => {
                     tracing::info!(stream = %camera.name, "started pulling camera");
                     report.ours.insert(camera.name.clone());
@@ -255,6 +274,21 @@ impl MediaMtx {
             self.wait_until_listed(&report.ours).await?;
         }
         Ok(Some(report))
+    }
+
+    /// Returns the settings of a camera's path, including its override from `[[recording.camera]]`. MediaMTX uses only
+    /// the most specific path, so the values must be copied from the override's path.
+    async fn with_recording_override(&self, camera: &Camera, present: &Marks) -> Result<String, ServerProblem> {
+        let (mut settings, name) = (camera.path_settings(&mark_of(camera)), override_path(camera.name.as_str()));
+        if present.contains_key(&name)
+            && let Some(path) = self.configured().await?.into_iter().find(|path| path.name == name)
+        {
+            // The API reports a retention of zero as an empty string.
+            let retention = Some(path.record_delete_after).filter(|text| !text.is_empty());
+            settings["recordDeleteAfter"] = retention.as_deref().unwrap_or("0s").into();
+            settings["recordSegmentDuration"] = path.record_segment_duration.into();
+        }
+        Ok(settings.to_string())
     }
 
     /// Waits until MediaMTX's lists reflect the changes, which happens after it has acknowledged them. Reconciling
@@ -361,6 +395,27 @@ mod tests {
             assert_eq!((report.ours.len(), report.unordered.len()), (ours, unordered), "{report:?}");
             known = report.ours;
         }
+    }
+
+    #[tokio::test]
+    async fn pulled_camera_gets_its_recording_override() {
+        let file =
+            format!("paths:\n  '{}': {{recordDeleteAfter: 0s, recordSegmentDuration: 10m}}\n", override_path("gate"));
+        let Some(server) = RealServer::start("a recording override", &file).await else { return };
+        let text = ["gate", "yard"].map(|name| format!("[[camera]]\nname = '{name}'\nurl = 'rtsp://127.0.0.1:1/a'\n"));
+        let key = mtxfleet_config_reader::ClusterKey::new([7; 32]);
+        let inventory =
+            mtxfleet_node::inventory::Inventory::parse(&text.concat(), "cameras.toml", &key).expect("valid");
+        let desired = DesiredPulls { pull: inventory.cameras.into_values().collect(), ..DesiredPulls::default() };
+        let mediamtx = mediamtx(&server);
+        mediamtx.reconcile(Some(&desired), None, &BTreeSet::new(), || false).await.expect("reconciled");
+        let paths = mediamtx.configured().await.expect("listed");
+        let settings = |name: &str| {
+            let path = paths.iter().find(|path| path.name == name).expect("the camera was added");
+            [&path.record_delete_after, &path.record_segment_duration]
+                .map(|text| mediamtx_config::Retention::of_mediamtx(text).expect("a duration").to_string())
+        };
+        assert_eq!([settings("gate"), settings("yard")], [["forever", "10m"], ["1d", "1h"]]);
     }
 
     #[test]

@@ -5,27 +5,21 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
-use std::time::Duration;
 
 use hyper::Method;
-use mtxfleet_ai_client::segment::{Head, MAX_HEAD_BYTES};
+use mediamtx_config::{ARCHIVE_BUFFER, Retention, overridden_stream, override_path};
+use mtxfleet_mp4::segment::{Head, MAX_HEAD_BYTES};
 use mtxfleet_wire::StreamName;
 
 use super::client::Client;
 use super::listing::{self, is_wildcard};
 use super::{MediaMtx, ServerProblem};
 
-/// The value of `recordDeleteAfter` when an archive is configured, which is also the longest storage outage that loses
-/// nothing. It is deliberately not a round number, so that the agent can distinguish it from an operator's value. The
-/// agent deletes nothing from paths with any other value.
-pub const MAX_RETENTION: Duration = Duration::from_secs(24 * 3_600 + 300);
-/// `MAX_RETENTION` as MediaMTX 1.20.1 formats it.
-const MAX_RETENTION_TEXT: &str = "1d5m0s";
-
 /// The size of the first read. Most segment headers fit into it.
 const SHORT_HEAD: u64 = 4 << 10;
 
-/// For each configured path, whether the agent may delete its recordings.
+/// For each configured path, whether the agent may delete its recordings. It may if the retention is [`ARCHIVE_BUFFER`],
+/// because an operator has set any other value.
 #[derive(Debug, Clone, Default)]
 pub struct Deletable(BTreeMap<String, bool>);
 
@@ -33,9 +27,10 @@ impl Deletable {
     /// Whether the agent may delete this stream's recordings. As in MediaMTX, a path with the exact name takes
     /// precedence. Regular expressions are not evaluated, so all of them must allow deletion.
     pub fn has(&self, stream: &StreamName) -> bool {
-        let mut general = self.0.iter().filter(|(name, _)| is_wildcard(name)).map(|(_, is_ours)| *is_ours).peekable();
+        let is_general = |name: &str| is_wildcard(name) && overridden_stream(name).is_none();
+        let mut general = self.0.iter().filter(|(name, _)| is_general(name)).map(|(_, is_ours)| *is_ours).peekable();
         let by_general = || general.peek().is_some() && general.all(|is_ours| is_ours);
-        self.0.get(stream.as_str()).copied().unwrap_or_else(by_general)
+        self.0.get(stream.as_str()).or(self.0.get(&override_path(stream.as_str()))).copied().unwrap_or_else(by_general)
     }
 }
 
@@ -63,7 +58,15 @@ impl MediaMtx {
             .await?
             .unwrap_or_default();
         Ok(Deletable(
-            paths.into_iter().map(|path| (path.name, path.record_delete_after == MAX_RETENTION_TEXT)).collect(),
+            paths
+                .into_iter()
+                .map(|path| {
+                    (
+                        path.name,
+                        Retention::of_mediamtx(&path.record_delete_after) == Some(Retention::For(ARCHIVE_BUFFER)),
+                    )
+                })
+                .collect(),
         ))
     }
 
@@ -79,8 +82,8 @@ impl MediaMtx {
     }
 }
 
-/// Converts `2026-10-25_02-59-30-123456.mp4` to `2026-10-25T02:59:30.123456Z`. MediaMTX formats the same digits back
-/// into the file name, regardless of its time zone.
+/// Converts `2026-10-25_02-59-30-123456.mp4` to `2026-10-25T02:59:30.123456Z`. The `Z` is safe even if the name is in
+/// local time, because MediaMTX's API uses the digits as given to find the file.
 fn start_of(file: &str) -> Option<String> {
     let (date, time) = file.strip_suffix(".mp4")?.split_once('_')?;
     let [hour, minute, second, micros] = time.split('-').collect::<Vec<_>>().try_into().ok()?;
@@ -101,6 +104,7 @@ mod tests {
             (&[("all_others", false)], false, false),
             (&[("all_others", true), ("cam1", false)], false, true),
             (&[("all_others", true), ("~^site/", false), ("cam1", true)], true, false),
+            (&[("all_others", true), ("~^(?:cam1)$", false)], false, true),
             (&[], false, false),
         ] {
             let found = ["cam1", "cam2"].map(|name| deletable(paths).has(&StreamName::new(name).expect("valid")));

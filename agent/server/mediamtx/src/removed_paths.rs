@@ -69,8 +69,10 @@ struct Paths {
 
 impl Paths {
     async fn run(mut self, mut list: watch::Receiver<Option<Wanted>>) {
-        let mut complained = false;
+        let (mut complained, mut dropped) = (false, self.mediamtx.dropped_paths.subscribe());
         loop {
+            let dropped_now = dropped.borrow_and_update().clone();
+            self.forget(&dropped_now).await;
             let wanted = list.borrow_and_update().clone();
             let failed = match &wanted {
                 Some(wanted) => self.reconcile(wanted).await.err(),
@@ -80,12 +82,19 @@ impl Paths {
                 tracing::warn!(%error, "cannot remove or restore MediaMTX paths, will retry");
             }
             complained = failed.is_some();
-            let changed = match failed {
-                Some(_) => tokio::time::timeout(RETRY_INTERVAL, list.changed()).await.unwrap_or(Ok(())),
-                None => list.changed().await,
-            };
-            if changed.is_err() {
-                return;
+            tokio::select! {
+                changed = list.changed() => if changed.is_err() { return },
+                _ = dropped.changed() => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if complained => {}
+            }
+        }
+    }
+
+    /// Discards the saved configuration of paths that the operator no longer wants.
+    async fn forget(&mut self, dropped: &BTreeSet<String>) {
+        for stream in dropped.iter().filter_map(|name| StreamName::new(name.as_str()).ok()) {
+            if self.removed.remove(&stream).is_some() {
+                self.save(&stream).await;
             }
         }
     }

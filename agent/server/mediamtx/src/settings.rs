@@ -1,6 +1,7 @@
 //! Reads the `[mediamtx]` section of the agent's configuration, which describes the local MediaMTX server.
 
 mod file;
+pub mod recording;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -107,7 +108,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
     }
     let sample_every = section
         .key(
-            "sample_every",
+            "poll_interval",
             "The interval between polls of MediaMTX. Values above 3 s are treated as 3 s, because other \
              nodes discard metrics after 10 s.",
         )
@@ -143,7 +144,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
     let restart_command = section
         .key(
             "restart_command",
-            "The command that restarts MediaMTX when it is [unhealthy](../guide/health.md#ill-nodes). It \
+            "The command that restarts MediaMTX when it is [unhealthy](../operate/health.md#unhealthy-nodes). It \
              runs as the agent's user, without a shell, with a timeout of 25 s.",
         )
         .list(&["systemctl", "restart", "mediamtx"], not_empty);
@@ -156,7 +157,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
         )
         .duration("30s", "100ms"..="10m");
     let disk_patience = section
-        .key("disk_patience", "How long the recordings disk may stay full before the node asks to be replaced.")
+        .key("disk_full_timeout", "How long the recordings disk may stay full before the node asks to be replaced.")
         .duration("10m", "1s"..="1d");
     MediaMtxSection {
         api,

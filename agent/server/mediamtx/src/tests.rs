@@ -47,6 +47,7 @@ fn not_found() -> Reaction {
     Reaction::Answer("404 Not Found", "text/plain", "404 page not found".to_owned())
 }
 
+const ONLY_RTSP: &str = r#"{"rtsp":true,"rtspEncryption":"no","rtmp":false,"hls":false,"webrtc":false,"srt":false}"#;
 const EMPTY: &str = r#"{"itemCount":0,"pageCount":0,"items":[]}"#;
 
 /// A mock API server that records requests and plays back queued reactions. Once the queue is empty, all lists are
@@ -115,8 +116,11 @@ async fn mock_connection(
                 _ => return,
             }
         }
-        let usual =
-            || if head.contains("/paths/") || head.contains("/rtspsessions/") { json(EMPTY) } else { not_found() };
+        let usual = || match &head {
+            head if head.contains("/paths/") || head.contains("/rtspsessions/") => json(EMPTY),
+            head if head.contains("/config/global/") => json(ONLY_RTSP),
+            _ => not_found(),
+        };
         let reaction = reactions.lock().unwrap().pop_front().unwrap_or_else(usual);
         requests.lock().unwrap().push(head);
         let (status, kind, body, then_close) = match reaction {
@@ -300,7 +304,8 @@ async fn samples_reuse_one_connection_and_skip_disabled_protocols() {
     let (mediamtx, clock) = (MediaMtx::new(settings(server.address)).unwrap(), Clock::start());
     mediamtx.sample(&clock).await.unwrap();
     let lists = std::iter::once("paths").chain(PROTOCOLS.map(listing::list)).map(|list| format!("/v3/{list}/list"));
-    let once = ["/v3/config/global/get", "/v3/info", "/v3/config/paths/list"].map(str::to_owned);
+    let once =
+        ["/v3/config/global/get", "/v3/config/global/get", "/v3/info", "/v3/config/paths/list"].map(str::to_owned);
     assert_eq!(server.paths_asked(), lists.chain(once).collect::<Vec<_>>());
     for _ in 0..3 {
         mediamtx.sample(&clock).await.unwrap();
@@ -435,4 +440,19 @@ fn invalid_api_url_is_rejected_with_a_hint() {
     };
     assert!(refused("https://127.0.0.1:9997").contains("only plain http"));
     assert!(refused("http://u:p@127.0.0.1:9997").contains("mediamtx.user"));
+}
+
+#[tokio::test]
+async fn missing_session_list_is_an_error_unless_the_protocol_is_disabled() {
+    let rtsp_list_is_gone = vec![json(EMPTY), not_found()];
+    let configuration_is_gone = [vec![json(EMPTY); 2], vec![not_found(); PROTOCOLS.len()]].concat();
+    for (reactions, list) in
+        [(rtsp_list_is_gone, "/v3/rtspsessions/list"), (configuration_is_gone, "/v3/rtspssessions/")]
+    {
+        let server = MockServer::start(reactions).await;
+        let (mediamtx, clock) = (MediaMtx::new(settings(server.address)).unwrap(), Clock::start());
+        let error = mediamtx.sample(&clock).await.expect_err("the sessions are unknown").to_string();
+        assert!(error.contains(list), "{error}");
+        mediamtx.sample(&clock).await.expect("the list is back");
+    }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
 
-use mtxfleet_wire::{NodeId, StreamName};
+use mtxfleet_wire::{Backoff, NodeId, StreamName};
 
 use super::Credentials;
 use super::warm_reader::WarmReader;
@@ -79,7 +79,7 @@ async fn keep_warm(
     mut stop: oneshot::Receiver<()>,
     opening: Arc<Semaphore>,
 ) {
-    let mut pause = INITIAL_BACKOFF;
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
         let open = async {
             let _permit = opening.acquire().await;
@@ -92,14 +92,15 @@ async fn keep_warm(
         };
         let broke = match opened {
             Ok(reader) => {
-                pause = INITIAL_BACKOFF;
+                backoff.reset();
                 let Err(broke) = reader.keep_open(&mut stop).await else { return };
                 broke
             }
             Err(refused) => refused,
         };
         let error = format!("{broke:#}");
-        if pause == INITIAL_BACKOFF {
+        let pause = backoff.fail();
+        if backoff.failures() == 1 {
             tracing::warn!(%stream, %error, "cannot keep stream warm, will retry");
         } else {
             tracing::debug!(%stream, %error, again_in = ?pause, "still cannot keep stream warm");
@@ -108,6 +109,5 @@ async fn keep_warm(
             _ = &mut stop => return,
             () = tokio::time::sleep(pause) => {}
         }
-        pause = (pause * 2).min(MAX_BACKOFF);
     }
 }

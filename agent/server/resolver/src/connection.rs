@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use mtxfleet_fanout::{ReaderPermit, Source};
 use mtxfleet_node::effect::StreamOwner;
-use mtxfleet_wire::StreamName;
+use mtxfleet_wire::{Backoff, StreamName};
 
 use super::Shared;
 use super::owners::{Found, Owners};
@@ -170,7 +170,7 @@ impl Connection {
         shared.sent.store(true, Ordering::Relaxed);
         let (pinned, is_tls) = (PinnedServer::of(owner), owner.tls || presence == Presence::HasThroughTls);
         if let Some(source) = shared.source().filter(|_| pinned.is_some() || !is_tls) {
-            if let Some(permit) = source.place() {
+            if let Some(permit) = source.permit() {
                 shared.counters().relayed += 1;
                 return Err(End::Relayed(source, permit));
             }
@@ -197,15 +197,15 @@ impl Connection {
     /// Waits until another node owns and has the stream, the hold times out, or the client disconnects.
     async fn hold(&mut self, stream: &StreamName) -> Result<(Found, Presence), End> {
         let deadline = Instant::now() + self.shared.settings.limits.hold;
-        let (mut owners, mut pause) = (self.owners.clone(), INITIAL_BACKOFF);
+        let (mut owners, mut backoff) = (self.owners.clone(), Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF));
         loop {
             let found = owners.borrow_and_update().find(stream, &self.shared.own);
             let presence = self.shared.presence(&found, stream).await;
             if presence != Presence::Lacks {
                 return Ok((found, presence));
             }
+            let pause = backoff.fail();
             let again = if matches!(found, Found::At(_)) { deadline.min(Instant::now() + pause) } else { deadline };
-            pause = (pause * 2).min(MAX_BACKOFF);
             let is_over = tokio::select! {
                 changed = owners.changed() => changed.is_err(),
                 () = tokio::time::sleep_until(again) => Instant::now() >= deadline,

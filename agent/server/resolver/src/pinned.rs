@@ -32,8 +32,14 @@ impl PinnedServer {
     /// Opens a local port that tunnels one plain connection to the owner over TLS. `guard` is dropped when the tunnel
     /// closes.
     pub(super) async fn tunnel(&self, guard: impl Send + Unpin + 'static) -> io::Result<SocketAddr> {
-        let server = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.address)).await??;
-        server.set_nodelay(true)?;
+        let server = connect(&self.address).await?;
         open_tunnel(InspectReader::new(self.tls()?.wrap(server).await?, move |_| _ = &guard)).await
     }
+}
+
+/// Opens a TCP connection to an owner at `host:port`.
+pub(super) async fn connect(address: &str) -> io::Result<TcpStream> {
+    let server = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+    server.set_nodelay(true)?;
+    Ok(server)
 }

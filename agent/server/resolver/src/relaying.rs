@@ -5,15 +5,16 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use mtxfleet_ai_client::{Connector, Credentials, Owner, Route};
+use mtxfleet_ai_client::{Connector, Credentials, LegCredentials, NodeConnection, Owner};
 use mtxfleet_fanout::{Source, SourceConfig};
 use mtxfleet_node::effect::StreamOwner;
+use mtxfleet_rtsp::Socket;
 use mtxfleet_wire::StreamName;
 use tokio::sync::watch;
 
 use super::Shared;
 use super::owners::{Found, Own, Owners};
-use super::pinned::PinnedServer;
+use super::pinned::{PinnedServer, connect};
 
 /// Creates the relay. `known` is the resolver's table of owners. The relay never reads from this node.
 pub(super) fn source(
@@ -32,7 +33,7 @@ pub(super) fn source(
         tokio::spawn(follow(sender, known, own.clone(), stream.clone()));
         Some(owner)
     };
-    let config = SourceConfig { node, credentials: Some(credentials), entrance: Some(connector), max_streams };
+    let config = SourceConfig { node, credentials: Some(credentials), connector: Some(connector), max_streams };
     Source::new(config, Box::new(find))
 }
 
@@ -49,20 +50,16 @@ struct OwnerConnector {
 }
 
 impl Connector for OwnerConnector {
-    fn route<'a>(&'a self, node: Option<&'a str>, _apart: bool) -> BoxFuture<'a, io::Result<Route>> {
+    fn connect<'a>(&'a self, node: Option<&'a str>, _apart: bool) -> BoxFuture<'a, io::Result<NodeConnection>> {
         Box::pin(async move {
             let owner = node.and_then(|rtsp| self.known.borrow().at(rtsp));
             let owner = owner.ok_or_else(|| io::Error::other("the node no longer owns any stream"))?;
-            let rtsp = match PinnedServer::of(&owner) {
-                Some(pinned) => pinned.tunnel(()).await?.to_string(),
-                None => owner.rtsp,
+            let socket = match PinnedServer::of(&owner) {
+                Some(pinned) => Socket::Right(Box::new(pinned.tls()?.wrap(connect(&pinned.address).await?).await?)),
+                None => Socket::Left(connect(&owner.rtsp).await?),
             };
-            Ok(Route {
-                rtsp,
-                is_tunnel: owner.rtsps.is_some(),
-                login: Some(self.credentials.clone()),
-                query: String::new(),
-            })
+            let pass = LegCredentials { login: Some(self.credentials.clone()), ..LegCredentials::default() };
+            Ok(NodeConnection { socket, address: owner.rtsp, pass })
         })
     }
 }

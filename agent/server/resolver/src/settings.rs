@@ -70,7 +70,7 @@ pub fn resolver(section: &Section<'_>) -> ResolverSection {
         .text("127.0.0.1:8700", on_loopback);
     let hold = section
         .key(
-            "hold",
+            "owner_timeout",
             "How long a request waits for a stream that has no owner yet. MediaMTX itself gives up after 10 s.",
         )
         .duration("8s", "0s"..="9500ms");
@@ -89,7 +89,7 @@ pub fn distribution(section: &Section<'_>) -> Distribution {
         .key(
             "source",
             "Whether MediaMTX pulls each stream directly from its owner, or the agent relays it. See [which \
-             to choose](../guide/cameras.md#redirected-or-relayed). Nodes may use different values.",
+             to choose](../operate/drain.md#redirect-or-relay-mode). Nodes may use different values.",
         )
         .choice(&[("redirect", Source::Redirect), ("relay", Source::Relay)]);
     let relay_max_streams = section

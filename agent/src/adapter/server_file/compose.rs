@@ -1,18 +1,19 @@
 //! Builds the `mediamtx.yml` document from the agent's configuration and the operator's additional MediaMTX settings
-//! (`mediamtx.own_settings`).
+//! (`mediamtx.overrides`).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Context as _;
 use mediamtx_config::{
-    Common, Credential, DistributionServer, Document, FleetWide, Hls, IngestionServer, Recording, RtspEncryption,
+    ARCHIVE_BUFFER, Common, Credential, DistributionServer, Document, FleetWide, Hls, IngestionServer, Recording,
+    RecordingPolicy, RtspEncryption,
 };
 use mtxfleet_auth::ticket;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::{Role, decode_text};
 use url::Url;
 
-use crate::adapter::mediamtx::{Credentials, MAX_RETENTION};
+use crate::adapter::mediamtx::Credentials;
 use crate::config::{Access, ClusterKey, ClusterTls, Config};
 
 /// With TLS, MediaMTX reserves this many bytes of each packet for the SRTP authentication tag. The payload limit is
@@ -27,6 +28,8 @@ pub struct Composed {
     pub document: Document,
     /// One warning for each of the operator's settings that conflicts with the fleet's requirements.
     pub warnings: Vec<String>,
+    /// The operator's settings. The document is empty if there are none.
+    pub own: Document,
 }
 
 /// # Errors
@@ -41,13 +44,48 @@ pub fn compose(config: &Config) -> anyhow::Result<Composed> {
          remove mediamtx.user and mediamtx.password"
             .to_owned()
     }));
+    let mut own = Document::default();
     if let Some(file) = &config.mediamtx.rendered.own_settings {
         let shown = file.display();
         let text = std::fs::read(file).and_then(decode_text).with_context(|| format!("cannot read {shown}"))?;
-        let own = Document::parse(&text).map_err(|problem| anyhow::anyhow!("{shown}: {problem}"))?;
+        own = Document::parse(&text).map_err(|problem| anyhow::anyhow!("{shown}: {problem}"))?;
         warnings.extend(document.merge(&own).into_iter().map(|line| format!("{shown}: {line}")));
+        if let (Some(local), Some(fleet)) = (own.retention(), config.recording.defaults.retention)
+            && local != fleet
+        {
+            warnings.push(format!(
+                "{shown}: recordDeleteAfter keeps recordings for {local} on this node, although recording.retention \
+                 is {fleet}; remove it from that file"
+            ));
+        }
     }
-    Ok(Composed { document, warnings })
+    document.add_recording_overrides(&config.recording);
+    Ok(Composed { document, warnings, own })
+}
+
+impl Composed {
+    /// Keeps the long-term retentions of the current file, `old`, if nothing sets a retention any longer. That also
+    /// happens when a node has lost the fleet settings, and MediaMTX would then delete all but the last five minutes.
+    pub fn keep_retentions_of(&mut self, old: &Document, config: &Config) {
+        let policy = &config.recording;
+        let is_set = policy.defaults.retention.or(self.own.retention()).is_some();
+        if !is_set && let Some(retention) = self.document.keep_retention_of(old) {
+            self.document.add_recording_overrides(policy);
+            self.warnings.push(format!(
+                "the retention of {retention} is no longer set anywhere, but stays in effect so that no recordings \
+                 are deleted; set recording.retention with `mtxfleet settings edit`"
+            ));
+        }
+        let overrides = old.long_term_overrides();
+        if *policy == RecordingPolicy::default() && !overrides.cameras.is_empty() {
+            self.document.add_recording_overrides(&overrides);
+            self.warnings.push(format!(
+                "the retention of {} is no longer set, but stays in effect so that no recordings are \
+                 deleted; restore [[recording.camera]], or set recording.retention",
+                mtxfleet_wire::counted(overrides.cameras.len(), "camera")
+            ));
+        }
+    }
 }
 
 /// Builds the document without the operator's additional settings.
@@ -96,8 +134,10 @@ pub fn base_document(config: &Config) -> anyhow::Result<Document> {
             let dir = mediamtx.recording_dir.as_ref().map_or(default.dir.clone(), |dir| dir.display().to_string());
             let playback = local_address(&mediamtx.playback, "mediamtx.playback")?;
             // With an archive, the agent deletes each recording after uploading it.
-            let delete_after = if config.archive.is_some() { MAX_RETENTION } else { default.delete_after };
-            let recording = rendered.record.then_some(Recording { dir, playback, delete_after });
+            let delete_after = if config.archive.is_some() { ARCHIVE_BUFFER } else { default.delete_after };
+            let recording = rendered
+                .record
+                .then_some(Recording { dir, playback, delete_after, ..default }.with(config.recording.defaults));
             IngestionServer { common, recording }.document()
         }
         Role::Distribution => {
@@ -225,5 +265,26 @@ mod tests {
         assert!(text("").contains("recordDeleteAfter: \"300s\""));
         let archive = "[archive]\nurl = \"http://127.0.0.1:1/recordings\"\naccess_key = \"a\"\nsecret_key = \"b\"\n";
         assert!(text(archive).contains("recordDeleteAfter: \"86700s\""));
+    }
+
+    #[test]
+    fn fleet_retention_is_rendered_and_never_falls_back_to_the_default() {
+        let node = "node = { id = \"i\", role = \"ingestion\", advertise = \"127.0.0.1\" }";
+        let own = format!("{node}\ncluster = {{ name = \"a\", key = \"{}\" }}\n", "0f".repeat(32));
+        let after = |old: &Document, fleet: &str| {
+            let config =
+                Config::parse_with_settings(&own, "agent.toml", fleet).unwrap_or_else(|errors| panic!("{errors}"));
+            let mut composed = compose(&config).expect("composed");
+            composed.keep_retentions_of(old, &config);
+            (composed.document, composed.warnings.len())
+        };
+        let fleet = "[recording]\nretention = '7d'\n[[recording.camera]]\nname = 'gate'\nretention = 'forever'\n";
+        let (week, warnings) = after(&Document::default(), fleet);
+        let text = week.to_string();
+        assert!(text.contains("recordDeleteAfter: \"604800s\"") && text.contains("\"0s\"") && warnings == 0, "{text}");
+        let (lost, warnings) = after(&week, "");
+        assert!(lost.has_settings_of(&week) && warnings == 2, "{lost}");
+        let (shortened, warnings) = after(&week, "recording.retention = '5m'");
+        assert!(shortened.has_settings_of(&after(&Document::default(), "").0) && warnings == 0, "{shortened}");
     }
 }

@@ -373,3 +373,36 @@ async fn validation_error_does_not_leak_passwords() {
         panic!("validation needs the program")
     };
 }
+
+#[tokio::test]
+async fn path_that_was_removed_from_the_file_during_a_drain_stays_removed() {
+    use crate::adapter::state_dir::{StateDir, Writer};
+    use crate::adapter::{mediamtx::RemovedPaths, state_file::StateFile};
+
+    crate::adapter::tls::install_crypto();
+    let Some(fixture) = Fixture::new() else { return };
+    let path = |name: &str| format!("  {name}: {{source: 'rtsp://127.0.0.1:1/a'}}\n");
+    fixture.settings(&format!("paths:\n{}{}", path("gone"), path("stays")));
+    let mut writer =
+        ServerFileWriter { pulls: None, ..fixture.writer(&Pulls::start(Arc::clone(&fixture.mediamtx), None).0) };
+    writer.sync().await.expect("written");
+    let _server = Process::start(fixture.program.to_str().expect("text"), &[fixture.file().to_str().expect("text")]);
+    let has_paths = async |expected: &[&str]| {
+        let sample = fixture.mediamtx.sample(&fixture.clock).await;
+        sample.is_ok_and(|sample| sample.paths.iter().map(|path| path.name.as_str()).eq(expected.iter().copied()))
+    };
+    wait_for("both paths", async || has_paths(&["gone", "stays"]).await).await;
+
+    let owner = Writer { node: fixture.config.node.id.clone(), instance: None };
+    let state = StateDir::open(&fixture.dir.path().join("state"), owner).expect("opened");
+    let file = StateFile::open(&state, "paths.json").expect("opened");
+    let removed = RemovedPaths::start(Arc::clone(&fixture.mediamtx), file, Default::default());
+    removed.set(["gone", "stays"].map(|name| name.parse().expect("valid")).to_vec());
+    wait_for("the drain to remove them", async || has_paths(&[]).await).await;
+    fixture.settings(&format!("paths:\n{}", path("stays")));
+    assert_eq!(writer.sync().await.expect("written"), SyncOutcome::Written);
+    removed.set(Vec::new());
+    let saved = fixture.dir.path().join("state/paths.json");
+    wait_for("the undrain", async || !std::fs::read_to_string(&saved).is_ok_and(|text| text.contains("stays"))).await;
+    wait_for("only the remaining path", async || has_paths(&["stays"]).await).await;
+}

@@ -12,7 +12,11 @@
 //! the allowed keys.
 
 pub mod closed;
+pub mod copies;
+pub mod declared;
 pub mod disk;
+pub mod missing;
+pub mod secret_store;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,6 +31,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use self::declared::Declared;
 use self::disk::Saved;
 use super::agent_credentials::AgentCredentials;
 use super::clock::Clock;
@@ -59,6 +64,10 @@ pub struct SettingsReplicator {
     /// The path of [`disk::INITIAL_FILE`], which may not exist.
     pub initial_file: PathBuf,
     pub check: Check,
+    /// The settings from `settings.file`, which override the replicated ones.
+    pub declared: watch::Receiver<Arc<Declared>>,
+    /// Versions that were read from a Kubernetes Secret. An empty list means that the Secret holds no settings.
+    pub restored: mpsc::Receiver<Vec<Arc<Version>>>,
     /// The text of the current settings, or `None` if they are not known yet.
     pub text: watch::Sender<Option<Arc<str>>>,
     pub history: watch::Sender<Arc<History>>,
@@ -85,7 +94,11 @@ struct FetchResult {
 
 impl SettingsReplicator {
     /// Runs until the event loop ends.
-    pub async fn run(mut self, mut changes: mpsc::Receiver<SettingsRequest>) {
+    pub async fn run(
+        mut self,
+        mut changes: mpsc::Receiver<SettingsRequest>,
+        mut copies: mpsc::Receiver<copies::Found>,
+    ) {
         self.begin().await;
         // Only one fetch runs at a time.
         let mut fetches = JoinSet::<FetchResult>::new();
@@ -110,7 +123,7 @@ impl SettingsReplicator {
                         }
                         Ok(versions) => {
                             let before = self.saved.history.digest();
-                            self.take(&fetched.from, versions).await;
+                            self.take(fetched.from.as_str(), versions).await;
                             if self.saved.history.digest() == before {
                                 fruitless.insert(fetched.from, (fetched.known, before));
                             }
@@ -118,6 +131,12 @@ impl SettingsReplicator {
                         Err(error) => tracing::warn!(node = %fetched.from, "cannot fetch the fleet settings from this node: {error:#}"),
                     }
                 }
+                Some(versions) = self.restored.recv() => self.restore(versions).await,
+                Ok(()) = self.declared.changed() => if !self.is_waiting() {
+                    self.reload().await;
+                    self.report().await;
+                },
+                Some((store, versions)) = copies.recv() => if !self.would_open(&versions) { self.take(store, versions).await },
                 Ok(()) = self.unwritten.changed() => self.report().await,
                 changed = self.snapshots.changed() => if changed.is_err() { return },
                 else => return,
@@ -192,14 +211,24 @@ impl SettingsReplicator {
             return Err(SettingsRefusal::Invalid(why.to_owned()));
         }
         let current = if self.is_waiting() { closed::NO_USERS } else { self.saved.text().unwrap_or_default() };
-        let text = closed::keep_closed(current, text);
+        let declared = Arc::clone(&self.declared.borrow());
+        let effective =
+            closed::keep_closed(&declared.apply(current), mtxfleet_config_reader::renamed::to_former(&text));
+        let mut text = declared.subtract(&effective, self.saved.text().unwrap_or_default()).map_err(|entries| {
+            let refusal = |entry| format!("{entry} is declared in settings.file or the Helm values; change it there");
+            SettingsRefusal::Invalid(entries.into_iter().map(refusal).collect::<Vec<_>>().join("\n"))
+        })?;
+        if self.saved.text().is_none() {
+            // The first change after a loss must not revoke the token that authorized it.
+            text = missing::with_saved_tokens(text, &self.initial_file.with_file_name(""));
+        }
         let mut history = self.saved.history.clone();
         let change = Change { from, text: text.clone(), by, why, settles };
         let version = history.change(change, random(), Clock::wall()).map_err(SettingsRefusal::Outdated)?;
         let (check, before) = (Arc::clone(&self.check), self.saved.text().map(str::to_owned));
         let errors = tokio::task::spawn_blocking(move || {
-            let known = check(&before.unwrap_or_default());
-            check(&text).into_iter().filter(|error| !known.contains(error)).collect::<Vec<_>>()
+            let known = check(&declared.apply(&before.unwrap_or_default()));
+            check(&declared.apply(&text)).into_iter().filter(|error| !known.contains(error)).collect::<Vec<_>>()
         });
         let errors = errors.await.unwrap_or_else(|error| vec![error.to_string()]);
         if !errors.is_empty() {
@@ -221,16 +250,28 @@ impl SettingsReplicator {
         let mut history = History::default();
         history.merge(versions.iter().cloned());
         self.is_waiting()
+            && self.declared.borrow().is_empty()
             && history.newest().is_some_and(|newest| !closed::has_access(&newest.text))
             && others_are_closed(&self.snapshots.borrow())
     }
 
-    async fn take(&mut self, from: &NodeId, versions: Vec<Arc<Version>>) {
+    async fn take(&mut self, from: &str, versions: Vec<Arc<Version>>) {
         let mut history = self.saved.history.clone();
         if history.merge(versions) {
             let version = history.newest().map(|newest| newest.id.to_string()).unwrap_or_default();
-            tracing::info!(node = %from, version, "received fleet settings from another node");
+            tracing::info!(from, version, "received fleet settings");
             self.put(Saved::of(history, false, &self.cluster.key)).await;
+        }
+    }
+
+    /// Merges the versions from the Secret. If neither has any, the fleet is new, and this node need not wait for settings.
+    async fn restore(&mut self, versions: Vec<Arc<Version>>) {
+        let mut history = self.saved.history.clone();
+        if history.merge(versions) {
+            tracing::info!("received fleet settings from kubernetes.settings_secret");
+            self.put(Saved::of(history, false, &self.cluster.key)).await;
+        } else if self.is_waiting() && !self.declared.borrow().is_empty() {
+            self.put(Saved::of(history, true, &self.cluster.key)).await;
         }
     }
 
@@ -261,10 +302,13 @@ impl SettingsReplicator {
             let marker = self.initial_file.with_file_name(disk::CLOSED_MARKER);
             if let Err(error) = tokio::fs::write(&marker, "").await {
                 let file = marker.display();
-                tracing::warn!(%file, %error, "cannot record that the fleet is closed; set cluster.starts_closed = true");
+                tracing::warn!(%file, %error, "cannot record that the fleet is closed; set cluster.require_auth_at_start = true");
             }
         }
-        self.text.send_replace(self.saved.text().map(Arc::from));
+        if let Some(newest) = self.saved.history.newest() {
+            missing::write_marker(&self.initial_file.with_file_name(missing::MARKER), &newest.text).await;
+        }
+        self.text.send_replace(effective_text(&self.saved, &self.cluster, &self.declared.borrow()));
         let (answer, answered) = oneshot::channel();
         let is_taken = self.reloads.send(answer).await.is_ok() && answered.await.is_ok_and(|result| result.is_ok());
         self.refused = (!is_taken).then(Instant::now);
@@ -286,7 +330,7 @@ impl SettingsReplicator {
         *met = (!settled.is_empty()).then(|| met.unwrap_or_else(Instant::now));
         let has_none = settled.iter().flatten().all(|report| report.version.is_none());
         if has_none && met.is_some_and(|since| since.elapsed() >= GOSSIP_SETTLE_TIME) {
-            if others_are_closed(now) {
+            if self.declared.borrow().is_empty() && others_are_closed(now) {
                 return STAYS_CLOSED.call_once(warn_of_staying_closed);
             }
             tracing::info!("the fleet has no fleet settings, so only this node's agent.toml controls access");
@@ -321,6 +365,12 @@ type FruitlessFetches = BTreeMap<NodeId, (u64, u64)>;
 
 /// A peer and the digest of the versions that it knows.
 type Candidate<'a> = (&'a MemberView, u64);
+
+/// Returns the settings in effect, or `None` if this node knows none or is waiting for them.
+pub fn effective_text(saved: &Saved, cluster: &Cluster, declared: &Declared) -> Option<Arc<str>> {
+    let replicated = saved.text().or((!declared.is_empty() && !cluster.starts_closed).then_some(""))?;
+    Some(declared.apply(replicated).into())
+}
 
 /// Builds this node's settings report for gossip.
 pub fn report(saved: &Saved, cluster: &Cluster) -> SettingsReport {
@@ -381,6 +431,8 @@ mod tests {
             file,
             initial_file: folder.join(disk::INITIAL_FILE),
             check: Arc::new(|_| Vec::new()),
+            declared: watch::channel(Arc::default()).1,
+            restored: mpsc::channel(1).1,
             text: watch::Sender::default(),
             history: watch::Sender::default(),
             reloads: mpsc::channel(1).0,
@@ -434,6 +486,24 @@ mod tests {
         fn is_open(&self) -> bool {
             Config::load(&self.folder.path().join("agent.toml")).expect("valid").open_access_warning().is_some()
         }
+    }
+
+    #[tokio::test]
+    async fn declared_user_is_in_effect_but_is_neither_replicated_nor_removable() {
+        let mut node = TestNode::new(true);
+        let file = node.keeper.initial_file.with_file_name("declared.toml");
+        std::fs::write(&file, "[[access.user]]\nname = \"gate\"\npassword = \"secret\"\n").expect("written");
+        let declared = Arc::new(Declared::load(&file).expect("valid"));
+        node.keeper.declared = watch::channel(Arc::clone(&declared)).1;
+        node.keeper.restore(Vec::new()).await;
+        assert!(!node.keeper.is_waiting(), "an empty Secret means that the fleet is new");
+
+        let removal = SettingsCommand { text: closed::NO_USERS.to_owned(), ..SettingsCommand::default() };
+        let refusal = node.keeper.change(removal).await;
+        assert!(matches!(refusal, Err(SettingsRefusal::Invalid(why)) if why.starts_with("user gate is declared")));
+        node.change(&declared.apply("log.level = \"warn\"")).await;
+        assert_eq!(node.keeper.saved.text(), Some("[log]\nlevel = \"warn\"\n"));
+        assert!(node.keeper.text.borrow().as_ref().is_some_and(|text| text.contains("gate") && text.contains("warn")));
     }
 
     #[tokio::test]

@@ -44,7 +44,7 @@ impl Api {
         if auth.servers.iter().any(|server| !server.is_shared) {
             tracing::warn!(
                 "no authentication fallback is running on this machine, so MediaMTX rejects new connections \
-                 whenever the agent is down; run `mtxfleet doorman` alongside the agent"
+                 whenever the agent is down; run `mtxfleet auth-fallback` alongside the agent"
             );
         }
         let authenticator = &auth.authenticator;
@@ -87,7 +87,7 @@ impl Api {
             playback: PlaybackSettings {
                 server: records.then(|| config.mediamtx.playback.clone()),
                 directory: dir,
-                archive,
+                archive: archive.clone(),
                 credentials: cluster.key.fleet_credentials(),
                 agent_login: agent_login.clone(),
                 fetched: Arc::clone(&recordings_fetched),
@@ -120,6 +120,6 @@ impl Api {
         ));
         tokio::spawn(backfill::last_day(client.clone(), snapshots, server.days.clone()));
         let forwarder = Forwarder { client, agent_credentials: agent_login };
-        Ok((Self { requests, feed, webhooks, recordings_fetched, forwarder }, server, auth))
+        Ok((Self { requests, feed, webhooks, recordings_fetched, forwarder, archive }, server, auth))
     }
 }

@@ -4,8 +4,9 @@ use std::convert::identity;
 use std::sync::Arc;
 
 use mtxfleet_auth::revocation::Revocations;
+use mtxfleet_cloud::kubernetes::StoredSecret;
 use mtxfleet_fleet_settings::History;
-use mtxfleet_wire::{SettingsReport, Terms};
+use mtxfleet_wire::{Role, SettingsReport, Terms};
 use tokio::sync::{mpsc, watch};
 
 use super::settings::node_settings;
@@ -14,8 +15,11 @@ use crate::adapter::access::Authenticator;
 use crate::adapter::http::ReloadRequest;
 use crate::adapter::http::fleet_settings::{SettingsHandle, SettingsRequest};
 use crate::adapter::mediamtx::MediaMtx;
+use crate::adapter::settings::copies::{Copier, Store};
+use crate::adapter::settings::declared::DeclaredFile;
 use crate::adapter::settings::disk::{self, Saved};
-use crate::adapter::settings::{self, Check, SettingsReplicator};
+use crate::adapter::settings::secret_store::{self, SecretStore};
+use crate::adapter::settings::{self, Check, SettingsReplicator, missing};
 use crate::adapter::state_file::StateFile;
 use crate::command::auth::AuthService;
 use crate::command::reloader::{Reloader, config_problems, machine_of};
@@ -27,6 +31,8 @@ pub(super) struct Configuration {
     cluster: Cluster,
     file: StateFile<Saved>,
     saved: Saved,
+    declared: Option<DeclaredFile>,
+    secret: Option<StoredSecret>,
     history: watch::Sender<Arc<History>>,
     own: watch::Sender<Vec<String>>,
     change: mpsc::Sender<SettingsRequest>,
@@ -41,10 +47,18 @@ impl Configuration {
         let cluster = wiring.config.cluster.clone();
         let (file, saved) = wiring.file::<Saved>(disk::FILE)?;
         let saved = saved.and_then(|saved| saved.for_cluster(&cluster)).unwrap_or_default();
-        wiring.fleet_settings.send_replace(saved.text().map(Arc::from));
+        let declared = wiring.config.declared_file.clone().map(DeclaredFile::open).transpose()?;
+        let current = declared.as_ref().map(|file| Arc::clone(&file.subscribe().borrow())).unwrap_or_default();
+        wiring.fleet_settings.send_replace(settings::effective_text(&saved, &cluster, &current));
+        let secret = wiring
+            .config
+            .kubernetes
+            .as_ref()
+            .and_then(|it| Some(StoredSecret::new(it, it.settings_secret.as_ref()?, secret_store::KEY)))
+            .transpose()?;
         let (history, own) = (watch::Sender::default(), watch::Sender::new(wiring.config.own.keys.clone()));
         let ((change, changes), (reload, reloads)) = (mpsc::channel(8), mpsc::channel(4));
-        Ok(Self { cluster, file, saved, history, own, change, changes, reload, reloads })
+        Ok(Self { cluster, file, saved, declared, secret, history, own, change, changes, reload, reloads })
     }
 
     pub(super) fn report(&self) -> SettingsReport {
@@ -61,6 +75,7 @@ impl Configuration {
             history: self.history.subscribe(),
             changes: self.change.clone(),
             own: self.own.subscribe(),
+            overlay: self.declared.clone().map(|file| Arc::new(file) as _),
             key: self.cluster.key,
             mediamtx: Arc::clone(mediamtx),
             authenticator: Arc::clone(authenticator),
@@ -81,7 +96,32 @@ impl Configuration {
         let refused = watch::Sender::new(config_problems(&config.node.id, &config.own.differing, &[]));
         wiring.add_problem_source(refused.subscribe());
         wiring.finders.push(settings::finder(self.history.subscribe()));
+        let declared = self.declared.as_ref().map_or_else(|| watch::channel(Arc::default()).1, DeclaredFile::subscribe);
+        if let Some(file) = self.declared.clone() {
+            let problems = watch::Sender::default();
+            wiring.add_problem_source(problems.subscribe());
+            tokio::spawn(file.watch(config.node.id.clone(), check(wiring), self.history.subscribe(), problems));
+        }
+        let (restored_sender, restored) = mpsc::channel(1);
+        if let Some(secret) = self.secret.clone() {
+            let (node, history, problems) =
+                (config.node.id.clone(), self.history.subscribe(), watch::Sender::default());
+            wiring.add_problem_source(problems.subscribe());
+            tokio::spawn(SecretStore { secret, node, history, restored: restored_sender, problems }.run());
+        }
+        let marker = wiring.path.with_file_name(missing::MARKER);
+        wiring.finders.push(missing::finder(self.history.subscribe(), wiring.snapshot.subscribe(), &marker));
+        let scratch = (config.node.role == Role::Ingestion).then(|| config.node.state_dir.clone());
+        let redis = fleet.registry.as_ref().map(|registry| Store::Redis(registry.settings_copy()));
+        let (found, copies) = mpsc::channel(1);
+        for store in redis.into_iter().chain(api.archive.clone().map(|archive| Store::Archive { archive, scratch })) {
+            let (node, keys) = (config.node.id.clone(), self.cluster.accepted_keys().copied().collect());
+            let copier = Copier { node, store, keys, history: self.history.subscribe(), found: found.clone() };
+            wiring.add_problem_source(copier.start());
+        }
         let keeper = SettingsReplicator {
+            declared,
+            restored,
             waits: self.report().waits,
             unwritten: wiring.unwritten.subscribe(),
             cluster: self.cluster,
@@ -98,7 +138,7 @@ impl Configuration {
             agent_credentials: api.forwarder.agent_credentials.clone(),
             refused: None,
         };
-        tokio::spawn(keeper.run(self.changes));
+        tokio::spawn(keeper.run(self.changes, copies));
         let reloading = Reloader {
             path: wiring.path.clone(),
             running: Config::clone(&config),

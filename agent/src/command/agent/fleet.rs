@@ -50,7 +50,15 @@ impl Fleet {
         if node.role == Role::Distribution {
             let started = config.resolver.start(node.id.clone(), facts.rtsp.clone(), cluster.key.fleet_credentials());
             let started = Arc::clone(resolver.insert(Arc::new(started.await?)));
-            wiring.apply(move |config| started.relay(config.distribution.relayed()));
+            wiring.apply(move |config| {
+                let max_streams = config.distribution.relayed();
+                if max_streams.is_some()
+                    && let Err(error) = mtxfleet_rtsp::threads::start(None)
+                {
+                    tracing::warn!(%error, "cannot start the media threads, so the relay uses only one core");
+                }
+                started.relay(max_streams);
+            });
         }
 
         let ((file, ready_reported), (polls_in, polls)) = (wiring.file("balancers.json")?, mpsc::channel(64));

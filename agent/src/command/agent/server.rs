@@ -11,7 +11,7 @@ use super::wiring::Wiring;
 use crate::adapter::mediamtx::{PathsByFile, Pulls, RemovedPaths, poll_server};
 use crate::adapter::server_file::ServerFileWriter;
 use crate::adapter::system::MachineSampler;
-use crate::adapter::{certificates, inventory};
+use crate::adapter::{certificates, inventory, server_version};
 use crate::command::tokens;
 use crate::config::InventorySource;
 use crate::event_loop::adapters::Server;
@@ -67,7 +67,14 @@ impl Server {
         let pace = wiring.pace.subscribe();
         tokio::spawn(poll_server(Arc::clone(&mediamtx), wiring.clock, interval, needs_quick_polls, pace, samples));
 
-        let machine = MachineSampler::new(config.mediamtx.recording_dir.clone());
+        if let Some(directory) = config.mediamtx.recording_dir.clone().filter(|_| pulls_here) {
+            tokio::spawn(mtxfleet_mediamtx::stored::watch(directory, wiring.event_sender(1, Event::Stored)));
+        }
+        wiring.add_problem_source(server_version::watch(rendered.program.clone(), wiring.snapshot.subscribe()));
+        let mut machine = MachineSampler::new(config.mediamtx.recording_dir.clone());
+        if config.container.supervisor != crate::node::problems::Supervisor::Systemd {
+            machine = machine.in_container(config.container.mediamtx_usage_file.clone());
+        }
         let (restart_command, checked) =
             (config.mediamtx.restart_command.clone(), wiring.event_sender(8, Event::Checked));
         Ok(Self { mediamtx, warmer, removed_paths, pulls, inventory, machine, restart_command, checked })

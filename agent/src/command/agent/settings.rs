@@ -53,7 +53,7 @@ fn config_file(path: &Path) -> String {
     if is_default { String::new() } else { absolute.display().to_string() }
 }
 
-/// Returns the systemd instance name, or an empty string for the default unit. `mtxfleet init --beside` puts a
+/// Returns the systemd instance name, or an empty string for the default unit. `mtxfleet init --second-node` puts a
 /// machine's second node in a subdirectory with that name.
 fn unit(path: &Path) -> String {
     let unit = path.strip_prefix("/etc/mtxfleet").ok().and_then(Path::parent);
@@ -74,6 +74,7 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
         records: config.mediamtx.rendered.record,
         recording_dir: config.mediamtx.recording_dir.clone(),
         archives: config.archive.is_some() && config.node.role == Role::Ingestion,
+        has_retention: config.recording.has_retention(),
         exit_when_drained: config.exit_when_drained,
         dead_after: config.gossip.dead_after,
         cameras: config.cameras.as_ref().map(|cameras| cameras.settings),
@@ -107,6 +108,7 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
             writes_file: config.mediamtx.rendered.file.is_some(),
             two_keys: config.cluster.next_key.is_some(),
         },
+        supervisor: config.container.supervisor.clone(),
         client_networks: config.access.iter().flat_map(Access::networks).collect(),
     }
 }

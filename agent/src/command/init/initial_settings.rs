@@ -24,13 +24,14 @@ pub(super) struct InitialSettings {
     /// them.
     credentials: Vec<(&'static str, String)>,
     open: bool,
+    is_restored: bool,
 }
 
 impl InitialSettings {
     /// Generates the settings, or reuses the settings file that is already in `dir`.
     pub(super) fn new(dir: &Path, own: &InitKeys, open: bool) -> anyhow::Result<Self> {
         if let Some(text) = config_dir::secret(dir, INITIAL_FILE)? {
-            return Ok(Self { text, credentials: Vec::new(), open });
+            return Ok(Self { text, credentials: Vec::new(), open, is_restored: false });
         }
         let mut document = DocumentMut::new();
         if own.get("cluster.starts_strict").and_then(|strict| strict.as_bool()) == Some(true) {
@@ -53,12 +54,20 @@ impl InitialSettings {
             tables(&mut document, "access.user")?.push(user::entry(name, &password::hash(&secret)?, &permissions));
             credentials.push((name, secret));
         }
-        Ok(Self { text: document.to_string(), credentials, open })
+        Ok(Self { text: document.to_string(), credentials, open, is_restored: false })
+    }
+
+    /// Uses the settings from a backup.
+    pub(super) const fn restored(text: String) -> Self {
+        Self { text, credentials: Vec::new(), open: false, is_restored: true }
     }
 
     /// Returns example URLs for a camera and a viewer. The URLs point at this node, because a new fleet has no other
     /// nodes yet.
     pub(super) fn instructions(&self, config: &Config) -> String {
+        if self.is_restored {
+            return "\nThe fleet starts with the cameras, users and tokens from the backup.\n".to_owned();
+        }
         let here = config.mediamtx.advertised_rtsp(&config.node.advertise);
         let camera = if config.node.role == Role::Ingestion { here.as_str() } else { "INGESTION-NODE:8554" };
         let url = |at: &str, user: Option<&(&str, String)>| match user {
@@ -70,7 +79,7 @@ impl InitialSettings {
                 .to_owned();
         }
         let how = match self.open {
-            true => "Anyone can publish and watch. Run `mtxfleet close` to require authentication.",
+            true => "Anyone can publish and watch. Run `mtxfleet require-auth` to require authentication.",
             false => {
                 "Authentication is required. These passwords are shown only once. Create more users with \
              `mtxfleet user add`."

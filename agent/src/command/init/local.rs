@@ -2,7 +2,9 @@
 //! agent's configuration file, if the user can read it.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use mtxfleet_wire::FleetView;
 
 use crate::command::account::as_owner_of;
 use crate::config::{Config, load_http_section};
@@ -13,6 +15,25 @@ const CONFIG: &str = "/etc/mtxfleet/agent.toml";
 /// after a failed reload. Falls back to the default address if the file is unreadable.
 pub fn access() -> anyhow::Result<(String, Option<String>)> {
     as_owner_of(Path::new(CONFIG), || Ok(access_by(Path::new(CONFIG))))
+}
+
+/// Loads the configuration in `given`, or else the default one. Returns `None` if no file was given and this machine
+/// has no node of `fleet`.
+pub fn node_of(given: Option<&Path>, fleet: &FleetView) -> anyhow::Result<Option<(PathBuf, Config)>> {
+    let path = given.unwrap_or(Path::new(CONFIG));
+    let loaded = as_owner_of(path, || {
+        let config = Config::load(path)?;
+        // On AWS, the node's name comes from the instance metadata.
+        let is_member = config.cloud.is_some() || fleet.members.iter().any(|member| member.node == config.node.id);
+        let is_ours = is_member && config.cluster.name.as_str() == fleet.cluster;
+        anyhow::ensure!(
+            is_ours,
+            "{} belongs to another fleet than the agent; check --config and --agent",
+            path.display()
+        );
+        Ok((path.to_owned(), config))
+    });
+    if given.is_some() { loaded.map(Some) } else { Ok(loaded.ok()) }
 }
 
 fn access_by(config: &Path) -> (String, Option<String>) {

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use anyhow::{Context as _, bail, ensure};
+use mtxfleet_config_reader::renamed;
 use toml::{Table, Value};
 
 /// The order in which sections are written. Other sections follow alphabetically.
@@ -22,7 +23,7 @@ impl InitKeys {
     /// # Errors
     /// Fails if the text is not valid TOML. The keys are validated later, by the agent's parser.
     pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
-        let mut settings = Self(text.parse::<Table>()?);
+        let mut settings = Self(renamed::to_former(text).parse::<Table>()?);
         for (short, key) in SHORT {
             if let Some(value) = settings.0.remove(short) {
                 settings.set(key, value)?;
@@ -58,7 +59,7 @@ impl InitKeys {
                 _ => bail!("{section} must be a table; write it as [{section}]"),
             };
         }
-        table.insert(key.to_owned(), value.into());
+        table.insert(stored_name(sections, key).to_owned(), value.into());
         Ok(())
     }
 
@@ -69,6 +70,7 @@ impl InitKeys {
 
     pub(super) fn get(&self, key: &str) -> Option<&Value> {
         let (sections, key) = key.rsplit_once('.').unwrap_or(("", key));
+        let key = stored_name(sections, key);
         let sections = sections.split('.').filter(|section| !section.is_empty());
         let table = sections.into_iter().try_fold(&self.0, |table, section| table.get(section)?.as_table())?;
         table.get(key)
@@ -126,6 +128,11 @@ impl InitKeys {
         }
         Ok(text)
     }
+}
+
+/// Renamed keys are kept under their former names, because a machine with an earlier release may read the result.
+fn stored_name<'a>(section: &str, key: &'a str) -> &'a str {
+    renamed::former_name(section, key).unwrap_or(key)
 }
 
 fn with_port(node: &str) -> String {

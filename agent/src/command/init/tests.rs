@@ -17,7 +17,7 @@ struct Line {
 fn init(dir: &Path, flags: &str) -> anyhow::Result<Plan> {
     let args = ["init", "--directory", dir.to_str().expect("text")].into_iter().chain(flags.split_whitespace());
     let line = Line::try_parse_from(args).unwrap_or_else(|error| panic!("{error}"));
-    let plan = line.init.plan(true)?;
+    let plan = line.init.plan(true, None)?;
     config_dir::write(&plan.dir, &plan.files)?;
     Ok(plan)
 }
@@ -202,7 +202,7 @@ fn both_roles_share_a_machine() {
     let alone = refused(folder.path(), "--role distribution --beside");
     assert!(alone.contains("this machine must already have one"), "{alone}");
     init(folder.path(), "--role ingestion --advertise 127.77.0.1 --set node.id=m1").expect("set up");
-    let plan = init(folder.path(), "--role distribution --beside").expect("the second node is set up");
+    let plan = init(folder.path(), "--role distribution --second-node").expect("the second node is set up");
     let (one, two) = (load(folder.path()), load(&folder.path().join("distribution")));
     assert_eq!((two.node.id.as_str(), &two.node.advertise), ("m1-distribution", &one.node.advertise));
     let listens = |config: &Config| {
@@ -239,7 +239,7 @@ fn both_roles_share_a_machine() {
 fn printed_invite_command_uses_an_absolute_path() {
     let flags = "init --directory here --role ingestion --advertise 127.77.0.1";
     let line = Line::try_parse_from(flags.split(' ')).unwrap_or_else(|error| panic!("{error}"));
-    let summary = line.init.plan(true).expect("it could be set up").summary(&[], true);
+    let summary = line.init.plan(true, None).expect("it could be set up").summary(&[], true);
     let config = std::path::absolute("here/agent.toml").expect("a path");
     assert!(summary.contains(&format!("mtxfleet invite --config {}", config.display())), "{summary}");
 }
@@ -376,4 +376,21 @@ fn aws_template_sets_up_both_roles() {
         assert!(served.file.is_some() && served.hls.is_some() && served.webrtc.is_some());
         assert!(config.cluster.strict && to.join("fleet.pem").exists());
     }
+}
+
+#[test]
+fn existing_recordings_are_not_deleted_before_a_retention_is_set() {
+    let root = tempfile::tempdir().expect("a directory");
+    let recordings = root.path().join("recordings");
+    std::fs::create_dir_all(recordings.join("site/gate")).expect("created");
+    let rendered = |name: &str| {
+        let flags =
+            format!("--role ingestion --advertise 127.77.0.1 --set mediamtx.recording_dir={}", recordings.display());
+        init(&root.path().join(name), &flags).expect("set up");
+        let text = std::fs::read_to_string(root.path().join(name).join(MEDIAMTX_YML)).expect("written");
+        mediamtx_config::Document::parse(&text).expect("valid").retention()
+    };
+    assert_ne!(rendered("empty"), Some(mediamtx_config::Retention::Forever));
+    std::fs::write(recordings.join("site/gate/old.mp4"), "video").expect("written");
+    assert_eq!(rendered("used"), Some(mediamtx_config::Retention::Forever));
 }

@@ -114,7 +114,7 @@ fn key_tables_name_only_existing_keys() {
 #[test]
 fn startup_only_keys_trigger_a_self_restart() {
     let changes = config("starts_closed = true\n").change_to(&config("[mediamtx]\nmin_disk_free = \"5GiB\"\n"));
-    assert_eq!(changes.pending_restart, ["cluster.starts_closed", "mediamtx.min_disk_free"]);
+    assert_eq!(changes.pending_restart, ["cluster.require_auth_at_start", "mediamtx.min_disk_free"]);
     assert!(changes.can_self_restart());
 }
 

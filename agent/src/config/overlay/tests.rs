@@ -135,3 +135,16 @@ fn no_fleet_key_names_a_program_or_file() {
         assert!(!names(&key), "{key}");
     }
 }
+
+#[test]
+fn own_key_overrides_the_fleet_settings_under_either_name() {
+    let with = |own_key: &str, fleet_key: &str| {
+        let own = own(&format!("[drain]\n{own_key} = \"7s\"\n"));
+        let fleet = format!("[drain]\n{fleet_key} = \"8s\"\n[cameras]\nlet_go_after = \"9s\"\n");
+        let config = crate::config::Config::parse_with_settings(&own, "agent.toml", &fleet).expect("valid");
+        (config.drain.viewer_cut.as_secs(), config.own.differing)
+    };
+    let expected = (7, vec!["drain.viewer_disconnect_period".to_owned()]);
+    assert_eq!(with("viewer_disconnect_period", "viewer_cut"), expected);
+    assert_eq!(with("viewer_cut", "viewer_disconnect_period"), expected);
+}

@@ -8,7 +8,7 @@ const PAGE: &str = include_str!("../../../../docs/ref/limits.md");
 /// contain.
 const LIMITS: [(&str, &str, &[&str]); 27] = [
     (
-        "connections to the HTTP API, at each of its addresses | 1,536, half of them from one address |",
+        "Connections to each listen address of the HTTP API | 1,536 in total, and 768 from one client address |",
         concat!(
             include_str!("../../../server/api/src/serve.rs"),
             include_str!("../../../server/api/src/client_limit.rs")
@@ -16,123 +16,127 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
         &["connections: 1536,", "self.capacity.div_ceil(2)"],
     ),
     (
-        "over 64 KiB that clients take at a time | 128 MiB |",
+        "Total size of the HTTP responses over 64 KiB that are being sent | 128 MiB |",
         concat!(include_str!("../../../server/api/src/serve.rs"), include_str!("../../../server/api/src/budget.rs")),
         &["response_budget: 128 << 20,", "const MIN_COUNTED_BYTES: usize = 64 * 1024;"],
     ),
     (
-        "slowly | 15 s for each 64 KiB |",
+        "Time that an HTTP client may take to read a response | 15 s for each 64 KiB |",
         include_str!("../../../server/api/src/serve.rs"),
         &["from_secs(15)", "MIN_PROGRESS_BYTES: usize = 64 * 1024;"],
     ),
     (
-        "body | 64 KiB; 256 KiB of",
+        "Size of an HTTP request body | 64 KiB, or 256 KiB for status reports from workers and balancers |",
         include_str!("../../../server/api/src/commands.rs"),
         &["const MAX_BODY_BYTES: usize = 64 * 1024;", "4 * MAX_BODY_BYTES"],
     ),
     (
-        "clients of `/v1/events` | 1,024, half of them from one address |",
+        "Subscribers to `/v1/events` | 1,024 in total, and 512 from one client address |",
         include_str!("../../../server/api/src/feed.rs"),
         &["const MAX_CLIENTS: usize = 1024;"],
     ),
     (
-        "that such a client names | 100 |",
+        "Worker names in the filter of one event subscription | 100 |",
         include_str!("../../../core/wire/src/event.rs"),
         &["pub const MAX_WORKER_FILTERS: usize = 100;"],
     ),
     (
-        "legs in an event | 400 |",
+        "Worker connections listed in one event | 400 |",
         include_str!("../../../server/api/src/feed/frame.rs"),
         &["const MAX_LEGS_PER_EVENT: usize = 400;"],
     ),
-    ("is behind | 256 |", include_str!("../../../server/api/src/feed.rs"), &["const MAX_LAG: usize = 256;"]),
     (
-        "recordings played at a time | 128 |",
+        "Events queued for a slow subscriber | 256 |",
+        include_str!("../../../server/api/src/feed.rs"),
+        &["const MAX_LAG: usize = 256;"],
+    ),
+    (
+        "Concurrent downloads of recordings | 128 |",
         include_str!("../../../server/api/src/recordings.rs"),
         &["const MAX_CONCURRENT_PLAYBACKS: usize = 128;"],
     ),
     (
-        "one recording asked for | 3,600 s |",
+        "Length of one playback request | 3,600 s |",
         include_str!("../../../server/api/src/recordings/query.rs"),
         &["const MAX_DURATION_SECONDS: f64 = 3600.0;"],
     ),
     (
-        "workers shown | 2,000,",
+        "Workers listed by the HTTP API | 2,000 |",
         include_str!("../../../server/api/src/workers.rs"),
         &["const MAX_RETURNED: usize = 2_000;"],
     ),
     (
-        "passwords tried at a time | 4, and 2 for recordings |",
+        "Concurrent password checks | 4 for streams, and 2 for recordings |",
         include_str!("../../../server/auth/src/lib.rs"),
         &["const MAX_CONCURRENT_CHECKS: usize = 4;", "const MAX_CONCURRENT_LOCAL_CHECKS: usize = 2;"],
     ),
     (
-        "from one address | 4, of which a wrong one counts for 2 s |",
+        "Concurrent password checks for recordings from one client address | 4, where a failed check counts for 2 s |",
         include_str!("../../../server/api/src/auth.rs"),
         &["const MAX_ATTEMPTS_PER_ADDRESS: usize = 4;", "const FAILURE_DELAY: Duration = Duration::from_secs(2);"],
     ),
     (
-        "keys of `access.jwks` | 256 KiB |",
+        "Size of the key set at `access.jwks` | 256 KiB |",
         include_str!("../../../server/auth/src/jwt.rs"),
         &["const MAX_JWKS_BYTES: usize = 256 * 1024;"],
     ),
     (
-        "agent checks at a time | 64 |",
+        "Concurrent HAProxy agent checks | 64 |",
         include_str!("../../../server/agent-check/src/haproxy.rs"),
         &["const MAX_CONNECTIONS: usize = 64;"],
     ),
     (
-        "neighbours | 200 |",
+        "Streams that a node opens in advance for viewers from draining nodes | 200 |",
         include_str!("../../../server/mediamtx/src/settings.rs"),
         &["const MAX_WARM_STREAMS: usize = 200;"],
     ),
     (
-        "not known yet | three quarters of `resolver.max_connections`, and 32 for a stream |",
+        "Lookups that wait for a stream to appear | 75% of `resolver.max_connections`, and 32 for one stream |",
         include_str!("../../../server/resolver/src/lib.rs"),
         &["held_per_stream: 32,", "connections - connections / 4"],
     ),
     (
-        "streams of a node, as the others hear of them | 16 parts of 60,000 bytes:",
+        "Size of the stream list that one node announces | 16 parts of 60,000 bytes, which is about 6,000 streams |",
         include_str!("../../../core/wire/src/report.rs"),
         &["const MAX_GOSSIP_VALUE: usize = 60_000;", "const STREAM_SHARDS: u8 = 16;"],
     ),
     (
-        "one message of gossip | 1 MiB |",
+        "Size of one gossip message | 1 MiB |",
         include_str!("../../../cluster/gossip/src/codec.rs"),
         &["const MAX_MESSAGE: usize = 1 << 20;"],
     ),
     (
-        "in MediaMTX | 100,000 |",
+        "Paths, or sessions of one protocol, in one MediaMTX server | 100,000 |",
         include_str!("../../../server/mediamtx/src/listing.rs"),
         &["const ITEMS_PER_PAGE: usize = 10_000;", "const MAX_PAGES: usize = 10;"],
     ),
     (
-        "an inventory of cameras, in a file or in Redis | 20,000 cameras, 16 MiB |",
+        "Size of a camera inventory in a file or in Redis | 20,000 cameras and 16 MiB |",
         include_str!("../../../core/node/src/inventory.rs"),
         &["const MAX_INVENTORY_BYTES: usize = 16 << 20;", "const MAX_CAMERAS: usize = 20_000;"],
     ),
     (
-        "why they deliver nothing | 8 |",
+        "Offline cameras that one node diagnoses concurrently | 8 |",
         include_str!("../../../core/node/src/cameras/probes.rs"),
         &["const MAX_CONCURRENT_REMOVALS: usize = 8;"],
     ),
     (
-        "deliver nothing | 8 KiB,",
+        "Size of the list of offline cameras that one node reports | 8 KiB, which is about 270 names |",
         include_str!("../../../core/wire/src/cameras.rs"),
         &["const MAX_NAME_LIST_BYTES: usize = 8 << 10;", "const BYTES_PER_NAME_OVERHEAD: usize = 20;"],
     ),
     (
-        "camera that a balancer holds | 10 s, 16 MiB |",
+        "Video that a balancer buffers for each publishing camera | 10 s and 16 MiB |",
         include_str!("../../../media/ingest/src/ring.rs"),
         &["const RETENTION: Duration = Duration::from_secs(10);", "const MAX_BYTES: usize = 16 * 1024 * 1024;"],
     ),
     (
-        "reader of a relay, or viewer of a balancer | 2,048 frames, 16 MiB |",
-        include_str!("../../../media/fanout/src/channel.rs"),
+        "Queue for one slow viewer of a balancer or relay | 2,048 frames and 16 MiB |",
+        include_str!("../../../media/fanout/src/channel/subscriber.rs"),
         &["const QUEUE_ITEMS: usize = 2048;", "const QUEUE_BYTES: usize = 16 << 20;"],
     ),
     (
-        "wait for a recording | 4,096 frames; 4 MiB for each stream, and 64 MiB",
+        "Live frames that a worker holds while it reads a recording | 4,096 frames; 4 MiB per stream, plus 64 MiB shared by the process |",
         concat!(include_str!("../../../ai-client/src/assembly.rs"), include_str!("../../../ai-client/src/budget.rs")),
         &[
             "const MAX_HELD_FRAMES: usize = 4096;",
@@ -141,7 +145,7 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
         ],
     ),
     (
-        "segments listed without a time | 2,880",
+        "Recording segments listed for a request without a time range | 2,880 |",
         include_str!("../../../server/api/src/recordings/directories.rs"),
         &["const MAX_NEWEST_SEGMENTS: usize = 2_880;"],
     ),

@@ -8,6 +8,7 @@ pub mod cluster_key;
 mod credentials;
 pub mod errors;
 pub mod reference;
+pub mod renamed;
 pub mod secret;
 pub mod section;
 pub mod units;

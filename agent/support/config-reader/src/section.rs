@@ -16,6 +16,7 @@ use toml::de::{DeTable, DeValue};
 pub use self::key::Key;
 use super::errors::{ConfigError, ConfigErrors};
 use super::reference::{Reference, SectionEntry};
+use super::renamed;
 use super::values::Values;
 
 /// The state that all sections of one file share.
@@ -195,7 +196,13 @@ impl<'a> Section<'a> {
     }
 
     fn written(&self, key: &str) -> Option<&'a Spanned<DeValue<'a>>> {
-        self.table?.get(key)
+        self.table?.get(self.written_name(key))
+    }
+
+    /// Returns the name under which the file sets `key`, which may be its former name.
+    fn written_name<'k>(&self, key: &'k str) -> &'k str {
+        let contains = |name: &str| self.table.is_some_and(|table| table.contains_key(name));
+        renamed::former_name(&self.path, key).filter(|former| contains(former) && !contains(key)).unwrap_or(key)
     }
 
     /// Returns true if the file contains this table.
@@ -205,7 +212,7 @@ impl<'a> Section<'a> {
 
     /// Returns true if the file sets this key.
     pub fn has(&self, key: &str) -> bool {
-        self.table.is_some_and(|table| table.contains_key(key))
+        self.written(key).is_some()
     }
 
     /// Returns true if none of these keys has an error. Check this before validating keys against each other, so that a
@@ -238,7 +245,7 @@ impl<'a> Section<'a> {
 
     fn record_error(&self, key: &str, at: Option<Range<usize>>, problem: String) {
         self.refused.borrow_mut().push(key.to_owned());
-        self.reader.note(at, self.path_of(key), problem, false);
+        self.reader.note(at, self.path_of(self.written_name(key)), problem, false);
     }
 
     fn path_of(&self, key: &str) -> String {
@@ -266,7 +273,11 @@ impl Drop for Section<'_> {
         let known = self.known.borrow();
         for (key, _) in self.table.iter().flat_map(|table| table.iter()) {
             let name: &str = key.get_ref();
-            if !known.contains(&name) {
+            let current = renamed::current_name(&self.path, name);
+            if self.written_name(current) != name {
+                let problem = format!("is the former name of {current}, which is also set; remove one of them");
+                self.record_error(name, Some(key.span()), problem);
+            } else if !known.contains(&current) {
                 let near = known.iter().map(|known| (distance(name, known), known)).min();
                 // Require a closer match for short names, where two edits would match too many keys.
                 let near = near.filter(|(far, known)| *far <= 2 && far * 2 < name.len().max(known.len()));

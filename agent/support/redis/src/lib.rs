@@ -14,6 +14,7 @@
 //! Architecture invariant: there is no connection pool and no retry here. Each task owns its connection and decides
 //! what to do when it fails.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use mtxfleet_wire::decode_pem;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind, IntoConnectionInfo as _,
-    RedisConnectionInfo, RedisError, RedisResult, TlsCertificates,
+    RedisConnectionInfo, RedisError, RedisResult, TlsCertificates, Value,
 };
 use tokio::task::JoinSet;
 
@@ -81,6 +82,9 @@ pub enum ConnectError {
     TooManyRedirects,
     #[error("cannot get the Redis primary from any Sentinel: {0}")]
     Sentinels(Box<Self>),
+    /// The Sentinel's information is out of date, for example because it was partitioned during a failover.
+    #[error("a Sentinel named {0} as the primary, but that server is a replica")]
+    NotPrimary(String),
 }
 
 impl Redis {
@@ -117,12 +121,18 @@ impl Redis {
         let Some(Sentinels { addresses, name }) = &self.sentinels else { return Ok(named) };
         let mut queries = JoinSet::new();
         for address in addresses {
-            queries.spawn(within(timeout, query_primary(with_address(&named, address)?, name.clone())));
+            let (sentinel, name) = (with_address(&named, address)?, name.clone());
+            queries.spawn(async move {
+                let address = within(timeout, query_primary(sentinel.clone(), name)).await?;
+                let primary = with_address(&sentinel, &address)?;
+                let is_confirmed = within(timeout, is_primary(&primary)).await?;
+                if is_confirmed { Ok(primary) } else { Err(ConnectError::NotPrimary(address)) }
+            });
         }
         let mut why = ConnectError::TimedOut(timeout);
         while let Some(answer) = queries.join_next().await {
             match answer {
-                Ok(Ok(address)) => return with_address(&named, &address),
+                Ok(Ok(primary)) => return Ok(primary),
                 Ok(Err(error)) => why = error,
                 Err(_) => {}
             }
@@ -221,6 +231,20 @@ async fn query_primary(sentinel: Client, name: String) -> RedisResult<String> {
     found.map(|(host, port)| format!("{host}:{port}")).ok_or_else(none)
 }
 
+/// Asks a server whether it is the primary, as step 3 of Redis's Sentinel client specification requires.
+async fn is_primary(server: &Client) -> RedisResult<bool> {
+    let mut connection = connect(server).await?;
+    let role = match redis::cmd("ROLE").query_async::<Vec<Value>>(&mut connection).await {
+        Ok(reply) => reply.into_iter().next(),
+        // `ROLE` is in the ACL category `@dangerous`, which restricted users lack. `HELLO` reports the role too.
+        Err(error) if error.code() == Some("NOPERM") => {
+            redis::cmd("HELLO").query_async::<HashMap<String, Value>>(&mut connection).await?.remove("role")
+        }
+        Err(error) => return Err(error),
+    };
+    Ok(matches!(role, Some(Value::BulkString(role)) if role == b"master"))
+}
+
 fn config_error(why: &'static str) -> RedisError {
     (ErrorKind::InvalidClientConfig, why).into()
 }
@@ -267,6 +291,8 @@ pub async fn within<T>(timeout: Duration, command: impl Future<Output = RedisRes
 
 #[cfg(test)]
 mod tests {
+    use mtxfleet_test_support::redis::TestRedis;
+
     use super::*;
 
     fn address(redis: &Client) -> String {
@@ -309,5 +335,28 @@ mod tests {
         assert!(matches!(Redis::open("redis://h:1", Some(Path::new("/ca.pem"))), Err(OpenError::NoTls)));
         assert!(matches!(Redis::open("rediss://h:1", Some(Path::new("/nowhere"))), Err(OpenError::Authorities { .. })));
         assert!(!format!("{:?}", Redis::open("rediss://u:hunter2@h:1", None)).contains("hunter2"));
+    }
+
+    #[tokio::test]
+    async fn replica_named_by_an_outdated_sentinel_is_rejected() {
+        let (Some(primary), Some(replica)) = (TestRedis::start().await, TestRedis::start().await) else { return };
+        replica.follow(&primary).await;
+        for server in [&primary, &replica] {
+            let mut add_user = redis::cmd("ACL");
+            add_user.arg(&["SETUSER", "limited", "on", ">secret", "~*", "+@all", "-@dangerous"]);
+            add_user.exec_async(&mut server.connection().await).await.expect("the user is added");
+        }
+        let (outdated, current) =
+            (TestRedis::watching(&replica, "yard").await, TestRedis::watching(&primary, "yard").await);
+        for user in ["", "limited:secret@"] {
+            let connect = async |sentinels: String| {
+                let redis = Redis::open(&format!("redis+sentinel://{user}{sentinels}/yard"), None).expect("valid");
+                redis.connect("key", Duration::from_secs(20)).await
+            };
+            let error = connect(outdated.address.to_string()).await.expect_err("the replica is rejected");
+            assert!(error.to_string().contains("is a replica"), "{error}");
+            let mut connection = connect(format!("{},{}", outdated.address, current.address)).await.expect("connected");
+            redis::cmd("SET").arg("key").arg(1).exec_async(&mut connection).await.expect("the primary accepts writes");
+        }
     }
 }

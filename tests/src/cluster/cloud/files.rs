@@ -48,7 +48,7 @@ const GROW: &str = r#"ask -X PUT "$group/desired" -d "{\"desired\":$(field desir
 const END: &str =
     r#"ask -X POST "$group/end" -d "{\"instance\":\"$(field instance)\",\"decrement\":$(field decrement)}""#;
 
-/// Returns the start of the local cloud's configuration file (see `docs/guide/local-cloud.md`).
+/// Returns the start of the local cloud's configuration file (see `docs/operate/local-cloud.md`).
 pub(super) fn cloud_config(at: SocketAddr, dir: &Path) -> String {
     format!("listen = \"{at}\"\ndir = \"{}/nodes\"\n", dir.display())
 }

@@ -16,7 +16,18 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING
 
-from ._native import CheckpointError, Closed, Frame, Source, StreamError, TracksChanged, close_all, published, wait_any
+from ._native import (
+    CheckpointError,
+    Closed,
+    Frame,
+    NotOpened,
+    Source,
+    StreamError,
+    TracksChanged,
+    close_all,
+    published,
+    wait_any,
+)
 from ._stream import Stream
 
 if TYPE_CHECKING:
@@ -53,6 +64,9 @@ _RETRY_INTERVAL = 5.0
 #: How long a camera may be absent from the fleet's list before it is closed, in seconds. Moves cause short absences.
 _MISSING_GRACE = 15.0
 
+#: An effectively infinite open timeout in seconds, so that a watch waits for cameras that are offline.
+_FOREVER = 1e9
+
 #: The maximum time that a thread waits before it checks its state again, in seconds.
 _MAX_WAIT = 0.1
 
@@ -61,7 +75,13 @@ class Camera:
     """One camera and its decoder. One thread decodes, and the application's thread takes the pictures in ``ready``."""
 
     def __init__(
-        self, number: int, name: str, open_stream: Callable[[str], Stream], wanted: Wanted, newest: bool
+        self,
+        number: int,
+        name: str,
+        open_stream: Callable[[str, float], Stream],
+        wanted: Wanted,
+        newest: bool,
+        timeout: float,
     ) -> None:
         #: Assigns the camera to a fixed thread, because a decoder is not thread-safe.
         self.number = number
@@ -75,10 +95,12 @@ class Camera:
         self._last_error = ""
         #: The time since which the camera has been absent from the fleet's list.
         self.missing: float | None = None
-        self._begin()
+        #: Why the camera has failed to open so far. It is ``None`` again once the camera has opened.
+        self.open_error: NotOpened | None = None
+        self._begin(timeout)
 
-    def _begin(self) -> None:
-        self.stream = self._open_stream(self.name)
+    def _begin(self, timeout: float = _FOREVER) -> None:
+        self.stream = self._open_stream(self.name, timeout)
         self.stream._in_pictures()
         self._choice: Choice | None = None
 
@@ -98,6 +120,7 @@ class Camera:
                 if not isinstance(item, Frame):
                     continue
                 if self._choice is None:
+                    self.open_error = None
                     self._choice = Choice(self.stream, self._wanted)
                 for decoded in self._choice.due(item):
                     self._put(self._choice, decoded, news)
@@ -110,6 +133,8 @@ class Camera:
             if str(error) != self._last_error:
                 _log.warning("%s: reopening the stream: %s", self.name, error)
             self._last_error = str(error)
+            if isinstance(error, NotOpened):
+                self.open_error = error.with_traceback(None)
             # A camera whose settings changed can be reopened immediately.
             is_changed = isinstance(error, TracksChanged) and self._choice is not None
             self._retry_at = 0.0 if is_changed else time.monotonic() + _RETRY_INTERVAL
@@ -133,10 +158,20 @@ class Crew:
     """The threads of a :class:`Watch`. They hold no reference to the watch, so garbage collection can close it."""
 
     def __init__(
-        self, names: list[str], open_stream: Callable[[str], Stream], wanted: Wanted, newest: bool, batch: int
+        self,
+        names: list[str],
+        open_stream: Callable[[str, float], Stream],
+        wanted: Wanted,
+        newest: bool,
+        batch: int,
+        open_timeout: float | None,
     ) -> None:
         # Creating a stream validates the options immediately.
-        self._options = open_stream("any")._options
+        timeout = _FOREVER if open_timeout is None else open_timeout
+        self._options = open_stream("any", timeout)._options
+        self._open_timeout = open_timeout
+        #: Why the fleet's streams could not be listed in the last attempt. It is empty after a success.
+        self._list_error = "no agent has responded"
         self._named = {name for name in names if not any(letter in name for letter in "*?[")}
         self._patterns = [name for name in names if name not in self._named]
         if self._patterns and not self._options["agents"]:
@@ -145,7 +180,7 @@ class Crew:
         self._period = 1 / wanted.fps if newest and wanted.fps else 0.0
         wanted = replace(wanted, fps=None) if newest else wanted
         numbers = count()
-        self._open = lambda name: Camera(next(numbers), name, open_stream, wanted, newest)
+        self._open = lambda name: Camera(next(numbers), name, open_stream, wanted, newest, timeout)
         self._newest = newest
         self._batch = batch
         #: The earliest time for the next batch, the expected time of the next request, and the time of the last batch.
@@ -202,6 +237,7 @@ class Crew:
                 self._news.wait_for(lambda: not self._behind or self._error or self._over.is_set(), _SYNC_TIMEOUT)
             while not (found := self._take()) and self._error is None and not self._over.is_set():
                 self._news.wait(_MAX_WAIT)
+                self._error = self._error or self._open_failure(time.monotonic() - asked)
             # Clear the stored exception, because its traceback would keep the caller's objects alive.
             error, self._error = self._error, None
         if error is not None:
@@ -220,6 +256,21 @@ class Crew:
         self._given = pictures if rules is not None and not rules.explicit else ()
         self._left = time.monotonic()
         return pictures
+
+    def _open_failure(self, waited: float) -> NotOpened | None:
+        """Return the error to raise if ``open_timeout`` is set and no camera could be opened for the first batch."""
+        if self._open_timeout is None or self._left is not None:
+            return None
+        if cameras := self.cameras:
+            if not all(camera.open_error for camera in cameras):
+                return None
+            error = str(cameras[0].open_error)
+            return NotOpened(f"{cameras[0].name}: {error}. {_remedy(error)}")
+        if waited < self._open_timeout:
+            return None
+        if self._list_error and self._patterns:
+            return NotOpened(f"cannot list the fleet's streams: {self._list_error}. Check `agents` or MTXFLEET_AGENTS")
+        return NotOpened(f"no stream matches {self._patterns}. Check `streams`; `mtxfleet streams` lists the names")
 
     def refuse_when_over(self) -> None:
         if self._over.is_set():
@@ -293,9 +344,9 @@ class Crew:
             except StreamError as error:
                 if not complained:
                     _log.warning("cannot list the fleet's streams; keeping the current cameras: %s", error)
-                complained = True
+                complained, self._list_error = True, str(error)
             else:
-                complained = False
+                complained, self._list_error = False, ""
                 self._update_cameras(
                     {name for name in listed if any(fnmatchcase(name, pattern) for pattern in self._patterns)}
                 )
@@ -325,3 +376,12 @@ class Crew:
             if thread is not threading.current_thread():
                 thread.join()
         close_all([camera.stream._source for camera in self.cameras])
+
+
+def _remedy(error: str) -> str:
+    """Name the argument or environment variable that most likely caused a stream not to open."""
+    if "(401)" in error:
+        return "Correct `user` and `password` (or `password_file`)"
+    if "(404)" in error or "not published" in error:
+        return "Check the names in `streams`; `mtxfleet streams` lists them"
+    return "Check the host and port in `url` or MTXFLEET_URL"

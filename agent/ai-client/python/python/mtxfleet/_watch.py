@@ -27,9 +27,6 @@ if TYPE_CHECKING:
 #: In newest mode, a camera skips to its newest keyframe when its frames have been queued for this many seconds.
 _LATEST = 0.3
 
-#: An effectively infinite open timeout in seconds, so that a watch waits for cameras that are offline.
-_FOREVER = 1e9
-
 
 class Options(TypedDict, total=False):
     """The options that :func:`watch` passes to each :class:`mtxfleet.Stream`."""
@@ -64,9 +61,14 @@ class Batch(Sequence["Picture"]):
 
     @cached_property
     def images(self) -> NDArray[Any]:
-        """An 8-bit array of shape (pictures, height, width, 3). The ``gray`` format omits the last dimension."""
+        """An 8-bit array of shape (pictures, height, width, 3). The ``gray`` format omits the last dimension.
+
+        Raises ``ValueError`` if the pictures have different sizes, which can happen with ``size=None``.
+        """
         import numpy as np
 
+        if len({picture.image.shape for picture in self}) > 1:
+            raise ValueError("size: the cameras' sizes differ; pass a size to watch(), or use each picture's image")
         return np.stack([picture.image for picture in self._pictures])
 
     @overload
@@ -166,7 +168,7 @@ def watch(
     streams: str | Iterable[str],
     worker: str | None = None,
     *,
-    size: tuple[int, int] = (640, 360),
+    size: tuple[int, int] | None = (640, 360),
     fps: float | None = None,
     format: str = "bgr24",
     keyframes: bool = False,
@@ -174,16 +176,23 @@ def watch(
     checkpoints: bool | Checkpoints = False,
     latest: bool | None = None,
     batch: int = 32,
+    open_timeout: float | None = None,
     **options: Unpack[Options],
 ) -> Watch:
     """Iterate over the newest pictures of many cameras, batched for a model. Needs ``pip install mtxfleet[av]``.
 
-    for batch in mtxfleet.watch("site/*", size=(640, 360), fps=5):
+    for batch in mtxfleet.watch("site/*", size=(640, 360), fps=5, open_timeout=15):
         for picture, boxes in zip(batch, model(batch.images)):
             print(picture.stream, picture.wall, picture.skipped, boxes)
 
     ``streams`` are stream names or patterns such as ``site/*``. Patterns require ``agents`` and follow cameras as they
     are added and removed. All cameras are opened concurrently and decoded in threads.
+
+    Pictures are scaled to ``size``, which is 640 x 360 by default. ``size=None`` keeps each camera's own size.
+
+    By default, the watch waits for its cameras forever and only logs errors. With ``open_timeout``, iteration raises
+    :class:`NotOpened` if no camera opens within that many seconds, as happens with a wrong URL or password. Once any
+    camera has opened, the watch keeps waiting for the others.
 
     By default, a batch contains the newest picture of every camera that has a new one. Batches arrive as soon as
     possible, but at most ``fps`` times per second. A slow program skips pictures instead of building up a queue. An
@@ -206,18 +215,18 @@ def watch(
         raise ValueError(f"batch: {batch} is invalid; the maximum batch size must be at least 1")
     wanted = Wanted(format, fps=fps, keyframes=keyframes, size=size, hardware=hardware, threads=1)
 
-    def open_stream(name: str) -> Stream:
+    def open_stream(name: str, timeout: float) -> Stream:
         return Stream(
             name,
             worker or _own_name(),
             checkpoints=checkpoints,
             latest=_LATEST if newest else False,
-            open_timeout=_FOREVER,
+            open_timeout=timeout,
             **options,
         )
 
     names = [streams] if isinstance(streams, str) else list(streams)
-    return Watch(Crew(names, open_stream, wanted, newest, batch))
+    return Watch(Crew(names, open_stream, wanted, newest, batch, open_timeout))
 
 
 def _own_name() -> str:

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_aws::{Aws, logs};
-use mtxfleet_wire::UnixMillis;
+use mtxfleet_wire::{Backoff, UnixMillis};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
@@ -132,7 +132,7 @@ async fn retry(ask: impl AsyncFn() -> Result<(), mtxfleet_leader::cloud::CloudEr
         if tried == MAX_ATTEMPTS {
             return Err(error.into());
         }
-        tokio::time::sleep(FIRST_PAUSE * 2_u32.pow(tried - 1)).await;
+        tokio::time::sleep(Backoff::new(FIRST_PAUSE, Duration::MAX).after(tried - 1)).await;
     }
     Ok(())
 }

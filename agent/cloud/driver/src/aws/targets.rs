@@ -14,6 +14,7 @@ use mtxfleet_leader::cloud::CloudError;
 use mtxfleet_node::effect::BackendState;
 use mtxfleet_node::event::Event;
 use mtxfleet_node::publishing::balancers::MIN_POLLS;
+use mtxfleet_wire::Backoff;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -95,7 +96,7 @@ pub(super) async fn follow(
         for group in outcome.confirmed {
             poll(&group, desired.state, &events).await;
         }
-        let soon = (CHANGE_POLL_INTERVAL * 2_u32.pow(failures.min(4))).min(SETTLED_POLL_INTERVAL);
+        let soon = Backoff::new(CHANGE_POLL_INTERVAL, SETTLED_POLL_INTERVAL).after(failures.min(4));
         let pause = tokio::time::sleep(if outcome.is_settled { SETTLED_POLL_INTERVAL } else { soon });
         tokio::select! {
             changed = desired_states.changed() => if changed.is_err() { return },

@@ -290,3 +290,28 @@ async fn duplicate_id_is_reported_and_the_original_recovers() {
     nodes[2].gossip.set(OwnReport::Facts(Box::new(facts("first")))).await.unwrap();
     on_all(&mut nodes[..2], async |node| node.until("n3 again", TIMEOUT, sees_it).await).await;
 }
+
+#[tokio::test]
+async fn dead_node_is_not_passed_on_by_nodes_that_never_saw_it_alive() {
+    let mut nodes = fleet(2).await;
+    all_see_all(&mut nodes).await;
+    drop(nodes.pop());
+    nodes[0].until("n2 is not alive", TIMEOUT, |peers| alive(peers) == 0).await;
+    let mut second = Node::start(settings("second", &[nodes[0].gossip.advertised()])).await;
+    second.until("n2 is known from n1", TIMEOUT, |peers| find(peers, "n2").is_some() && alive(peers) == 1).await;
+    nodes.pop().expect("n1").gossip.stop().await;
+
+    // `second` lists n2 for a few seconds, so that it can receive its values.
+    let starts_without_n2 = async {
+        for number in 0.. {
+            let mut new = Node::start(settings(&format!("new-{number}"), &[second.gossip.advertised()])).await;
+            new.until("second is alive", TIMEOUT, |peers| find(peers, "second").is_some_and(|peer| peer.alive)).await;
+            if new.peer("n2").is_none() {
+                break;
+            }
+            new.gossip.stop().await;
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    };
+    timeout(TIMEOUT, starts_without_n2).await.expect("new nodes keep learning of n2");
+}

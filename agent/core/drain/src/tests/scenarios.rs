@@ -537,7 +537,7 @@ fn drain_waits_past_all_deadlines_until_recordings_are_archived() {
         world.archived = archived(if world.now < hour / 2 { Duration::ZERO } else { world.now }, 2);
     }
     let waits = world.drain.view(Mono(world.now)).waiting_for;
-    assert_eq!(waits, ["2 recording(s) are not archived yet, so this machine must keep running: 403"]);
+    assert_eq!(waits, ["2 recordings are not archived yet, so this machine must keep running: 403"]);
     world.restart_agent(Duration::from_secs(1));
     world.archived = archived(hour, 0);
     assert!(
@@ -566,9 +566,6 @@ fn terminated_machine_records_its_unarchived_recordings() {
         let record = world.run();
         let ended = world.now.as_secs_f64();
         assert!((54.0..56.0).contains(&ended), "the drain should end as late as possible: {ended} of 60 s");
-        assert!(
-            record.phases[4].timed_out && record.phases[4].waiting_for[0].contains("3 recording(s)"),
-            "{record:#?}"
-        );
+        assert!(record.phases[4].timed_out && record.phases[4].waiting_for[0].contains("3 recordings"), "{record:#?}");
     }
 }

@@ -131,11 +131,14 @@ impl Cameras {
         let Some(inventory) = self.inventory.clone() else { return };
         let Some(listed) = inventory.cameras.get(stream) else { return };
         let camera = Arc::clone(self.credentials.effective(listed));
-        let with_refused = !self.has_worked(&inventory, &camera) || self.probes.is_refused(stream);
+        // Searching all cameras is slow, and a camera that is merely down says nothing about the others.
+        let with_refused = answer.is_ok() && (!self.has_worked(&inventory, &camera) || self.probes.is_refused(stream));
+        let concerns_others = matches!(answer, Ok(()) | Err(CameraFault::Password));
         let same_credentials = |other: &&Arc<Camera>| {
             other.name != *stream && self.credentials.effective(other).shares_credentials(&camera)
         };
-        let others: Vec<&Arc<Camera>> = inventory.cameras.values().filter(same_credentials).collect();
+        let others: Vec<&Arc<Camera>> =
+            inventory.cameras.values().take_while(|_| concerns_others).filter(same_credentials).collect();
         let was_forbidden = self.probes.is_forbidden(stream);
         let is_authenticated = |other: &&Arc<Camera>| {
             // The other camera may be down briefly while the recorder restarts.
@@ -298,10 +301,12 @@ impl Cameras {
                 orders.pull.push(camera);
                 continue;
             }
-            let is_tried = self.probes.held().any(|other| like(&camera, other))
-                || asked.iter().any(|other| camera.shares_credentials(other));
+            let is_tried = || {
+                self.probes.held().any(|other| like(&camera, other))
+                    || asked.iter().any(|other| camera.shares_credentials(other))
+            };
             let stays = self.stays(view, &camera.name);
-            let waits = !stays || is_tried || leaving + asked.len() >= MAX_CONCURRENT_REMOVALS;
+            let waits = !stays || leaving + asked.len() >= MAX_CONCURRENT_REMOVALS || is_tried();
             match before {
                 Some(before) if waits && (stays || is_available) => orders.pull.push(Arc::clone(before)),
                 None if waits && has_old_credentials => _ = orders.keep.insert(camera.name.clone()),
@@ -365,8 +370,7 @@ impl Cameras {
         self.apply_peer_rejections(view, &inventory, due, &elsewhere);
         let (credentials, placed) = (&self.credentials, &self.placed);
         let camera = |stream: &StreamName| Some(credentials.effective(inventory.cameras.get(stream)?));
-        let share_credentials =
-            |a: &StreamName, b: &StreamName| camera(a).zip(camera(b)).is_some_and(|(a, b)| a.shares_credentials(b));
+        let credentials_of = |stream: &StreamName| camera(stream)?.credentials_hash.as_deref();
         // Each set of credentials is probed first by the node that has the first camera using them.
         let mut firsts: BTreeMap<&String, &StreamName> = BTreeMap::new();
         for listed in inventory.cameras.values() {
@@ -385,7 +389,7 @@ impl Cameras {
                 || elsewhere.contains(login)
                 || is_first(login)
         };
-        let due = self.probes.take_due(now, &paths.ours, share_credentials, may_probe);
+        let due = self.probes.take_due(now, &paths.ours, credentials_of, may_probe);
         let ask = |(stream, after)| Some(Effect::ProbeCamera { camera: Arc::clone(camera(&stream)?), after });
         out.extend(due.into_iter().filter_map(ask));
     }

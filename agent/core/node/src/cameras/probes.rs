@@ -13,6 +13,9 @@
 //! MediaMTX also waits 5 s before it reconnects to a camera that has just disconnected. The agent probes such a camera
 //! immediately, and repeatedly while the camera restarts. As soon as the camera answers, its path is restored and
 //! MediaMTX connects without delay. A camera that keeps disconnecting is left to MediaMTX.
+//!
+//! Every removal makes MediaMTX rebuild all of its paths. If very many cameras are down, they are therefore probed in
+//! place, and a path is removed only after the camera has rejected its credentials.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,6 +28,8 @@ const PROBE_AFTER: Duration = Duration::from_secs(3);
 /// The maximum number of paths removed at a time. Each path change takes MediaMTX longer the more paths it has, and all
 /// cameras of a site may fail together.
 pub const MAX_CONCURRENT_REMOVALS: usize = 8;
+/// If more cameras than this deliver nothing, they are probed without removing their paths.
+const PROBE_IN_PLACE_ABOVE: usize = 100;
 
 /// For this long after a disconnect, the camera is assumed to be restarting and is probed frequently.
 const RESTART_WINDOW: Duration = Duration::from_secs(4);
@@ -74,6 +79,8 @@ struct SilentCamera {
     reported_by_peer: bool,
     /// The last time at which the camera was known to be down.
     last_down: Mono,
+    /// Whether the pending probe leaves the path in MediaMTX.
+    in_place: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,7 +135,9 @@ impl CameraProbes {
         let leaves =
             |(stream, camera): &(&StreamName, &SilentCamera)| camera.is_held() && in_mediamtx.contains(*stream);
         let mut slots = MAX_CONCURRENT_REMOVALS.saturating_sub(self.0.iter().filter(leaves).count());
+        let are_many = self.0.len() > PROBE_IN_PLACE_ABOVE;
         for (stream, camera) in &mut self.0 {
+            let is_silent = || cameras.get(stream).is_some_and(CameraState::is_silent);
             match camera.state {
                 // MediaMTX has not listed the path yet, and may be too busy to have tried it.
                 Stage::MediaMtxTrying { since, until }
@@ -136,9 +145,14 @@ impl CameraProbes {
                 {
                     camera.state = Stage::MediaMtxTrying { since, until: until.max(now + PROBE_AFTER) };
                 }
+                // A restarting camera is still removed, because that makes MediaMTX reconnect sooner.
                 Stage::MediaMtxTrying { until, .. }
-                    if until <= sampled_at && slots > 0 && cameras.get(stream).is_some_and(CameraState::is_silent) =>
+                    if until <= sampled_at && are_many && !camera.is_restarting(now) && is_silent() =>
                 {
+                    (camera.state, camera.in_place) = (Stage::Waiting { until: now }, true);
+                }
+                Stage::Waiting { .. } if camera.in_place && !is_silent() => camera.hand_to_mediamtx(now, PROBE_AFTER),
+                Stage::MediaMtxTrying { until, .. } if until <= sampled_at && slots > 0 && is_silent() => {
                     slots -= 1;
                     camera.state = Stage::Waiting { until: now };
                     camera.is_connected = !camera.is_restarting(now);
@@ -206,24 +220,24 @@ impl CameraProbes {
     /// Marks the cameras that are due as being probed, and returns each with the delay before its probe. A camera is
     /// due once its path is gone from MediaMTX and no other probe uses the same credentials. `may_probe` receives the
     /// time since the camera was last known to be down.
-    pub fn take_due(
+    pub fn take_due<'a>(
         &mut self,
         now: Mono,
         in_mediamtx: &BTreeSet<StreamName>,
-        share_credentials: impl Fn(&StreamName, &StreamName) -> bool,
+        credentials_of: impl Fn(&StreamName) -> Option<&'a str>,
         may_probe: impl Fn(&StreamName, Duration) -> bool,
     ) -> Vec<(StreamName, Duration)> {
-        let (mut asked, mut due) = (Vec::new(), Vec::new());
+        let (mut asked, mut due) = (BTreeSet::new(), Vec::new());
         for (stream, camera) in &self.0 {
             match camera.state {
                 // Record `disconnected`, so that a recorder's empty channels do not delay cameras that were delivering
                 // until now.
                 Stage::Probing { since } if now.since(since) < REJECTION_TIMEOUT => {
-                    asked.push((stream.clone(), camera.disconnected));
+                    asked.extend(credentials_of(stream).map(|credentials| (credentials, camera.disconnected)));
                 }
                 Stage::Waiting { until }
                     if until <= now
-                        && !in_mediamtx.contains(stream)
+                        && (camera.in_place || !in_mediamtx.contains(stream))
                         && may_probe(stream, now.since(camera.last_down)) =>
                 {
                     due.push((until, stream.clone()));
@@ -235,13 +249,9 @@ impl CameraProbes {
         let mut taken = Vec::new();
         for (_, stream) in due {
             let Some(camera) = self.0.get_mut(&stream) else { continue };
-            if !asked
-                .iter()
-                .any(|(other, disconnected)| *disconnected == camera.disconnected && share_credentials(&stream, other))
-            {
+            if credentials_of(&stream).is_none_or(|credentials| asked.insert((credentials, camera.disconnected))) {
                 camera.state = Stage::Probing { since: now };
                 let was_connected = std::mem::take(&mut camera.is_connected);
-                asked.push((stream.clone(), camera.disconnected));
                 taken.push((stream, if was_connected { DISCONNECT_DELAY } else { Duration::ZERO }));
             }
         }
@@ -257,7 +267,7 @@ impl CameraProbes {
         match answer {
             Err(fault) if fault.is_auth_failure() => {
                 camera.failures += 1;
-                camera.state = Stage::Waiting { until: now + backoff(camera.failures) };
+                (camera.state, camera.in_place) = (Stage::Waiting { until: now + backoff(camera.failures) }, false);
             }
             Err(_) if camera.is_restarting(now) => {
                 let pause = MIN_RESTART_PROBE_DELAY.max(now.since(camera.since) / 2);
@@ -295,6 +305,11 @@ impl CameraProbes {
             self.0.get(*stream).is_some_and(waits)
         };
         let others: BTreeSet<StreamName> = others.filter(waits).cloned().collect();
+        // MediaMTX must stop trying the rejected credentials on these cameras too.
+        self.0
+            .iter_mut()
+            .filter(|(stream, _)| others.contains(*stream))
+            .for_each(|(_, camera)| camera.in_place = false);
         let untried: Vec<&StreamName> = others.iter().filter(|other| !self.is_refused(other)).collect();
         // Forbidden channels are often adjacent, so try the last and the middle one.
         let (last, middle) = (untried.last().copied(), untried.get(untried.len() / 2).copied());
@@ -347,7 +362,7 @@ impl CameraProbes {
         if let Some(camera) = self.0.get_mut(stream).filter(|camera| now.since(camera.since) < PEER_REJECTION_TTL) {
             // Check again soon, because the other node may be about to learn that only one camera was affected.
             let until = now + if camera.reported_by_peer { PROBE_TIMEOUT } else { PEER_REJECTION_RECHECK };
-            camera.state = Stage::Waiting { until };
+            (camera.state, camera.in_place) = (Stage::Waiting { until }, false);
             (camera.why, camera.reported_by_peer, camera.failures) = (Some(CameraFault::Password), true, 2);
         }
     }
@@ -408,6 +423,7 @@ impl SilentCamera {
             why,
             since: now,
             last_down: now,
+            in_place: false,
             disconnected,
             recovered_at,
             is_connected,
@@ -418,11 +434,11 @@ impl SilentCamera {
 
     /// Whether the camera's path must be kept out of MediaMTX.
     const fn is_held(&self) -> bool {
-        !matches!(self.state, Stage::MediaMtxTrying { .. })
+        !self.in_place && !matches!(self.state, Stage::MediaMtxTrying { .. })
     }
 
     fn hand_to_mediamtx(&mut self, now: Mono, pause: Duration) {
-        self.state = Stage::MediaMtxTrying { since: now, until: now + pause };
+        (self.state, self.in_place) = (Stage::MediaMtxTrying { since: now, until: now + pause }, false);
     }
 
     fn is_refused(&self) -> bool {
@@ -498,7 +514,9 @@ mod tests {
                 let just_disconnected = self.just_disconnected && tenth == 0;
                 self.probes.update(now, now, self.cameras.iter().map(seen), |_| just_disconnected, &there);
                 let there = self.cameras.iter().filter(|name| !self.probes.is_withheld(name)).cloned().collect();
-                for (stream, _) in self.probes.take_due(now, &there, |_, _| self.same_credentials, |_, _| true) {
+                for (stream, _) in
+                    self.probes.take_due(now, &there, |_| self.same_credentials.then_some("shared"), |_, _| true)
+                {
                     self.probes.answered(now, &stream, "1", self.answer);
                     asked.push((tenth, stream));
                 }
@@ -540,7 +558,7 @@ mod tests {
             let (now, delivers) = (Mono(Duration::from_millis(100 * tenth)), tenth / 5 % 2 == 0);
             let seen = CameraState { stream: &names[0], hash: "1", available: Some(delivers), stays: true };
             probes.update(now, now, [seen].into_iter(), |_| tenth / 5 % 2 == 1 && tenth % 5 == 0, &there);
-            for (stream, _) in probes.take_due(now, &BTreeSet::new(), |_, _| false, |_, _| true) {
+            for (stream, _) in probes.take_due(now, &BTreeSet::new(), |_| None, |_, _| true) {
                 probes.answered(now, &stream, "1", Ok(()));
                 asked += 1;
             }
@@ -552,9 +570,9 @@ mod tests {
     fn probe_result_applies_only_to_the_probed_entry() {
         let (mut probes, names) = (CameraProbes::default(), names(1));
         probes.begin(Mono(Duration::ZERO), 0, &names[0], "1", |_| false);
-        let due = probes.take_due(Mono(Duration::ZERO), &BTreeSet::from([names[0].clone()]), |_, _| false, |_, _| true);
+        let due = probes.take_due(Mono(Duration::ZERO), &BTreeSet::from([names[0].clone()]), |_| None, |_, _| true);
         assert_eq!(due, [], "MediaMTX may still be connected to the camera");
-        let due = probes.take_due(Mono(Duration::ZERO), &BTreeSet::new(), |_, _| false, |_, _| true);
+        let due = probes.take_due(Mono(Duration::ZERO), &BTreeSet::new(), |_| None, |_, _| true);
         assert_eq!(due, [(names[0].clone(), Duration::ZERO)]);
         assert!(
             !probes.answered(Mono(Duration::ZERO), &names[0], "0", Ok(())),
@@ -582,7 +600,7 @@ mod tests {
         let names = names(16);
         names.iter().for_each(|name| probes.begin(Mono(Duration::ZERO), 0, name, "1", |_| true));
         let due = |probes: &mut CameraProbes| {
-            probes.take_due(Mono(Duration::ZERO), &BTreeSet::new(), |_, _| true, |_, _| true)
+            probes.take_due(Mono(Duration::ZERO), &BTreeSet::new(), |_| Some("shared"), |_, _| true)
         };
         assert_eq!(due(&mut probes), [(names[0].clone(), Duration::ZERO)]);
         assert_eq!(due(&mut probes), [], "a recorder locks the account after five failed attempts");
@@ -603,5 +621,22 @@ mod tests {
             (40, Some(MAX_CONCURRENT_REMOVALS)),
             "{by_tenth:?}"
         );
+    }
+
+    #[test]
+    fn many_unreachable_cameras_keep_their_paths_unless_they_reject_their_credentials() {
+        let (cameras, mut probes) = (names(500), CameraProbes::default());
+        let in_mediamtx: BTreeSet<StreamName> = cameras.iter().cloned().collect();
+        let now = Mono(PROBE_AFTER);
+        for at in [Mono(Duration::ZERO), now] {
+            let silent =
+                cameras.iter().map(|stream| CameraState { stream, hash: "h", available: Some(false), stays: true });
+            probes.update(at, at, silent, |_| false, &in_mediamtx);
+        }
+        assert_eq!(probes.take_due(now, &in_mediamtx, |_| None, |_, _| true).len(), cameras.len());
+        assert_eq!(probes.held().count(), 0);
+        probes.answered(now, &cameras[0], "h", Err(CameraFault::Password));
+        probes.answered(now, &cameras[1], "h", Err(CameraFault::Refused));
+        assert_eq!(probes.held().collect::<Vec<_>>(), [&cameras[0]]);
     }
 }

@@ -10,9 +10,14 @@ use mtxfleet_wire::{Mono, Role, StreamName, WorkerId};
 
 use super::Cameras;
 use crate::View;
+use crate::publishing::balancers::Balancers;
 
 /// How long recordings are kept (`delete_after` in the `mediamtx-config` crate).
 const RETENTION: Duration = Duration::from_secs(300);
+
+/// How long a balancer's stream counts after its last leg has closed. It reconnects within this time or not at all,
+/// because it ends with its last viewer and has no checkpoint.
+const BALANCER_RECONNECT_TIME: Duration = Duration::from_secs(5);
 
 /// The maximum number of worker and stream pairs to track. A drain does not wait for any beyond this.
 const MAX_TRACKED: usize = 10_000;
@@ -42,6 +47,12 @@ impl RecordingUse {
         self.sampled_at = now;
     }
 
+    fn forget_closed_streams(&mut self, is_of_balancer: impl Fn(&WorkerId) -> bool) {
+        let now = self.sampled_at;
+        self.last_read
+            .retain(|(worker, _), seen| now.since(*seen) <= BALANCER_RECONNECT_TIME || !is_of_balancer(worker));
+    }
+
     /// Counts the downloads in progress plus the disconnected workers. A worker that is reconnecting counts until its
     /// new leg is seen.
     pub(super) fn wanted_by(&self) -> u32 {
@@ -55,7 +66,12 @@ impl RecordingUse {
 impl Cameras {
     /// Records the workers that read cameras which this node owns or used to own. `of_drain` lists the cameras in the
     /// current drain.
-    pub fn note_readers<'a>(&mut self, view: View<'_>, of_drain: impl Iterator<Item = &'a StreamName>) {
+    pub fn note_readers<'a>(
+        &mut self,
+        view: View<'_>,
+        of_drain: impl Iterator<Item = &'a StreamName>,
+        balancers: &Balancers,
+    ) {
         if view.role() != Role::Ingestion {
             return;
         }
@@ -67,6 +83,7 @@ impl Cameras {
         let read = streams.filter(|report| !report.legs.is_empty() && is_recorded(&report.name));
         let reading = read.flat_map(|report| report.legs.iter().map(|leg| (leg.worker.clone(), report.name.clone())));
         self.recordings.update(view.now.mono, reading);
+        self.recordings.forget_closed_streams(|worker| balancers.owns_worker(worker));
     }
 }
 
@@ -80,6 +97,17 @@ mod tests {
 
     fn worker(name: &str) -> (WorkerId, StreamName) {
         (WorkerId::new(name).expect("valid"), StreamName::new("cam1").expect("valid"))
+    }
+
+    #[test]
+    fn stream_that_a_balancer_has_closed_counts_only_briefly() {
+        let mut used = RecordingUse::default();
+        used.update(at(0), [worker("anpr"), worker("lb-1-77.cam1")].into_iter());
+        for (seconds, wanted_by) in [(2, 2), (6, 1)] {
+            used.update(at(seconds), std::iter::empty());
+            used.forget_closed_streams(|worker| worker.as_str().starts_with("lb-1-"));
+            assert_eq!(used.wanted_by(), wanted_by);
+        }
     }
 
     #[test]

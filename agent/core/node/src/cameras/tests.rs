@@ -144,7 +144,7 @@ impl Site {
                 };
                 self.failed_authentications += usize::from(answer == Err(self.refusal));
                 let (stream, hash) = (camera.name.clone(), camera.hash.clone());
-                self.apply(Event::CameraProbed { stream, hash, answer });
+                self.apply(Event::CamerasProbed(vec![crate::event::ProbeResult { stream, hash, answer }]));
             }
             self.effects.push(effect);
         }

@@ -49,6 +49,8 @@ pub enum DrainRequest {
     YieldToEarlierDrain,
     /// Workers have connected although the node is already drained.
     DrainAgain,
+    /// The agent must exit by this time, and drains the node first.
+    ShutDown { deadline: mtxfleet_wire::Mono },
 }
 
 /// Facts outside the `View` that affect how a drain request is handled.
@@ -56,6 +58,8 @@ pub enum DrainRequest {
 pub struct Constraints {
     /// Whether an operator has protected this node from automatic drains.
     pub is_protected: bool,
+    /// Whether recordings that an operator asked to keep would be lost with this node.
+    pub holds_recordings: bool,
     /// Whether the cloud has the instance in standby or lists it as terminating. If the node returned to service, it
     /// would be drained again immediately.
     pub is_withdrawn_by_cloud: bool,
@@ -121,6 +125,8 @@ impl OwnDrain {
             DrainRequest::DrainByPlan { .. } if constraints.is_protected => {
                 self.by_plan.decline(now.mono, "the node is protected");
             }
+            // The load report already declines plans, so the orchestrator is about to withdraw this one.
+            DrainRequest::DrainByPlan { .. } if constraints.holds_recordings => {}
             DrainRequest::DrainByPlan { plan, token, reason } => {
                 self.request_drain(None, because(reason), Some((plan, token)), view, out);
             }
@@ -173,6 +179,7 @@ impl OwnDrain {
                 self.change_state(NodeState::Active, &why, out);
             }
             DrainRequest::DrainAgain => self.drain_again(view, out),
+            DrainRequest::ShutDown { deadline } => self.shut_down(deadline, view, out),
         }
     }
 

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mtxfleet_leader::Member;
 use mtxfleet_leader::health::partitioned;
 use mtxfleet_wire::{
-    CamerasReport, HealthFault, Liveness, LoadReport, NodeId, NodeState, Role, ServerHealth, StreamList, Subject,
+    CamerasReport, HealthFault, Liveness, LoadReport, NodeId, NodeState, ProblemReport, Role, ServerHealth, StreamList,
+    Subject,
 };
 
 use super::is_candidate;
@@ -29,6 +30,15 @@ impl Detected {
         self.add_with(kind, name, why, kind.remedy.into());
     }
 
+    /// Adds the reports whose kind this release knows.
+    fn add_reports(&mut self, reports: &[ProblemReport]) {
+        for report in reports {
+            if let Some(kind) = Kind::of(&report.problem) {
+                self.add(kind, &report.subject.name, &report.subject.why);
+            }
+        }
+    }
+
     /// Adds a problem with a remedy other than the kind's default.
     fn add_with(
         &mut self,
@@ -42,8 +52,10 @@ impl Detected {
     }
 }
 
-pub fn all(view: View<'_>, of: Parts<'_>) -> Found {
+/// `more` are problems that the caller has already detected.
+pub fn all(view: View<'_>, of: Parts<'_>, more: &[ProblemReport]) -> Found {
     let mut detected = Detected(Found::new());
+    detected.add_reports(more);
     for member in view.fleet.everyone() {
         match (member.liveness, &member.peer.load) {
             (Liveness::Alive, Some(load)) => check_load(member, load, &mut detected),
@@ -74,11 +86,7 @@ pub fn all(view: View<'_>, of: Parts<'_>) -> Found {
 
 fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
     let node = &member.peer.node;
-    for report in &load.findings {
-        if let Some(kind) = Kind::of(&report.problem) {
-            detected.add(kind, &report.subject.name, &report.subject.why);
-        }
-    }
+    detected.add_reports(&load.findings);
     if load.redis == Some(false) {
         detected.add(&kinds::REDIS_AWAY, node, "");
     }
@@ -99,7 +107,7 @@ fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
         let tried = match (health.needs_replacement, health.restarts) {
             (true, _) => "the node has asked to be replaced".to_owned(),
             (false, 0) => String::new(),
-            (false, restarts) => format!("MediaMTX was restarted {restarts} time(s)"),
+            (false, restarts) => format!("MediaMTX was restarted {}", mtxfleet_wire::counted(restarts, "time")),
         };
         let kind = Kind::for_fault(*fault);
         // MediaMTX may just be running with its old settings, and a restart would disconnect all clients.

@@ -17,6 +17,7 @@ use crate::cameras::UNREACHABLE_AFTER;
 use crate::publishing::Parts;
 use crate::publishing::balancers::Balancers;
 use crate::server::sample::AnonymousAccess;
+use crate::server::version::{Support, Version};
 use crate::tracking::present_since;
 
 /// How long after a drain a worker that did not acknowledge it is reported. Whether the worker was fixed is unknown
@@ -61,6 +62,7 @@ impl ProblemTracker {
         let is_isolated = if has_no_peers { view.settings.expected.others && !self.is_last } else { view.is_cut_off() };
         let mut found = Vec::from_iter(is_isolated.then(|| kinds::HEARS_NOBODY.found(me, "")));
         // If two reports have the same kind and subject, the first one is used.
+        found.extend(balancers.problems(now));
         let silent = balancers.missing(view);
         if !silent.is_empty() {
             found.push(kinds::BALANCER_SILENT.found(me, format!("no polls from {}", silent.join(", "))));
@@ -74,6 +76,9 @@ impl ProblemTracker {
         found.extend(is_apart.then(|| kinds::SEEDS_SILENT.found(me, "")));
         found.extend(archive_fails.map(|why| kinds::ARCHIVE_FAILS.found(me, why)));
         found.extend(disk(view, &of.health.report));
+        found.extend(view.server.disk_shortage(view.settings).map(|why| kinds::RETENTION_TOO_LONG.found(me, why)));
+        let untested = Version::parse(&view.server.own_file.version).filter(|it| it.support() == Support::Untested);
+        found.extend(untested.and_then(Version::problem).map(|why| kinds::MEDIAMTX_UNTESTED.found(me, why)));
         found
             .extend(of.sizing.cloud.iter().filter_map(|cloud| refused_by_cloud(view.role(), cloud.growing.notes(now))));
         found.extend(silent_path_reports(view, &self.silent_paths));
@@ -145,8 +150,11 @@ fn silent_path_reports(view: View<'_>, silent: &BTreeMap<StreamName, Mono>) -> i
         "" => "mediamtx".to_owned(),
         unit => format!("mediamtx@{unit}"),
     };
-    let why =
-        format!("defined in mediamtx.yml on {}; run `journalctl -u {unit}` there for the reason", view.settings.id);
+    let reason = match view.settings.supervisor {
+        super::Supervisor::Systemd => format!("run `journalctl -u {unit}` there for the reason"),
+        _ => "see the log of its mediamtx container for the reason".to_owned(),
+    };
+    let why = format!("defined in mediamtx.yml on {}; {reason}", view.settings.id);
     lasts.take(ProblemReport::MAX_PER_NODE / 2).map(move |(stream, _)| kinds::CAMERA_SILENT.found(stream, why.as_str()))
 }
 

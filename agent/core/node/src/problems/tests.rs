@@ -1,6 +1,7 @@
 //! Tests which problems the health summary reports for each kind of fault in a fleet. The tests run on virtual time.
 
 mod balancers;
+mod recordings;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -85,7 +86,7 @@ fn healthy_fleet_is_reported_only_after_startup() {
     advance(&mut world, 10, &fleet());
     let view = health(&world);
     assert!(view.healthy, "{view:?}");
-    assert_eq!(view.summary, "All well: 2 ingestion and 2 distribution node(s) in service, 0 camera(s) streaming.");
+    assert_eq!(view.summary, "Healthy: 2 ingestion nodes and 2 distribution nodes in service, 0 cameras streaming.");
 }
 
 #[test]
@@ -301,7 +302,7 @@ fn anonymous_access_is_critical_only_if_access_settings_forbid_it() {
         for _ in 0..25 {
             let at = world.after(1_000).now.mono;
             let takes = Some(AcceptedSources { publishers: true, ..AcceptedSources::default() });
-            let word = FileStatus { text: pending.to_owned(), waiting: vec![pending.to_owned()] };
+            let word = FileStatus { text: pending.to_owned(), waiting: vec![pending.to_owned()], own_settings: None };
             let own_file =
                 Arc::new(OwnFile { accepts: takes, open: Some(open), lacks_fleet, status: word, ..OwnFile::default() });
             world.apply(Event::Peers(fleet()));

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use mtxfleet_drain::Polls;
 use mtxfleet_leader::Member;
-use mtxfleet_wire::{Bitrate, Mono, NodeState, Role, ServerHealth};
+use mtxfleet_wire::{BalancerState, Bitrate, Mono, NodeState, ProblemReport, Role, ServerHealth, WorkerId};
 
+use super::balancer_states::{BalancerStates, is_stream_of};
 use crate::View;
 use crate::effect::BackendState;
 use crate::health::Health;
@@ -19,6 +20,8 @@ const POLLER_GONE: Duration = Duration::from_secs(30);
 const DOWN_AFTER: Duration = Duration::from_secs(3);
 /// A poller that has been silent for this long has stopped. Load balancers poll every second or two.
 pub const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Replaces `POLL_TIMEOUT` for a balancer that is draining or drained, because its pollers are expected to stop.
+const LEAVING_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of consecutive polls that identify a load balancer, as opposed to a manual test or a monitoring probe.
 pub const MIN_POLLS: u32 = 3;
 /// A load balancer that has polled for this long is treated as permanent rather than as a test.
@@ -95,6 +98,7 @@ pub struct Balancers {
     pollers: BTreeMap<String, Poller>,
     /// The same history keyed by load balancer name, because poller names can change when a load balancer reloads.
     balancers: BTreeMap<String, Poller>,
+    states: BalancerStates,
     pub polls_since_drain: BTreeMap<String, Polls>,
     /// The node's state at the last call to `follow`.
     state: Option<NodeState>,
@@ -127,11 +131,26 @@ impl Balancers {
         }
     }
 
+    /// Records the state that `mtxfleet balancer` sent with a poll.
+    pub fn state_reported(&mut self, now: Mono, poller_name: &str, state: BalancerState) {
+        self.states.record(now, balancer(poller_name), state);
+    }
+
+    /// Returns the problems with balancers that are stopped or down.
+    pub fn problems(&self, now: Mono) -> Vec<ProblemReport> {
+        self.states.problems(now)
+    }
+
+    /// Whether `worker` is a stream that a balancer reads for its viewers.
+    pub fn owns_worker(&self, worker: &WorkerId) -> bool {
+        self.balancers.keys().any(|name| is_stream_of(name, worker))
+    }
+
     /// Whether a load balancer with this name is known and has stopped polling.
     pub fn misses(&self, now: Mono, name: &str) -> bool {
         let is_silent =
             |(poller_name, poller): (&String, &Poller)| is_named(poller_name, name) && !poller.is_polling(now);
-        self.pollers.iter().chain(&self.balancers).any(is_silent)
+        self.pollers.iter().chain(&self.balancers).any(is_silent) || self.states.is_silent(now, name)
     }
 
     /// Forgets a load balancer that has been removed permanently.
@@ -139,6 +158,7 @@ impl Balancers {
         let stays = |poller_name: &String, poller: &mut Poller| !is_named(poller_name, name) || poller.is_polling(now);
         self.pollers.retain(stays);
         self.balancers.retain(stays);
+        self.states.forget(now, name);
     }
 
     /// Tracks the node's state. Polls counted before a drain starts are discarded.
@@ -154,8 +174,16 @@ impl Balancers {
     }
 
     /// Returns the configured or previously seen load balancers that are not polling. Returns nothing unless the node
-    /// is in service.
+    /// is in service. Balancers that are drained, or that [`Self::problems`] covers, are omitted.
     pub fn missing(&self, view: View<'_>) -> Vec<String> {
+        let mut silent = self.silent(view);
+        silent.retain(|name| {
+            !self.states.is_leaving(balancer(name)) && !self.states.is_silent(view.now.mono, balancer(name))
+        });
+        silent
+    }
+
+    fn silent(&self, view: View<'_>) -> Vec<String> {
         let now = view.now.mono;
         if view.state != NodeState::Active {
             return Vec::new();
@@ -183,8 +211,11 @@ impl Balancers {
     /// Returns the pollers that a drain must wait for. A client that has only just started to poll is included, because
     /// it may be a load balancer.
     pub fn known(&self, now: Mono) -> BTreeSet<String> {
-        let counts = |poller: &Poller| poller.is_polling(now) || poller.is_expected(now);
-        self.pollers.iter().filter(|(_, poller)| counts(poller)).map(|(poller_name, _)| poller_name.clone()).collect()
+        let counts = |(name, poller): &(&String, &Poller)| match self.states.is_leaving(balancer(name)) {
+            true => now.since(poller.last) < LEAVING_POLL_TIMEOUT,
+            false => poller.is_polling(now) || poller.is_expected(now),
+        };
+        self.pollers.iter().filter(counts).map(|(poller_name, _)| poller_name.clone()).collect()
     }
 
     /// Returns the state to report to load balancers. Returns `None` before the first MediaMTX sample, and while it is
@@ -243,6 +274,25 @@ fn weight(view: View<'_>) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn node_drain_does_not_wait_for_a_drained_balancer() {
+        let (mut balancers, at) = (Balancers::default(), |seconds| Mono(Duration::from_secs(seconds)));
+        for second in 0..70 {
+            for poller in ["drained/rtsp/me", "drained/distribution_hls/me", "dead/rtsp/me"] {
+                balancers.polled(at(second), poller.into(), BackendState::Up { weight: 100 });
+            }
+        }
+        balancers.state_reported(at(69), "drained/rtsp/me", BalancerState::Drained);
+        assert_eq!(Vec::from_iter(balancers.known(at(72))), ["dead/rtsp/me"]);
+        let owns = |worker: &str| balancers.owns_worker(&WorkerId::new(worker).expect("valid"));
+        assert!(
+            owns("dead-4711.site~gate")
+                && owns("dead-4711~balancer.cam1")
+                && !owns("dead-pixel.cam1")
+                && !owns("anpr-1.cam1")
+        );
+    }
 
     #[test]
     fn flood_of_names_is_bounded_and_does_not_evict_balancers() {

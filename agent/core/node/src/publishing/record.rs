@@ -6,6 +6,7 @@ use std::sync::Arc;
 use mtxfleet_drain::CameraMove;
 use mtxfleet_wire::{LoadReport, NodeState, NodeTls, Rtsps, UnixMillis};
 
+use crate::server::retention::HOLDS_RECORDINGS;
 use crate::{Node, Now};
 
 impl Node {
@@ -78,6 +79,8 @@ impl Node {
             joined_after: self.sizing.controls.joined_after(),
             leaves,
             unarchived: self.unarchived(),
+            recording: server.recording_report(settings),
+            own_settings: server.own_file.status.own_settings.clone(),
             notes: server.notes.clone(),
             waiting_settings: server.waiting_settings(),
             findings: self.problems.own.clone(),
@@ -107,9 +110,12 @@ impl Node {
     fn status(&self, now: Now) -> (NodeState, bool, Option<String>, bool) {
         let drain = &self.drain;
         let is_kept = drain.state == NodeState::Offline && drain.keeps_machine();
-        let leaves = drain.state == NodeState::Active && self.machine.vacate_reason(now.wall).is_some();
+        let leaves = drain.state == NodeState::Active && self.machine.vacate_reason(now.wall).is_some()
+            || drain.state == NodeState::Draining && self.is_shutting_down();
         let is_protected = self.sizing.controls.is_protected() || is_kept;
-        (drain.state, is_protected, drain.declines().map(str::to_owned), leaves)
+        // Orchestrators of every release skip a node that declines.
+        let declines = drain.declines().or_else(|| self.must_keep_recordings().then_some(HOLDS_RECORDINGS));
+        (drain.state, is_protected, declines.map(str::to_owned), leaves)
     }
 
     /// Returns the number of cameras that count as this node's load. Cameras that another node has taken over count

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use mtxfleet_leader::Member;
 use mtxfleet_leader::scaler::LaunchTimes;
 use mtxfleet_wire::{
-    AvailabilityView, Control, DecisionView, DrainView, FleetView, HealthView, Liveness, MemberView, Mono, NodeId,
-    NodeState, OrchestratorView, Role, ServerHealth, StreamName, StreamReport,
+    AvailabilityView, Control, DecisionView, DrainView, FleetView, HealthView, MemberView, Mono, NodeId, NodeState,
+    OrchestratorView, Role, ServerHealth, StreamName, StreamReport,
 };
 
 use crate::drain::totals::Totals;
@@ -38,7 +38,7 @@ impl Node {
 
     /// Returns the streams of each member that is not dead.
     pub fn streams_by_node(&self) -> Vec<(NodeId, Arc<[StreamReport]>)> {
-        let alive = self.fleet.everyone().filter(|member| member.liveness != Liveness::Dead);
+        let alive = self.fleet.everyone().filter(|member| !member.is_presumed_dead());
         alive.map(|member| (member.peer.node.clone(), Arc::clone(&member.peer.streams))).collect()
     }
 
@@ -102,9 +102,10 @@ impl Node {
         self.drain.state == NodeState::Offline
     }
 
-    /// Whether the node is drained and its instance is not being kept.
+    /// Whether the node leaves the member list when its agent stops. It does after a shutdown drain, and after any other
+    /// drain that did not keep its machine.
     pub fn is_leaving_permanently(&self) -> bool {
-        self.is_offline() && !self.drain.keeps_machine()
+        self.is_shutting_down() || self.is_offline() && !self.drain.keeps_machine()
     }
 
     /// Checks that the node is in service, MediaMTX is healthy and the disk has enough free space.
@@ -115,6 +116,11 @@ impl Node {
         let mut reasons = Vec::new();
         if self.drain.state != NodeState::Active {
             reasons.push(format!("the node is {}", self.drain.state));
+        }
+        // A rollout must not continue while the new pod lacks the users that were added with the command line.
+        let lacks_settings = self.fleet.me().peer.settings.as_ref().is_some_and(|settings| settings.waits);
+        if lacks_settings && matches!(self.settings.supervisor, crate::problems::Supervisor::Kubernetes { .. }) {
+            reasons.push("the node has not applied the fleet settings yet".to_owned());
         }
         match &self.server.health {
             ServerHealth::Up => {}

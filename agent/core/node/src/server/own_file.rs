@@ -7,10 +7,8 @@ use std::path::Path;
 use mtxfleet_wire::Role;
 
 use super::sample::OwnFile;
+use super::version::{Support, Version};
 use crate::NodeSettings;
-
-/// The oldest MediaMTX version that supports the rendered configuration and the API fields that the agent reads.
-const MIN_VERSION: (u32, u32, u32) = (1, 20, 1);
 
 /// The maximum number of paths listed in one warning.
 const MAX_LISTED_PATHS: usize = 5;
@@ -19,14 +17,9 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
     // `rtsp` is the address that this node advertises.
     let (role, rtsp) = (settings.facts.role, &settings.facts.rtsp);
     let mut notes = Vec::new();
-    if version(&file.version).is_some_and(|version| version < MIN_VERSION) {
-        let (major, minor, patch) = MIN_VERSION;
-        notes.push(format!(
-            "MediaMTX {} is too old, and {major}.{minor}.{patch} is needed: iPhones may be unable to play, \
-             and drains may disconnect viewers",
-            file.version
-        ));
-    }
+    // An untested version is not a fault, so it is reported separately.
+    let too_old = Version::parse(&file.version).filter(|version| version.support() != Support::Untested);
+    notes.extend(too_old.and_then(Version::problem));
     if file.has_passwords_in_paths {
         notes.push(
             "a path in mediamtx.yml sets publishUser, readUser or a similar key, so MediaMTX rejects path \
@@ -95,12 +88,6 @@ fn recording_warning(recorded: &BTreeSet<String>, directory: Option<&Path>) -> O
     ))
 }
 
-/// Parses a version such as `v1.20.1`. Returns `None` for a custom build without a version.
-fn version(text: &str) -> Option<(u32, u32, u32)> {
-    let mut parts = text.trim_start_matches('v').split(['.', '-', ' ']).map(|part| part.parse().ok());
-    Some((parts.next()??, parts.next()??, parts.next()??)).filter(|version| *version != (0, 0, 0))
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::sample::FileStatus;
@@ -120,7 +107,7 @@ mod tests {
             assert_eq!(warnings(Role::Ingestion, of(fine)), "", "{fine}");
         }
         for old in ["v1.9.3", "v1.15.1 or older", "v1.20.0"] {
-            assert!(warnings(Role::Distribution, of(old)).contains("1.20.1 is needed"), "{old}");
+            assert!(warnings(Role::Distribution, of(old)).contains("supported versions are 1.20.1"), "{old}");
         }
         let on_demand = OwnFile { on_demand: vec!["gate".to_owned()], ..OwnFile::default() };
         assert!(warnings(Role::Ingestion, on_demand.clone()).contains("gate"));
@@ -132,7 +119,7 @@ mod tests {
             warnings(Role::Ingestion, berlin.clone()).contains("TZ=UTC")
                 && warnings(Role::Distribution, berlin).is_empty()
         );
-        let state = FileStatus { text: "it waits".to_owned(), waiting: vec!["hls".to_owned()] };
+        let state = FileStatus { text: "it waits".to_owned(), waiting: vec!["hls".to_owned()], own_settings: None };
         let waits = OwnFile { status: state, ..OwnFile::default() };
         assert_eq!(warnings(Role::Distribution, waits), "it waits");
         let passwords = OwnFile { has_passwords_in_paths: true, ..OwnFile::default() };

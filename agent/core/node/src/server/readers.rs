@@ -1,7 +1,7 @@
 //! Classifies MediaMTX's sessions as worker legs, other RTSP readers, viewers and publishers. Connections between the
 //! fleet's own nodes do not count as readers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_drain::{ObservedLeg, Reader};
 use mtxfleet_wire::{Bitrate, LegId, NodeId, StreamName, WorkerId};
@@ -88,8 +88,17 @@ impl Readers {
     /// Counts the workers. A migrating worker briefly has two legs, but counts once so that a handover does not look
     /// like growth.
     pub fn workers(&self) -> u32 {
-        let named: std::collections::BTreeSet<_> = self.legs.iter().map(|leg| (&leg.worker, &leg.stream)).collect();
-        (named.len() + self.anonymous.len()) as u32
+        self.distinct_legs(|worker| worker.balancer().is_none()) + self.anonymous.len() as u32
+    }
+
+    /// Counts the streams that load balancers read for their viewers.
+    pub fn balancer_streams(&self) -> u32 {
+        self.distinct_legs(|worker| worker.balancer().is_some())
+    }
+
+    fn distinct_legs(&self, is_counted: impl Fn(&WorkerId) -> bool) -> u32 {
+        let legs = self.legs.iter().filter(|leg| is_counted(&leg.worker));
+        legs.map(|leg| (&leg.worker, &leg.stream)).collect::<BTreeSet<_>>().len() as u32
     }
 }
 
@@ -192,5 +201,13 @@ mod tests {
             || vec![session("1", Protocol::Rtsp, "worker=%20%&leg="), session("2", Protocol::Rtsp, "&&=&worker")];
         assert_eq!(readers(strange(), AnonymousRtsp::Worker).anonymous.len(), 2);
         assert_eq!(readers(strange(), AnonymousRtsp::Viewer).viewers.len(), 2);
+    }
+
+    #[test]
+    fn load_balancer_is_not_counted_as_a_worker() {
+        let queries =
+            ["worker=lb-1-77~balancer.cam1&leg=a", "worker=lb-1-77~balancer.cam1&leg=b", "worker=plates&leg=c"];
+        let seen = readers(queries.map(|query| session(query, Protocol::Rtsp, query)).into(), AnonymousRtsp::Worker);
+        assert_eq!((seen.workers(), seen.balancer_streams(), seen.legs.len()), (1, 1, 3));
     }
 }

@@ -44,6 +44,7 @@ pub struct OwnFile {
     pub trusts: String,
     /// The `recordPath` values of recordings that workers can read. `None` if unknown.
     pub recorded: Option<BTreeSet<String>>,
+    pub retentions: super::retention::Retentions,
     /// Whether MediaMTX runs in a time zone that differs from UTC, at least in summer.
     pub has_local_time: bool,
     pub status: FileStatus,
@@ -57,6 +58,8 @@ pub struct FileStatus {
     pub text: String,
     /// The MediaMTX names of the settings that are pending until no client is connected.
     pub waiting: Vec<String>,
+    /// The value for `LoadReport::own_settings`.
+    pub own_settings: Option<String>,
 }
 
 /// The kinds of streams that the configured paths accept.

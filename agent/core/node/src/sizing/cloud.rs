@@ -78,6 +78,14 @@ impl Cloud {
         !is_listed || self.growing.termination_blocker(instance).is_some()
     }
 
+    /// Whether the member has an instance that a current listing of the group no longer contains.
+    pub fn has_removed(&self, now: Mono, member: &Member) -> bool {
+        self.growing
+            .group(now)
+            .zip(member.instance())
+            .is_some_and(|(group, instance)| group.instance(instance).is_none())
+    }
+
     /// Returns the replaced and terminating instances for this node's health report, from which the next orchestrator
     /// learns about them.
     pub fn machines(&self, now: Mono) -> InstanceReports {

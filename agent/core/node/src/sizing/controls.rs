@@ -23,7 +23,8 @@ const MAX_REASON_BYTES: usize = 500;
 /// gossip.
 const IMAGES_KEPT: usize = 100;
 
-/// After this long in contact with peers, a new node is assumed to know every command issued before it joined.
+/// The time that gossip needs to bring a new node all earlier operator commands, such as `pause` and `protect`. It
+/// counts from the first contact with a peer.
 const JOINED_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -83,6 +84,15 @@ impl Controls {
         self.joined_after.unwrap_or(u64::MAX)
     }
 
+    /// Whether an operator has forced a renewal that applies to this node, accepting the loss of its recordings.
+    pub fn is_renewed_by_force(&self, facts: &mtxfleet_wire::NodeFacts) -> bool {
+        self.renewal(facts.role).filter(|renewal| renewal.force && !renewal.stopped).is_some_and(|renewal| {
+            let has_old_image =
+                renewal.old_images.as_ref().zip(facts.image.as_ref()).map(|(old, own)| old.contains(own));
+            has_old_image.unwrap_or(self.joined_after() < renewal.since)
+        })
+    }
+
     fn last_renewal(&self, role: Role) -> u64 {
         self.renewal(role).map_or(0, |renewal| renewal.version)
     }
@@ -121,7 +131,7 @@ impl Controls {
 
     /// Starts, stops or continues the replacement of all instances of a role. `own` is this node's role.
     pub fn renew(&mut self, now: Now, me: &NodeId, own: Role, order: RenewalCommand, fleet: &Fleet) {
-        let RenewalCommand { role, step, image, why } = order;
+        let RenewalCommand { role, step, image, force, why } = order;
         // The node that receives the command predates it.
         let last = self.last_renewal(own);
         self.joined_after.get_or_insert(last);
@@ -140,7 +150,8 @@ impl Controls {
         };
         let (by, at, why) = (me.clone(), now.wall, truncate_reason(why));
         let stopped = step == RenewalStep::Stop;
-        let renewal = Some(Renewal { version, since, stopped, old_images, by: by.clone(), why, at });
+        let force = force || step != RenewalStep::Begin && known.is_some_and(|known| known.force);
+        let renewal = Some(Renewal { version, since, stopped, old_images, force, by: by.clone(), why, at });
         let known = self.of(role).cloned();
         let register =
             known.unwrap_or(Control { role, paused: false, version: 0, by, why: String::new(), at, renewal: None });
@@ -199,7 +210,13 @@ mod tests {
             let mut peer = peer("b", role);
             peer.facts.as_mut().expect("set").image = Some(image(there));
             fleet.update(Mono::default(), vec![peer]);
-            let order = RenewalCommand { role, step: RenewalStep::Begin, image: Some(image(new)), why: String::new() };
+            let order = RenewalCommand {
+                role,
+                step: RenewalStep::Begin,
+                image: Some(image(new)),
+                force: false,
+                why: String::new(),
+            };
             controls.renew(Now::default(), &me, role, order, &fleet);
             controls.renewal(role).and_then(|renewal| renewal.old_images.clone()).expect("an image was named")
         };

@@ -12,7 +12,7 @@ use mtxfleet_leader::engine::{Decision, MetricRule, Reason, Rule};
 use mtxfleet_leader::{Evaluation, Note};
 use mtxfleet_wire::{
     DecisionEffect, DecisionView, DecisionsReport, InputsView, MetricView, Mono, NodeId, OutcomeView, PlannedDrain,
-    Role, Token, UnixMillis,
+    Role, Token, UnixMillis, counted,
 };
 
 /// The maximum number of entries, which typically covers several hours.
@@ -170,9 +170,9 @@ pub fn log(decision: &DecisionView) {
     let what = match decision.outcome {
         OutcomeView::Nothing => "to do nothing".to_owned(),
         OutcomeView::Grow { cancel, launch } => {
-            format!("to launch {launch} node(s) and return {cancel} to service")
+            format!("to launch {} and return {cancel} to service", counted(launch, "node"))
         }
-        OutcomeView::Shrink { drain } => format!("to drain {drain} node(s)"),
+        OutcomeView::Shrink { drain } => format!("to drain {}", counted(drain, "node")),
     };
     let only = if decision.effect == DecisionEffect::Live { "" } else { " (not applied as decided)" };
     let victims = decision.victims.iter().map(|victim| format!("draining {} because {}", victim.node, victim.why));

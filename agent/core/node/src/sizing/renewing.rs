@@ -47,7 +47,7 @@ impl<'a> Renewing<'a> {
                 Some(is_old) => is_old,
                 None => was_there,
             };
-            if (goes || load.leaves) && !load.protected {
+            if (goes || load.leaves && load.state == mtxfleet_wire::NodeState::Active) && !load.protected {
                 renewing.left.insert(&member.peer.node);
                 renewing.postponed.extend(load.declines.as_deref().map(|why| (&member.peer.node, why)));
             }

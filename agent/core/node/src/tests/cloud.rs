@@ -229,3 +229,42 @@ fn drained_node_disconnects_cameras() {
     world.apply(Event::Peers(vec![peer("b", Role::Ingestion)]));
     assert_eq!(disconnected(&mut world, &[camera]), ["session-camera"]);
 }
+
+fn exits(effects: &[Effect]) -> bool {
+    effects.iter().any(|effect| matches!(effect, Effect::Exit))
+}
+
+#[test]
+fn shutdown_drains_and_exits_without_saving_or_terminating_the_instance() {
+    let settings = NodeSettings { exit_when_drained: false, ..in_a_cloud(Some("pod-1")) };
+    let (mut world, _) = World::with(settings, None);
+    world.after(5_000).sample(&[]);
+    // The node is the last of its role and cannot reach Redis, so an ordinary drain would be refused.
+    let mut effects = world.apply(Event::ShutdownRequested(Duration::from_secs(60)));
+    assert_eq!(world.node.drain.state, NodeState::Draining);
+    assert!(world.node.load(world.now).leaves && !exits(&effects));
+    while !exits(&effects) {
+        effects.extend(world.after(200).sample(&[]));
+    }
+    assert_eq!(world.node.drain.state, NodeState::Offline);
+    effects.extend(world.after(1_000).apply(Event::Tick));
+    assert_eq!(cloud_request(&effects), None, "terminating would lower the replica count");
+    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Persist(Some(_)))));
+}
+
+#[test]
+fn shutdown_exits_at_its_deadline_if_mediamtx_does_not_respond() {
+    let mut world = World::serving(Role::Distribution);
+    world.sample(&[worker_session("a")]);
+    world.apply(Event::ShutdownRequested(Duration::from_secs(20)));
+    let answer = answer(&world.apply(Event::UndrainRequested { ticket: TICKET })).cloned();
+    assert!(matches!(answer, Some(Err(DrainRefusal::InstanceTerminating))), "{answer:?}");
+    assert!(exits(&world.after(20_000).apply(Event::Tick)));
+}
+
+#[test]
+fn operators_drain_survives_a_shutdown() {
+    let mut world = World::draining(Role::Distribution);
+    world.apply(Event::ShutdownRequested(Duration::from_secs(60)));
+    assert!(world.node.drain.saved().is_some());
+}

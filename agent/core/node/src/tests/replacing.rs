@@ -128,7 +128,7 @@ impl Harness {
                     self.drained = plan.drains.keys().map(ToString::to_string).collect()
                 }
                 Effect::Cloud(ask) if self.listing_incomplete && ask.call == CloudCall::Describe => {
-                    let answer = Err(CloudError::Incomplete("2 instance(s)".into()));
+                    let answer = Err(CloudError::Incomplete("2 instances".into()));
                     self.event(Event::CloudAnswered { number: ask.number, answer });
                 }
                 Effect::Cloud(ask) => {
@@ -487,7 +487,7 @@ fn incomplete_listing_prevents_scale_in_and_the_decision_says_why() {
     played.run(100);
     let last = played.world.node.decision_views(Role::Distribution).pop().expect("decided");
     assert!(played.drained.is_empty(), "{last:#?}");
-    assert!(last.reasons.iter().any(|reason| reason.contains("incomplete: 2 instance(s)")), "{last:#?}");
+    assert!(last.reasons.iter().any(|reason| reason.contains("incomplete: 2 instances")), "{last:#?}");
     played.listing_incomplete = false;
     // The orchestrator retries the listing after a back-off of up to one minute.
     played.run(90);
@@ -505,7 +505,7 @@ fn network_failure_between_nodes_is_reported_in_the_decisions() {
     played.peers[0].load.as_mut().expect("the peer has a load report").health = Some(report);
     played.run(5);
     let last = played.world.node.decision_views(Role::Distribution).pop().expect("decided");
-    let expected = "d is healthy, but 1 node(s), including b, cannot reach its RTSP port; check the network";
+    let expected = "d is healthy, but 1 node, including b, cannot reach its RTSP port; check the network";
     assert!(last.reasons.iter().any(|reason| reason == expected), "{last:#?}");
 }
 
@@ -520,6 +520,6 @@ fn failing_cloud_is_reported_as_a_problem_until_it_recovers() {
         of_cloud.map(|concerned| concerned.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(problems_after(false, 45), [] as [&str; 0]);
-    assert_eq!(problems_after(true, 45), ["distribution (the cloud's instance listing is incomplete: 2 instance(s))"]);
+    assert_eq!(problems_after(true, 45), ["distribution (the cloud's instance listing is incomplete: 2 instances)"]);
     assert_eq!(problems_after(false, 75), [] as [&str; 0]);
 }

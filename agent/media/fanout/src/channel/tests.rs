@@ -1,84 +1,74 @@
-use bytes::Bytes;
-use mtxfleet_ai_client::Codec;
+use std::sync::atomic::Ordering::Relaxed;
 
+use mtxfleet_codec::RtpPacket;
+use mtxfleet_rtsp::Socket;
+use tokio::sync::mpsc;
+
+use super::subscriber::QUEUE_BYTES;
 use super::*;
+use crate::writer::{self, IdleWriter};
 
-pub(crate) fn video() -> Track {
-    Track {
-        media: "video".to_owned(),
-        encoding: "h264".to_owned(),
-        codec: Codec::H264,
-        clock_rate: 90_000,
-        parameter_sets: Bytes::new(),
-        payload_type: 96,
-        rtpmap: Some("H264/90000".to_owned()),
-        fmtp: Some("packetization-mode=1".to_owned()),
-    }
-}
+pub(crate) const VIDEO: &str = "m=video 0 RTP/AVP 96\r\na=rtpmap:96 H264/90000\r\na=fmtp:96 packetization-mode=1\r\n";
+pub(crate) const AUDIO: &str = "m=audio 0 RTP/AVP 0\r\n";
 
-pub(crate) fn audio() -> Track {
-    Track {
-        media: "audio".to_owned(),
-        encoding: "pcmu".to_owned(),
-        codec: Codec::Other,
-        clock_rate: 8_000,
-        payload_type: 0,
-        rtpmap: None,
-        fmtp: None,
-        ..video()
-    }
+pub(crate) fn channel(medias: &[&str]) -> Channel {
+    Channel::new(Description::parse(medias.concat().as_bytes()), Audience::Viewers)
 }
 
 impl Channel {
-    /// As [`Channel::push`], with `length` bytes whose first ones are `number`, in as few packets as can be.
-    pub(crate) fn push_test_unit(&self, track: usize, keyframe: bool, number: u32, length: usize) {
-        self.push_test_frame(track, keyframe, number, length, Following::Later);
+    /// Pushes a frame of `length` bytes whose timestamp and first bytes are `number`.
+    pub(crate) fn push_test_unit(&self, track: usize, is_keyframe: bool, number: u32, length: usize) {
+        self.push_test_frame(track, is_keyframe, number, length, NextFrame::Later);
     }
 
-    pub(crate) fn push_test_frame(&self, track: usize, keyframe: bool, number: u32, length: usize, next: Following) {
+    pub(crate) fn push_test_frame(&self, track: usize, is_keyframe: bool, number: u32, length: usize, next: NextFrame) {
         let mut bytes = number.to_be_bytes().to_vec();
         bytes.resize(length.max(4), 0);
-        let payloads: Vec<_> = bytes.chunks(65_000).map(|payload| (payload, true)).collect();
-        let inner = &mut *self.lock();
-        let unit = inner.numberings[track].number(track, keyframe, i64::from(number), None, &payloads);
-        inner.hand_out(unit, next, self.main);
+        let packet = |(sequence, payload): (u16, &[u8])| RtpPacket::new(sequence, 0, true, payload.to_vec().into());
+        let packets: Vec<_> = (0..).zip(bytes.chunks(65_000)).map(packet).collect();
+        self.push(
+            InputFrame { track, packets: &packets, leg: None, timestamp: number, is_keyframe, wall: None },
+            None,
+            next,
+        );
     }
 
-    /// Bytes in the queue of each reader.
+    /// The bytes in each viewer's queue.
     pub(crate) fn queued(&self) -> Vec<usize> {
-        self.lock().readers.iter().map(|reader| reader.to.counters.queued.load(Relaxed)).collect()
+        self.lock().subscribers.iter().map(|subscriber| subscriber.sink.counters.queued.load(Relaxed)).collect()
     }
 }
 
-pub(crate) struct Seat {
+/// A viewer without a connection.
+pub(crate) struct TestViewer {
     queue: mpsc::Receiver<Outgoing>,
     counters: Arc<Counters>,
-    idle: Arc<Idle>,
-    starts: Vec<Option<FirstPacket>>,
+    idle: Arc<IdleWriter>,
+    starts: Vec<Option<StartPosition>>,
 }
 
-impl Seat {
+impl TestViewer {
     pub(crate) fn join(channel: &Channel, items: usize) -> Self {
         let (sender, queue) = mpsc::channel(items);
-        let (counters, idle) = <(Arc<Counters>, Arc<Idle>)>::default();
+        let (counters, idle) = <(Arc<Counters>, Arc<IdleWriter>)>::default();
         let mut starts = Vec::new();
         let channels = channel.tracks.iter().enumerate().map(|(n, _)| Some((2 * n as u8, 2 * n as u8 + 1))).collect();
-        let reader = Reader {
+        let sink = Sink {
             channels,
             queue: sender,
             counters: Arc::clone(&counters),
             idle: Arc::clone(&idle),
             wants_fillers: false,
         };
-        let joined = channel.join(reader, |given| {
+        let joined = channel.join(sink, true, |given| {
             starts = given.to_vec();
             b"PLAY".to_vec()
         });
-        joined.expect("room for the answer");
+        joined.expect("room for the response");
         Self { queue, counters, idle, starts }
     }
 
-    /// Track and time of each unit that waits, after the answer if that still waits.
+    /// Empties the queue and returns the track and timestamp of each frame in it.
     pub(crate) fn take(&mut self) -> Vec<(usize, u32)> {
         let mut taken = Vec::new();
         while let Ok(outgoing) = self.queue.try_recv() {
@@ -90,14 +80,15 @@ impl Seat {
         taken
     }
 
-    /// As the reader's connection has it.
     pub(crate) fn into_backlog(self, latest: Option<Duration>) -> crate::backlog::Backlog {
         crate::backlog::Backlog::new(self.queue, self.counters, latest)
     }
 
-    /// As his session does.
     pub(crate) async fn write_to(self, to: tokio::io::DuplexStream) -> std::io::Result<()> {
-        writer::write_all(to, self.queue, (self.counters, self.idle), None, writer::Before::default()).await
+        let (_, to) = tokio::io::split(Socket::Right(Box::new(to)));
+        writer::write_all(to, self.queue, (self.counters, self.idle), None, writer::Inherited::default())
+            .await
+            .map(drop)
     }
 
     pub(crate) fn discarded(&self) -> u64 {
@@ -106,82 +97,105 @@ impl Seat {
 }
 
 #[test]
-fn a_reader_begins_at_the_last_keyframe_with_all_that_followed_it() {
-    let channel = Channel::new("cam1", vec![video(), audio()]);
+fn new_viewer_starts_at_the_latest_keyframe() {
+    let channel = channel(&[VIDEO, AUDIO]);
     for (track, keyframe, number) in
         [(0, true, 1), (1, true, 2), (0, true, 3), (0, false, 4), (1, true, 5), (0, false, 6)]
     {
         channel.push_test_unit(track, keyframe, number, 100);
     }
-    let mut seat = Seat::join(&channel, 64);
-    assert_eq!(seat.take(), [(0, 3), (0, 4), (1, 5), (0, 6)]);
-    assert_eq!(seat.starts[0].map(|start| start.timestamp), Some(3));
-    assert_eq!(seat.starts[1].map(|start| start.timestamp), Some(5));
+    let mut viewer = TestViewer::join(&channel, 64);
+    assert_eq!(viewer.take(), [(0, 3), (0, 4), (1, 5), (0, 6)]);
+    assert_eq!(viewer.starts[0].map(|start| start.timestamp), Some(3));
+    assert_eq!(viewer.starts[1].map(|start| start.timestamp), Some(5));
     channel.push_test_unit(0, false, 7, 100);
-    assert_eq!(seat.take(), [(0, 7)]);
-    assert_eq!(seat.discarded(), 0);
+    assert_eq!(viewer.take(), [(0, 7)]);
+    assert_eq!(viewer.discarded(), 0);
 }
 
 #[test]
-fn without_a_kept_keyframe_a_reader_waits_for_the_next_but_not_for_sound() {
-    let channel = Channel::new("cam1", vec![video(), audio()]);
-    channel.push_test_unit(0, false, 1, 100);
-    let mut seat = Seat::join(&channel, 64);
-    for (track, keyframe, number) in [(0, false, 2), (1, true, 3), (0, true, 4), (0, false, 5)] {
-        channel.push_test_unit(track, keyframe, number, 100);
-    }
-    assert_eq!(seat.take(), [(1, 3), (0, 4), (0, 5)]);
-    assert_eq!((seat.starts[0], seat.discarded()), (None, 0));
+fn without_a_cached_keyframe_a_viewer_starts_at_the_next_frame() {
+    let channel = channel(&[VIDEO, AUDIO]);
+    channel.push_test_unit(0, false, 10_000, 100);
+    let mut viewer = TestViewer::join(&channel, 64);
+    channel.push_test_unit(0, false, 13_600, 100);
+    assert_eq!(viewer.take(), [(0, 13_600)]);
+    assert_eq!(viewer.starts, [Some(StartPosition { sequence: 1, timestamp: 1_000 }), None]);
 }
 
 #[test]
-fn after_a_gap_a_picture_begins_and_goes_on_at_the_next_keyframe_and_sound_at_once() {
-    let channel = Channel::new("cam1", vec![video(), audio()]);
-    let mut reads = Seat::join(&channel, 64);
+fn forwarding_continues_after_a_gap_but_the_damaged_cache_is_dropped() {
+    let channel = channel(&[VIDEO]);
+    let mut playing = TestViewer::join(&channel, 64);
     channel.push_test_unit(0, true, 1, 100);
-    [0, 1].iter().for_each(|track| channel.gap(*track));
+    channel.gap(0, 5);
     channel.push_test_unit(0, false, 2, 100);
-    let mut joins = Seat::join(&channel, 64);
-    for (track, keyframe, number) in [(0, false, 3), (1, true, 4), (0, true, 5), (0, false, 6)] {
-        channel.push_test_unit(track, keyframe, number, 100);
-    }
-    assert_eq!(reads.take(), [(0, 1), (1, 4), (0, 5), (0, 6)]);
-    assert_eq!(joins.take(), [(1, 4), (0, 5), (0, 6)]);
-    assert_eq!((reads.discarded(), joins.discarded()), (0, 0), "neither was too slow");
+    let mut joining = TestViewer::join(&channel, 64);
+    channel.push_test_unit(0, false, 3, 100);
+    assert_eq!((playing.take(), joining.take()), (vec![(0, 1), (0, 2), (0, 3)], vec![(0, 3)]));
+    assert_eq!(joining.starts[0].map(|start| start.sequence), Some(7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_viewer_of_a_stream_without_keyframes_is_not_stuck() {
+    let channel = channel(&[VIDEO]);
+    let mut slow = TestViewer::join(&channel, 2);
+    (1..=2).for_each(|number| channel.push_test_unit(0, false, number, 100));
+    assert_eq!(slow.take(), [(0, 1)]);
+    channel.push_test_unit(0, false, 3, 100);
+    tokio::time::advance(2 * MAX_KEYFRAME_WAIT).await;
+    channel.push_test_unit(0, false, 4, 100);
+    assert_eq!(slow.take(), [(0, 4)]);
 }
 
 #[test]
-fn who_waits_long_for_a_keyframe_gets_signs_of_life_and_who_reads_gets_none() {
-    let channel = Channel::new("cam1", vec![video()]);
-    let mut seat = Seat::join(&channel, 64);
-    let ssrc = channel.ssrc(0).expect("a track").to_be_bytes();
-    let mut signs = || {
+fn parameter_sets_are_inserted_only_after_they_changed_outside_the_stream() {
+    let channel = channel(&[&VIDEO.replace("mode=1", "mode=1; sprop-parameter-sets=ZwE=,aAE=")]);
+    let viewer = TestViewer::join(&channel, 64);
+    let push_keyframe = |version: u8, in_frame| {
+        let sets =
+            ParameterSets { annex_b: vec![0, 0, 0, 1, 0x67, version, 0, 0, 0, 1, 0x68, version].into(), in_frame };
+        let packets = &[RtpPacket::new(0, 0, true, Bytes::from_static(&[0x65, 0x88]))];
+        let frame = InputFrame { track: 0, packets, leg: None, timestamp: 0, is_keyframe: true, wall: None };
+        channel.push(frame, Some(&sets), NextFrame::Later);
+        viewer.counters.packets.swap(0, Relaxed)
+    };
+    assert_eq!([push_keyframe(1, false), push_keyframe(2, true), push_keyframe(2, false)], [1, 1, 1]);
+    assert_eq!([push_keyframe(3, false), push_keyframe(3, false), push_keyframe(3, true)], [3, 3, 1]);
+    assert!(String::from_utf8(channel.sdp()).unwrap().contains("sprop-parameter-sets=ZwM=,aAM="));
+}
+
+#[test]
+fn keepalives_are_sent_only_while_no_frames_arrive() {
+    let channel = channel(&[VIDEO]);
+    let mut viewer = TestViewer::join(&channel, 64);
+    let ssrc = channel.tracks[0].ssrc.to_be_bytes();
+    let mut keepalives = || {
         channel.keep_alive(true);
-        let waiting = std::iter::from_fn(|| seat.queue.try_recv().ok());
+        let waiting = std::iter::from_fn(|| viewer.queue.try_recv().ok());
         let messages = waiting.filter_map(|o| if let Outgoing::Message(bytes) = o { Some(bytes) } else { None });
         messages.filter(|message| *message != b"PLAY").collect::<Vec<_>>()
     };
-    assert_eq!(signs(), [[0; 0]; 0], "it has only just come");
-    channel.push_test_unit(0, false, 1, 100);
-    let sign = [&[b'$', 1, 0, 8, 0x80, 201, 0, 1], &ssrc[..]].concat();
-    assert_eq!(signs(), [&sign[..]]);
-    assert_eq!(signs(), [&sign[..]]);
+    assert_eq!(keepalives(), [[0; 0]; 0], "the viewer has only just joined");
+    let keepalive = [&[b'$', 1, 0, 8, 0x80, 201, 0, 1], &ssrc[..]].concat();
+    assert_eq!(keepalives(), [&keepalive[..]]);
+    assert_eq!(keepalives(), [&keepalive[..]]);
     channel.push_test_unit(0, true, 2, 100);
-    assert_eq!(signs(), [[0; 0]; 0]);
-    assert_eq!(signs(), [&sign[..]]);
+    assert_eq!(keepalives(), [[0; 0]; 0]);
+    assert_eq!(keepalives(), [&keepalive[..]]);
 }
 
 #[test]
-fn a_stalled_reader_loses_whole_frames_until_a_keyframe_and_the_others_lose_nothing() {
-    let channel = Channel::new("cam1", vec![video()]);
-    let (mut quick, mut stalled) = (Seat::join(&channel, 64), Seat::join(&channel, 4));
+fn stalled_viewer_skips_to_a_keyframe_and_other_viewers_lose_nothing() {
+    let channel = channel(&[VIDEO]);
+    let (mut quick, mut stalled) = (TestViewer::join(&channel, 64), TestViewer::join(&channel, 4));
     let mut of_quick = Vec::new();
     for number in 1..=12 {
         channel.push_test_unit(0, number % 5 == 1, number, 100);
         of_quick.extend(quick.take());
     }
     assert_eq!(of_quick.len(), 12);
-    // The answer and three frames had room.
+    // The queue had room for the response and three frames.
     assert_eq!(stalled.take(), [(0, 1), (0, 2), (0, 3)]);
     assert_eq!((stalled.discarded(), quick.discarded()), (9, 0));
     for number in 13..=17 {
@@ -189,31 +203,31 @@ fn a_stalled_reader_loses_whole_frames_until_a_keyframe_and_the_others_lose_noth
     }
     assert_eq!(stalled.take(), [(0, 16), (0, 17)]);
     assert_eq!(stalled.discarded(), 12);
-    assert_eq!(channel.readers(), [(17, 0), (5, 12)]);
+    assert_eq!(channel.viewers(), [(17, 0), (5, 12)]);
 }
 
 #[test]
-fn a_queue_is_bounded_in_bytes_and_takes_a_frame_larger_than_that_when_empty() {
-    let channel = Channel::new("cam1", vec![video()]);
-    let mut seat = Seat::join(&channel, 64);
-    seat.take();
+fn queue_is_limited_in_bytes_but_accepts_any_frame_when_empty() {
+    let channel = channel(&[VIDEO]);
+    let mut viewer = TestViewer::join(&channel, 64);
+    viewer.take();
     channel.push_test_unit(0, true, 1, QUEUE_BYTES + 1);
     channel.push_test_unit(0, true, 2, 100);
-    assert_eq!(seat.take(), [(0, 1)]);
+    assert_eq!(viewer.take(), [(0, 1)]);
     channel.push_test_unit(0, true, 3, QUEUE_BYTES / 2);
     channel.push_test_unit(0, false, 4, QUEUE_BYTES / 2);
-    assert_eq!(seat.take(), [(0, 3)]);
-    assert_eq!(seat.discarded(), 1 + (QUEUE_BYTES as u64 / 2).div_ceil(65_000));
+    assert_eq!(viewer.take(), [(0, 3)]);
+    assert_eq!(viewer.discarded(), 1 + (QUEUE_BYTES as u64 / 2).div_ceil(65_000));
 }
 
 #[test]
-fn what_is_kept_for_readers_to_come_is_bounded() {
-    let channel = Channel::new("cam1", vec![video(), audio()]);
-    channel.push_test_unit(0, true, 1, KEPT_BYTES - 10_000);
-    assert_eq!(Seat::join(&channel, 64).take(), [(0, 1)]);
+fn cache_is_limited_in_bytes_and_frames() {
+    let channel = channel(&[VIDEO, AUDIO]);
+    channel.push_test_unit(0, true, 1, MAX_CACHED_BYTES - 10_000);
+    assert_eq!(TestViewer::join(&channel, 64).take(), [(0, 1)]);
     channel.push_test_unit(0, false, 2, 20_000);
-    assert_eq!(Seat::join(&channel, 64).take(), []);
+    assert_eq!(TestViewer::join(&channel, 64).take(), []);
     channel.push_test_unit(0, true, 3, 100);
-    (0..KEPT_ITEMS as u32).for_each(|number| channel.push_test_unit(1, true, 4 + number, 100));
-    assert_eq!(Seat::join(&channel, 64).take(), []);
+    (0..MAX_CACHED_UNITS as u32).for_each(|number| channel.push_test_unit(1, true, 4 + number, 100));
+    assert_eq!(TestViewer::join(&channel, 64).take(), []);
 }

@@ -1,17 +1,21 @@
-//! Real connections to a relay whose stream is fed by the test.
+//! Tests with real connections to a relay whose channel is fed by the test.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use mtxfleet_ai_client::StreamConfig;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use mtxfleet_rtsp::message::{Headers as _, Incoming, MessageReader};
+use mtxfleet_wire::StreamName;
+use rtsp_types::{Response, headers};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpSocket};
 
 use super::*;
-use crate::channel::tests::{audio, video};
+use crate::channel::tests::{AUDIO, VIDEO, channel};
+use crate::channel::{Audience, Channel};
 use crate::{relay, streams};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Fixture {
     address: SocketAddr,
@@ -26,14 +30,14 @@ impl Drop for Fixture {
     }
 }
 
-/// `cam1`, with a picture and sound.
+/// Starts a relay that serves `cam1` with video and audio.
 async fn fixture() -> Fixture {
-    // Nothing answers there.
-    before("rtsp://127.0.0.1:1".to_owned()).await
+    // Nothing listens on this port.
+    fixture_with_upstream("rtsp://127.0.0.1:1".to_owned()).await
 }
 
-/// Other streams are read from `upstream`.
-async fn before(upstream: String) -> Fixture {
+/// Like [`fixture`], but streams other than `cam1` are read from `upstream`.
+async fn fixture_with_upstream(upstream: String) -> Fixture {
     let settings = streams::StreamsSettings {
         upstream: Box::new(move |stream| {
             Some(StreamConfig {
@@ -44,10 +48,11 @@ async fn before(upstream: String) -> Fixture {
         linger: Duration::from_millis(10),
         latest: None,
         max_streams: 2,
-        waits: false,
+        audience: Audience::Viewers,
+        waits_for_camera: false,
     };
     let streams = Streams::new(settings);
-    let channel = Arc::new(Channel::new("cam1", vec![video(), audio()]));
+    let channel = Arc::new(channel(&[VIDEO, AUDIO]));
     streams.adopt(&cam1(), Arc::clone(&channel));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
     let address = listener.local_addr().expect("bound");
@@ -68,7 +73,7 @@ struct Client {
 impl Client {
     async fn connect(fixture: &Fixture) -> Self {
         let socket = TcpSocket::new_v4().expect("a socket");
-        // Small, so that a test of a reader that stalls need not send much.
+        // A small buffer lets the tests stall a viewer with little data.
         socket.set_recv_buffer_size(16 * 1024).expect("set");
         let (read, writer) = socket.connect(fixture.address).await.expect("connected").into_split();
         Self { reader: MessageReader::new(read), writer, address: fixture.address }
@@ -80,13 +85,13 @@ impl Client {
     }
 
     async fn next(&mut self) -> Option<Incoming> {
-        timeout(SOON, self.reader.next()).await.expect("in time").ok().flatten()
+        timeout(TIMEOUT, self.reader.next()).await.expect("in time").ok().flatten()
     }
 
     async fn ask(&mut self, method: &str, path: &str, more: &str) -> Response<Vec<u8>> {
         self.send(method, path, more).await;
         loop {
-            match self.next().await.expect("an answer") {
+            match self.next().await.expect("a response") {
                 Incoming::Response(response) => return response,
                 Incoming::Data { .. } => {}
                 Incoming::Request(request) => panic!("{request:?}"),
@@ -116,7 +121,7 @@ impl Client {
 }
 
 #[tokio::test]
-async fn a_session_goes_from_describe_to_teardown() {
+async fn session_runs_from_describe_to_teardown_and_the_connection_can_be_reused() {
     let fixture = fixture().await;
     let mut client = Client::connect(&fixture).await;
     let options = client.ask("OPTIONS", "cam1", "").await;
@@ -129,7 +134,7 @@ async fn a_session_goes_from_describe_to_teardown() {
 
     let set_up = client.ask("SETUP", "cam1/trackID=1", "Transport: RTP/AVP/TCP;unicast;interleaved=4-5\r\n").await;
     assert!(set_up.text(&headers::TRANSPORT).is_some_and(|t| t.contains("interleaved=4-5;ssrc=")));
-    let session = set_up.text(&headers::SESSION).and_then(|s| s.strip_suffix(";timeout=60")).expect("an id").to_owned();
+    let session = set_up.text(&headers::SESSION).and_then(|s| s.strip_suffix(";timeout=55")).expect("an id").to_owned();
     fixture.channel.push_test_unit(0, true, 1, 100);
     fixture.channel.push_test_unit(1, true, 2, 100);
     let played = client.ask("PLAY", "cam1/", &format!("Session: {session}\r\n")).await;
@@ -138,43 +143,48 @@ async fn a_session_goes_from_describe_to_teardown() {
     assert!(matches!(client.next().await, Some(Incoming::Data { channel: 4, .. })), "only what was set up");
     assert_eq!(client.status("GET_PARAMETER", "cam1", &format!("Session: {session}\r\n")).await, 200);
     assert_eq!(client.status("TEARDOWN", "cam1", &format!("Session: {session}\r\n")).await, 200);
-    assert!(client.next().await.is_none(), "closed");
 
     let mut leases = fixture.streams.leases(&cam1()).expect("open");
-    timeout(SOON, leases.wait_for(|count| *count == 0)).await.expect("in time").expect("alive");
-    assert_eq!(fixture.channel.readers(), []);
+    timeout(TIMEOUT, leases.wait_for(|count| *count == 0)).await.expect("in time").expect("alive");
+    assert_eq!(fixture.channel.viewers(), []);
+    assert_eq!(client.status("DESCRIBE", "cam1", "").await, 200);
 }
 
 #[tokio::test]
-async fn a_reader_gets_nothing_while_it_pauses_and_goes_on_at_a_keyframe() {
+async fn paused_viewer_gets_nothing_and_resumes_with_rtp_info() {
     let fixture = fixture().await;
     let mut client = Client::play(&fixture).await;
     fixture.channel.push_test_unit(0, true, 1, 100);
     assert_eq!(client.status("PLAY", "cam1/", "").await, 200);
     fixture.channel.push_test_unit(0, false, 2, 100);
-    assert_eq!(client.packet().await, 2, "who did not pause misses nothing");
+    assert_eq!(client.packet().await, 2, "a repeated PLAY changes nothing");
     assert_eq!(client.status("PAUSE", "cam1/", "").await, 200);
-    fixture.channel.push_test_unit(0, true, 3, 100);
+    fixture.channel.push_test_unit(0, true, 9_003, 100);
     client.send("PLAY", "cam1/", "").await;
-    assert!(matches!(client.next().await, Some(Incoming::Response(answer)) if answer.status() == StatusCode::Ok));
-    fixture.channel.push_test_unit(0, false, 4, 100);
-    fixture.channel.push_test_unit(0, true, 5, 100);
-    assert_eq!(client.packet().await, 5);
+    let Some(Incoming::Response(resumed)) = client.next().await else { panic!("no packet may precede the response") };
+    let info = resumed.text(&headers::RTP_INFO).expect("RTP-Info");
+    assert!(info.ends_with("/cam1/trackID=0;seq=3;rtptime=3"), "{info}");
+    fixture.channel.push_test_unit(0, false, 9_004, 100);
+    assert_eq!(client.packet().await, 9_004);
+    assert_eq!(fixture.channel.totals(), (3, 0));
 
     assert_eq!(client.status("PAUSE", "cam1/", "").await, 200);
     tokio::time::pause();
-    assert!(matches!(timeout(2 * SESSION_TIMEOUT, client.reader.next()).await, Ok(Ok(None))), "it is silent");
+    assert!(
+        matches!(timeout(2 * SESSION_TIMEOUT, client.reader.next()).await, Ok(Ok(None))),
+        "a paused session times out"
+    );
 }
 
 #[tokio::test]
-async fn vlc_alone_gets_fillers_while_no_frames_come_and_its_numbers_go_on_behind_them() {
+async fn only_vlc_gets_filler_packets_and_its_sequence_numbers_stay_contiguous() {
     let fixture = fixture().await;
     let (mut vlc, mut other) = (Client::connect(&fixture).await, Client::play(&fixture).await);
     assert_eq!(vlc.status("SETUP", "cam1/trackID=0", "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n").await, 200);
     assert_eq!(vlc.status("PLAY", "cam1/", "User-Agent: LibVLC/3.0.24 (LIVE555 Streaming Media)\r\n").await, 200);
-    (0..2).for_each(|_| fixture.channel.keep_alive(false));
+    (0..4).for_each(|_| fixture.channel.keep_alive(false));
     fixture.channel.push_test_unit(0, true, 1, 100);
-    (0..3).for_each(|_| fixture.channel.keep_alive(false));
+    (0..8).for_each(|_| fixture.channel.keep_alive(false));
     fixture.channel.push_test_unit(0, false, 2, 100);
 
     assert_eq!([other.packet().await, other.packet().await], [1, 2]);
@@ -191,16 +201,16 @@ async fn vlc_alone_gets_fillers_while_no_frames_come_and_its_numbers_go_on_behin
 }
 
 #[tokio::test]
-async fn the_first_reader_is_answered_before_the_next_keyframe_has_come() {
-    // Its streams are described and played, and have no packet.
+async fn first_viewer_is_answered_before_any_packet_has_arrived() {
+    // This server answers DESCRIBE and PLAY but sends no packets.
     let node = fixture().await;
-    let relay = before(format!("rtsp://{}", node.address)).await;
+    let relay = fixture_with_upstream(format!("rtsp://{}", node.address)).await;
     node.streams.adopt(&StreamName::new("cam2").expect("a name"), Arc::clone(&node.channel));
     assert_eq!(Client::connect(&relay).await.status("DESCRIBE", "cam2", "").await, 200);
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_refused_and_what_is_no_rtsp_ends_the_connection() {
+async fn invalid_requests_are_refused_and_garbage_closes_the_connection() {
     let fixture = fixture().await;
     let mut client = Client::connect(&fixture).await;
     let tcp = "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n";
@@ -231,18 +241,18 @@ async fn what_does_not_fit_is_refused_and_what_is_no_rtsp_ends_the_connection() 
 }
 
 #[tokio::test]
-async fn a_stream_that_cannot_be_opened_is_not_found_and_streams_are_bounded() {
+async fn stream_that_cannot_be_opened_gets_404_and_the_stream_limit_gets_503() {
     let fixture = fixture().await;
     let (mut first, mut second) = (Client::connect(&fixture).await, Client::connect(&fixture).await);
     first.send("DESCRIBE", "cam2", "").await;
     let name = StreamName::new("cam2").expect("a name");
-    // Both streams that may be open are, from when the first is being opened.
+    // The limit of two streams is reached as soon as `cam2` starts opening.
     let opening = async {
         while fixture.streams.leases(&name).is_none() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(SOON, opening).await.expect("in time");
+    timeout(TIMEOUT, opening).await.expect("in time");
     assert_eq!(second.status("DESCRIBE", "cam3", "").await, 503);
     match first.next().await {
         Some(Incoming::Response(response)) => assert_eq!(response.status(), StatusCode::NotFound),
@@ -252,7 +262,7 @@ async fn a_stream_that_cannot_be_opened_is_not_found_and_streams_are_bounded() {
 }
 
 #[tokio::test]
-async fn connections_are_bounded() {
+async fn connections_beyond_the_limit_get_503() {
     let fixture = fixture().await;
     let mut clients = Vec::new();
     for _ in 0..4 {
@@ -260,33 +270,35 @@ async fn connections_are_bounded() {
         assert_eq!(client.status("OPTIONS", "cam1", "").await, 200);
         clients.push(client);
     }
-    match Client::connect(&fixture).await.next().await {
-        Some(Incoming::Response(response)) => assert_eq!(response.status(), StatusCode::ServiceUnavailable),
-        other => panic!("{other:?}"),
-    }
+    let refusal = Client::connect(&fixture).await.ask("OPTIONS", "cam1", "").await;
+    assert_eq!((refusal.status(), refusal.text(&headers::CSEQ)), (StatusCode::ServiceUnavailable, Some("5")));
 }
 
 #[tokio::test]
-async fn a_reader_that_stalls_holds_no_other_and_goes_on_at_a_keyframe() {
+async fn stalled_viewer_does_not_delay_others_and_resumes_at_a_keyframe() {
     const FRAME: usize = 60_000;
     let fixture = fixture().await;
     let (mut quick, mut stalled) = (Client::play(&fixture).await, Client::play(&fixture).await);
-    // 60 MB: more than the queue and the sockets' buffers hold.
+    // 60 MB is more than the queue and the socket buffers hold together.
     let frames = 1_000;
     for number in 1..=frames {
         fixture.channel.push_test_unit(0, number % 10 == 1, number, FRAME);
         assert_eq!(quick.packet().await, number);
     }
-    let counted = fixture.channel.readers();
+    let counted = fixture.channel.viewers();
     assert_eq!(counted[0], (u64::from(frames), 0));
-    assert!(counted[1].1 > 0, "the stalled one lost nothing, so this proves nothing: {counted:?}");
-    assert_eq!(counted[1].0 + counted[1].1, u64::from(frames), "each is given or counted: {counted:?}");
+    assert!(counted[1].1 > 0, "the stalled viewer must lose frames: {counted:?}");
+    assert_eq!(
+        counted[1].0 + counted[1].1,
+        u64::from(frames),
+        "every frame is sent or counted as discarded: {counted:?}"
+    );
 
-    // What it gets then is whole up to where it was behind, and goes on at a keyframe.
+    // The stalled viewer gets every frame up to the overflow, and then resumes at a keyframe.
     let mut seen = vec![stalled.packet().await];
     let more = frames + 20;
     for number in frames + 1..=more {
-        while (seen.len() as u64) < fixture.channel.readers()[1].0 {
+        while (seen.len() as u64) < fixture.channel.viewers()[1].0 {
             seen.push(stalled.packet().await);
         }
         fixture.channel.push_test_unit(0, number % 10 == 1, number, FRAME);
@@ -300,9 +312,8 @@ async fn a_reader_that_stalls_holds_no_other_and_goes_on_at_a_keyframe() {
     assert_eq!(jumps[0] % 10, 1, "not a keyframe: {jumps:?}");
 }
 
-/// Where the kernel holds megabytes, it takes nothing more for as long as a slow reader needs for a good part of them.
 #[tokio::test]
-async fn what_a_slow_reader_has_not_taken_waits_in_its_queue_and_not_in_the_kernel() {
+async fn backlog_of_a_slow_viewer_is_in_its_queue_and_not_in_the_kernel() {
     const FRAME: usize = 60_000;
     let fixture = fixture().await;
     let mut slow = Client::play(&fixture).await;
@@ -317,12 +328,12 @@ async fn what_a_slow_reader_has_not_taken_waits_in_its_queue_and_not_in_the_kern
 }
 
 #[tokio::test]
-async fn readers_are_closed_when_the_upstream_is_over() {
+async fn viewers_are_disconnected_when_the_upstream_ends() {
     let fixture = fixture().await;
     let mut client = Client::play(&fixture).await;
     fixture.channel.closed.cancel();
     let mut rest = Vec::new();
-    timeout(SOON, async {
+    timeout(TIMEOUT, async {
         let Client { reader, writer, .. } = &mut client;
         while reader.next().await.ok().flatten().is_some() {}
         let _ = writer.shutdown().await;
@@ -332,6 +343,35 @@ async fn readers_are_closed_when_the_upstream_is_over() {
     drop(client);
     let mut socket = TcpStream::connect(fixture.address).await.expect("it still listens");
     socket.write_all(b"nonsense\r\n\r\n").await.expect("sent");
-    timeout(SOON, socket.read_to_end(&mut rest)).await.expect("in time").expect("read");
+    timeout(TIMEOUT, socket.read_to_end(&mut rest)).await.expect("in time").expect("read");
     assert!(rest.starts_with(b"RTSP/1.0 400"));
+}
+
+#[tokio::test]
+async fn content_base_keeps_the_query_and_setup_accepts_it_on_a_new_connection() {
+    let fixture = fixture().await;
+    let described = Client::connect(&fixture).await.ask("DESCRIBE", "cam1?token=x", "").await;
+    assert!(described.text(&headers::CONTENT_BASE).is_some_and(|base| base.ends_with("/cam1?token=x/")));
+    let mut client = Client::connect(&fixture).await;
+    for (path, channels) in [("cam1?token=x/trackID=1", "=0-1;"), ("cam1/trackID=0?token=x", "=2-3;")] {
+        let set_up = client.ask("SETUP", path, "Transport: RTP/AVP/TCP;unicast\r\n").await;
+        assert!(set_up.text(&headers::TRANSPORT).is_some_and(|transport| transport.contains(channels)), "{set_up:?}");
+    }
+    assert_eq!(client.status("PLAY", "cam1?token=x/", "").await, 200);
+    fixture.channel.push_test_unit(1, true, 7, 100);
+    assert_eq!(client.packet().await, 7);
+}
+
+#[tokio::test]
+async fn restricted_connection_is_returned_to_the_caller_when_it_asks_for_another_stream() {
+    let fixture = fixture().await;
+    let lease = fixture.streams.join(&cam1()).await.expect("the stream is open");
+    let (near, _far) = tokio::io::duplex(4096);
+    let other = "DESCRIBE rtsp://lb/cam2 RTSP/1.0\r\nCSeq: 2\r\n\r\n";
+    let requests = format!("DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nCSeq: 1\r\n\r\n{other}");
+    let connection = Connection::new(Arc::clone(&fixture.streams), Some(lease));
+    let serving =
+        connection.serve(Socket::Right(Box::new(near)), requests.as_bytes().into(), fixture.address, None, None);
+    let (_socket, unanswered) = timeout(TIMEOUT, serving).await.expect("in time").expect("the connection");
+    assert_eq!(unanswered, other);
 }

@@ -290,6 +290,9 @@ impl Harness {
             rtsp: PathBuf::new(),
             worker_token_file: None,
             metrics: None,
+            health: None,
+            drain: Default::default(),
+            threads: None,
             haproxy: ending_with_the_test(&front.dir, haproxy),
             dir: front.dir.clone(),
         }

@@ -3,12 +3,13 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_fanout::message::parse;
-use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Socket, adopt, path, plain_fd, request_bytes, user_of};
+use mtxfleet_rtsp::message::parse;
+use mtxfleet_rtsp::{HandoverConnection, HandoverKind, TlsSnapshot, path, request_bytes, transfer, user_of};
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Request};
 use serde::{Deserialize, Serialize};
@@ -31,15 +32,23 @@ struct Handover {
     answers: Vec<u8>,
     node: NodeId,
     node_session: Option<String>,
-    node_read: Vec<u8>,
+    node_read: NodeInput,
     /// The age and length of each chunk in the ring. The chunks' bytes follow in a separate message.
     kept: Vec<(Duration, usize)>,
 }
 
+/// The unparsed bytes from the node. A process of an earlier release accepts only the plain form, so it never takes over
+/// a connection that it cannot decrypt.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum NodeInput {
+    Plain(Vec<u8>),
+    Tls { read: Vec<u8>, tls: TlsSnapshot },
+}
+
 impl Held {
     pub(super) fn schedule_handover(&mut self, tries: u32) {
-        // TLS connections cannot be handed over, whether to the camera or to the node.
-        if plain_fd(&self.camera).is_some() && self.legs.iter().all(|leg| plain_fd(&leg.connection.socket).is_some()) {
+        if transfer::can_export(&self.camera) {
             let successor = self.publishing.settings.successor.clone();
             self.tasks.spawn(async move {
                 Event::HandoverReady(successor.connect(&HandoverKind::Camera, tries).await, tries)
@@ -48,12 +57,13 @@ impl Held {
     }
 
     pub(super) async fn hand_over(&mut self, mut call: HandoverConnection) -> io::Result<()> {
-        let leg = match &self.legs[..] {
+        let leg = match &mut self.legs[..] {
             [leg] if self.plan.is_settled() && leg.is_idle(&self.ring) && self.disconnected_at.is_none() => leg,
             _ => return Err(io::Error::other("the camera is moving between nodes, or its node is lagging")),
         };
-        let files = plain_fd(&self.camera).zip(plain_fd(&leg.connection.socket));
-        let files: [_; 2] = files.ok_or_else(|| io::Error::other("the connection to the node uses TLS"))?.into();
+        let ((camera, _), (node, tls)) =
+            (transfer::export(&mut self.camera)?, transfer::export(&mut leg.connection.socket)?);
+        let read = leg.connection.read.to_vec();
         let (now, handshake) = (self.now, &self.handshake);
         let handover = Handover {
             client: handshake.client,
@@ -66,11 +76,14 @@ impl Held {
             answers: self.answers.to_vec(),
             node: leg.connection.node.clone(),
             node_session: leg.connection.session.clone(),
-            node_read: leg.connection.read.to_vec(),
+            node_read: match tls {
+                Some(tls) => NodeInput::Tls { read, tls },
+                None => NodeInput::Plain(read),
+            },
             kept: self.ring.chunks().map(|(came, bytes)| (now.since(came), bytes.len())).collect(),
         };
         let kept = self.ring.chunks().map(|(_, bytes)| bytes).collect::<Vec<_>>().concat();
-        call.send_json(&handover, &files).await?;
+        call.send_json(&handover, &[camera.as_fd(), node.as_fd()]).await?;
         call.send(&kept, &[]).await?;
         call.give().await
     }
@@ -95,9 +108,13 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: HandoverCo
     if publishing.holds(path(&handshake.announce)) {
         return Err(io::Error::other("a newer camera is already publishing to this path"));
     }
+    let (node_read, tls) = match handover.node_read {
+        NodeInput::Plain(read) => (read, None),
+        NodeInput::Tls { read, tls } => (read, Some(tls)),
+    };
     let (camera, mut connection) =
-        (Socket::Left(adopt(camera)?), publishing.connection(handover.node, Socket::Left(adopt(node)?)));
-    (connection.read, connection.session) = (handover.node_read[..].into(), handover.node_session);
+        (transfer::import(camera, None)?, publishing.connection(handover.node, transfer::import(node, tls)?));
+    (connection.read, connection.session) = (node_read[..].into(), handover.node_session);
     call.take().await?;
     let mut held = Held::new(publishing, camera, BytesMut::new(), handshake, connection);
     let (now, mut kept) = (held.now, &kept[..]);

@@ -7,8 +7,8 @@
 
 use h264_reader::nal::sps::{FrameMbsFlags, PicOrderCntType, SeqParameterSet};
 use h264_reader::rbsp::{BitReader, decode_nal};
-
-const IDR: u8 = 5;
+use mtxfleet_codec::h264::{IDR_SLICE, NON_IDR_SLICE};
+use mtxfleet_codec::{Codec, NalKind};
 
 /// The picture order count always lies within this many bytes of the start of a slice.
 const MAX_HEADER_BYTES: usize = 24;
@@ -24,7 +24,9 @@ impl Layout {
     /// Reads the layout from an SPS. Returns `None` for other NAL units, for streams without `pic_order_cnt_lsb`, and
     /// for interlaced streams, where MediaMTX ignores the count.
     pub(super) fn from_sps(unit: &[u8]) -> Option<Self> {
-        unit.first().filter(|first| *first & 0x1f == 7)?;
+        if Codec::H264.nal_kind(unit) != NalKind::Sps {
+            return None;
+        }
         let sps = SeqParameterSet::from_bits(BitReader::new(&*decode_nal(unit).ok()?)).ok()?;
         let PicOrderCntType::TypeZero { log2_max_pic_order_cnt_lsb_minus4: bits } = sps.pic_order_cnt else {
             return None;
@@ -44,7 +46,7 @@ impl Layout {
     /// Returns a copy of an IDR slice with its picture order count set to `number`.
     pub(super) fn write(self, slice: &[u8], number: u32) -> Option<Vec<u8>> {
         let (mut head, rest) = unescaped(slice);
-        let at = self.bit_offset(IDR, &head)?;
+        let at = self.bit_offset(IDR_SLICE, &head)?;
         for (shift, at) in (at..at + self.order).rev().enumerate() {
             let (byte, mask) = (head.get_mut(at / 8)?, 0x80 >> (at % 8));
             *byte = if number >> shift & 1 == 1 { *byte | mask } else { *byte & !mask };
@@ -66,8 +68,8 @@ impl Layout {
         // `idr_pic_id`.
         let at = skip_golomb(skip_golomb(skip_golomb(0)?)?)? + self.frame_number;
         match kind {
-            1 => Some(at),
-            IDR => skip_golomb(at),
+            NON_IDR_SLICE => Some(at),
+            IDR_SLICE => skip_golomb(at),
             _ => None,
         }
     }

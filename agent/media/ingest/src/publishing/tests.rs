@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use mtxfleet_rtsp::message::read_raw;
 use mtxfleet_rtsp::node::Encryption;
 use mtxfleet_wire::Role;
 use rtsp_types::{Message, Method};
@@ -12,7 +13,6 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
-use crate::handshake::read_message;
 
 const ACCEPTS: &str = "200 OK\r\nSession: 1\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
 /// Like `ACCEPTS`, but the mock node never answers probes.
@@ -41,7 +41,7 @@ async fn node(answer: &'static str) -> Node {
         while let Ok((mut camera, _)) = listener.accept().await {
             tokio::spawn(async move {
                 let mut read = BytesMut::new();
-                while let Ok(Some((message, bytes))) = read_message(&mut camera, &mut read).await {
+                while let Ok(Some((message, bytes))) = read_raw(&mut camera, &mut read).await {
                     let Message::Request(request) = message else {
                         _ = camera.write_all(&bytes).await;
                         continue;
@@ -159,9 +159,9 @@ async fn http_tunnel_connection_does_not_change_node_ranking() {
 async fn later_camera_supersedes_the_earlier_one_on_a_path() {
     let (publishing, ..) = connect(ACCEPTS).await;
     let (earlier, later) = (publishing.claim("cam1"), publishing.claim("cam1"));
-    assert!(earlier.superseded.is_cancelled());
+    assert!(earlier.state.superseded.is_cancelled());
     drop(earlier);
-    assert!(publishing.holds("cam1") && !later.superseded.is_cancelled());
+    assert!(publishing.holds("cam1") && !later.state.superseded.is_cancelled());
     drop(later);
     assert!(!publishing.holds("cam1"));
 }
@@ -223,7 +223,7 @@ async fn camera_that_offers_srtp_is_held_and_its_node_receives_plain_rtp() {
     let node = async {
         let (mut socket, mut read) = (listener.accept().await.unwrap().0, BytesMut::new());
         loop {
-            let (message, bytes) = read_message(&mut socket, &mut read).await.unwrap().unwrap();
+            let (message, bytes) = read_raw(&mut socket, &mut read).await.unwrap().unwrap();
             if let Message::Data(_) = message {
                 return bytes;
             }
@@ -239,7 +239,7 @@ async fn camera_that_offers_srtp_is_held_and_its_node_receives_plain_rtp() {
         let setup =
             format!("SETUP rtsps://127.0.0.1/cam1 RTSP/1.0\r\nCSeq: 1\r\n{transport}\r\nKeyMgmt: {key}\r\n\r\n");
         camera.write_all(setup.as_bytes()).await.unwrap();
-        let (_, response) = read_message(&mut camera, &mut BytesMut::new()).await.unwrap().unwrap();
+        let (_, response) = read_raw(&mut camera, &mut BytesMut::new()).await.unwrap().unwrap();
         let response = String::from_utf8_lossy(&response).into_owned();
         assert!(response.contains(transport) && response.contains("KeyMgmt: prot=mikey"), "{response}");
         ask(&mut camera, "RECORD").await;
@@ -247,4 +247,29 @@ async fn camera_that_offers_srtp_is_held_and_its_node_receives_plain_rtp() {
     };
     let (received, ()) = timeout(Duration::from_secs(10), async { tokio::join!(node, publish) }).await.unwrap();
     assert_eq!((&received[..], publishing.status().passed_on), (&plain[..], 0));
+}
+
+#[tokio::test]
+async fn silent_camera_is_not_published_to_another_node_until_it_sends_again() {
+    let (first, next) = (node(ACCEPTS).await, Node { id: NodeId::new("ingest-2").unwrap(), ..node(ACCEPTS).await });
+    let (nodes, known) = watch::channel(Arc::new(vec![first.clone()]));
+    let (publishing, mut camera, _served) = connect_among(known);
+    let until = async |condition: &dyn Fn() -> bool| {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let all = async {
+        for method in ["ANNOUNCE", "SETUP", "RECORD"] {
+            ask(&mut camera, method).await;
+        }
+        until(&|| !publishing.silent_cameras().is_empty()).await;
+        nodes.send_replace(Arc::new(vec![Node { is_open: false, ..first }, next]));
+        ask(&mut camera, "OPTIONS").await;
+        let has_moved = || publishing.status().moved > 0;
+        assert!(timeout(Duration::from_millis(500), until(&has_moved)).await.is_err(), "a keep-alive is not video");
+        camera.write_all(b"$\0\0\x01a").await.unwrap();
+        until(&has_moved).await;
+    };
+    timeout(Duration::from_secs(20), all).await.expect("test timed out");
 }

@@ -25,7 +25,12 @@ fn crash(until: u64, from: u64, end: u64) -> Vec<Output> {
         let header = if number.is_multiple_of(25) { 0x65 } else { 0x41 };
         let payload = Bytes::from(vec![header, 0x88, number as u8, (number >> 8) as u8]);
         let (sequence, timestamp) = (number as u16, 3_600 * number as u32);
-        stitch.push(sent(number), leg, TrackId(0), RtpPacket { sequence, timestamp, marker: true, payload });
+        stitch.push(
+            sent(number),
+            leg,
+            TrackId(0),
+            RtpPacket { sequence, timestamp, marker: true, payload, extras: None },
+        );
         outputs.extend(std::iter::from_fn(|| stitch.poll()));
     }
     outputs

@@ -61,6 +61,7 @@ impl Call {
                     timestamp: (u32::from(unit) * TICKS).wrapping_add(numbers.timestamp),
                     marker: true,
                     payload: Bytes::from(payload),
+                    extras: None,
                 };
                 self.stitch.push(now, key, TrackId(0), packet);
             }

@@ -336,7 +336,8 @@ fn recovery_points_count_as_keyframes() {
         let slice: &[u8] = &[0x41, 0x9a, number as u8, 7];
         for payload in [recovery_point, slice].into_iter().skip(usize::from(number % 25 != 10)) {
             let (timestamp, marker) = (number * 3_600, payload == slice);
-            let packet = RtpPacket { sequence, timestamp, marker, payload: Bytes::copy_from_slice(payload) };
+            let packet =
+                RtpPacket { sequence, timestamp, marker, payload: Bytes::copy_from_slice(payload), extras: None };
             stitch.push(ms(u64::from(number) * 40), leg, TrackId(0), packet);
             sequence += 1;
         }

@@ -179,7 +179,7 @@ fn any_action() -> impl Strategy<Value = Action> {
         1 => (0..4_000_u64).prop_map(Action::Wait),
         20 => (0..6_usize, 0..3_usize, sequence, timestamp, any::<bool>(), payload).prop_map(
             |(leg, track, sequence, timestamp, marker, payload)| Action::Push {
-                leg, track, packet: RtpPacket { sequence, timestamp, marker, payload },
+                leg, track, packet: RtpPacket { sequence, timestamp, marker, payload, extras: None },
             }
         ),
     ]
@@ -394,7 +394,8 @@ fn source_restart_is_reported_as_a_loss_of_unknown_size() {
 fn unknown_legs_and_tracks_are_ignored() {
     let mut stitch = Stitch::new(vec![Kind::H264.track()], StitchConfig::default());
     let leg: LegKey = stitch.open_leg(ms(0));
-    let packet = RtpPacket { sequence: 1, timestamp: 1, marker: true, payload: Bytes::from_static(&[0x65, 0x80]) };
+    let packet =
+        RtpPacket { sequence: 1, timestamp: 1, marker: true, payload: Bytes::from_static(&[0x65, 0x80]), extras: None };
     stitch.push(ms(0), leg, TrackId(7), packet.clone());
     stitch.close_leg(ms(0), leg);
     stitch.close_leg(ms(0), leg);

@@ -7,3 +7,4 @@ mod faults;
 mod handover;
 mod holes;
 mod model;
+mod transparent;

@@ -98,7 +98,7 @@ async fn poll_is_reported_with_poller_and_state() {
     ] {
         assert_eq!(poll(&check, sent).await, "drain\n");
         let from = [127, 0, 0, 1].into();
-        assert_eq!(next(&mut polls).await, Poll { poller: poller.to_owned(), state: DRAIN, from });
+        assert_eq!(next(&mut polls).await, Poll { poller: poller.to_owned(), state: DRAIN, from, balancer: None });
     }
     assert_eq!(poll(&check, &[b'x'; 10_000]).await, "drain\n");
     assert_eq!(next(&mut polls).await.poller, "x".repeat(MAX_LINE));

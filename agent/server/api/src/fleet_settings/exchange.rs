@@ -72,7 +72,15 @@ pub async fn fetch_missing(
     let url = format!("{}{ADDRESS}", http.trim_end_matches('/'));
     let request = agent_login.sign(client.post(url).json(&KnownVersions { has }).timeout(REQUEST_TIMEOUT), true);
     let sealed = fetch(request, MAX_RESPONSE_BYTES).await.map_err(anyhow::Error::msg)?;
-    let versions: Vec<Version> = serde_json::from_slice(&open(&sealed, keys)?)?;
+    decrypt(&sealed, keys)
+}
+
+/// Returns the versions in the output of [`encrypt_missing`], newest first.
+///
+/// # Errors
+/// Fails if the data is damaged or was encrypted with none of `keys`.
+pub fn decrypt(sealed: &[u8], keys: &[ClusterKey]) -> anyhow::Result<Vec<Arc<Version>>> {
+    let versions: Vec<Version> = serde_json::from_slice(&open(sealed, keys)?)?;
     Ok(versions.into_iter().map(Arc::new).collect())
 }
 

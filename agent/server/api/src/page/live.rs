@@ -6,6 +6,7 @@
 //! demand, and identical requests share one response. The format is private to this module and `page.js`.
 
 mod day;
+mod drains;
 mod lines;
 mod moves;
 

@@ -8,7 +8,7 @@ const PAUSE_MS = 250;
 const ANSWER_WITHIN_MS = 10000;
 const PHASES = ["pre_notification", "load_balancer", "worker_migration", "viewer_draining", "cleanup"];
 /** Rows of a long table that are drawn at first, and how many more each time. */
-const ROWS = 50;
+const ROWS = 20;
 
 const at = (id) => document.getElementById(id);
 
@@ -88,6 +88,7 @@ const put = (element, ...inside) => arrange(element, [...make("div", null, ...in
 
 const words = (name) => String(name).replaceAll("_", " ");
 const several = (count, what) => `${count.toLocaleString("en")} ${what}${count === 1 ? "" : "s"}`;
+const attention = (count) => `${count} ${count === 1 ? "needs" : "need"} attention`;
 const known = (figure) => (figure === null || figure === undefined ? "?" : String(figure));
 // A figure and its unit stay on one line.
 const percent = (share) => (share === null || share === undefined ? "?" : `${share}\u00a0%`);
@@ -161,10 +162,10 @@ let copied = { command: "", until: 0 };
 
 /** What helps is a command, with where to run it before it, and what it needs behind it. */
 function help(text) {
-  const [, place, command, rest] = /^(?:on ([^:]+): )?((?:mtxfleet|systemctl|journalctl|timedatectl|redis-cli|df|grep|dig|nft|scp|sed|certbot) .*?)(, (?:with|for) .*)?$/
+  const [, place, command, rest] = /^(?:on ([^:]+): )?((?:mtxfleet|kubectl|docker|systemctl|journalctl|timedatectl|redis-cli|df|grep|dig|nft|scp|sed|certbot) .*?)(, (?:with|for|to) .*)?$/
     .exec(text) ?? [];
-  if (!command) return make("p", "next", make("b", null, "Next: "), text);
-  return make("p", "next", make("b", null, "Next"), place ? [" on ", strong(place)] : "", ": ", make("code", null, command),
+  if (!command) return make("p", "next", make("b", null, "Next step: "), text);
+  return make("p", "next", make("b", null, "Run"), place ? [" on ", strong(place)] : "", ": ", make("code", null, command),
     rest ?? "", " ", make("button", { type: "button", class: "copy", "aria-label": `Copy: ${command}` },
       copied.command === command && Date.now() < copied.until ? "Copied" : "Copy"));
 }
@@ -172,9 +173,9 @@ function help(text) {
 function problem({ problem, severity, concerns, more = 0, means, helps, since }) {
   const who = concerns.flatMap(({ name, why }, i) => [i > 0 ? ", " : "", strong(name), why ? ` (${why})` : ""]);
   return make("li", { key: problem, class: SEVERITY[severity] },
-    make("p", null, badge(SEVERITY[severity], severity), " ", make("b", null, words(problem)), ": ", who,
-      more > 0 ? ` and ${more} more` : "", make("small", null, ` for ${span(now - since)}`)),
-    make("p", "means", means), help(helps));
+    make("p", null, badge(SEVERITY[severity], severity), " ", make("b", null, means),
+      make("small", null, ` ${problem}, for ${span(now - since)}`)),
+    make("p", null, "Affects ", who, more > 0 ? ` and ${more} more` : ""), help(helps));
 }
 
 function judge() {
@@ -189,6 +190,7 @@ function judge() {
 
 /** What a node is, in one word, and how good that is. Those that need somebody come first. */
 const ORDER = ["dead", "suspect", "ill", "draining", "starting", "serving", "offline"];
+const STATES = { dead: "down", suspect: "not responding", ill: "unhealthy", serving: "in service", offline: "out of service" };
 function condition({ liveness, load }) {
   if (liveness !== "alive") return [liveness, liveness === "dead" ? "bad" : "warn"];
   if (!load || load.server.is === "unknown" && load.state === "active") return ["starting", "warn"];
@@ -197,41 +199,43 @@ function condition({ liveness, load }) {
   return load.server.is !== "up" || load.health?.ills?.length > 0 ? ["ill", "bad"] : ["serving", "good"];
 }
 
-const ILLS = { server: "MediaMTX does not answer", api: "MediaMTX does not answer as it should", rtsp: "its RTSP port does not answer",
-  streams: "its streams deliver nothing", disk: "no room for recordings" };
+const ILLS = { server: "MediaMTX is not responding", api: "the MediaMTX API returns errors", rtsp: "the RTSP port is not responding",
+  streams: "all streams have stalled", disk: "the recordings disk is full" };
 
 /** Why a camera delivers nothing, where its name alone does not say it. */
-const SILENT = { password: "wrong or missing password", forbidden: "its user may not see this stream", refused: "connection refused",
-  no_answer: "connected, and no answer", not_rtsp: "no RTSP at this address", certificate: "certificate not trusted",
-  no_tcp: "no RTSP over TCP", no_udp: "no RTSP over UDP", busy: "no connection left", other: "an error that the agent's log has" };
+const SILENT = { password: "wrong or missing password", forbidden: "the camera denies access to this stream", refused: "connection refused",
+  no_answer: "connected, but no response", not_rtsp: "not an RTSP server", certificate: "certificate not trusted",
+  no_tcp: "RTSP over TCP not supported", no_udp: "RTSP over UDP not supported", busy: "the camera has too many connections",
+  sends_nothing: "connected, but no video", other: "see the agent's log" };
 const silence = (why) => SILENT[why] ?? words(why);
 
-function notes({ liveness, load, cameras }, discarded) {
-  const last = load?.old ? `, last figures ${span(load.old)} ago` : "";
-  if (liveness === "dead") return `silent, and another node confirms it${last}`;
-  if (liveness === "suspect") return `answers nobody just now${last}`;
+function notes({ liveness, load, cameras, role }, discarded) {
+  const last = load?.old ? `, last report ${span(load.old)} ago` : "";
+  if (liveness === "dead") return `confirmed down by a second node${last}`;
+  if (liveness === "suspect") return `not responding to other nodes${last}`;
   if (!load) return "";
   const { server, health = {}, redis, declines } = load;
   const ills = health?.ills ?? [];
   const found = [
-    server.why && `MediaMTX ${server.is}: ${server.why}`,
+    server.why && `${server.is === "away" ? ILLS.server : ILLS.api}: ${server.why}`,
     ...ills.filter((ill) => !server.why || !["server", "api"].includes(ill)).map((ill) => ILLS[ill] ?? words(ill)),
     ills.length > 0 && health.restarts > 0 && `MediaMTX restarted ${several(health.restarts, "time")}`,
-    health?.hopeless && "asks to be replaced",
+    health?.hopeless && "needs replacement",
     ...(health?.unreachable ?? []).map((other) => `cannot reach the RTSP port of ${other}`),
-    redis === false && "does not reach Redis",
-    load.old && `figures are ${span(load.old)} old`,
+    redis === false && "cannot reach Redis",
+    load.old && `metrics are ${span(load.old)} old`,
     ...load.notes,
     cameras?.problem && `inventory: ${cameras.problem}`,
   ];
-  for (const [name, what] of [["unreachable", "deliver nothing"], ["refused", "are refused by MediaMTX"],
-    ["in_the_way", "are paths of the operator's own"], ["wrong", "left out of the inventory"]]) {
+  for (const [name, what] of [["unreachable", "sending no data"], ["refused", "rejected by MediaMTX"],
+    ["in_the_way", "in conflict with a path in mediamtx.yml"], ["wrong", "skipped as invalid"]]) {
     const { count = 0, first = [] } = cameras?.[name] ?? {};
     const why = (camera) => (name === "unreachable" && cameras.why?.[camera] ? ` (${silence(cameras.why[camera])})` : "");
     found.push(count > 0 && `${several(count, "camera")} ${what}: ${first.slice(0, 3).map((camera) => camera + why(camera)).join(", ")}`);
   }
-  found.push(declines && `carries out no plan: ${declines}`, load.anybody_publishes && "anybody may publish, without a login",
-    discarded > 0 && `${discarded} packets discarded for slow readers`);
+  const scaling = lines.get(`role/${role}`);
+  found.push(declines && scaling && !scaling.off && `autoscaling cannot drain it: ${declines}`, load.anybody_publishes && "accepts publishers without authentication",
+    discarded > 0 && `${several(discarded, "packet")} discarded for slow readers`);
   return found.filter(Boolean).join("; ");
 }
 
@@ -244,8 +248,8 @@ function fullness(used, capacity) {
 
 function nodeTable(parent, role, members, leader) {
   const ingests = role === "ingestion";
-  const columns = ["Node", "State", ...(ingests ? ["#Cameras", "In"] : ["#Workers", "#Viewers", "Out"]), "#CPU", "#Memory", "#Disk free",
-    "Zone", "Agent", "Notes"];
+  const columns = ["Node", "State", ...(ingests ? ["#Cameras", "Inbound"] : ["#Workers", "#Viewers", "Outbound"]), "#CPU", "#Memory", "#Disk free",
+    "Zone", "Version", "Notes"];
   const rows = members.map(([node, member]) => {
     const [state, how] = condition(member);
     // What a silent node carries now, nobody knows.
@@ -256,33 +260,33 @@ function nodeTable(parent, role, members, leader) {
       const capacity = member.load?.capacity;
       return [
         [make("span", "name", node), node === leader && [" ", badge("", "orchestrator")], member.load?.protected && [" ", badge("", "protected")]],
-        badge(how, state),
+        badge(how, STATES[state] ?? state),
         ...(ingests ? [known(cameras), fullness(inbound, capacity)] : [known(workers), known(viewers), fullness(outbound, capacity)]),
         percent(cpu), percent(memory), bytes(disk), member.zone || "–", `${member.version || "?"}${up}`, notes(member, discarded)];
     };
     return { key: node, madeOf: [member, figures, node === leader, up], how: how === "faint" || state === "dead" ? "gone" : "", cells };
   });
-  table(parent, `Nodes of ${role}`, columns, rows);
+  table(parent, `${role} nodes`, columns, rows);
 }
 
 function orchestrator(role, view, serving) {
-  if (!view || view.off) return make("span", "empty", "Sizing is off: no node is launched or drained by itself.");
-  const epoch = view.epoch === null ? "" : `, epoch ${view.epoch}`;
-  const parts = [view.leader ? make("span", null, "Orchestrated by ", strong(view.leader), epoch)
-    : make("span", null, make("strong", null, "No orchestrator"), epoch && ` (the last term was${epoch.slice(1)})`)];
+  if (!view || view.off) return make("span", "empty", "Autoscaling is off.");
+  const epoch = view.epoch === null ? "" : `, term ${view.epoch}`;
+  const parts = [view.leader ? make("span", null, "Autoscaling is run by ", strong(view.leader), epoch)
+    : make("span", null, make("strong", null, "No orchestrator"), epoch && ` (last term: ${view.epoch})`)];
   if (!view.leader) {
-    const cause = serving === 0 ? `no node of ${role} serves, so nobody can be elected`
-      : `no node of ${role} is known here to hold the lease`;
-    parts.push(make("span", "why", `${cause}${view.why && ` (${view.why})`}. Nothing is shrunk or drained`
-      + " by plan; without Redis one node may let the cluster grow."));
+    const cause = serving === 0 ? `No ${role} node is in service, so none can be elected`
+      : `No ${role} node currently holds the lease`;
+    parts.push(make("span", "why", `${cause}${view.why && ` (${view.why})`}. Autoscaling will not remove nodes.`
+      + " If Redis is down, it can still add nodes."));
   }
   if (view.plan) {
     const { id, size, drains } = view.plan;
-    parts.push(make("span", null, `plan ${id.epoch}.${id.number} wants ${several(size, "node")}`));
-    parts.push(...drains.map(({ node, why }) => make("span", null, `and ${node} gone: ${why}`)));
+    parts.push(make("span", null, `Target: ${several(size, "node")} (plan ${id.epoch}.${id.number})`));
+    parts.push(...drains.map(({ node, why }) => make("span", null, `Draining ${node}: ${why}`)));
   }
-  if (view.dry_run) parts.push(badge("warn", "dry run: nothing is done"));
-  if (view.paused) parts.push(badge("warn", `paused through ${view.paused.by}${view.paused.why && `: ${view.paused.why}`}`));
+  if (view.dry_run) parts.push(badge("warn", "dry run: decisions are not applied"));
+  if (view.paused) parts.push(badge("warn", `paused on ${view.paused.by}${view.paused.why && `: ${view.paused.why}`}`));
   return parts;
 }
 
@@ -295,15 +299,15 @@ function lastDay(role) {
   const { step, slots, decided } = lines.get(`day/${role}`) ?? { slots: [] };
   if (slots.length === 0) return [];
   const end = now;
-  const begin = Math.max(end - 86400000, Math.min(slots[0][0], end - 3600000));
+  const begin = Math.max(end - 86400000, Math.min(slots[0][0], end - 900000));
   const x = (ms) => (1000 * (Math.min(Math.max(ms, begin), end) - begin) / (end - begin)).toFixed(1);
-  const [isSized, most] = [slots.some(([, , , need]) => need !== null), Math.max(...slots.map(([, , load]) => load), 1)];
-  const height = Math.max(...slots.map(([, serving, , need]) => Math.max(serving, need ?? 0)), 1) * 1.15;
-  const y = (nodes) => (100 - 100 * nodes / height).toFixed(1);
-  const carried = ([, , load, need]) => (isSized ? need ?? 0 : load / most * height / 1.15);
-  const bars = (of, how) => shape("path", { class: how, d: slots.map((slot) => {
+  const isSized = slots.some(([, , , need]) => need !== null);
+  const most = (of) => Math.max(...slots.map(of));
+  const [height, loadHeight] = [axisTop(most(([, serving, , need]) => Math.max(serving, need ?? 0))), axisTop(most(([, , load]) => load))];
+  const y = (figure, top = height) => (100 - 100 * figure / top).toFixed(1);
+  const bars = (of, how, top) => shape("path", { class: how, d: slots.map((slot) => {
     const [low, high] = of(slot);
-    return high > low ? `M${x(slot[0])} ${y(low)}V${y(high)}H${x(slot[0] + step)}V${y(low)}Z` : "";
+    return high > low ? `M${x(slot[0])} ${y(low, top)}V${y(high, top)}H${x(slot[0] + step)}V${y(low, top)}Z` : "";
   }).join("") });
   const serving = slots.map(([from, nodes], i) => `${i > 0 && slots[i - 1][0] + step === from ? "L" : "M"}${x(from)} ${y(nodes)}H${x(from + step)}`);
   const marks = decided.filter(([when]) => when >= begin).map(([when, grows, what]) => shape("path", { key: `${when}`, class: grows ? "grown" : "shrunk",
@@ -313,43 +317,54 @@ function lastDay(role) {
   const peak = slots.reduce((one, other) => (other[2] > one[2] ? other : one));
   const counts = slots.map(([, nodes]) => nodes);
   const [least, many] = [Math.min(...counts), Math.max(...counts)];
-  const served = `${least === many ? "" : `${least} to `}${several(many, "node")} served`;
-  const carries = role === "ingestion" ? "camera" : "reader";
-  return make("figure", "day",
-    shape("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": `The last day of ${role}` },
-      bars((slot) => [0, carried(slot)], "load"), isSized && bars(([, nodes, , need]) => [nodes, need ?? 0], "short"), marks,
-      shape("path", { class: "serving", d: serving.join("") })),
-    make("p", "times", make("span", null, clock(begin)), make("span", null, clock((begin + end) / 2)), make("span", null, "now")),
-    make("figcaption", null, make("span", "key serving", served), make("span", "key load", isSized ? "needed by load" : `up to ${several(peak[2], carries)}, at ${clock(peak[0])}`),
+  const served = `${least === many ? "" : `${least} to `}${several(many, "node")}`;
+  const carries = role === "ingestion" ? "Cameras streaming" : "Viewer and worker connections";
+  const chart = (title, top, legend, ...paths) => make("figure", "day", make("figcaption", null, make("b", null, title), legend),
+    make("div", "plot", make("div", "axis", [top, top / 2, 0].map((tick) => make("span", null, tick.toLocaleString("en")))),
+      shape("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": `${title} on ${role} nodes over time` },
+        shape("path", { class: "grid", d: "M0 0H1000M0 50H1000M0 100H1000" }), paths),
+      make("p", "times", make("span", null, clock(begin)), make("span", null, clock((begin + end) / 2)), make("span", null, "now"))));
+  return [
+    chart("Nodes in service", height, [make("span", "key serving", served), isSized && make("span", "key load", "needed for the load"),
       short > 0 && make("span", "key short", `too few for ${span(short)}`),
-      isSized && make("span", null, `${spare.toFixed(1)} more than needed on average`),
-      marks.length > 0 && [make("span", "key grown", "grown"), make("span", "key shrunk", "shrunk")]));
+      isSized && make("span", null, `${spare.toFixed(1)} spare on average`),
+      marks.length > 0 && [make("span", "key grown", "scaled up"), make("span", "key shrunk", "scaled down")]],
+    isSized && [bars(([, , , need]) => [0, need ?? 0], "load"), bars(([, nodes, , need]) => [nodes, need ?? 0], "short")], marks,
+    shape("path", { class: "serving", d: serving.join("") })),
+    chart(carries, loadHeight, make("span", "key load", peak[2] > 0 ? `peak of ${peak[2].toLocaleString("en")} at about ${clock(peak[0])}` : "none"),
+      bars(([, , load]) => [0, load], "load", loadHeight))];
+}
+
+/** The top of a value axis: a round number whose half is a whole number. */
+function axisTop(highest) {
+  const unit = 2 * 10 ** Math.max(0, Math.floor(Math.log10(Math.max(highest, 1) / 4)));
+  return Math.max(1, Math.ceil(highest / unit)) * unit;
 }
 
 /** What came of a decision, and how to show it. */
 function outcome({ outcome: { is, launch, cancel, drain }, effect }) {
   const undone = { dry_run: " (dry run)", paused: " (paused)", grow_only: " (no Redis)" }[effect] ?? "";
   if (is === "grow") {
-    return make("span", "good", `grow: ${[launch && `${launch} launched`, cancel && `${cancel} put back`].filter(Boolean).join(", ")}${undone}`);
+    return make("span", "good", `scale up: ${[launch && `launch ${launch}`, cancel && `return ${cancel} to service`].filter(Boolean).join(", ")}${undone}`);
   }
-  return is === "shrink" ? make("span", "warn", `shrink: ${drain} drained${undone}`) : make("span", "faint", "nothing");
+  return is === "shrink" ? make("span", "warn", `scale down: drain ${drain}${undone}`) : make("span", "faint", "no change");
 }
 
 function decisionTable(parent, role, decisions) {
-  if (decisions.length === 0) return put(parent, make("p", "empty", "No decision is known here."));
+  if (decisions.length === 0) return put(parent, make("p", "empty", "No decisions yet."));
   const cells = (decision, when) => {
     const { reasons, victims, loads } = decision;
     const counts = ["serving", "launching", "draining", "unhealthy"].filter((name, i) => i === 0 || decision[name] > 0);
     const seen = [...counts.map((name) => `${decision[name]} ${name}`), ...loads.map(([metric, figure, missing]) =>
-      `${metric.endsWith("bound") ? bits(figure) : figure} ${metric}${missing ? ` (not said by ${several(missing, "node")})` : ""}`)];
-    const why = [...reasons, ...victims.map(({ node, why }) => `${node} goes, since ${why}`)];
+      `${metric.endsWith("bound") ? bits(figure) : figure} ${metric}${missing ? ` (not reported by ${several(missing, "node")})` : ""}`)];
+    const why = [...reasons, ...victims.map(({ node, why }) => `draining ${node} because ${why}`)];
     return [when, outcome(decision), why.join("; "), seen.join(", ")];
   };
   const rows = decisions.reverse().map(([key, decision]) => {
     const when = decision.last === null ? `now, for ${span(now - decision.first)}` : `${span(now - decision.last)} ago`;
     return { key, madeOf: [decision, when], cells: () => cells(decision, when) };
   });
-  table(parent, `Last decisions for ${role}`, ["When", "Decided", "Why", "Seen"], rows);
+  table(parent, `Recent decisions for ${role} nodes`, ["When", "Decision", "Reason", "Inputs"], rows);
 }
 
 function drainCard([node, { drain, liveness }]) {
@@ -360,10 +375,10 @@ function drainCard([node, { drain, liveness }]) {
   const waits = drain.waiting_for.map((reason) => make("li", null, reason));
   if (drain.waiting_more > 0) waits.push(make("li", "faint", `and ${drain.waiting_more} more`));
   return make("div", { key: drain.id, class: "card" }, strong(node),
-    ` drains for ${span(now - drain.started)}, ${left > 0 ? `${span(left)} left` : "past its deadline"}`, make("ol", "phases", phases),
+    ` has been draining for ${span(now - drain.started)} (${left > 0 ? `deadline in ${span(left)}` : "past its deadline"})`, make("ol", "phases", phases),
     waits.length > 0 ? make("ul", "waits", waits)
-      : make("span", "faint", liveness === "alive" ? "waiting for nothing" : "nothing is heard of it now"),
-    make("p", "next", make("b", null, "To stop it"), ": ", make("code", null, `mtxfleet undrain ${node}`)));
+      : make("span", "faint", liveness === "alive" ? "Continuing to the next phase." : "The node is not responding."),
+    make("p", "next", make("b", null, "To cancel"), ": ", make("code", null, `mtxfleet undrain ${node}`)));
 }
 
 const some = (streams, more) => `${streams.join(", ")}${more > 0 ? ` and ${more} more` : ""}`;
@@ -371,13 +386,21 @@ const some = (streams, more) => `${streams.join(", ")}${more > 0 ? ` and ${more}
 function drains(members) {
   const draining = members.filter(([, member]) => member.drain);
   const moving = members.filter(([, member]) => member.moves).map(([node, { moves }]) =>
-    make("li", { key: moves.id }, strong(node), " hands over ",
+    make("li", { key: moves.id }, strong(node), " is moving ",
       some(moves.streams.map(([stream, to]) => (to ? `${stream} to ${to}` : stream)), moves.more) || "cameras"));
-  const moved = (lines.get("moves") ?? []).map(({ from, to, at, streams, more }) =>
-    make("li", { key: `${from}/${to}/${at}` }, `${span(now - at)} ago: ${some(streams, more)} from `, strong(from), " to ", strong(to)));
-  at("drains").hidden = draining.length + moving.length + moved.length === 0;
-  put(at("drains").querySelector(".cards"), draining.map(drainCard));
-  put(at("drains").querySelector(".moves"), moving, moved);
+  const moved = (lines.get("moves") ?? []).map(({ from, to, at, streams, more }) => [at,
+    make("li", { key: `${from}/${to}/${at}` }, make("small", null, `${span(now - at)} ago: `), `${some(streams, more)} moved from `, strong(from),
+      " to ", strong(to), ".")]);
+  const ended = (lines.get("drains") ?? []).map(({ node, at, completed, details }) => [at,
+    make("li", { key: `${node}/${at}` }, make("small", null, `${span(now - at)} ago: `),
+      completed ? [strong(node), " was drained"] : ["The drain of ", strong(node), " was cancelled"],
+      details ? ` ${completed ? "in" : "after"} ${span(details.duration_ms)}. ${details.clients}` : ".",
+      details?.reason && make("small", null, ` Reason: ${details.reason}`))]);
+  const past = [...ended, ...moved].sort(([one], [other]) => other - one).map(([, item]) => item);
+  at("draining").hidden = draining.length === 0;
+  at("drains").hidden = moving.length + past.length === 0;
+  put(at("draining").querySelector(".cards"), draining.map(drainCard));
+  put(at("drains").querySelector(".moves"), moving, past);
   return draining.length;
 }
 
@@ -399,16 +422,16 @@ function nodes() {
     put(part(".orchestrator"), orchestrator(role, view, own.filter(([, member]) => condition(member)[0] === "serving").length));
     put(part(".history"), lastDay(role));
     if (own.length > 0) nodeTable(part(".nodes"), role, own, view?.leader);
-    else put(part(".nodes"), make("p", "empty", `No node of ${role} is known here.`));
+    else put(part(".nodes"), make("p", "empty", `The fleet has no ${role} nodes.`));
     part("details").hidden = !view || Boolean(view.off);
     if (part("details").open) decisionTable(part(".decisions"), role, of(`decision/${role}`));
   }
   const unnamed = members.filter(([, member]) => !member.role).map(([node]) => node);
-  const states = ORDER.filter((state) => state !== "serving" && counts.has(state)).map((state) => `, ${counts.get(state)} ${state}`);
-  const agents = [...versions].sort(([, one], [, other]) => other - one).map(([name, count], i) => (i === 0 ? name : `${name} on ${count}`));
+  const states = ORDER.filter((state) => state !== "serving" && counts.has(state)).map((state) => `${counts.get(state)} ${STATES[state] ?? state}`);
+  const agents = [...versions].map(([name, count]) => `${count} on version ${name}`);
+  const said = [...states, ...(agents.length > 1 ? agents : []), ...unnamed.map((node) => `role of ${node} unknown`)];
   return { total: members.length, serving: counts.get("serving") ?? 0, draining: drains(members),
-    said: `${counts.get("serving") ?? 0} of ${several(members.length, "node")} serve${states.join("")}; agents ${agents.join(", ") || "?"}`
-      + (unnamed.length > 0 ? `; not heard well enough to know the role of ${unnamed.join(", ")}` : "") };
+    said: said.join(", ") || "all in service", how: counts.has("dead") || counts.has("ill") ? "bad" : states.length > 0 ? "warn" : "good" };
 }
 
 // ---- Long tables, of which some rows are drawn
@@ -423,9 +446,12 @@ function longTable(name, what, columns, rows) {
   const found = rows.filter(([, text]) => text.toLowerCase().includes(sought)).sort(([one], [other]) => one - other);
   const drawn = found.slice(0, shown[name]).map(([, , row]) => row());
   const isPart = !all && count > few;
-  const told = sought ? `${several(found.length, what)} of ${count.toLocaleString("en")} found` : `${several(count, what)}, ${ailing} in need`;
-  put(section.querySelector(".shown"), why || `${told}${drawn.length < count ? `; ${drawn.length} shown` : ""}`);
-  table(section.querySelector(".table"), name === "streams" ? "Streams" : "AI workers", columns, drawn);
+  const told = sought ? `${found.length} of ${several(count, what)} found`
+    : `${count.toLocaleString("en")} in total${ailing > 0 ? `, ${attention(ailing)}` : ""}`;
+  put(section.querySelector(".shown"), why || `${told}${drawn.length < count ? `, ${drawn.length} shown` : ""}`);
+  if (drawn.length > 0) table(section.querySelector(".table"), name === "streams" ? "Cameras" : "AI workers", columns, drawn);
+  else put(section.querySelector(".table"), name === "streams" && count === 0 && make("p", "empty", "Publish a stream to an ingestion node, or run ",
+    make("code", null, "mtxfleet camera add NAME URL"), "."));
   section.querySelector(".more").hidden = !isPart && drawn.length === found.length;
 }
 
@@ -438,13 +464,13 @@ function picture(name) {
 
 function streams() {
   if (!lines.has("streams")) return;
-  longTable("streams", "stream", ["Stream", "State", "From", "There for", "#Bitrate", "#Workers", "#Viewers", "Read at", "Balancers"],
+  longTable("streams", "camera", ["Camera", "State", "Owner", "Uptime", "#Bitrate", "#Viewers", "#Workers", "Served by", "Load balancers"],
     of("stream").map(([name, stream]) => {
       const { owner, since, flowing, ready, why, bitrate, workers, readers, at: places, more, through = "" } = stream;
-      const [state, how] = flowing ? ["delivers", "good"] : !owner ? ["nobody has it", "bad"] : ready ? ["stands still", "bad"] : ["silent", "bad"];
+      const [state, how] = flowing ? ["streaming", "good"] : !owner ? ["offline", "bad"] : ready ? ["stalled", "bad"] : ["no data", "bad"];
       const age = () => (since > 0 ? span(now - since) : "–");
       const cells = () => [picture(name), [badge(how, state), why && ` ${silence(why)}`],
-        owner ? [owner, stream.pushed && " (publishes)"] : "–", age(), bits(bitrate), String(workers), String(readers), some(places, more) || "–",
+        owner ? [owner, stream.pushed && " (pushed)"] : "–", age(), bits(bitrate), String(readers), String(workers), some(places, more) || "–",
         through || "–"];
       return [flowing ? 1 : 0, `${name} ${owner} ${places.join(" ")} ${through} ${state}`, () => ({ key: name, madeOf: [stream, age(), lines.get("fleet").watch], cells })];
     }));
@@ -453,18 +479,18 @@ function streams() {
 function balancers() {
   const rows = of("balancer").map(([key, served]) => ({ key, madeOf: [served], cells: () => [make("span", "name", key), ...served.map(String)] }));
   at("balancers").hidden = rows.length === 0;
-  table(at("balancers").querySelector(".table"), "Balancers", ["Balancer", "#Cameras", "#Viewers"], rows);
+  table(at("balancers").querySelector(".table"), "Load balancers", ["Load balancer", "#Cameras", "#Viewers"], rows);
 }
 
 function workers() {
   const counts = lines.get("workers");
-  at("workers").hidden = !counts;
+  at("workers").hidden = !counts?.count && !counts?.why;
   if (!counts) return;
-  const columns = ["Worker", "State", "#Legs", "#Moves", "#Unproven", "#Last pause", "#Packets lost", "#Frames missed", "#From recordings",
-    "#Behind"];
+  const columns = ["Worker", "State", "#Connections", "#Handovers", "#Unverified handovers", "#Last pause", "#Packets lost", "#Frames missed",
+    "#Frames replayed", "#Backlog"];
   longTable("workers", "worker", columns, of("worker").map(([key, worker]) => {
-    const [state, how] = worker.silent ? [`silent for ${span(worker.silent)}`, "warn"] : worker.legs === 0 ? ["no leg", "bad"]
-      : worker.loses ? ["lost frames", "bad"] : worker.behind_ms ? ["catching up", "warn"] : ["level", "good"];
+    const [state, how] = worker.silent ? [`no report for ${span(worker.silent)}`, "warn"] : worker.legs === 0 ? ["disconnected", "bad"]
+      : worker.loses ? ["lost frames", "bad"] : worker.behind_ms ? ["catching up", "warn"] : ["healthy", "good"];
     const { legs, handovers, unproven, pause_ms, lost, missed, replayed, behind_ms } = worker;
     const [name, ...stream] = key.split("/");
     const cells = () => [[make("span", "name", name), " on ", make("span", "name", stream.join("/"))], badge(how, state), String(legs),
@@ -478,19 +504,27 @@ function workers() {
 function draw() {
   const { cluster, seen_by: seenBy } = lines.get("fleet");
   judge();
-  const { total, serving, said } = nodes();
+  const { total, serving, said, how } = nodes();
   balancers();
   streams();
   workers();
   put(at("cluster"), cluster);
-  const title = `${lines.get("health").well ? "" : "! "}${cluster}: ${serving} of ${total} nodes serve`;
+  const title = `${lines.get("health").well ? "" : "! "}${cluster}: ${serving} of ${several(total, "node")} in service`;
   if (document.title !== title) document.title = title;
-  put(at("source"), `as ${seenBy} knows it, ${new Date(now).toLocaleTimeString([], { hour12: false })}`);
-  const part = (id, text) => (at(id).hidden ? [] : make("li", { key: id }, make("a", { href: `#${id}` }, text)));
-  const count = (name, what) => several(lines.get(name)?.count ?? 0, what);
-  put(at("parts"), make("li", { key: "said" }, said), part("drains", "Drains and moves"), part("distribution", "Distribution"),
-    part("ingestion", "Ingestion"), part("balancers", "Balancers"),
-    part("streams", count("streams", "stream")), part("workers", count("workers", "worker")));
+  put(at("source"), `Reported by ${seenBy} at ${new Date(now).toLocaleTimeString([], { hour12: false })}`);
+  const part = (id, title, figure, how, text) => make("li", { key: title }, make("a", { href: `#${at(id).hidden ? "distribution" : id}` },
+    make("span", "faint", title), make("b", null, figure.toLocaleString("en")), make("span", how, text)));
+  const [cameras, totals, reporting] = ["streams", "totals", "workers"].map((name) => lines.get(name));
+  const reading = Math.max(totals.workers, reporting?.count ?? 0);
+  const viaBalancers = of("balancer").reduce((sum, [, [, viewers]]) => sum + viewers, 0);
+  put(at("parts"),
+    part("streams", "Cameras", cameras.count, ...(cameras.ailing > 0 ? ["bad", `${cameras.ailing} not streaming`]
+      : cameras.count > 0 ? ["good", "all streaming"] : ["faint", "none added yet"])),
+    part("distribution", "Viewers", totals.viewers, "faint",
+      viaBalancers > 0 ? `${viaBalancers} via balancers` : totals.viewers > 0 ? "connected now" : "none connected"),
+    part("workers", "AI workers", reading, ...(reporting?.ailing > 0 ? ["warn", attention(reporting.ailing)]
+      : reporting?.count > 0 ? ["good", "all healthy"] : ["faint", reading > 0 ? "connected now" : "none connected"])),
+    part("ingestion", "Nodes", total, how, said));
 }
 
 /** Takes an answer in. False where this page is of another version than its agent. */
@@ -516,7 +550,7 @@ async function turn() {
   const late = setTimeout(() => own.abort(), ANSWER_WITHIN_MS);
   try {
     const answer = await fetch(`page.json?since=${since}${all ? "&all=1" : ""}`, { signal: own.signal });
-    if (!answer.ok) throw new Error(`it answers ${answer.status}`);
+    if (!answer.ok) throw new Error(`HTTP ${answer.status}`);
     if (!take(await answer.json())) return location.reload();
     draw();
     heard = Date.now();
@@ -524,8 +558,8 @@ async function turn() {
   } catch (error) {
     // Another turn has begun.
     if (own !== asking) return;
-    const age = heard === null ? "nothing was heard yet" : `what is shown is ${span(Date.now() - heard)} old`;
-    put(at("lost"), `This agent does not answer (${error.message}); ${age}. Any other agent shows the same page.`);
+    const age = heard === null ? "No data has been received yet" : `The data below is ${span(Date.now() - heard)} old`;
+    put(at("lost"), `This agent is not responding (${error.message}). ${age}. You can open the same page on any other node.`);
     at("lost").hidden = false;
   } finally {
     clearTimeout(late);

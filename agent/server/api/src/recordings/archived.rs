@@ -9,7 +9,7 @@ use mtxfleet_archive::Archive;
 use mtxfleet_wire::{NodeId, RecordedSpan, StreamName, UnansweredNode, UnixMillis};
 use tokio::time::timeout;
 
-use super::{ListQuery, PlaybackRange, Recordings, WORKER_LIST_TIMEOUT, busy, gateway, mp4, rfc3339};
+use super::{ListQuery, PlaybackRange, Recordings, WORKER_LIST_TIMEOUT, busy, gateway, mp4};
 use crate::error::ApiError;
 
 impl Recordings {
@@ -42,23 +42,19 @@ impl Recordings {
         (spans, why.map(|why| UnansweredNode { node: node(), why }))
     }
 
-    /// Plays a time range from the archive. Returns `None` if the archive has nothing for that range, or nothing before
-    /// `since`, where a node's own recording starts. Requests by segment number are not served, because workers use
-    /// them only for streams that are still being recorded.
+    /// Plays a time range from the archive, with up to `overlap` of the same run before it. Returns `None` if the
+    /// archive has nothing for that range. Requests by segment number are not served, because workers use them only for
+    /// streams that are still being recorded.
     pub(super) async fn archived(
         &self,
         stream: &StreamName,
         wanted: &PlaybackRange,
-        since: UnixMillis,
+        overlap: Duration,
     ) -> Result<Option<Response>, ApiError> {
-        let (Some(archive), PlaybackRange::Time { start, duration }) = (&self.settings.archive, wanted) else {
-            return Ok(None);
-        };
-        let Some(start) = rfc3339::parse(start).filter(|start| *start < since) else { return Ok(None) };
+        let (Some(archive), Some(range)) = (&self.settings.archive, wanted.times()) else { return Ok(None) };
         let permit = Arc::clone(&self.playback_slots).try_acquire_owned().map_err(|_| busy())?;
-        let playing = archive.play(stream, start, Duration::from_secs_f64(*duration), since).await;
-        Ok(playing
-            .map_err(|why| gateway(&format!("cannot read from the archive: {why}")))?
-            .map(|playing| mp4(playing, permit)))
+        let playing = archive.play(stream, range.start, range.end.since(range.start), overlap).await;
+        let playing = playing.map_err(|why| gateway(&format!("cannot read from the archive: {why}")))?;
+        Ok(playing.map(|playing| mp4(playing, permit)))
     }
 }

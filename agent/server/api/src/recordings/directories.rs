@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
-use mtxfleet_ai_client::segment::Head;
 use mtxfleet_mediamtx::recorded::head;
+use mtxfleet_mp4::segment::Head;
 use mtxfleet_wire::UnixMillis;
 use tokio::time::Instant;
 

@@ -1,5 +1,6 @@
 //! Parses and validates the query parameters of the recordings and playback routes.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use mtxfleet_wire::UnixMillis;
@@ -31,6 +32,10 @@ pub(crate) struct ListQuery {
 }
 
 impl ListQuery {
+    pub(super) fn between(range: &Range<UnixMillis>) -> Self {
+        Self { start: Some(range.start.to_rfc3339()), end: Some(range.end.to_rfc3339()), ..Self::default() }
+    }
+
     pub(super) fn times(&self) -> (Option<UnixMillis>, UnixMillis) {
         let time = |text: &Option<String>| text.as_deref().and_then(rfc3339::parse);
         (time(&self.start), time(&self.end).unwrap_or(UnixMillis(u64::MAX)))
@@ -54,7 +59,7 @@ impl ListQuery {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct PlaybackQuery {
-    /// The node to play from. By default, the node or archive that has the requested time.
+    /// The node to play from. By default, the recordings of all nodes and the archive are joined.
     pub(super) node: Option<String>,
     /// Plays only from this node's own recordings.
     #[serde(default)]
@@ -84,11 +89,14 @@ pub(super) enum PlaybackRange {
 }
 
 impl PlaybackRange {
-    /// Returns the part of the range from `since` onwards, if `since` lies within the range.
-    pub(super) fn rest(&self, since: UnixMillis) -> Option<Self> {
+    pub(super) fn between(range: Range<UnixMillis>) -> Self {
+        Self::Time { start: range.start.to_rfc3339(), duration: range.end.since(range.start).as_secs_f64() }
+    }
+
+    /// Returns the requested times. Returns `None` for a segment, or for a time before 1970.
+    pub(super) fn times(&self) -> Option<Range<UnixMillis>> {
         let Self::Time { start, duration } = self else { return None };
-        let late = since.0.checked_sub(rfc3339::parse(start)?.0).filter(|late| *late > 0)? as f64 / 1e3;
-        (late < *duration).then(|| Self::Time { start: since.to_rfc3339(), duration: duration - late })
+        rfc3339::parse(start).map(|start| start..UnixMillis(start.0 + (duration * 1e3).ceil() as u64))
     }
 
     pub(super) fn of(query: &PlaybackQuery) -> Result<Self, ApiError> {
@@ -108,13 +116,6 @@ impl PlaybackRange {
             )));
         }
         Ok(Self::Time { start, duration })
-    }
-
-    /// Returns the list query that covers this range.
-    pub(super) fn list_query(&self) -> ListQuery {
-        let Self::Time { start, duration } = self else { return ListQuery::default() };
-        let end = rfc3339::parse(start).map(|start| UnixMillis(start.0 + (duration * 1e3) as u64).to_rfc3339());
-        ListQuery { start: Some(start.clone()), end, ..ListQuery::default() }
     }
 
     pub(super) fn query(&self) -> Vec<(&'static str, String)> {

@@ -70,7 +70,7 @@ fn old_and_new_tokens_are_valid_during_rotation() {
     assert!(!allowed("old") && allowed("new"));
 }
 
-/// Follows the key rotation steps in `docs/security.md`. They are applied node by node, so any two nodes are at most
+/// Follows the key rotation steps in `docs/operate/users.md`. They are applied node by node, so any two nodes are at most
 /// one step apart.
 #[tokio::test]
 async fn agents_authenticate_each_other_during_key_rotation() {

@@ -193,7 +193,16 @@ async fn mock_event_loop(mut commands: mpsc::Receiver<HttpRequest>) {
             HttpRequest::Control { order, answer, .. } => drop(answer.send(control(order.role, None))),
             HttpRequest::Renew { order, answer } => {
                 let (by, at, why, old_images) = (node(), UnixMillis(9), String::new(), None);
-                let renewal = mtxfleet_wire::Renewal { version: 1, since: 1, stopped: false, old_images, by, why, at };
+                let renewal = mtxfleet_wire::Renewal {
+                    force: false,
+                    version: 1,
+                    since: 1,
+                    stopped: false,
+                    old_images,
+                    by,
+                    why,
+                    at,
+                };
                 drop(answer.send(control(order.role, Some(renewal))));
             }
             HttpRequest::Protect { answer, .. } => drop(answer.send(full_snapshot().node)),

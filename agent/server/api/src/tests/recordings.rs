@@ -22,7 +22,8 @@ async fn playback_server() -> url::Url {
     let list = move |Query(query): Query<HashMap<String, String>>, headers: HeaderMap| async move {
         match query["path"].as_str() {
             _ if !authorised(&headers) => (StatusCode::UNAUTHORIZED, String::new()),
-            "site/cam1" | "site/cam3" => {
+            "site/cam3" | "half" => (StatusCode::OK, r#"[{"start":"2026-11-23T15:22:34Z","duration":6}]"#.into()),
+            "site/cam1" => {
                 (StatusCode::OK, r#"[{"start":"2026-11-23T15:22:33.817718012Z","duration":12.5,"url":""}]"#.into())
             }
             "broken" => (StatusCode::INTERNAL_SERVER_ERROR, String::new()),
@@ -35,11 +36,12 @@ async fn playback_server() -> url::Url {
     let content = move |Query(query): Query<HashMap<String, String>>, headers: HeaderMap| async move {
         match query["path"].as_str() {
             _ if !authorised(&headers) => (StatusCode::UNAUTHORIZED, Vec::new()),
-            "site/cam1" if query["start"] == "2026-11-23T15:22:34Z" && query["duration"] == "2.5" => {
+            "site/cam1"
+                if query["start"].replace(".000", "") == "2026-11-23T15:22:34Z" && query["duration"] == "2.5" =>
+            {
                 (StatusCode::OK, MP4.to_vec())
             }
-            // This stream is served for any start time.
-            "site/cam3" => (StatusCode::OK, MP4.to_vec()),
+            "site/cam3" => (StatusCode::OK, mtxfleet_mp4::fixtures::numbered_frames(&Vec::from_iter(100..250))),
             "broken" => (StatusCode::INTERNAL_SERVER_ERROR, Vec::new()),
             "never" => (StatusCode::BAD_REQUEST, br#"{"error":"lstat /r/never: no such file or directory"}"#.to_vec()),
             // This response never completes, so it keeps its playback slot.
@@ -241,14 +243,8 @@ async fn playback_over_the_limit_gets_503_with_retry_after() {
 
 /// Builds a segment file in MediaMTX's format, with two fragments of 25 frames each.
 pub(super) fn segment(number: u64, begin: i64) -> Vec<u8> {
-    const FILE: &[u8] = include_bytes!("../../../../ai-client/tests/data/two-seconds.mp4");
-    let boxed = |kind: &[u8], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat();
-    let at = FILE.windows(4).position(|bytes| bytes == b"moov").expect("the file has a moov box") - 4;
-    let end = at + u32::from_be_bytes(*FILE[at..].first_chunk().expect("a size")) as usize;
-    let numbers =
-        [&[0; 4][..], &[7; 16], &number.to_be_bytes(), &[0; 8], &(begin * 1_000_000_000).to_be_bytes()].concat();
-    let moov = [&FILE[at + 8..end], &boxed(b"udta", &boxed(b"mtxi", &numbers))].concat();
-    [&FILE[..at], &boxed(b"moov", &moov), &FILE[end..]].concat()
+    use mtxfleet_mp4::fixtures::{TWO_SECONDS, as_segment};
+    as_segment(TWO_SECONDS, 7, number, 0, begin * 1_000_000_000)
 }
 
 #[tokio::test]
@@ -303,7 +299,7 @@ async fn segments_are_read_in_order_despite_misleading_names_and_corrupt_files()
     assert_eq!(read(9, 0).await.0, 404);
     let index = format!("/v1/playback/site/cam1?here=true&run={run}&segment=3&index=true");
     let (_, body) = fetch(&api, &index, Some("worker")).await;
-    let index: mtxfleet_ai_client::segment::Index = serde_json::from_slice(&body).expect("an index");
+    let index: mtxfleet_mp4::segment::Index = serde_json::from_slice(&body).expect("an index");
     assert_eq!(index.frames.len(), 50);
     for path in ["/v1/playback/site/../site/cam1?run=x&segment=0", "/v1/recordings/.."] {
         assert_ne!(fetch(&api, path, Some("worker")).await.0, 500, "{path}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
-use mtxfleet_ai_client::segment::Cut;
+use mtxfleet_mp4::segment::Cut;
 use mtxfleet_wire::{StreamName, UnixMillis};
 use reqwest::Response;
 
@@ -29,8 +29,8 @@ impl Archive {
     /// Returns an MP4 that starts at the keyframe before `start`, as MediaMTX's playback server does. It ends with the
     /// recording run, so request again for what follows.
     ///
-    /// `since` is the start of the recordings that are available elsewhere. Returns `None` if the archive has nothing
-    /// in the range that begins before it.
+    /// `start` selects the run, and `overlap` adds earlier frames of that run. Returns `None` if the archive has nothing
+    /// in the range.
     ///
     /// # Errors
     /// Fails if the storage cannot be listed.
@@ -39,15 +39,16 @@ impl Archive {
         stream: &StreamName,
         start: UnixMillis,
         duration: Duration,
-        since: UnixMillis,
+        overlap: Duration,
     ) -> Result<Option<impl Stream<Item = io::Result<Bytes>> + Send + use<>>, String> {
         let end = UnixMillis(start.0 + duration.as_millis() as u64);
-        let before = UnixMillis(start.0.saturating_sub(RUN_OVERLAP.as_millis() as u64));
-        let mut segments = self.segments(stream, before, end).await.map_err(|error| error.to_string())?.found;
-        let first = segments.iter().find(|segment| segment.end > start).filter(|first| first.begin < since);
+        let before = |time: Duration| UnixMillis(start.0.saturating_sub(time.as_millis() as u64));
+        let earliest = before(overlap.max(RUN_OVERLAP));
+        let mut segments = self.segments(stream, earliest, end).await.map_err(|error| error.to_string())?.found;
+        let first = segments.iter().find(|segment| segment.end > start);
         let Some(run) = first.map(|first| first.run.clone()) else { return Ok(None) };
         let has_changed = segments.iter().any(|segment| segment.run != run && segment.end <= start);
-        let from = if has_changed { before } else { start };
+        let from = if has_changed { earliest } else { before(overlap) };
         segments.retain(|segment| segment.run == run && segment.end > from);
         let left = segments.iter().map(|segment| segment.key(stream)).collect();
         let playing =

@@ -6,9 +6,9 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::http::{Method, Uri};
 use futures::TryStreamExt as _;
-use mtxfleet_ai_client::segment::Index;
 use mtxfleet_drain::Archived;
 use mtxfleet_mediamtx::{MediaMtx, MediaMtxSettings};
+use mtxfleet_mp4::segment::Index;
 use mtxfleet_node::event::Event;
 use mtxfleet_test_support::storage::Store;
 use tokio::sync::mpsc;
@@ -30,7 +30,7 @@ fn archive_at(address: std::net::SocketAddr) -> Archive {
 
 /// Returns a two-second segment of a run that began 1,000 s after the Unix epoch.
 fn segment(number: u64) -> Vec<u8> {
-    const FILE: &[u8] = include_bytes!("../../../../ai-client/tests/data/two-seconds.mp4");
+    const FILE: &[u8] = mtxfleet_mp4::fixtures::TWO_SECONDS;
     let boxed = |kind: &[u8], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat();
     let at = FILE.windows(4).position(|bytes| bytes == b"moov").expect("it has one") - 4;
     let end = at + u32::from_be_bytes(*FILE[at..].first_chunk().expect("a size")) as usize;
@@ -87,19 +87,19 @@ async fn recordings_are_uploaded_once_and_play_after_local_deletion() {
         "{spans:?}"
     );
     assert!((9.9..10.2).contains(&spans[0].seconds), "{spans:?}");
-    let play = async |start: u64, seconds: u64, since: u64| {
-        let playing = archive.play(&stream, UnixMillis(start), Duration::from_secs(seconds), UnixMillis(since)).await;
+    let play = async |start: u64, seconds: u64, overlap: u64| {
+        let playing =
+            archive.play(&stream, UnixMillis(start), Duration::from_secs(seconds), Duration::from_secs(overlap)).await;
         let pieces: Vec<Bytes> = playing.expect("listed")?.try_collect().await.expect("whole");
         Some(Index::read(&pieces.concat()[..]).expect("a file").frames)
     };
-    let frames = play(1_003_500, 3, u64::MAX).await.expect("it is there");
+    let frames = play(1_003_500, 3, 0).await.expect("it is there");
     assert!((1_003_000..1_003_200).contains(&frames[0].wall.0) && frames[0].keyframe, "{:?}", frames[0]);
     assert_eq!(frames.len(), 100, "of the fragments from 1,003 to 1,007 s");
-    assert_eq!(play(1_009_500, 5, u64::MAX).await.map(|frames| frames.len()), Some(25));
-    assert_eq!(play(1_020_000, 5, u64::MAX).await, None);
-    // The last argument is the start of the recordings that are available elsewhere.
-    assert_eq!(play(990_000, 60, 1_000_000).await, None, "the archive has nothing earlier");
-    assert_eq!(play(990_000, 60, 1_000_001).await.map(|frames| frames.len()), Some(250));
+    assert_eq!(play(1_009_500, 5, 0).await.map(|frames| frames.len()), Some(25));
+    assert_eq!(play(1_020_000, 5, 0).await, None);
+    assert_eq!(play(1_009_500, 5, 2).await.map(|frames| frames.len()), Some(75), "with two seconds of overlap");
+    assert_eq!(play(990_000, 60, 0).await.map(|frames| frames.len()), Some(250));
     let other = StreamName::new("site").expect("valid");
     assert_eq!(archive.spans(&other, from, to).await, Ok((Vec::new(), None)), "a parent directory is not a stream");
 }
@@ -141,7 +141,7 @@ async fn camera_move_splits_spans_and_each_plays_its_own_run() {
     let (spans, _) = archive.spans(&stream, Some(UnixMillis(0)), UnixMillis(u64::MAX)).await.expect("listed");
     let times: Vec<_> = spans.iter().map(|span| (span.start.0, (span.seconds * 1e3).round() as u64)).collect();
     assert_eq!(times, [(1_000_000, 3_200), (1_003_200, 900)]);
-    let playing = archive.play(&stream, spans[1].start, Duration::from_secs(5), UnixMillis(u64::MAX)).await;
+    let playing = archive.play(&stream, spans[1].start, Duration::from_secs(5), Duration::ZERO).await;
     let playing = playing.expect("listed").expect("it is there");
     let pieces: Vec<Bytes> = playing.try_collect().await.expect("whole");
     let frames = Index::read(&pieces.concat()[..]).expect("a file").frames;

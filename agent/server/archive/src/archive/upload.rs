@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_ai_client::segment;
 use mtxfleet_aws::StorageError;
 use mtxfleet_drain::Archived;
 use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_mediamtx::recorded::head;
+use mtxfleet_mp4::segment;
 use mtxfleet_node::effect::Pace;
 use mtxfleet_node::event::Event;
 use mtxfleet_sys::clock::Clock;

@@ -37,20 +37,20 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
         .key(
             "file",
             "The path of `mediamtx.yml`. If set, the agent [generates this file \
-             automatically](../guide/configure.md#mediamtxs-own-settings). `mtxfleet init` sets it. \
+             automatically](../operate/settings.md#mediamtx-settings). `mtxfleet init` sets it. \
              Otherwise, generate the file with `mtxfleet render mediamtx`.",
         )
         .optional("/etc/mtxfleet/mediamtx.yml", relative_path);
     let own_settings = section
         .key(
-            "own_settings",
+            "overrides",
             "A file with your own MediaMTX settings, in the format of `mediamtx.yml`. They are merged into the \
          generated file.",
         )
         .optional("/etc/mtxfleet/own.yml", relative_path);
     if file.is_some() && file == own_settings {
         section.refuse(
-            "own_settings",
+            "overrides",
             "is the same file that the agent generates: put your own settings in a different file",
         );
     }
@@ -105,7 +105,7 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
                 "rtmp",
                 "0.0.0.0:1935",
                 "The address for RTMP, which also works [through the \
-                 balancer](../guide/balancers.md#rtmp-srt-moq).",
+                 balancer](../operate/balancers.md#rtmp-srt-and-moq).",
             ),
             srt: address("srt", "0.0.0.0:8890", "The UDP address for SRT."),
             moq: address("moq", "0.0.0.0:8892", "The TCP and UDP address for MoQ. Plain QUIC uses the next port."),
@@ -114,7 +114,7 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
             .key(
                 "record",
                 "Whether ingestion nodes keep a rolling recording, from which workers recover the frames \
-                 that they missed in a crash. If `own_settings` turns recording off, set this to `false` as \
+                 that they missed in a crash. If `overrides` turns recording off, set this to `false` as \
                  well.",
             )
             .flag(true),

@@ -354,7 +354,9 @@ async fn recording_is_deleted_by_name_and_retention_marks_it_deletable() {
     };
     let (cam1, name) = (StreamName::new("site/cam1").unwrap(), "2039-10-25_02-59-30-123456.mp4");
     let what = "deleting recordings on the real MediaMTX";
-    for (kept_for, is_ours) in [(format!("{}s", MAX_RETENTION.as_secs()), true), ("2d".to_owned(), false)] {
+    for (kept_for, is_ours) in
+        [(format!("{}s", mediamtx_config::ARCHIVE_BUFFER.as_secs()), true), ("2d".to_owned(), false)]
+    {
         let Some(server) = RealServer::start(what, &record(&kept_for)).await else { return };
         let mediamtx = MediaMtx::new(settings(server.api)).unwrap();
         assert_eq!(mediamtx.deletable().await.unwrap().has(&cam1), is_ours, "{kept_for}");

@@ -7,7 +7,7 @@ use super::every_metric;
 
 const RULES: &str = include_str!("../../../../../docs/ref/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../../docs/ref/dashboard.json");
-const HEALTH: &str = include_str!("../../../../../docs/guide/health.md");
+const MONITORING: &str = include_str!("../../../../../docs/operate/monitoring.md");
 
 /// Returns the metric names and label matchers in `text` that do not appear in `exported`.
 fn not_exported(text: &str, exported: &str) -> Vec<String> {
@@ -55,7 +55,7 @@ async fn rules_and_panels_query_only_exported_metrics() {
 fn every_alert_links_to_the_runbook() {
     for rule in RULES.split("- alert: ").skip(1) {
         let name = rule.lines().next().unwrap_or_default();
-        let (_, place) = rule.split_once("docs/guide/").unwrap_or_else(|| panic!("{name} has no runbook"));
+        let (_, place) = rule.split_once("docs/operate/").unwrap_or_else(|| panic!("{name} has no runbook"));
         let place = place.split('"').next().unwrap_or_default();
         if place == "runbook.md#{{ $labels.problem }}" {
             assert!(rule.contains("expr: mtxfleet:problems{"), "{name} has no such label");
@@ -65,10 +65,10 @@ fn every_alert_links_to_the_runbook() {
             );
         } else {
             assert!(
-                place == "health.md#alerts" && HEALTH.contains("\n## Alerts\n"),
+                place == "monitoring.md#alerts" && MONITORING.contains("\n## Alerts\n"),
                 "{name}: {place} is not a heading"
             );
-            assert!(HEALTH.contains(&format!("| `{name}` |")), "{name} is not in the runbook");
+            assert!(MONITORING.contains(&format!("| `{name}` |")), "{name} is not in the runbook");
         }
     }
 }

@@ -12,7 +12,7 @@ use toml::de::DeValue;
 
 use super::{Section, describe, kind, plain};
 use crate::reference::{KeyEntry, Unset};
-use crate::units;
+use crate::{renamed, units};
 
 #[derive(Debug, Clone, Copy)]
 #[must_use = "a key only counts as known once it is read"]
@@ -143,9 +143,11 @@ impl<'s, 'a> Key<'s, 'a> {
             if section.keys.iter().all(|key| key.name != self.name) {
                 let (example, values) = shown();
                 let unset = self.otherwise.map_or(unset, |description| Unset::Depends(description.to_owned()));
+                let former = renamed::former_name(&section.path, self.name);
+                let former = former.map(|former| format!(" Former name: `{former}`.")).unwrap_or_default();
                 section.keys.push(KeyEntry {
                     name: self.name,
-                    meaning: self.meaning.to_owned(),
+                    meaning: format!("{}{former}", self.meaning),
                     unset,
                     example,
                     values,

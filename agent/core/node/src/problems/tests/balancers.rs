@@ -1,5 +1,7 @@
 //! Tests when a load balancer that has stopped polling is reported as a problem, and when it is not.
 
+use mtxfleet_wire::BalancerState;
+
 use super::*;
 use crate::effect::BackendState;
 
@@ -67,5 +69,24 @@ fn stray_connection_does_not_count_as_a_balancer() {
         world.apply(Event::BalancerPolled { poller: "10.0.0.9".into(), state: BackendState::Up { weight: 100 } });
         advance(&mut world, 20, &unpolled_fleet);
         assert_eq!(reported(&health(&world)), []);
+    }
+}
+
+#[test]
+fn dead_balancer_is_reported_once_within_15_seconds_and_a_drained_one_never() {
+    for (seconds, state, expected) in [
+        (5, BalancerState::Serving, vec![("balancer_down", vec!["lb-2"])]),
+        (200, BalancerState::Serving, vec![("balancer_down", vec!["lb-2"])]),
+        (200, BalancerState::Drained, vec![]),
+    ] {
+        let mut world = world();
+        for _ in 0..seconds {
+            world.apply(Event::BalancerReported { poller: "lb-2/rtsp/me".into(), state });
+            poll_from(&mut world, 1, &["lb-1", "lb-2"]);
+        }
+        for silent_for in [12, 30] {
+            poll_from(&mut world, silent_for, &["lb-1"]);
+            assert_eq!(reported(&health(&world)), expected, "{state} for {seconds} s");
+        }
     }
 }

@@ -107,7 +107,11 @@ impl World {
             Effect::ProbeCamera { camera, after } => {
                 let delay = millis(after) + self.draw("ask", camera.name.as_str(), 50, 600);
                 let (stream, hash) = (camera.name.clone(), camera.hash.clone());
-                self.deliver_after(delay, node, Event::CameraProbed { stream, hash, answer: Ok(()) });
+                self.deliver_after(
+                    delay,
+                    node,
+                    Event::CamerasProbed(vec![crate::event::ProbeResult { stream, hash, answer: Ok(()) }]),
+                );
             }
             Effect::RemovePaths(streams) => self.remove_paths(node, streams),
             // Nothing in the simulation adds a removed path again.

@@ -235,6 +235,7 @@ pub fn packetise(kind: Kind, nals: &[Vec<u8>], first_seq: i64, time: i64, mtu: u
             timestamp: time as u32,
             marker: index + 1 == count && kind != Kind::UnmarkedAudio,
             payload: Bytes::from(payload),
+            extras: None,
         })
         .collect()
 }

@@ -1,16 +1,18 @@
 //! The last 24 hours of each cluster for the status page: load, serving nodes and scaling decisions. Every agent
 //! records this from gossip. A newly started agent copies the earlier history from the longest-running agent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_wire::{DecisionEffect, DecisionView, Liveness, LoadReport, NodeState, OutcomeView, Role, UnixMillis};
+use mtxfleet_wire::{
+    DecisionEffect, DecisionView, Liveness, LoadReport, NodeState, OutcomeView, Role, UnixMillis, counted,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::interval;
 
-use super::lines::rounded;
+use super::drains::FinishedDrains;
 use crate::Snapshot;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,8 +27,8 @@ const MAX_DECISIONS: usize = 200;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Day {
     step: u64,
-    /// For each time slot: its start, the minimum number of serving nodes, the peak number of readers or cameras, and
-    /// the peak number of nodes needed (if the cluster is autoscaled).
+    /// For each time slot: its start, the number of serving nodes, the peak number of readers or cameras, and the peak
+    /// number of nodes needed (if the cluster is autoscaled).
     slots: Vec<(u64, u32, u64, Option<f32>)>,
     /// For each decision: its time, whether it added capacity, and its description.
     decided: Vec<(u64, bool, String)>,
@@ -40,7 +42,10 @@ impl Default for Day {
 
 /// The history of both clusters. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub struct Days(Arc<Mutex<BTreeMap<Role, Day>>>);
+pub struct Days {
+    roles: Arc<Mutex<BTreeMap<Role, Day>>>,
+    pub(crate) drains: FinishedDrains,
+}
 
 impl Days {
     /// Samples the snapshot periodically until the future is dropped.
@@ -60,6 +65,8 @@ impl Days {
             lines: BTreeMap<String, serde_json::Value>,
         }
         let Ok(mut page) = serde_json::from_slice::<Page>(page) else { return };
+        self.drains
+            .import(page.lines.remove("drains").and_then(|all| serde_json::from_value(all).ok()).unwrap_or_default());
         for role in [Role::Ingestion, Role::Distribution] {
             let day = page.lines.remove(&format!("day/{role}")).and_then(|day| serde_json::from_value(day).ok());
             day.into_iter().for_each(|day| self.lock().entry(role).or_default().import(day));
@@ -67,7 +74,7 @@ impl Days {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<Role, Day>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.roles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -81,16 +88,30 @@ fn sample(days: &mut BTreeMap<Role, Day>, now: &Snapshot) {
             continue;
         }
         let serving = loads.iter().filter(|load| load.state == NodeState::Active && load.is_healthy()).count() as u32;
-        let carried = |load: &&LoadReport| match role {
-            Role::Ingestion => load.cameras.unwrap_or(0),
-            Role::Distribution => load.viewers.unwrap_or(0) + load.workers.unwrap_or(0),
-        };
-        let carried = rounded(loads.iter().map(carried).map(u64::from).sum());
+        let carried = carried(role, now);
         let decisions = now.orchestrators.iter().filter(|view| view.role == role).flat_map(|view| &view.decisions);
         let day = days.entry(role).or_default();
         let needed = decisions.clone().max_by_key(|decision| decision.last).and_then(|last| needed(last, now.fleet.at));
         day.note(now.fleet.at, serving, carried, needed);
         decisions.for_each(|decision| day.decide(decision));
+    }
+}
+
+/// Counts the cameras, or the connections of viewers and workers. The nodes' own counts cannot be added up, because
+/// whatever is moving between two nodes is on both.
+fn carried(role: Role, now: &Snapshot) -> u64 {
+    let streams = now.streams.iter().flat_map(|(_, streams)| streams.iter());
+    match role {
+        Role::Ingestion => {
+            let cameras = streams.filter(|stream| stream.owned && stream.ready).map(|stream| &stream.name);
+            cameras.collect::<BTreeSet<_>>().len() as u64
+        }
+        Role::Distribution => {
+            let served = streams.filter(|stream| !stream.owned);
+            let workers =
+                served.clone().flat_map(|stream| stream.legs.iter().map(move |leg| (&leg.worker, &stream.name)));
+            served.map(|stream| u64::from(stream.readers)).sum::<u64>() + workers.collect::<BTreeSet<_>>().len() as u64
+        }
     }
 }
 
@@ -107,8 +128,11 @@ impl Day {
     fn note(&mut self, now: UnixMillis, serving: u32, carried: u64, needed: Option<f32>) {
         let from = now.0 / STEP * STEP;
         match self.slots.last_mut().filter(|slot| slot.0 >= from) {
-            Some((_, fewest, peak, need)) => {
-                (*fewest, *peak) = (serving.min(*fewest), carried.max(*peak));
+            Some((_, nodes, peak, need)) => {
+                // Keep the latest count, unless that would hide a shortage of nodes.
+                let was_short = need.is_some_and(|need| need > *nodes as f32);
+                *nodes = if was_short { serving.min(*nodes) } else { serving };
+                *peak = carried.max(*peak);
                 *need = (*need).into_iter().chain(needed).reduce(f32::max);
             }
             None => self.slots.push((from, serving, carried, needed)),
@@ -120,12 +144,14 @@ impl Day {
     fn decide(&mut self, decision: &DecisionView) {
         let (grows, what) = match decision.outcome {
             OutcomeView::Nothing => return,
-            OutcomeView::Grow { launch, cancel: 0 } => (true, format!("{launch} launched")),
-            OutcomeView::Grow { launch: 0, cancel } => (true, format!("{cancel} put back into service")),
-            OutcomeView::Grow { launch, cancel } => {
-                (true, format!("{launch} launched, {cancel} put back into service"))
+            OutcomeView::Grow { launch, cancel: 0 } => (true, format!("launched {}", counted(launch, "node"))),
+            OutcomeView::Grow { launch: 0, cancel } => {
+                (true, format!("returned {} to service", counted(cancel, "node")))
             }
-            OutcomeView::Shrink { drain } => (false, format!("{drain} drained")),
+            OutcomeView::Grow { launch, cancel } => {
+                (true, format!("launched {} and returned {cancel} to service", counted(launch, "node")))
+            }
+            OutcomeView::Shrink { drain } => (false, format!("drained {}", counted(drain, "node"))),
         };
         let at = decision.first.0;
         if decision.effect != DecisionEffect::Live || self.decided.iter().any(|(known, ..)| *known == at) {
@@ -164,7 +190,20 @@ mod tests {
     }
 
     #[test]
-    fn slot_keeps_minimum_nodes_and_peak_load() {
+    fn slot_forgets_the_start_of_the_fleet_but_not_a_shortage() {
+        assert_eq!(day(0, &[(0, 0, None), (2, 13, None)]).slots, [(0, 2, 13, None)]);
+        assert_eq!(day(0, &[(1, 9, Some(1.5)), (2, 9, Some(1.5))]).slots, [(0, 1, 9, Some(1.5))]);
+    }
+
+    #[test]
+    fn camera_that_is_moving_between_nodes_counts_once() {
+        let mut now = super::super::tests::fleet(2, 13, 0);
+        now.streams.push((now.node.node.clone(), now.streams[0].1[..8].into()));
+        assert_eq!(carried(Role::Ingestion, &now), 13);
+    }
+
+    #[test]
+    fn slot_keeps_peak_load_for_a_day() {
         let noted = day(0, &[(3, 50, None), (2, 80, Some(1.5)), (3, 70, Some(1.2))]);
         assert_eq!(noted.slots, [(0, 2, 80, Some(1.5)), (STEP, 3, 70, Some(1.2))]);
         let mut noted = noted;

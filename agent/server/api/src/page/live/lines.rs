@@ -58,6 +58,7 @@ pub fn build(now: &Snapshot, found: &WorkersResult, days: &Days, moves: &mut Mov
         }
     }
     days.lock().iter().for_each(|(role, day)| lines.add(&format!("day/{role}"), day));
+    lines.add("drains", &*days.drains.lock());
     for member in &fleet.members {
         lines.add(&format!("node/{}", member.node), &node(member, fleet.at));
         lines.add(&format!("figures/{}", member.node), &member.load.as_ref().map(metrics));
@@ -68,7 +69,7 @@ pub fn build(now: &Snapshot, found: &WorkersResult, days: &Days, moves: &mut Mov
         lines.add(&format!("balancer/{balancer}"), &(cameras.get(balancer), viewers));
     }
     lines.add_streams(now.streams_with_silent(true), balancers, moves);
-    lines.add_workers(found, fleet.at, problems);
+    lines.add_workers(found, balancers, fleet.at, problems);
     lines.0
 }
 
@@ -89,23 +90,30 @@ impl Lines {
     fn add_streams(&mut self, views: Vec<StreamView>, balancers: &[BalancerRecord], moves: &mut Moves) {
         let mut by_name: BTreeMap<&StreamName, Vec<&StreamView>> = BTreeMap::new();
         views.iter().for_each(|view| by_name.entry(&view.stream.name).or_default().push(view));
-        let streams: Vec<(&StreamName, Stream<'_>)> = by_name
-            .into_iter()
-            .map(|(name, views)| (name, Stream::of(&views, &BalancerClients::of(balancers, Some(name)))))
-            .collect();
+        let streams: Vec<(&StreamName, Stream<'_>)> =
+            by_name.into_iter().map(|(name, views)| (name, Stream::of(name, &views, balancers))).collect();
         // A node that is still trying to connect to a camera does not count as its owner.
         let ready_streams = streams.iter().filter(|(_, stream)| stream.ready);
         moves.observe(ready_streams.filter_map(|(name, stream)| Some((*name, stream.owner?, stream.since))));
         self.add("moves", moves.last());
         let stalled = streams.iter().filter(|(_, stream)| !stream.flowing).count();
         self.add("streams", &Counts { count: streams.len(), ailing: stalled, few: MAX_ALWAYS_SENT, why: "" });
+        let viewers = streams.iter().map(|(_, stream)| stream.readers).fold(0, u32::saturating_add);
+        let workers: usize = streams.iter().map(|(_, stream)| stream.workers).sum();
+        self.add("totals", &json!({ "viewers": viewers, "workers": workers }));
         for (name, stream) in &streams {
             self.add_item(&format!("stream/{name}"), stream, streams.len() > MAX_ALWAYS_SENT && stream.flowing);
         }
     }
 
     /// Adds the workers, or nothing if their records have not been read yet.
-    fn add_workers(&mut self, found: &WorkersResult, at: UnixMillis, problems: &[Problem]) {
+    fn add_workers(
+        &mut self,
+        found: &WorkersResult,
+        balancers: &[BalancerRecord],
+        at: UnixMillis,
+        problems: &[Problem],
+    ) {
         let (records, left_out, why): (&[WorkerRecord], usize, &str) = match found {
             Some(Ok(found)) => (&found.records, found.left_out, ""),
             Some(Err(why)) => (&[], 0, why),
@@ -122,7 +130,8 @@ impl Lines {
             worker.loses = named.contains(&*name) || has_more && worker.lost + worker.missed > 0;
             (name, worker)
         };
-        let workers: Vec<(String, Worker)> = records.iter().map(to_entry).collect();
+        let workers: Vec<(String, Worker)> =
+            records.iter().filter(|record| record.worker.balancer_among(balancers).is_none()).map(to_entry).collect();
         let ailing = workers.iter().filter(|(_, worker)| worker.is_unhealthy()).count();
         self.add("workers", &Counts { count: workers.len() + left_out, ailing, few: MAX_ALWAYS_SENT, why });
         for (name, worker) in &workers {
@@ -247,7 +256,8 @@ struct Stream<'a> {
 
 impl<'a> Stream<'a> {
     /// Merges all nodes' reports on one stream.
-    fn of(views: &[&'a StreamView], through: &BalancerClients<'_>) -> Self {
+    fn of(name: &StreamName, views: &[&'a StreamView], balancers: &[BalancerRecord]) -> Self {
+        let through = BalancerClients::of(balancers, Some(name));
         let rank = |view: &&&StreamView| (view.stream.flowing, view.stream.ready, view.stream.claim);
         let owner = views.iter().filter(|view| view.stream.owned).max_by_key(rank);
         // If the stream has no owner, use the best report from a distribution node.
@@ -256,7 +266,13 @@ impl<'a> Stream<'a> {
         let at: Vec<&NodeId> = read_at.iter().copied().take(MAX_NAMES).collect();
         let readers = views.iter().map(|view| view.stream.readers);
         // Count distinct workers, because one worker may have legs on two nodes.
-        let legs = views.iter().flat_map(|view| &view.stream.legs);
+        let legs = views.iter().flat_map(|view| &view.stream.legs).map(|leg| &leg.worker);
+        let workers: BTreeSet<_> = legs.clone().filter(|worker| worker.balancer_among(balancers).is_none()).collect();
+        // A balancer that sends no records reads a stream only while it has at least one viewer.
+        let unreported: BTreeSet<_> = legs
+            .filter_map(|worker| worker.balancer())
+            .filter(|name| balancers.iter().all(|record| record.balancer != *name))
+            .collect();
         Self {
             owner: owner.map(|view| &view.node),
             since: best.map_or(UnixMillis(0), |stream| stream.since),
@@ -265,8 +281,10 @@ impl<'a> Stream<'a> {
             pushed: best.is_some_and(|stream| stream.pushed),
             why: views.iter().find_map(|view| view.why),
             bitrate: best.and_then(|stream| stream.bitrate).map(|bits| rounded(bits.0)),
-            workers: legs.map(|leg| &leg.worker).collect::<BTreeSet<_>>().len(),
-            readers: readers.chain(through.viewers.values().copied()).fold(0, u32::saturating_add),
+            workers: workers.len(),
+            readers: readers
+                .chain(through.viewers.values().copied())
+                .fold(unreported.len() as u32, u32::saturating_add),
             through: through.to_string(),
             more: read_at.len() - at.len(),
             at,
@@ -316,7 +334,7 @@ impl Worker {
 }
 
 /// Rounds down to two significant digits.
-pub fn rounded(value: u64) -> u64 {
+fn rounded(value: u64) -> u64 {
     let mut unit = 1;
     while value / unit >= 100 {
         unit *= 10;

@@ -1,6 +1,6 @@
 use mtxfleet_wire::{
-    Bitrate, HealthView, Liveness, LoadReport, MemberView, NodeFacts, NodeId, Problem, Role, ServerHealth, Severity,
-    StitchCounters, StreamName, StreamReport, Subject, UnixMillis, WorkerRecord,
+    BalancerRecord, Bitrate, HealthView, Leg, Liveness, LoadReport, MemberView, NodeFacts, NodeId, Problem, Role,
+    ServerHealth, Severity, StitchCounters, StreamName, StreamReport, Subject, UnixMillis, WorkerRecord,
 };
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ fn id(name: &str) -> NodeId {
 }
 
 /// Builds a snapshot for the given second. The nodes' metrics change every second.
-fn fleet(nodes: usize, streams: usize, second: u64) -> Snapshot {
+pub(super) fn fleet(nodes: usize, streams: usize, second: u64) -> Snapshot {
     let at = UnixMillis(1_760_000_000_000 + 1_000 * second);
     let flicker = |size: u64| size + size / 100 * (second * 7 % 11);
     let member = |n: usize| MemberView {
@@ -98,6 +98,7 @@ fn page_gets_a_full_response_and_then_only_changes() {
     let mut page = Page::new();
     let first = page.ask(fleet(2, 3, 0), false);
     let all = [
+        "drains",
         "figures/dist-0",
         "figures/dist-1",
         "fleet",
@@ -108,7 +109,7 @@ fn page_gets_a_full_response_and_then_only_changes() {
         "stream/site/camera-0",
         "stream/site/camera-1",
     ];
-    assert_eq!(keys(&first), [&all[..], &["stream/site/camera-2", "streams"]].concat());
+    assert_eq!(keys(&first), [&all[..], &["stream/site/camera-2", "streams", "totals"]].concat());
     assert_eq!(
         (&first["whole"], first["lines"]["stream/site/camera-0"]["at"][0].as_str()),
         (&Value::Bool(true), Some("dist-1"))
@@ -123,7 +124,7 @@ fn page_gets_a_full_response_and_then_only_changes() {
     let mut other = fleet(1, 2, 1);
     other.health.healthy = false;
     let changed = page.ask(other, false);
-    assert_eq!(keys(&changed), ["health", "streams"]);
+    assert_eq!(keys(&changed), ["health", "streams", "totals"]);
     assert_eq!(changed["gone"], serde_json::json!(["figures/dist-1", "node/dist-1", "stream/site/camera-2"]));
 
     // A version from another run of the agent, or an invalid one, yields a full response.
@@ -150,7 +151,7 @@ fn responses_stay_small_with_100_nodes_and_2000_streams() {
     }
     assert!(largest < 8_000, "{largest} bytes in a second");
     page.since.clear();
-    assert_eq!(keys(&page.ask(fleet(100, 2_000, 20), true)).len(), 2_000 + 2 * 100 + 4);
+    assert_eq!(keys(&page.ask(fleet(100, 2_000, 20), true)).len(), 2_000 + 2 * 100 + 6);
     let files = [include_str!("../index.html"), include_str!("../page.css"), include_str!("../page.js")];
     assert!(
         files.iter().map(|file| file.len()).sum::<usize>() < 75_000,
@@ -193,6 +194,43 @@ fn worker_is_flagged_only_while_the_health_summary_may_list_it() {
         }];
         assert_eq!(ailing(&snapshot), expected, "{named} and {more} more");
     }
+}
+
+#[test]
+fn balancer_connections_are_shown_as_viewers_and_not_as_workers() {
+    let (mut page, mut snapshot) = (Page::new(), fleet(2, 1, 0));
+    let mut served = StreamReport { readers: 0, ..snapshot.streams[1].1[0].clone() };
+    let readers = ["lb-1-77~balancer.site~camera-0", "lb-1-76.site~camera-0", "plates"];
+    let leg = |worker: &str| Leg { worker: worker.parse().expect("valid"), leg: "a".parse().expect("valid") };
+    served.legs = readers.map(leg).into();
+    let record = |leg: &Leg| WorkerRecord {
+        worker: leg.worker.clone(),
+        stream: served.name.clone(),
+        counters: StitchCounters::default(),
+        legs: 1,
+        last_pause_ms: None,
+        backlog_ms: None,
+        updated: snapshot.fleet.at,
+    };
+    let (viewers, cameras, refused) = ([(served.name.clone(), 5)].into(), Default::default(), Vec::new());
+    let balancer = BalancerRecord {
+        balancer: "lb-1".to_owned(),
+        process: 77,
+        viewers,
+        cameras,
+        refused,
+        unprotected: Vec::new(),
+        updated: UnixMillis(1),
+    };
+    let records = served.legs.iter().map(record).collect();
+    let found = FoundWorkers { records, balancers: vec![balancer], ..FoundWorkers::default() };
+    page.live.workers.lock().expect("lock").found = Some(Ok(Arc::new(found)));
+    snapshot.streams[1].1 = [served].into();
+    let answer = page.ask(snapshot, false);
+    let listed: Vec<&str> = keys(&answer).into_iter().filter(|key| key.starts_with("worker/")).collect();
+    assert_eq!(listed, ["worker/plates/site/camera-0"]);
+    // One more viewer reads from the owner directly.
+    assert_eq!(answer["lines"]["totals"], serde_json::json!({ "viewers": 6, "workers": 1 }));
 }
 
 #[test]

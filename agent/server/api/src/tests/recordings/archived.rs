@@ -1,9 +1,9 @@
 //! Tests in which a node and the archive each have part of the same stream.
 
-use mtxfleet_ai_client::segment::Index;
 use mtxfleet_archive::Archive;
 use mtxfleet_archive::settings;
 use mtxfleet_config_reader::Secret;
+use mtxfleet_mp4::fixtures::{as_segment, numbered_frames, numbers_in};
 use mtxfleet_test_support::storage::Store;
 use tokio::net::TcpListener;
 
@@ -18,26 +18,30 @@ fn archive_at(storage: std::net::SocketAddr) -> Archive {
 }
 
 #[tokio::test]
-async fn deleted_range_comes_from_the_archive_and_the_rest_from_the_node() {
+async fn clip_joins_the_archive_and_a_node_and_reports_its_gaps() {
     let store = Store::default();
-    // The archive has two seconds from 15:22:30. The node's recording starts at 15:22:33.
-    store.insert("site/cam3/1795447350000-1795447352000-r-0.mp4", segment(0, 1_795_447_350));
-    // The archive also has the node's first file, but the node has more after it.
-    store.insert("site/cam3/1795447353817-1795447355817-s-0.mp4", segment(0, 1_795_447_353));
+    // Frame 0 is at 15:22:30. The node has frames 100 to 249, and its clock is 200 ms behind the earlier owner's.
+    for (run, frames, start) in [(1, 1_000..1_050, 1_795_447_340_000), (2, 0..137, 1_795_447_350_200)] {
+        let end = start + frames.len() as i64 * 40;
+        let file = as_segment(&numbered_frames(&Vec::from_iter(frames)), run, 0, 0, start * 1_000_000);
+        for stream in ["site/cam3", "half"] {
+            store.insert(&format!("{stream}/{start}-{end}-{run}-0.mp4"), file.clone());
+        }
+    }
     let mut settings = tokens();
     settings.playback.server = Some(playback_server().await);
     settings.playback.archive = Some(archive_at(store.start().await));
     let api = api_with(settings, Limits::default()).await;
-    let play = async |second: &str| {
-        let path = format!("/v1/playback/site/cam3?start=2026-11-23T15:22:{second}Z&duration=3600");
-        fetch(&api, &path, Some("worker")).await
+    let play = async |stream: &str, second: u32, duration: u32| {
+        let url = api.url(&format!("/v1/playback/{stream}?start=2026-11-23T15:22:{second}Z&duration={duration}"));
+        let response = api.client.get(url).bearer_auth("worker").send().await?.error_for_status()?;
+        let gaps = response.headers().get("mtxfleet-gaps").map(|gaps| gaps.to_str().expect("text").to_owned());
+        reqwest::Result::Ok((numbers_in(&response.bytes().await?), gaps))
     };
-    let (status, archived) = play("30.5").await;
-    let index = Index::read(&archived[..]).expect("a file");
-    assert_eq!((status, index.frames.len()), (200, 50));
-    assert_eq!(play("34").await, (200, MP4.to_vec()));
-    // The archive has nothing for this time.
-    assert_eq!(play("33").await, (200, MP4.to_vec()));
+    let gap = "2026-11-23T15:22:22.000Z/2026-11-23T15:22:30.200Z".to_owned();
+    assert_eq!(play("site/cam3", 20, 20).await.expect("a clip"), ((1_000..1_050).chain(0..250).collect(), Some(gap)));
+    assert_eq!(play("site/cam3", 34, 6).await.expect("a clip"), ((100..250).collect(), None));
+    assert!(play("half", 31, 9).await.is_err(), "a clip whose second source fails must not look complete");
 }
 
 #[tokio::test]

@@ -87,7 +87,7 @@ fn cluster_reaches_the_right_size_despite_cloud_faults_and_a_frozen_leader() {
 
     // The orchestrator does not change the desired size while the listing is incomplete.
     wait_for_reason(&mut world, "is not marked as complete");
-    wait_for_reason(&mut world, "need 4 node(s)");
+    wait_for_reason(&mut world, "need 4 nodes");
     assert_eq!(world.groups[&DISTRIBUTION].set_desired_calls, 0);
 
     // The cloud accepts the desired size but launches nothing. It still refuses to terminate the frozen instance, so

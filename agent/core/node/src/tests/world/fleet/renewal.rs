@@ -66,7 +66,7 @@ fn order(world: &mut World, by: &str, step: RenewalStep) {
 
 fn order_image(world: &mut World, by: &str, step: RenewalStep, image: Option<&str>) {
     let image = image.map(|image| ImageId::new(image).expect("valid"));
-    let order = RenewalCommand { role: DISTRIBUTION, step, image, why: "a new image".to_owned() };
+    let order = RenewalCommand { role: DISTRIBUTION, step, image, force: false, why: "a new image".to_owned() };
     world.deliver(&id(by), Event::RenewalRequested { order });
 }
 
@@ -155,8 +155,8 @@ fn renewal_to_an_image_also_replaces_warm_pool_machines_with_the_old_image() {
     world.wait("all to have the new image", PER_MACHINE * 5, renewed);
     let launched = world.groups[&DISTRIBUTION].launched;
     assert_eq!(launched, NODES * 2 + 1, "each once, and one from the pool");
-    // An old-image machine that leaves the pool later is replaced too. A machine with an even newer image is left
-    // alone.
+    // A machine with the old image that enters service from the warm pool later is replaced too. A machine with an
+    // even newer image is left alone.
     world.configure = of_old_image;
     let node = world.groups[&DISTRIBUTION].instances.values().next().expect("there are three").node.clone();
     world.crash(node.as_str());
@@ -208,8 +208,13 @@ fn machine_whose_camera_does_not_reconnect_is_skipped_until_the_next_renewal() {
     let first: BTreeSet<InstanceId> = world.groups[&INGESTION].instances.keys().cloned().collect();
     world.cameras.values_mut().take(1).for_each(|camera| camera.never_reconnects = true);
     let renew = |world: &mut World| {
-        let order =
-            RenewalCommand { role: INGESTION, step: RenewalStep::Begin, image: None, why: "a new image".to_owned() };
+        let order = RenewalCommand {
+            role: INGESTION,
+            step: RenewalStep::Begin,
+            image: None,
+            force: false,
+            why: "a new image".to_owned(),
+        };
         world.deliver(&id("dist-1"), Event::RenewalRequested { order });
     };
     let left = |world: &World| world.groups[&INGESTION].instances.keys().filter(|id| first.contains(id)).count();
@@ -218,7 +223,7 @@ fn machine_whose_camera_does_not_reconnect_is_skipped_until_the_next_renewal() {
     world.wait("the other's drain to be given up", PER_MACHINE * 4, |world| {
         world.decision_mentions(INGESTION, "is postponed")
     });
-    world.wait("one machine to remain", PER_MACHINE, |world| world.decision_mentions(INGESTION, "1 machine(s) remain"));
+    world.wait("one machine to remain", PER_MACHINE, |world| world.decision_mentions(INGESTION, "1 machine remains"));
     world.run_until_millis(world.now + 300_000);
     let launched = world.groups[&INGESTION].launched;
     assert_eq!((left(&world), serving(&world, INGESTION), launched), (1, 3, 4), "the replacement machine stays");
@@ -230,7 +235,8 @@ fn machine_whose_camera_does_not_reconnect_is_skipped_until_the_next_renewal() {
 fn renewal_does_not_overlaunch_while_an_instance_is_terminating() {
     for seed in 0..8 {
         let mut world = cameras(seed, 4);
-        let order = RenewalCommand { role: INGESTION, step: RenewalStep::Begin, image: None, why: String::new() };
+        let order =
+            RenewalCommand { role: INGESTION, step: RenewalStep::Begin, image: None, force: false, why: String::new() };
         world.deliver(&id("dist-1"), Event::RenewalRequested { order });
         world.run_until_millis(world.now + 400_000);
         let group = &world.groups[&INGESTION];

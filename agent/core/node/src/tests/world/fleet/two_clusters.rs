@@ -101,5 +101,5 @@ fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_by_the
     world.wait("the new node to lead", 60, |world| {
         world.leader(INGESTION).is_some_and(|leader| successor.contains(&leader.node))
     });
-    world.wait("the new orchestrator to decide", 60, |world| world.decision_mentions(INGESTION, "need 1 node(s)"));
+    world.wait("the new orchestrator to decide", 60, |world| world.decision_mentions(INGESTION, "need 1 node"));
 }

@@ -1,0 +1,246 @@
+//! Reads a stream directly from its owner while the distribution node delivers no video.
+//!
+//! A MediaMTX that starts pulling a stream discards video until it sees an IDR frame or a parameter set, and then cuts
+//! off the start of that frame. With a long keyframe interval it stays silent for many seconds, and with intra refresh
+//! possibly forever. The owner forwards every packet immediately. A detour also bypasses a node that has frozen.
+//!
+//! During a detour, a second leg waits at a distribution node and takes over as soon as it delivers video.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use mtxfleet_wire::{LegId, MoveReason, NodeId};
+
+use super::{Action, Attempt, LegChange, RETURN_RETRY_INTERVAL, Stage, Target};
+
+/// How long a detour lasts before the first attempt to return.
+const RETURN_DELAY: Duration = Duration::from_secs(1);
+
+/// How long a returning leg waits for video. It must keep the path open across two keyframe intervals.
+pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The owner has the stream, so it must deliver within this time.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long an owner is left alone after a detour to it has failed.
+const OWNER_BACKOFF: Duration = Duration::from_secs(30);
+
+/// Why a leg is being opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Regular,
+    Detour,
+    /// To end a detour.
+    Return,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Detour {
+    /// When to open a leg at a distribution node. `Some` while the current leg is a detour.
+    return_at: Option<Duration>,
+    /// The owner at which the last detour failed, and when it may be tried again.
+    failed: Option<(NodeId, Duration)>,
+}
+
+impl LegChange {
+    /// Whether a detour could replace this leg if it delivered no video.
+    pub(crate) fn may_detour(&self, leg: &LegId) -> bool {
+        match &self.attempt {
+            // While a camera changes its owner, the drain decides where legs go.
+            Some(Attempt { command: Some(command), .. }) if command.reason != MoveReason::NodeLeaves => false,
+            Some(attempt) if attempt.leg == *leg => attempt.purpose == Purpose::Regular,
+            _ => self.current.as_ref() == Some(leg),
+        }
+    }
+
+    /// Opens a leg at `owner` because `leg` delivers no video. Returns whether it did.
+    pub(crate) fn detour(&mut self, now: Duration, leg: &LegId, owner: Target) -> bool {
+        let Some(node) = owner.node() else { return false };
+        let current = self.reads_at.as_ref().filter(|_| self.current.is_some());
+        let mut in_use = current.into_iter().chain(self.attempt.as_ref().map(|attempt| &attempt.target));
+        if !self.may_detour(leg)
+            || in_use.any(|target| target.node() == Some(node))
+            || self.memory.draining_nodes(now).contains(node)
+            || self.detour.failed.as_ref().is_some_and(|(failed, until)| failed == node && now < *until)
+        {
+            return false;
+        }
+        if self.current.is_none() {
+            // The silent leg stays open, so nothing is lost if the owner turns out to be unreachable.
+            self.promote(now);
+        }
+        let (command, left) = match self.attempt.take() {
+            Some(Attempt { leg, target, command, mut left, purpose, .. }) => {
+                self.actions.push(Action::Close { leg });
+                if purpose == Purpose::Regular {
+                    left.push_front(target);
+                }
+                (command, left)
+            }
+            None => (None, VecDeque::new()),
+        };
+        self.open(now, owner, command, left, VecDeque::new());
+        self.set_purpose(Purpose::Detour, now + OWNER_TIMEOUT.min(self.limits.leg_timeout));
+        true
+    }
+
+    /// Replaces the current leg with a new one at the same place, so that it gets new credentials.
+    pub(crate) fn reopen(&mut self, now: Duration) {
+        self.cancel_return(now);
+        let (Some(_), None, Some(target)) = (&self.current, &self.attempt, self.reads_at.clone()) else { return };
+        self.open(now, target, None, VecDeque::new(), VecDeque::new());
+        if self.detour.return_at.is_some() || self.bridge.is_some() {
+            self.set_purpose(Purpose::Detour, now + self.limits.leg_timeout);
+        }
+    }
+
+    pub(super) fn return_if_due(&mut self, now: Duration) {
+        if self.attempt.is_none() && self.detour.return_at.is_some_and(|due| due <= now) {
+            self.open_home(now, VecDeque::new());
+            self.set_purpose(Purpose::Return, now + self.limits.leg_timeout);
+        }
+    }
+
+    /// Closes a returning leg. It may wait for a minute, which must not delay a drain.
+    pub(super) fn cancel_return(&mut self, now: Duration) {
+        if let Some(Attempt { leg, .. }) = self.attempt.take_if(|attempt| attempt.purpose == Purpose::Return) {
+            self.commands.retain(|(_, named)| named.leg != leg);
+            self.actions.push(Action::Close { leg });
+            self.detour.return_at = Some(now + RETURN_DELAY);
+        }
+    }
+
+    pub(super) fn attempt_succeeded(&mut self, now: Duration, attempt: &Attempt) {
+        let changes_owner = attempt.command.as_ref().is_some_and(|command| command.reason != MoveReason::NodeLeaves);
+        match attempt.purpose {
+            Purpose::Detour => self.detour.return_at = Some(now + RETURN_DELAY),
+            Purpose::Regular if !changes_owner => {}
+            Purpose::Regular | Purpose::Return => self.detour.return_at = None,
+        }
+    }
+
+    pub(super) fn attempt_failed(&mut self, now: Duration, attempt: &Attempt) {
+        match (attempt.purpose, attempt.target.node()) {
+            (Purpose::Detour, Some(owner)) => self.detour.failed = Some((owner.clone(), now + OWNER_BACKOFF)),
+            (Purpose::Return, _) => self.detour.return_at = Some(now + RETURN_RETRY_INTERVAL),
+            _ => {}
+        }
+    }
+
+    /// Ends the detour after the current leg was lost. A returning leg becomes an ordinary replacement.
+    pub(super) fn current_leg_ended(&mut self, now: Duration) {
+        self.detour.return_at = None;
+        if self.attempt.as_ref().is_some_and(|attempt| attempt.purpose == Purpose::Return) {
+            self.set_purpose(Purpose::Regular, now + self.limits.leg_timeout);
+        }
+    }
+
+    fn set_purpose(&mut self, purpose: Purpose, deadline: Duration) {
+        if let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.stage != Stage::Waiting) {
+            (attempt.purpose, attempt.deadline) = (purpose, deadline);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_wire::{Candidate, EventKind, FleetEvent, LegNotice, MoveCommand, SCHEMA, UnixMillis};
+
+    use super::super::{Input, Limits};
+    use super::*;
+    use crate::config::Via;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn id<T: std::str::FromStr>(text: &str) -> T {
+        text.parse().ok().expect("a valid ID")
+    }
+
+    fn node(name: &str) -> Target {
+        Target::Node { node: id(name), rtsp: format!("{name}:8554") }
+    }
+
+    fn open(leg: &str, target: Target) -> Action {
+        Action::Open { leg: id(leg), target }
+    }
+
+    fn close(leg: &str) -> Action {
+        Action::Close { leg: id(leg) }
+    }
+
+    /// Leg 1 plays at a distribution node and has delivered nothing. Later legs are numbered from 2.
+    fn silent() -> LegChange {
+        let mut numbers = 1..;
+        let limits = Limits { via: Via::Direct, leg_timeout: 10 * SECOND, cover_timeout: 20 * SECOND };
+        let new_id = move || id(&numbers.next().unwrap_or(0).to_string());
+        let mut change = LegChange::new(Duration::ZERO, limits, Box::new(new_id));
+        change.apply(Duration::ZERO, Input::Opened(&id("1")));
+        change.actions();
+        change
+    }
+
+    fn take_over(change: &mut LegChange, now: Duration, leg: &str) -> Vec<Action> {
+        let leg = id(leg);
+        [Input::Opened(&leg), Input::Packets(&leg), Input::Covered(&leg)]
+            .into_iter()
+            .for_each(|input| change.apply(now, input));
+        change.actions()
+    }
+
+    /// Leg 2 delivers from the owner, and leg 3 waits at a distribution node.
+    fn returning() -> LegChange {
+        let mut change = silent();
+        assert!(change.detour(SECOND, &id("1"), node("owner")));
+        assert_eq!(take_over(&mut change, SECOND, "2"), [open("2", node("owner")), close("1")]);
+        change.apply(2 * SECOND, Input::Tick);
+        assert_eq!(change.actions(), [open("3", Target::StableUrl)]);
+        change.apply(2 * SECOND, Input::Opened(&id("3")));
+        change
+    }
+
+    fn command_to_move(change: &mut LegChange, leg: &str, to: &str) -> Vec<Action> {
+        let candidates = vec![Candidate { node: id(to), rtsp: format!("{to}:8554"), warm: true }];
+        let reason = MoveReason::NodeLeaves;
+        let legs = vec![LegNotice { leg: id(leg), worker: id("w"), stream: id("cam1"), candidates, reason }];
+        let what = EventKind::DrainMove(MoveCommand { drain: id("drain"), node: id("leaving"), legs });
+        let event = FleetEvent { schema: SCHEMA, id: id("event"), at: UnixMillis(0), node: id("leaving"), what };
+        change.apply(3 * SECOND, Input::Event(&event));
+        change.actions()
+    }
+
+    #[test]
+    fn detour_ends_when_the_distribution_node_delivers_after_two_long_keyframe_intervals() {
+        let mut change = returning();
+        assert!(!change.may_detour(&id("3")) && !change.detour(3 * SECOND, &id("2"), node("owner")));
+        change.apply(42 * SECOND, Input::Tick);
+        assert_eq!(take_over(&mut change, 42 * SECOND, "3"), [close("2")]);
+        change.apply(500 * SECOND, Input::Tick);
+        assert_eq!(change.actions(), []);
+    }
+
+    #[test]
+    fn unreachable_owner_leaves_the_silent_leg_open_and_is_not_retried_immediately() {
+        let mut change = silent();
+        assert!(change.detour(SECOND, &id("1"), node("owner")));
+        change.apply(SECOND, Input::Unreachable(&id("2"), "no route".to_owned()));
+        assert_eq!(change.actions(), [open("2", node("owner")), close("2")]);
+        assert!(!change.detour(2 * SECOND, &id("1"), node("owner")));
+        assert!(change.detour(2 * SECOND, &id("1"), node("next-owner")));
+    }
+
+    #[test]
+    fn returning_leg_does_not_delay_a_drain_of_either_node() {
+        assert_eq!(command_to_move(&mut returning(), "3", "other"), [close("3")]);
+        assert_eq!(command_to_move(&mut returning(), "2", "other"), [close("3"), open("4", node("other"))]);
+    }
+
+    #[test]
+    fn drain_completes_through_the_owner_if_the_candidate_is_silent() {
+        let mut change = silent();
+        take_over(&mut change, SECOND, "1");
+        assert_eq!(command_to_move(&mut change, "1", "cold"), [open("2", node("cold"))]);
+        assert!(change.detour(4 * SECOND, &id("2"), node("owner")));
+        let moved = Action::Moved { drain: id("drain"), leg: id("1"), new_leg: id("3"), to: Some(id("owner")) };
+        assert_eq!(take_over(&mut change, 4 * SECOND, "3"), [close("2"), open("3", node("owner")), close("1"), moved]);
+    }
+}

@@ -1,0 +1,151 @@
+//! Keeps video flowing to the viewers of a transparent stream. It notices a leg that delivers no video, looks up the
+//! stream's owner for a detour, and closes a leg that has fallen silent while another one delivers.
+
+use std::time::Duration;
+
+use mtxfleet_wire::LegId;
+use tokio::task::JoinSet;
+
+use super::Session;
+use crate::config::Via;
+use crate::leg_change::Target;
+use crate::owners;
+use crate::running::Running;
+
+/// A new leg that has delivered no video for this long is on a cold path.
+const START_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A leg whose video has stopped for this long may be on a frozen node.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A leg whose video has stopped for this long is closed if another leg delivers. Until then it may still catch up,
+/// which costs no recording. The value keeps a viewer's pause under three seconds.
+const ABANDON_TIMEOUT: Duration = Duration::from_millis(1700);
+
+/// How long the other leg must have delivered. Otherwise the camera may have just resumed on both legs.
+const MIN_LEAD: Duration = Duration::from_millis(200);
+
+/// How long the pause of a camera that sends in bursts is remembered, and the longest such pause.
+const PAUSE_MEMORY: Duration = Duration::from_secs(60);
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+
+/// The owner is looked up on every tick for this long after video stops, and then at `SLOW_LOOKUP_INTERVAL`.
+const FAST_LOOKUP_PERIOD: Duration = Duration::from_secs(6);
+const SLOW_LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Limits the doubling of timeouts to about 17 minutes, for a video track that never sends.
+const MAX_DOUBLINGS: u32 = 12;
+
+/// The minimum time between two attempts to replace a leg's credentials.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Stalls {
+    /// At most one running search for the owner.
+    pub lookup: JoinSet<Option<Target>>,
+    next_lookup: Duration,
+    /// Detours since the last video packet. Each one doubles the timeouts.
+    fruitless_detours: u32,
+    /// The longest recent pause after which a leg resumed, and when it ended.
+    pause: (Duration, Duration),
+    next_renewal: Duration,
+}
+
+impl Stalls {
+    pub(super) fn video_received(&mut self, now: Duration, leg: &mut Running) {
+        let pause = now.saturating_sub(std::mem::replace(&mut leg.last_video, now));
+        if leg.first_video.is_some() && pause >= STALL_TIMEOUT {
+            self.pause = (pause.min(MAX_PAUSE), now);
+        }
+        leg.first_video.get_or_insert(now);
+        self.fruitless_detours = 0;
+    }
+
+    fn timeout(&self, now: Duration, leg: &Running, camera_pause: Duration) -> Duration {
+        let (pause, ended) = self.pause;
+        let habit = if now.saturating_sub(ended) < PAUSE_MEMORY { pause * 3 / 2 } else { Duration::ZERO };
+        let base = if leg.first_video.is_some() { STALL_TIMEOUT } else { START_TIMEOUT };
+        base.max(camera_pause).max(habit) * (1 << self.fruitless_detours.min(MAX_DOUBLINGS))
+    }
+}
+
+impl Session {
+    /// Runs on every tick. `was_reading` is false if the legs were not read since the previous tick, either because the
+    /// viewers are behind or because this process got no CPU time.
+    pub(super) fn check_stalls(&mut self, now: Duration, was_reading: bool) {
+        if !was_reading {
+            return self.legs.iter_mut().for_each(|leg| leg.last_video = now);
+        }
+        self.abandon_stalled_leg(now);
+        self.renew_credentials(now);
+        let can_find_owner = !self.settings.agents.is_empty() && self.settings.given.via == Via::Direct;
+        if can_find_owner
+            && self.stalls.lookup.is_empty()
+            && now >= self.stalls.next_lookup
+            && let Some((_, silent_for)) = self.stalled_leg(now)
+        {
+            let is_recent = silent_for < FAST_LOOKUP_PERIOD;
+            self.stalls.next_lookup = if is_recent { now } else { now + SLOW_LOOKUP_INTERVAL };
+            self.stalls.lookup.spawn(owners::find(self.settings.clone(), self.http.clone()));
+        }
+    }
+
+    pub(super) fn owner_found(&mut self, owner: Target) {
+        let now = self.now();
+        let Some((leg, silent_for)) = self.stalled_leg(now) else { return };
+        if self.leg_changes.first_mut().detour(now, &leg, owner.clone()) {
+            tracing::info!(%leg, ?silent_for, %owner, "the leg delivers no video, so the stream is read from its owner");
+            self.stalls.fruitless_detours += 1;
+            // The detour may have made the silent leg the current one. From now on it can time out like any other.
+            self.legs.iter_mut().filter(|running| running.id == leg).for_each(|running| running.flowing = true);
+        }
+    }
+
+    /// Returns the newest leg that needs a detour, and how long it has delivered no video.
+    fn stalled_leg(&self, now: Duration) -> Option<(LegId, Duration)> {
+        let camera_pause = self.camera_pause();
+        for leg in self.legs.iter().rev() {
+            let silent_for = now.saturating_sub(leg.last_video);
+            let is_stalled = silent_for >= self.stalls.timeout(now, leg, camera_pause);
+            if is_stalled && self.leg_changes.first().may_detour(&leg.id) {
+                return Some((leg.id.clone(), silent_for));
+            }
+            if !is_stalled && leg.first_video.is_some() {
+                // This leg will replace any older one.
+                return None;
+            }
+        }
+        None
+    }
+
+    fn abandon_stalled_leg(&mut self, now: Duration) {
+        let [old, .., new] = &self.legs[..] else { return };
+        let has_lead = new.first_video.is_some_and(|first| now.saturating_sub(first) >= MIN_LEAD);
+        let silent_for = now.saturating_sub(old.last_video);
+        // Without recordings, the frames that the old leg may still deliver cannot be replaced.
+        if self.settings.recordings
+            && old.first_video.is_some()
+            && has_lead
+            && new.last_video > old.last_video + STALL_TIMEOUT
+            && silent_for >= ABANDON_TIMEOUT.max(self.camera_pause())
+        {
+            self.lost(0, format!("it delivered no video for {silent_for:.1?} while another leg did"));
+        }
+    }
+
+    fn renew_credentials(&mut self, now: Duration) {
+        let Some(connector) = self.settings.given.connector.as_ref().filter(|_| now >= self.stalls.next_renewal) else {
+            return;
+        };
+        let current = self.legs.iter().find(|running| Some(&running.id) == self.leg_changes.current());
+        if current.is_some_and(|running| connector.is_outdated(&running.leg.pass)) {
+            self.stalls.next_renewal = now + RENEWAL_INTERVAL;
+            self.leg_changes.first_mut().reopen(now);
+        }
+    }
+
+    /// The longest pause that the camera's frame rate explains.
+    fn camera_pause(&self) -> Duration {
+        self.frame_interval * 3
+    }
+}

@@ -1,0 +1,17 @@
+//! Everything that the agent asks of the Kubernetes API server. It uses only a few endpoints, so it calls them with
+//! `reqwest` instead of a generated client.
+
+mod client;
+mod deployments;
+mod secret;
+mod settings;
+
+#[cfg(test)]
+pub(crate) mod mock;
+#[cfg(test)]
+mod tests;
+
+pub use client::ApiError;
+pub(crate) use deployments::Deployments;
+pub use secret::{SecretValue, StoredSecret};
+pub use settings::{KubernetesSettings, kubernetes};

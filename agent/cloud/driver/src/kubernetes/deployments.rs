@@ -1,0 +1,278 @@
+//! The `kubernetes` cloud driver. Each role's group is a Deployment, and each instance is one of its pods.
+//!
+//! A ReplicaSet chooses the pod to remove itself. It prefers pending pods, then unready pods, then the lowest deletion
+//! cost. To remove a drained pod, the driver therefore lowers the pod's cost, lowers the replica count, and then deletes
+//! the pod. If the ReplicaSet chose a pending pod instead, the deletion makes it create that pod again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Context as _;
+use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse, Group, Instance, InstanceState};
+use mtxfleet_sys::clock::Clock;
+use mtxfleet_wire::{InstanceId, Role, UnixMillis};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::KubernetesSettings;
+use super::client::{APPS, ApiError, CORE, Client};
+use crate::driver::Driver;
+
+pub(super) const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
+/// Records on a pod which replica count its removal leads to, so that a repeated call does not lower the count twice.
+const SCALE_TO: &str = "mtxfleet.io/scale-to";
+
+/// A Deployment has no maximum. This is the highest `max` of a scaling policy.
+const MAX_REPLICAS: u32 = 1_000;
+const PAGE_SIZE: &str = "250";
+/// The controller updates a Deployment's status often, so a conflict is common and worth an immediate retry.
+const MAX_ATTEMPTS: usize = 4;
+
+#[derive(Debug)]
+pub(crate) struct Deployments {
+    client: Client,
+    ingestion: String,
+    distribution: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Metadata {
+    name: String,
+    resource_version: String,
+    creation_timestamp: Option<String>,
+    deletion_timestamp: Option<String>,
+    labels: BTreeMap<String, String>,
+    annotations: BTreeMap<String, String>,
+    #[serde(rename = "continue")]
+    next_page: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct Deployment {
+    metadata: Metadata,
+    spec: DeploymentSpec,
+}
+
+#[derive(Debug, Deserialize)]
+struct DeploymentSpec {
+    replicas: u32,
+    selector: Selector,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Selector {
+    match_labels: BTreeMap<String, String>,
+    match_expressions: Vec<serde_json::Value>,
+}
+
+#[derive(Debug, Deserialize)]
+struct PodList {
+    metadata: Metadata,
+    items: Vec<Pod>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Pod {
+    metadata: Metadata,
+    #[serde(default)]
+    status: PodStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct PodStatus {
+    phase: String,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Condition {
+    r#type: String,
+    status: String,
+}
+
+impl Pod {
+    fn state(&self) -> InstanceState {
+        match self.status.phase.as_str() {
+            _ if self.metadata.deletion_timestamp.is_some() => InstanceState::Terminating,
+            // An evicted pod stays listed, but its ReplicaSet has already replaced it.
+            "Failed" | "Succeeded" => InstanceState::Terminating,
+            "Running" => InstanceState::InService,
+            _ => InstanceState::Launching,
+        }
+    }
+
+    fn counts(&self) -> bool {
+        self.state() != InstanceState::Terminating
+    }
+
+    fn is_ready(&self) -> bool {
+        self.status.conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "True")
+    }
+
+    fn instance(&self, now: UnixMillis) -> Result<Instance, CloudError> {
+        let Metadata { name, creation_timestamp, labels, .. } = &self.metadata;
+        let id =
+            InstanceId::new(name.as_str()).map_err(|error| CloudError::Incomplete(format!("pod {name}: {error}")))?;
+        let created = creation_timestamp.as_deref().and_then(mtxfleet_sys::rfc3339::parse);
+        Ok(Instance {
+            id,
+            state: self.state(),
+            age: created.map(|created| now.since(created)),
+            node: None,
+            zone: labels.get("topology.kubernetes.io/zone").cloned().unwrap_or_default(),
+            protected: false,
+        })
+    }
+}
+
+/// Returns the reason why no pod can be removed now. During a rollout, the Deployment controller may take a lower
+/// replica count from another ReplicaSet than that of the drained pod.
+fn termination_blocker(name: &str, pods: &[Pod]) -> Option<String> {
+    let present = pods.iter().filter(|pod| pod.counts());
+    let templates: BTreeSet<_> = present.map(|pod| pod.metadata.labels.get("pod-template-hash")).collect();
+    (templates.len() > 1).then(|| format!("a rollout of Deployment {name} is in progress"))
+}
+
+impl Deployments {
+    pub(crate) fn new(settings: &KubernetesSettings) -> anyhow::Result<Self> {
+        Ok(Self {
+            client: Client::new(settings)?,
+            ingestion: settings.ingestion_deployment.clone().context("kubernetes.ingestion_deployment is missing")?,
+            distribution: settings
+                .distribution_deployment
+                .clone()
+                .context("kubernetes.distribution_deployment is missing")?,
+        })
+    }
+
+    async fn deployment(&self, name: &str) -> Result<Deployment, ApiError> {
+        self.client.get(APPS, &format!("deployments/{name}"), &[]).await
+    }
+
+    async fn pods(&self, deployment: &Deployment) -> Result<Vec<Pod>, CloudError> {
+        let Selector { match_labels, match_expressions } = &deployment.spec.selector;
+        if match_labels.is_empty() || !match_expressions.is_empty() {
+            let name = &deployment.metadata.name;
+            return Err(CloudError::Refused(format!("the selector of Deployment {name} must use only matchLabels")));
+        }
+        let selector = match_labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
+        let (mut pods, mut next_page) = (Vec::new(), String::new());
+        loop {
+            let query = [("labelSelector", selector.as_str()), ("limit", PAGE_SIZE), ("continue", &next_page)];
+            let page: PodList = self.client.get(CORE, "pods", &query).await?;
+            pods.extend(page.items);
+            next_page = page.metadata.next_page;
+            if next_page.is_empty() {
+                return Ok(pods);
+            }
+        }
+    }
+
+    /// Sets the replica count. Returns false, having changed nothing, if the Deployment has changed since it was read.
+    async fn scale(&self, deployment: &Deployment, replicas: u32) -> Result<bool, ApiError> {
+        let Metadata { name, resource_version, .. } = &deployment.metadata;
+        let patch = json!({"metadata": {"resourceVersion": resource_version}, "spec": {"replicas": replicas}});
+        match self.client.patch(APPS, &format!("deployments/{name}/scale"), &patch).await {
+            Err(error) if error.is_conflict() => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+
+    async fn describe(&self, role: Role, name: &str) -> Result<Group, CloudError> {
+        let deployment = self.deployment(name).await?;
+        let pods = self.pods(&deployment).await?;
+        let now = Clock::wall();
+        Ok(Group {
+            role,
+            desired: deployment.spec.replicas,
+            // At its minimum, a group adopts surplus instances. That would turn a rollout's extra pod into a replica.
+            min: 0,
+            max: MAX_REPLICAS,
+            instances: pods.iter().map(|pod| pod.instance(now)).collect::<Result<_, _>>()?,
+            termination_blocker: termination_blocker(name, &pods),
+        })
+    }
+
+    /// Raises the replica count. A lower number is a delayed request, and must not remove a pod that has not drained.
+    async fn grow(&self, name: &str, desired: u32) -> Result<(), CloudError> {
+        if desired > MAX_REPLICAS {
+            return Err(CloudError::Refused(format!("the number of replicas must not exceed {MAX_REPLICAS}")));
+        }
+        for _ in 0..MAX_ATTEMPTS {
+            let deployment = self.deployment(name).await?;
+            if deployment.spec.replicas >= desired || self.scale(&deployment, desired).await? {
+                return Ok(());
+            }
+        }
+        Err(keeps_changing(name))
+    }
+
+    async fn remove(&self, name: &str, id: &InstanceId, decrement: bool) -> Result<(), CloudError> {
+        let path = format!("pods/{id}");
+        for _ in 0..MAX_ATTEMPTS {
+            let deployment = self.deployment(name).await?;
+            let pods = self.pods(&deployment).await?;
+            let Some(pod) = pods.iter().find(|pod| pod.metadata.name == id.as_str() && pod.counts()) else {
+                return Ok(());
+            };
+            let scale_to = pod.metadata.annotations.get(SCALE_TO).and_then(|count| count.parse::<u32>().ok());
+            let is_scaled = scale_to.is_some_and(|count| deployment.spec.replicas <= count);
+            if decrement && !is_scaled && !self.shrink(&deployment, &pods, pod, &path).await? {
+                continue;
+            }
+            return match self.client.delete(CORE, &path).await {
+                Err(error) if !error.is_not_found() => Err(error.into()),
+                _ => Ok(()),
+            };
+        }
+        Err(keeps_changing(name))
+    }
+
+    /// Marks `pod` as the one to remove and lowers the replica count by one. Returns false after a conflict.
+    async fn shrink(&self, deployment: &Deployment, pods: &[Pod], pod: &Pod, path: &str) -> Result<bool, CloudError> {
+        let name = &deployment.metadata.name;
+        if deployment.spec.replicas <= 1 {
+            return Err(CloudError::Refused(format!("Deployment {name} must keep at least one replica")));
+        }
+        if let Some(blocker) = termination_blocker(name, pods) {
+            return Err(CloudError::Refused(blocker));
+        }
+        // An unready pod would be removed first, whatever the costs are. The drained pod fails its next probes.
+        if pod.is_ready() && pods.iter().any(|other| other.state() == InstanceState::InService && !other.is_ready()) {
+            return Err(CloudError::Failed(format!("pod {} is still marked as ready", pod.metadata.name)));
+        }
+        let replicas = deployment.spec.replicas - 1;
+        let annotate =
+            async |annotations| self.client.patch(CORE, path, &json!({"metadata": {"annotations": annotations}})).await;
+        annotate(json!({DELETION_COST: "-1000", SCALE_TO: replicas.to_string()})).await?;
+        let result = self.scale(deployment, replicas).await;
+        let is_rejected = matches!(&result, Err(ApiError::Status { status, .. }) if status.is_client_error());
+        if is_rejected || result == Ok(false) {
+            // The count is unchanged. Remove the marks, because another pod may lower it to the same number.
+            annotate(json!({DELETION_COST: null, SCALE_TO: null})).await?;
+        }
+        Ok(result?)
+    }
+}
+
+fn keeps_changing(name: &str) -> CloudError {
+    CloudError::Failed(format!("Deployment {name} was changed concurrently {MAX_ATTEMPTS} times in a row"))
+}
+
+#[async_trait::async_trait]
+impl Driver for Deployments {
+    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError> {
+        let name = match role {
+            Role::Ingestion => &self.ingestion,
+            Role::Distribution => &self.distribution,
+        };
+        match call {
+            CloudCall::Describe => return self.describe(role, name).await.map(CloudResponse::Group),
+            CloudCall::SetDesired { desired } => self.grow(name, *desired).await?,
+            CloudCall::End { instance, decrement } => self.remove(name, instance, *decrement).await?,
+        }
+        Ok(CloudResponse::Done)
+    }
+}

@@ -1,0 +1,72 @@
+//! Keeps this node from passing on dead nodes that it knows only from others.
+//!
+//! chitchat gossips a dead node for half of `dead_node_grace`, counted from when the *local* node learned of it. If new
+//! nodes keep joining, as pods and autoscaling groups do, each one restarts that time and passes the dead node on to the
+//! next. The dead node would never be forgotten, and the digest would grow until it no longer fits into a message.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chitchat::{Chitchat, ChitchatId, ChitchatMessage, Deserializable, Serializable as _};
+
+/// A node is listed for this many polls (3 s) after this node learned of it. Peers send only the values of listed nodes.
+const LISTED_POLLS: u32 = 30;
+
+/// The bytes that follow the ID in a digest entry: the heartbeat and two versions.
+const ENTRY_VALUE_BYTES: usize = 24;
+
+#[derive(Debug, Default)]
+pub struct Hearsay {
+    nodes: BTreeMap<ChitchatId, Record>,
+}
+
+#[derive(Debug)]
+struct Record {
+    first_heartbeat: u64,
+    /// The number of consecutive polls that have found the node known.
+    polls: u32,
+}
+
+impl Hearsay {
+    /// Returns the nodes that have shown no sign of life since this node learned of them.
+    pub fn poll(&mut self, chitchat: &Chitchat) -> BTreeSet<ChitchatId> {
+        let states = chitchat.node_states();
+        self.nodes.retain(|id, _| states.contains_key(id));
+        let mut unseen = BTreeSet::new();
+        for (id, state) in states.iter().filter(|(id, _)| *id != chitchat.self_chitchat_id()) {
+            let heartbeat = u64::from(state.heartbeat());
+            let record = self.nodes.entry(id.clone()).or_insert(Record { first_heartbeat: heartbeat, polls: 0 });
+            record.polls = record.polls.saturating_add(1);
+            if heartbeat == record.first_heartbeat && record.polls > LISTED_POLLS {
+                unseen.insert(id.clone());
+            }
+        }
+        unseen
+    }
+}
+
+/// Removes `nodes` from the digest of an outgoing message. Peers do not respond with the values of these nodes, because
+/// they consider them dead too (see `withhold_dead_nodes`).
+pub fn omit(message: &mut ChitchatMessage, nodes: &BTreeSet<ChitchatId>) {
+    if let ChitchatMessage::Syn { digest, .. } | ChitchatMessage::SynAck { digest, .. } = message
+        && !nodes.is_empty()
+        && let Some(bytes) = without(&digest.serialize_to_vec(), nodes)
+        && let Ok(filtered) = Deserializable::deserialize(&mut &bytes[..])
+    {
+        *digest = filtered;
+    }
+}
+
+/// chitchat exposes a digest only as bytes: a 16-bit count followed by the entries.
+fn without(digest: &[u8], nodes: &BTreeSet<ChitchatId>) -> Option<Vec<u8>> {
+    let (mut rest, mut count, mut entries) = (digest.get(2..)?, 0_u16, Vec::new());
+    while !rest.is_empty() {
+        let id = ChitchatId::deserialize(&mut rest).ok()?;
+        let values = rest.split_off(..ENTRY_VALUE_BYTES)?;
+        if !nodes.contains(&id) {
+            id.serialize(&mut entries);
+            entries.extend(values);
+            count += 1;
+        }
+    }
+    Some([count.serialize_to_vec(), entries].concat())
+}

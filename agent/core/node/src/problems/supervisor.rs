@@ -1,0 +1,106 @@
+//! Rewrites remedies for nodes that run in containers. The problem catalogue gives its commands for systemd.
+
+/// The system that runs the agent and MediaMTX.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Supervisor {
+    #[default]
+    Systemd,
+    Compose,
+    Kubernetes {
+        namespace: String,
+    },
+}
+
+/// What a remedy for systemd does.
+enum Intent<'a> {
+    RestartAgent,
+    RestartMediaMtx,
+    RestartBoth,
+    Inspect,
+    InspectBalancer,
+    ReadLog {
+        container: &'a str,
+    },
+    /// Any other command on the node's machine.
+    Run(&'a str),
+}
+
+impl<'a> Intent<'a> {
+    /// Returns `None` for a remedy that does not depend on the supervisor.
+    fn of(remedy: &'a str) -> Option<Self> {
+        let restarts = |unit| remedy.contains(&format!("systemctl restart {unit}"));
+        Some(match (restarts("mtxfleet"), restarts("mediamtx")) {
+            (true, true) => Self::RestartBoth,
+            (true, false) => Self::RestartAgent,
+            (false, true) => Self::RestartMediaMtx,
+            _ if remedy.contains("systemctl status mtxfleet-") => Self::InspectBalancer,
+            _ if remedy.contains("systemctl") => Self::Inspect,
+            _ if remedy.contains("journalctl --unit mediamtx") => Self::ReadLog { container: "mediamtx" },
+            _ if remedy.contains("journalctl") => Self::ReadLog { container: "agent" },
+            _ => {
+                let runs_in_container =
+                    |command: &&str| ["mtxfleet ", "df ", "grep "].iter().any(|p| command.starts_with(p));
+                Self::Run(remedy.strip_prefix("on NAME: ").filter(runs_in_container)?)
+            }
+        })
+    }
+}
+
+impl Supervisor {
+    /// Returns the equivalent of a remedy for this supervisor, or `None` if the remedy needs no change.
+    pub(super) fn translate(&self, remedy: &str) -> Option<String> {
+        match self {
+            Self::Systemd => None,
+            Self::Compose => Some(compose(remedy, Intent::of(remedy)?)),
+            Self::Kubernetes { namespace } => {
+                Some(format!("kubectl --namespace {namespace} {}", kubectl(Intent::of(remedy)?)))
+            }
+        }
+    }
+}
+
+fn compose(remedy: &str, intent: Intent<'_>) -> String {
+    // Keep the rest of the remedy, which may say what to correct before the restart.
+    let restart = remedy.replace("systemctl restart mtxfleet", "docker compose restart agent");
+    match intent {
+        Intent::RestartAgent | Intent::RestartMediaMtx | Intent::RestartBoth => {
+            restart.replace("systemctl restart", "docker compose restart")
+        }
+        Intent::Inspect => "on NAME: docker compose ps".to_owned(),
+        // The compose file has no balancer.
+        Intent::InspectBalancer => remedy.to_owned(),
+        Intent::ReadLog { container } => format!("on NAME: docker compose logs --since 10m {container}"),
+        Intent::Run(command) => format!("on NAME: docker compose exec agent {command}"),
+    }
+}
+
+/// A node has the name of its pod. A replacement pod also gets the current configuration and Secrets.
+fn kubectl(intent: Intent<'_>) -> String {
+    match intent {
+        Intent::RestartAgent | Intent::RestartMediaMtx | Intent::RestartBoth => "delete pod NAME".to_owned(),
+        Intent::Inspect => "describe pod NAME".to_owned(),
+        Intent::InspectBalancer => "get pods --selector app.kubernetes.io/component=balancer".to_owned(),
+        Intent::ReadLog { container } => format!("logs NAME --container {container} --since 10m"),
+        Intent::Run(command) => format!("exec NAME -- {command}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::problems::kinds;
+
+    #[test]
+    fn no_remedy_for_a_container_mentions_systemd() {
+        let kubernetes = Supervisor::Kubernetes { namespace: "video".to_owned() };
+        for kind in kinds::ALL {
+            let is_about_balancer = kind.remedy.contains("mtxfleet-lb");
+            for supervisor in [&kubernetes].into_iter().chain((!is_about_balancer).then_some(&Supervisor::Compose)) {
+                let remedy = supervisor.translate(kind.remedy).unwrap_or_else(|| kind.remedy.to_owned());
+                assert!(!remedy.contains("systemctl") && !remedy.contains("journalctl"), "{}: {remedy}", kind.id);
+            }
+        }
+        let remedy = kubernetes.translate(kinds::STREAMS_STILL.remedy);
+        assert_eq!(remedy.as_deref(), Some("kubectl --namespace video logs NAME --container mediamtx --since 10m"));
+    }
+}

@@ -1,0 +1,141 @@
+//! Tracks the state that each `mtxfleet balancer` sends with its agent checks, and finds the balancers that are stopped
+//! or down. Other pollers, such as a plain HAProxy, send no state and are judged by [`super::balancers`] alone.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mtxfleet_wire::{BalancerState, Mono, ProblemReport, WorkerId};
+
+use crate::problems::kinds;
+
+/// A balancer polls twice per second. With the delay of `balancer_down`, a dead one is reported within 15 s.
+const DOWN_AFTER: Duration = Duration::from_secs(6);
+
+/// How long a balancer is remembered after its last poll.
+const REMEMBERED_FOR: Duration = Duration::from_secs(86_400);
+
+/// A new balancer replaces one that had been running for this long. Balancers that start together are peers.
+const MIN_AGE_DIFFERENCE: Duration = Duration::from_secs(60);
+
+/// An operator who replaces a balancer runs both for a few minutes. If they overlap for longer, both are needed.
+const MAX_OVERLAP: Duration = Duration::from_secs(600);
+
+/// Pollers choose their own names, so their number must be bounded.
+const MAX_BALANCERS: usize = 64;
+
+#[derive(Debug, Clone, Copy)]
+struct Reported {
+    state: BalancerState,
+    first: Mono,
+    last: Mono,
+}
+
+impl Reported {
+    fn is_polling(&self, now: Mono) -> bool {
+        now.since(self.last) < DOWN_AFTER
+    }
+
+    fn replaces(&self, old: &Self) -> bool {
+        self.first > old.last || self.first >= old.first + MIN_AGE_DIFFERENCE && self.first + MAX_OVERLAP >= old.last
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct BalancerStates(BTreeMap<String, Reported>);
+
+impl BalancerStates {
+    pub fn record(&mut self, now: Mono, name: &str, state: BalancerState) {
+        if let Some(known) = self.0.get_mut(name) {
+            (known.state, known.last) = (state, now);
+            return;
+        }
+        if self.0.len() >= MAX_BALANCERS {
+            let oldest = self.0.values().filter(|known| !known.is_polling(now)).map(|known| known.last).min();
+            self.0.retain(|_, known| Some(known.last) != oldest);
+        }
+        if self.0.len() < MAX_BALANCERS {
+            self.0.insert(name.to_owned(), Reported { state, first: now, last: now });
+        }
+    }
+
+    /// Whether `name` has stopped polling altogether. It is then either reported as down or known to have left.
+    pub fn is_silent(&self, now: Mono, name: &str) -> bool {
+        self.0.get(name).is_some_and(|known| !known.is_polling(now))
+    }
+
+    /// Whether `name` is draining or drained. Its HAProxy stops polling, and the whole balancer may exit.
+    pub fn is_leaving(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|known| !known.state.is_in_service())
+    }
+
+    pub fn forget(&mut self, now: Mono, name: &str) {
+        self.0.retain(|known, reported| known != name || reported.is_polling(now));
+    }
+
+    pub fn problems(&self, now: Mono) -> Vec<ProblemReport> {
+        // Each new balancer replaces only one, so a second failure is still reported.
+        let mut replacements: Vec<&Reported> = self.0.values().filter(|known| known.is_polling(now)).collect();
+        let mut found = Vec::new();
+        for (name, known) in &self.0 {
+            if known.is_polling(now) {
+                found.extend((known.state == BalancerState::Stopped).then(|| kinds::BALANCER_STOPPED.found(name, "")));
+            } else if known.state != BalancerState::Drained && now.since(known.last) < REMEMBERED_FOR {
+                match replacements.iter().position(|new| new.replaces(known)) {
+                    Some(index) => _ = replacements.swap_remove(index),
+                    None => found.push(kinds::BALANCER_DOWN.found(name, "")),
+                }
+            }
+        }
+        found
+    }
+}
+
+/// Whether `worker` is a stream that the balancer `name` reads for its viewers. Their names start with `NAME-PID`.
+pub fn is_stream_of(name: &str, worker: &WorkerId) -> bool {
+    let rest = worker.as_str().strip_prefix(name).and_then(|rest| rest.strip_prefix('-'));
+    rest.and_then(|rest| rest.split_once(['.', '~'])).is_some_and(|(pid, _)| pid.parse::<u32>().is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use BalancerState::{Drained, Draining, Serving, Stopped};
+
+    use super::*;
+
+    fn at(seconds: u64) -> Mono {
+        Mono(Duration::from_secs(seconds))
+    }
+
+    fn problems(states: &BalancerStates, seconds: u64) -> Vec<String> {
+        states.problems(at(seconds)).iter().map(|found| format!("{} {}", found.problem, found.subject.name)).collect()
+    }
+
+    #[test]
+    fn only_a_drained_balancer_may_disappear_without_a_problem() {
+        let mut states = BalancerStates::default();
+        for (name, state) in [("a", Serving), ("b", Stopped), ("c", Draining), ("d", Drained)] {
+            states.record(at(0), name, state);
+        }
+        assert_eq!(problems(&states, 1), ["balancer_stopped b"]);
+        assert_eq!(problems(&states, 600), ["balancer_down a", "balancer_down b", "balancer_down c"]);
+        states.forget(at(600), "b");
+        states.record(at(600), "c", Serving);
+        assert_eq!(problems(&states, 600), ["balancer_down a"]);
+    }
+
+    #[test]
+    fn each_new_balancer_replaces_one_dead_balancer() {
+        let mut states = BalancerStates::default();
+        states.record(at(0), "a", Serving);
+        states.record(at(0), "b", Serving);
+        states.record(at(30), "c", Serving);
+        assert_eq!(problems(&states, 30), ["balancer_down b"]);
+    }
+
+    #[test]
+    fn number_of_balancers_is_bounded() {
+        let mut states = BalancerStates::default();
+        (0..1_000).for_each(|number| states.record(at(number / 100), &format!("lb-{number}"), Serving));
+        assert!(states.0.len() <= MAX_BALANCERS);
+    }
+}

@@ -1,0 +1,108 @@
+//! Relates MediaMTX's retention to what is on this node's disk. It determines whether the node holds recordings that an
+//! operator asked to keep, and whether the disk is large enough for the retention.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mediamtx_config::Retention;
+use mtxfleet_wire::{KeptRecordings, RecordingReport, Role, StreamName, UnixMillis};
+
+use super::Server;
+use crate::NodeSettings;
+
+/// Why a node with [`Server::kept`] declines to be drained by a plan.
+pub(crate) const HOLDS_RECORDINGS: &str = "it holds recordings that are not in an archive";
+
+/// Recordings that are kept forever fill any disk. That is reported when the free space lasts less than this.
+const FOREVER_WARNING: Duration = Duration::from_secs(7 * 86_400);
+
+/// The retentions in MediaMTX's running configuration, whoever set them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Retentions {
+    /// The retention of streams without a path of their own. With several regular expressions, it is the longest.
+    pub default: Option<Retention>,
+    /// The streams whose retention differs from the default.
+    pub streams: BTreeMap<String, Retention>,
+}
+
+impl Retentions {
+    pub fn of(&self, stream: &StreamName) -> Option<Retention> {
+        self.streams.get(stream.as_str()).copied().or(self.default)
+    }
+}
+
+/// The recordings of one stream on this node's disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoredStream {
+    /// An estimate of the total size.
+    pub bytes: u64,
+    /// When the oldest file and the newest file were last written.
+    pub oldest: UnixMillis,
+    pub newest: UnixMillis,
+}
+
+impl Server {
+    /// Returns what an ingestion node gossips about its recordings.
+    pub fn recording_report(&self, settings: &NodeSettings) -> Option<RecordingReport> {
+        (settings.facts.role == Role::Ingestion).then(|| RecordingReport {
+            retention_seconds: self.own_file.retentions.default.map(|retention| retention.delete_after().as_secs()),
+            fleet_retention: settings.has_retention,
+            kept: self.kept.clone(),
+        })
+    }
+
+    /// Updates [`Server::kept`]. Call this when the recordings or MediaMTX's configuration may have changed.
+    pub fn update_kept(&mut self, settings: &NodeSettings) {
+        // Keep the last result while MediaMTX's configuration is unknown.
+        if self.own_file.retentions == Retentions::default() {
+            return;
+        }
+        let is_long_term =
+            |stream: &StreamName| self.own_file.retentions.of(stream).is_some_and(Retention::is_long_term);
+        let mut streams: Vec<(&StreamName, Option<&StoredStream>)> = match &self.stored {
+            Some(stored) => stored.iter().map(|(stream, stored)| (stream, Some(stored))).collect(),
+            // The directory is unknown or unreadable, so assume that every stream here has recordings.
+            None if settings.records => self.streams.iter().map(|report| (&report.name, None)).collect(),
+            None => Vec::new(),
+        };
+        streams.retain(|(stream, _)| is_long_term(stream));
+        let is_only_copy = settings.facts.role == Role::Ingestion && !settings.archives && !streams.is_empty();
+        let stored = || streams.iter().filter_map(|(_, stored)| *stored);
+        self.kept = is_only_copy.then(|| KeptRecordings {
+            streams: streams.len() as u32,
+            first: streams.iter().take(KeptRecordings::MAX_NAMES).map(|(stream, _)| (*stream).clone()).collect(),
+            from: stored().map(|stored| stored.oldest).min(),
+            to: stored().map(|stored| stored.newest).max(),
+        });
+    }
+
+    /// Explains why the disk cannot hold the retention at the cameras' current bitrates, if it cannot.
+    pub fn disk_shortage(&self, settings: &NodeSettings) -> Option<String> {
+        let stored = self.stored.as_ref()?;
+        let free = self.machine.disk_free?.saturating_sub(settings.min_disk_free) as f64;
+        let (mut needed, mut available, mut rate, mut has_forever) = (0.0, free, 0.0, false);
+        // Recordings of cameras that have moved away will expire, which frees their space.
+        for (stream, on_disk) in stored {
+            let Some(retention) = self.own_file.retentions.of(stream).filter(|it| it.is_long_term()) else { continue };
+            let bytes_per_second =
+                self.stream(stream).and_then(|report| report.bitrate).map_or(0.0, |it| it.0 as f64 / 8.0);
+            rate += bytes_per_second;
+            if let Retention::For(duration) = retention {
+                needed += bytes_per_second * duration.as_secs_f64();
+                available += on_disk.bytes as f64;
+            } else {
+                needed += bytes_per_second * FOREVER_WARNING.as_secs_f64();
+                has_forever |= bytes_per_second > 0.0;
+            }
+        }
+        (needed > available).then(|| {
+            let hours = free / rate / 3_600.0;
+            let left = if hours < 48.0 { format!("{hours:.0} h") } else { format!("{:.0} days", hours / 24.0) };
+            let what = if has_forever { "another week of recordings needs" } else { "the retention needs" };
+            let (mbits, needed, available) = (rate * 8.0 / 1e6, needed / 1e9, available / 1e9);
+            format!(
+                "at {mbits:.1} Mbit/s, {what} {needed:.0} GB of the {available:.0} GB available; full in about {left}"
+            )
+        })
+    }
+}

@@ -1,0 +1,126 @@
+//! The state that `mtxfleet balancer` reports to agents, and the drain requests that agents pass back to it.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum BalancerState {
+    #[default]
+    Serving,
+    /// `mtxfleet balancer` has been stopped, but its child processes still accept and serve clients.
+    Stopped,
+    /// The readiness check fails, and clients are being disconnected.
+    Draining,
+    /// The ports are closed and no client is left.
+    Drained,
+}
+
+impl BalancerState {
+    /// The start of the line with which a balancer reports its state in an agent check.
+    const LINE_PREFIX: &str = "state ";
+
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Serving => "serving",
+            Self::Stopped => "stopped",
+            Self::Draining => "draining",
+            Self::Drained => "drained",
+        }
+    }
+
+    pub const fn is_in_service(self) -> bool {
+        matches!(self, Self::Serving | Self::Stopped)
+    }
+
+    /// Returns the line that reports this state in an agent check.
+    pub fn to_line(self) -> String {
+        format!("{}{self}\n", Self::LINE_PREFIX)
+    }
+
+    pub fn from_line(line: &str) -> Option<Self> {
+        let name = line.trim().strip_prefix(Self::LINE_PREFIX)?;
+        [Self::Serving, Self::Stopped, Self::Draining, Self::Drained].into_iter().find(|state| state.as_str() == name)
+    }
+}
+
+impl std::fmt::Display for BalancerState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+/// The body of `POST /v1/balancers`, which a balancer sends to every agent once per second.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BalancerStatus {
+    pub balancer: String,
+    pub state: BalancerState,
+    /// Whether the balancer has a port for cameras.
+    pub serves_cameras: bool,
+    /// Whether the balancer has a port for viewers.
+    pub serves_viewers: bool,
+    /// Whether the ports are open. They stay open at the start of a drain, until the front has noticed.
+    pub accepts_connections: bool,
+    /// The number of open RTSP connections. Once the ports are closed, it includes HAProxy's connections.
+    pub connections: u32,
+    /// The number of connections that the current drain has closed.
+    pub disconnected: u32,
+    /// The ID of the last request that the balancer has carried out.
+    pub last_request: Option<String>,
+}
+
+/// An entry of `GET /v1/balancers`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BalancerView {
+    #[serde(flatten)]
+    pub status: BalancerStatus,
+    /// False if the balancer has not reported for 5 s. The other fields then describe its last report.
+    pub responding: bool,
+}
+
+/// The response to `POST /v1/balancers`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BalancerReply {
+    pub request: Option<BalancerRequest>,
+}
+
+/// An operator's request. The agent repeats it until the balancer reports its ID in `last_request`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BalancerRequest {
+    pub id: String,
+    /// True to drain, false to return to service.
+    pub drain: bool,
+    pub reason: String,
+    pub within_seconds: Option<u32>,
+}
+
+/// The body of `POST /v1/balancers/drain`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct BalancerDrainCommand {
+    pub balancer: String,
+    /// Drain even if no other balancer can take the clients.
+    #[serde(default)]
+    pub force: bool,
+    /// Check whether the drain would be allowed, without starting it.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Free text for the balancer's log.
+    #[serde(default)]
+    pub reason: String,
+    /// Finish within this many seconds. This also applies to a drain that is already in progress.
+    pub within_seconds: Option<u32>,
+}
+
+/// The body of `POST /v1/balancers/undrain`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct BalancerUndrainCommand {
+    pub balancer: String,
+}

@@ -1,0 +1,163 @@
+//! Splits fragmented MP4 into the samples of all its tracks, without interpreting their content. Clips are joined and
+//! rewritten from these samples. Workers, which need only video, use [`crate::fmp4`] instead.
+
+use std::mem::Discriminant;
+
+use bytes::{Bytes, BytesMut};
+use mp4_atom::{Atom as _, Codec as SampleEntry, FourCC, Moof, Moov, Trak};
+
+use crate::boxes::{MDAT, next_box, track_samples, without_user_data, write_box};
+use crate::fmp4::{Fmp4Error, Segment, VideoTrack, nal_units, video_track};
+use crate::segment::frame_hash;
+
+/// One frame of video or audio.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MediaSample {
+    /// The index of the sample's track in [`Init::tracks`].
+    pub track: usize,
+    /// The decode time in the track's ticks. It is negative for frames before the requested start.
+    pub dts: i64,
+    pub duration: u32,
+    /// The presentation time minus the decode time.
+    pub composition_offset: i64,
+    pub keyframe: bool,
+    pub data: Bytes,
+}
+
+impl MediaSample {
+    pub(crate) fn end(&self) -> i64 {
+        self.dts.saturating_add(self.duration.into())
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Track {
+    pub id: u32,
+    pub timescale: u32,
+    is_video: bool,
+    codec: Option<Discriminant<SampleEntry>>,
+    /// Set for H.264 and H.265.
+    nal_format: Option<VideoTrack>,
+}
+
+impl Track {
+    fn of(trak: &Trak) -> Self {
+        Self {
+            id: trak.tkhd.track_id,
+            timescale: trak.mdia.mdhd.timescale.max(1),
+            is_video: trak.mdia.hdlr.handler == FourCC::new(b"vide"),
+            codec: trak.mdia.minf.stbl.stsd.codecs.first().map(std::mem::discriminant),
+            nal_format: video_track(trak),
+        }
+    }
+
+    /// Whether samples of `other` can continue this track. The resolution may differ, because MediaMTX repeats the
+    /// parameter sets in every keyframe.
+    pub(crate) fn is_compatible(&self, other: &Self) -> bool {
+        (self.is_video, self.codec, self.timescale) == (other.is_video, other.codec, other.timescale)
+    }
+
+    /// Returns a hash that is the same for the same frame on every node.
+    pub(crate) fn hash(&self, sample: &MediaSample) -> u64 {
+        let parse = |video: VideoTrack| Some((video.codec, nal_units(sample.data.clone(), video.length_size).ok()?));
+        let opaque = || (mtxfleet_stitch::Codec::Other, vec![sample.data.clone()]);
+        let (codec, units) = self.nal_format.and_then(parse).unwrap_or_else(opaque);
+        frame_hash(codec, &units)
+    }
+
+    pub(crate) fn ticks(&self, nanos: i128) -> i64 {
+        saturate(nanos.saturating_mul(self.timescale.into()).saturating_add(NANOS / 2).div_euclid(NANOS))
+    }
+
+    pub(crate) fn nanos(&self, ticks: i64) -> i128 {
+        i128::from(ticks) * NANOS / i128::from(self.timescale)
+    }
+}
+
+pub(crate) const NANOS: i128 = 1_000_000_000;
+
+fn saturate(value: i128) -> i64 {
+    value.clamp(i64::MIN.into(), i64::MAX.into()) as i64
+}
+
+/// The description of a file's tracks.
+#[derive(Debug, Clone)]
+pub struct Init {
+    /// The `ftyp` and `moov` boxes.
+    pub(crate) bytes: Bytes,
+    pub(crate) tracks: Vec<Track>,
+    /// The index of the first video track, or 0 if there is none.
+    pub(crate) main: usize,
+    /// The time at which the file's timeline starts, in nanoseconds since the Unix epoch, if the file states it.
+    pub(crate) origin: Option<i128>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Demuxer {
+    buffer: BytesMut,
+    /// The boxes before and including `moov`.
+    head: Vec<u8>,
+    init: Option<Init>,
+    /// The `moof` that is waiting for its `mdat`, with its size.
+    fragment: Option<(Moof, usize)>,
+}
+
+impl Demuxer {
+    pub(crate) const fn init(&self) -> Option<&Init> {
+        self.init.as_ref()
+    }
+
+    /// Parses the next chunk of input and returns the samples that it completes.
+    pub(crate) fn push(&mut self, chunk: &[u8]) -> Result<Vec<MediaSample>, Fmp4Error> {
+        self.buffer.extend_from_slice(chunk);
+        let mut samples = Vec::new();
+        while let Some((kind, header_len, body)) = next_box(&mut self.buffer)? {
+            match kind {
+                mp4_atom::Ftyp::KIND if self.head.is_empty() => write_box(&mut self.head, b"ftyp", &body),
+                Moov::KIND if self.init.is_none() => self.describe(&body)?,
+                Moof::KIND => self.fragment = Some((Moof::decode_body(&mut &body[..])?, header_len + body.len())),
+                MDAT => {
+                    let init = self.init.as_ref().ok_or(Fmp4Error::NoTracks)?;
+                    let Some((moof, size)) = self.fragment.take() else { continue };
+                    for (index, track) in init.tracks.iter().enumerate() {
+                        let mut of_track = track_samples(&moof, track.id, size + header_len, &body)?;
+                        restore_pre_roll(&mut of_track);
+                        samples.extend(of_track.into_iter().map(|sample| MediaSample { track: index, ..sample }));
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(samples)
+    }
+
+    fn describe(&mut self, moov: &[u8]) -> Result<(), Fmp4Error> {
+        let (rest, user_data) = without_user_data(moov);
+        let tracks: Vec<Track> = Moov::decode_body(&mut &rest[..])?.trak.iter().map(Track::of).collect();
+        if tracks.is_empty() {
+            return Err(Fmp4Error::NoTracks);
+        }
+        write_box(&mut self.head, b"moov", moov);
+        self.init = Some(Init {
+            bytes: std::mem::take(&mut self.head).into(),
+            main: tracks.iter().position(|track| track.is_video).unwrap_or_default(),
+            tracks,
+            origin: Segment::of_user_data(&user_data).map(|segment| segment.ntp.into()),
+        });
+        Ok(())
+    }
+}
+
+/// MediaMTX starts at the keyframe before the requested time, and gives the frames up to that time a duration of zero.
+/// This spaces them out again at the rate of the first regular frame.
+fn restore_pre_roll(samples: &mut [MediaSample]) {
+    let Some(first) = samples.iter().position(|sample| sample.duration > 0) else { return };
+    if !samples[0].keyframe {
+        return;
+    }
+    let (mut dts, duration) = (samples[first].dts, samples[first].duration);
+    for sample in samples[..first].iter_mut().rev() {
+        dts = dts.saturating_sub(duration.into());
+        (sample.dts, sample.duration) = (dts, duration);
+    }
+}

@@ -1,0 +1,224 @@
+//! Joins recordings of one camera from several sources into one sequence of samples, with every frame once.
+//!
+//! When a camera moves, two nodes record it for a few seconds, each by its own clock. The joiner therefore finds the
+//! last frame of one piece in the next piece by its content, and continues after it. It falls back to the clocks only
+//! if the pieces share no frame.
+//!
+//! ```text
+//!  piece 1   K . . . K . . . K . .
+//!  piece 2           K . . . K . . . K . .
+//!  output    K . . . K . . . K . . . K . .
+//! ```
+
+use std::collections::{HashSet, VecDeque};
+use std::time::Duration;
+
+use mtxfleet_wire::UnixMillis;
+
+use crate::demux::{Demuxer, Init, MediaSample, NANOS};
+use crate::fmp4::Fmp4Error;
+
+/// How far before the end of one piece the next piece should start. It is also the largest clock difference between two
+/// sources that still gives an exact join.
+pub const OVERLAP: Duration = Duration::from_secs(10);
+
+/// The number of frame hashes that are remembered, which covers twice the [`OVERLAP`] at 100 frames per second.
+const HISTORY_FRAMES: usize = 2_000;
+
+/// The number of consecutive frames that must be equal. A still scene can repeat a single frame byte for byte.
+const MATCH_FRAMES: usize = 8;
+
+/// The number of frames at the end of a piece that may be damaged, because the camera's connection closed.
+const DAMAGED_FRAMES: usize = 3;
+
+/// The maximum amount of data that is held while looking for the join.
+const MAX_PENDING_BYTES: usize = 64 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    #[error(transparent)]
+    Invalid(#[from] Fmp4Error),
+    #[error("the camera's codec changes at this point, so the rest needs a separate clip")]
+    CodecChanged,
+}
+
+/// Feed it each piece in order: [`Joiner::begin`], [`Joiner::push`] for each chunk, then [`Joiner::finish`].
+#[derive(Debug, Default)]
+pub struct Joiner {
+    /// The tracks of the first piece that has a frame. They are the tracks of the output.
+    init: Option<Init>,
+    /// The time at which the output's timeline starts, in nanoseconds since the Unix epoch.
+    origin: i128,
+    /// For each track, the end of its last sample in the output.
+    ends: Vec<Option<i64>>,
+    /// The hashes of the last frames of the main track in the output, oldest first.
+    history: VecDeque<u64>,
+    piece: Piece,
+}
+
+#[derive(Debug, Default)]
+struct Piece {
+    demuxer: Demuxer,
+    /// The time that the piece was requested from, in nanoseconds since the Unix epoch.
+    requested: i128,
+    /// For each track of the piece, the output's track. Empty until the piece has a sample.
+    tracks: Vec<Option<usize>>,
+    /// The samples that were read before the join was found. Their `track` is already the output's.
+    pending: Vec<MediaSample>,
+    /// The nanoseconds to add to the piece's times, once the join has been found.
+    shift: Option<i128>,
+}
+
+impl Joiner {
+    /// Starts the next piece. `start` is the time from which it was requested, which is where the timeline of MediaMTX's
+    /// playback starts.
+    pub fn begin(&mut self, start: UnixMillis) {
+        self.piece = Piece { requested: i128::from(start.0) * 1_000_000, ..Piece::default() };
+    }
+
+    /// Returns the output's tracks, once it has a sample.
+    pub const fn init(&self) -> Option<&Init> {
+        self.init.as_ref()
+    }
+
+    /// Returns the time at which the output ends so far.
+    pub fn position(&self) -> Option<UnixMillis> {
+        let init = self.init.as_ref()?;
+        let end = self.origin + init.tracks[init.main].nanos(self.ends[init.main]?);
+        u64::try_from(end / 1_000_000).ok().map(UnixMillis)
+    }
+
+    /// Reads the next chunk of the current piece, and returns the output that it completes.
+    ///
+    /// # Errors
+    /// Fails if the piece is invalid or has another codec. The output so far remains valid.
+    pub fn push(&mut self, chunk: &[u8]) -> Result<Vec<MediaSample>, JoinError> {
+        let samples = self.piece.demuxer.push(chunk)?;
+        if samples.is_empty() {
+            return Ok(samples);
+        }
+        if self.piece.tracks.is_empty() {
+            self.map_tracks()?;
+        }
+        let tracks = &self.piece.tracks;
+        let mapped =
+            samples.into_iter().filter_map(|sample| Some(MediaSample { track: tracks[sample.track]?, ..sample }));
+        self.piece.pending.extend(mapped);
+        Ok(if self.piece.shift.is_some() || self.has_read_enough() { self.flush() } else { Vec::new() })
+    }
+
+    /// Ends the current piece and returns its remaining output.
+    pub fn finish(&mut self) -> Vec<MediaSample> {
+        self.flush()
+    }
+
+    fn map_tracks(&mut self) -> Result<(), JoinError> {
+        let Some(piece) = self.piece.demuxer.init() else { return Ok(()) };
+        if self.init.is_none() {
+            self.origin = piece.origin.unwrap_or(self.piece.requested);
+            self.ends = vec![None; piece.tracks.len()];
+            self.piece.shift = Some(0);
+        }
+        let output = self.init.get_or_insert_with(|| piece.clone());
+        let mut tracks = Vec::new();
+        for track in &piece.tracks {
+            let is_free = |index: &usize| !tracks.contains(&Some(*index));
+            let found =
+                (0..output.tracks.len()).filter(is_free).find(|index| output.tracks[*index].is_compatible(track));
+            tracks.push(found);
+        }
+        if !tracks.contains(&Some(output.main)) {
+            return Err(JoinError::CodecChanged);
+        }
+        self.piece.tracks = tracks;
+        Ok(())
+    }
+
+    /// Returns the shift that the two sources' clocks suggest, in nanoseconds.
+    fn shift_by_clock(&self) -> i128 {
+        self.piece.demuxer.init().and_then(|init| init.origin).unwrap_or(self.piece.requested) - self.origin
+    }
+
+    /// Whether the pending samples reach so far past the end of the output that they must contain the join.
+    fn has_read_enough(&self) -> bool {
+        let Some(init) = &self.init else { return false };
+        let track = &init.tracks[init.main];
+        let limit = track.nanos(self.ends[init.main].unwrap_or_default()) + OVERLAP.as_nanos() as i128;
+        let pending = &self.piece.pending;
+        let mut frames = pending.iter().filter(|sample| sample.track == init.main);
+        frames.next_back().is_some_and(|last| track.nanos(last.dts) + self.shift_by_clock() > limit)
+            || pending.iter().map(|sample| sample.data.len()).sum::<usize>() > MAX_PENDING_BYTES
+    }
+
+    /// Moves the pending samples to the output's timeline, and returns those that the output does not have yet.
+    fn flush(&mut self) -> Vec<MediaSample> {
+        let mut samples = std::mem::take(&mut self.piece.pending);
+        let Some(init) = &self.init else { return Vec::new() };
+        let shift = match self.piece.shift {
+            Some(shift) => shift,
+            None => {
+                let frames: Vec<&MediaSample> = samples.iter().filter(|sample| sample.track == init.main).collect();
+                let Some((mut skipped, shift)) = self.find_join(init, &frames) else { return Vec::new() };
+                samples.retain(|sample| {
+                    let is_skipped = sample.track == init.main && skipped > 0;
+                    skipped -= usize::from(is_skipped);
+                    !is_skipped
+                });
+                *self.piece.shift.insert(shift)
+            }
+        };
+        samples.retain_mut(|sample| {
+            let track = &init.tracks[sample.track];
+            sample.dts = sample.dts.saturating_add(track.ticks(shift));
+            let end = &mut self.ends[sample.track];
+            if sample.track == init.main {
+                // The archive starts with the whole fragment that contains the keyframe.
+                if end.is_none() && !sample.keyframe {
+                    return false;
+                }
+                self.history.push_back(track.hash(sample));
+            } else if end.is_some_and(|end| sample.dts.saturating_add(i64::from(sample.duration / 2)) < end) {
+                return false;
+            }
+            *end = Some(sample.end());
+            true
+        });
+        self.history.drain(..self.history.len().saturating_sub(HISTORY_FRAMES));
+        samples
+    }
+
+    /// Returns how many of the piece's `frames` to skip, and the shift in nanoseconds. Returns `None` if no frame can
+    /// continue the output.
+    fn find_join(&self, init: &Init, frames: &[&MediaSample]) -> Option<(usize, i128)> {
+        let track = &init.tracks[init.main];
+        let end = track.nanos(self.ends[init.main].unwrap_or_default());
+        let by_clock = self.shift_by_clock();
+        let hashes: Vec<u64> = frames.iter().map(|frame| track.hash(frame)).collect();
+        let shift_after = |count: usize| end - track.nanos(frames[count - 1].end());
+        let clock_error = |count: &usize| (shift_after(*count) - by_clock).abs();
+
+        for damaged in 0..=DAMAGED_FRAMES.min(self.history.len().saturating_sub(1)) {
+            let known = || self.history.iter().rev().skip(damaged).take(MATCH_FRAMES);
+            let matches = |count: &usize| known().zip(hashes[..count - damaged].iter().rev()).all(|(a, b)| a == b);
+            let candidates = (damaged + 1..=frames.len()).filter(matches);
+            let plausible = candidates.filter(|count| clock_error(count) <= OVERLAP.as_nanos() as i128 + NANOS);
+            if let Some(count) = plausible.min_by_key(clock_error) {
+                return Some((count, shift_after(count)));
+            }
+        }
+
+        // A piece can end before the output does.
+        let known: HashSet<&u64> = self.history.iter().collect();
+        let start = |index: &usize| track.nanos(frames[*index].dts) + by_clock;
+        if frames.is_empty() || start(&0) < end && hashes.iter().all(|hash| known.contains(hash)) {
+            return None;
+        }
+        // Decoding must restart at a keyframe. If the times overlap, repeat a moment rather than lose one.
+        let keyframes = || (0..frames.len()).filter(|index| frames[*index].keyframe);
+        let first = keyframes().rfind(|index| start(index) <= end).or_else(|| keyframes().next())?;
+        Some((first, by_clock + (end - start(&first)).max(0)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

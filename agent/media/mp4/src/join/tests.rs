@@ -1,0 +1,98 @@
+use std::ops::Range;
+
+use super::*;
+use crate::fixtures::{numbered_frames, numbers};
+use crate::fragmented::FragmentWriter;
+
+/// Joins pieces that are given as frame numbers and the time of their first frame in milliseconds. Returns the result
+/// after it has been written as fragments and read again.
+fn joined(pieces: &[(Vec<u32>, u64)]) -> Vec<MediaSample> {
+    let (mut joiner, mut writer, mut file) = (Joiner::default(), FragmentWriter::default(), Vec::new());
+    for (frames, start) in pieces {
+        joiner.begin(UnixMillis(1_000_000 + start));
+        let mut batches: Vec<_> =
+            numbered_frames(frames).chunks(500).map(|chunk| joiner.push(chunk).expect("a valid piece")).collect();
+        batches.push(joiner.finish());
+        for batch in batches.iter().filter(|batch| !batch.is_empty()) {
+            file.extend(writer.write(joiner.init().expect("described"), batch).expect("written"));
+        }
+    }
+    Demuxer::default().push(&file).expect("a valid file")
+}
+
+fn frames(range: Range<u32>) -> Vec<u32> {
+    range.collect()
+}
+
+fn times(samples: &[MediaSample], track: usize) -> Vec<i64> {
+    samples.iter().filter(|sample| sample.track == track).map(|sample| sample.dts).collect()
+}
+
+fn is_even(times: &[i64], step: i64) -> bool {
+    times.windows(2).all(|pair| pair[1] - pair[0] == step)
+}
+
+#[test]
+fn overlapping_pieces_give_every_frame_once_whatever_the_clocks_say() {
+    for clock_error in [-7_000, -30, 0, 45, 7_000] {
+        let start = |frame: i64| (frame * 40 + clock_error) as u64;
+        let output = joined(&[(frames(0..313), 0), (frames(200..700), start(200)), (frames(675..800), 675 * 40)]);
+        assert_eq!(numbers(&output), frames(0..800), "{clock_error} ms");
+        assert!(is_even(&times(&output, 0), 3_600) && is_even(&times(&output, 1), 320), "{clock_error} ms");
+        assert_eq!(times(&output, 1).len(), 800, "audio");
+    }
+}
+
+#[test]
+fn gap_keeps_its_length_and_ends_at_a_keyframe() {
+    let output = joined(&[(frames(0..60), 0), (frames(490..550), 490 * 40)]);
+    assert_eq!(numbers(&output), [frames(0..60), frames(500..550)].concat());
+    assert_eq!(times(&output, 0)[59..61], [59 * 3_600, 500 * 3_600]);
+}
+
+#[test]
+fn time_never_runs_backwards_when_the_next_clock_is_behind() {
+    let output = joined(&[(frames(0..60), 0), (frames(75..100), 2_000)]);
+    assert_eq!(numbers(&output), [frames(0..60), frames(75..100)].concat());
+    assert!(is_even(&times(&output, 0), 3_600));
+}
+
+#[test]
+fn still_scene_is_joined_by_the_clocks() {
+    let still = |range: Range<u32>| range.map(|number| number % 25).collect();
+    assert_eq!(numbers(&joined(&[(still(0..210), 0), (still(100..400), 4_100)])), still(0..400));
+}
+
+#[test]
+fn damaged_last_frame_does_not_repeat_the_overlap() {
+    let damaged = [frames(0..99), vec![9_999]].concat();
+    let output = joined(&[(damaged.clone(), 0), (frames(50..150), 2_000)]);
+    assert_eq!(numbers(&output), [damaged, frames(100..150)].concat());
+}
+
+#[test]
+fn piece_that_adds_nothing_is_skipped() {
+    let output = joined(&[(frames(0..100), 0), (frames(25..60), 1_000), (vec![], 0), (frames(75..125), 3_000)]);
+    assert_eq!(numbers(&output), frames(0..125));
+}
+
+#[test]
+fn another_codec_is_an_error() {
+    let mut other = numbered_frames(&frames(25..50));
+    let entry = other.windows(4).rposition(|kind| kind == b"avc1").expect("a sample entry");
+    other[entry..entry + 4].copy_from_slice(b"xyz1");
+    let mut joiner = Joiner::default();
+    joiner.push(&numbered_frames(&frames(0..25))).expect("valid");
+    joiner.begin(UnixMillis(1_000));
+    assert!(matches!(joiner.push(&other), Err(JoinError::CodecChanged)));
+}
+
+#[test]
+fn pre_roll_gets_its_times_back() {
+    let mut demuxer = Demuxer::default();
+    let mut samples = demuxer.push(&numbered_frames(&frames(0..25))).expect("valid");
+    samples.retain(|sample| sample.track == 0);
+    samples.iter_mut().for_each(|sample| sample.dts -= 10 * 3_600);
+    let file = FragmentWriter::default().write(demuxer.init().expect("described"), &samples).expect("written");
+    assert_eq!(Demuxer::default().push(&file).expect("valid"), samples);
+}

@@ -1,0 +1,83 @@
+//! The files in the balancer's directory through which its processes coordinate a drain. These are `mtxfleet balancer`
+//! (the supervisor), the current proxy process, and any retired proxy processes that still have clients.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+const DRAIN_FILE: &str = "drain.json";
+
+/// The balancer is out of service for as long as this file exists, also across restarts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DrainFile {
+    pub reason: String,
+    /// The time limit, which each process counts from when it reads this value.
+    pub within: Option<Duration>,
+    /// Set by `--drain-on-stop`. The supervisor removes such a file when it starts.
+    pub until_restart: bool,
+}
+
+impl DrainFile {
+    /// A damaged file still means that the balancer is drained.
+    pub fn read(dir: &Path) -> Option<Self> {
+        let path = dir.join(DRAIN_FILE);
+        let parse = || serde_json::from_slice(&std::fs::read(&path).ok()?).ok();
+        parse().or_else(|| path.exists().then(Self::default))
+    }
+
+    /// # Errors
+    /// Fails if the file cannot be written. The previous file is then unchanged.
+    pub fn write(&self, dir: &Path) -> io::Result<()> {
+        let new = dir.join(format!("{DRAIN_FILE}.{}", std::process::id()));
+        std::fs::write(&new, serde_json::to_vec(self)?)?;
+        std::fs::rename(new, dir.join(DRAIN_FILE))
+    }
+
+    /// # Errors
+    /// Fails if the file exists and cannot be removed.
+    pub fn remove(dir: &Path) -> io::Result<()> {
+        match std::fs::remove_file(dir.join(DRAIN_FILE)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A kind of process that announces itself with a shared file lock. The kernel releases the lock however the process
+/// ends.
+#[derive(Debug, Clone, Copy)]
+pub enum Presence {
+    Supervisor,
+    Proxy,
+    /// A proxy that has a successor but still has clients.
+    RetiredProxy,
+}
+
+impl Presence {
+    /// Announces this process until the returned file is dropped.
+    ///
+    /// # Errors
+    /// Fails if the lock file cannot be created.
+    pub fn announce(self, dir: &Path) -> io::Result<File> {
+        let file = self.open(dir)?;
+        file.lock_shared()?;
+        Ok(file)
+    }
+
+    pub fn is_running(self, dir: &Path) -> bool {
+        self.open(dir).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+    }
+
+    fn open(self, dir: &Path) -> io::Result<File> {
+        let name = match self {
+            Self::Supervisor => "supervisor.lock",
+            Self::Proxy => "proxy.lock",
+            Self::RetiredProxy => "retired.lock",
+        };
+        File::options().create(true).append(true).read(true).open(dir.join(name))
+    }
+}

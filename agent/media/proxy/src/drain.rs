@@ -1,0 +1,146 @@
+//! Takes the balancer out of service while its [`DrainFile`] exists. The proxy process does this, for HAProxy as well,
+//! because it keeps running when `mtxfleet balancer` is stopped.
+//!
+//! ```text
+//!   Serving --> Announced: /readyz fails --> Closed: the ports refuse connections, --> Drained
+//!      ^          but the ports are open       and clients are disconnected              |
+//!      +------------------------ the file is removed, in any stage ----------------------+
+//! ```
+
+mod disconnect;
+pub(crate) mod haproxy;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+pub(crate) use disconnect::{Clients, MediaClient};
+use mtxfleet_wire::BalancerState;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::control_files::{DrainFile, Presence};
+
+/// How often the drain file and the other processes are checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainSettings {
+    /// How long the ports stay open after the readiness check starts to fail.
+    pub delay: Duration,
+    /// Clients to disconnect per second. Greater than 0.
+    pub rate: u32,
+}
+
+impl Default for DrainSettings {
+    fn default() -> Self {
+        Self { delay: Duration::from_secs(10), rate: 20 }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Serving,
+    Announced,
+    Closed,
+    Drained,
+}
+
+impl Stage {
+    pub(crate) const fn accepts_connections(self) -> bool {
+        matches!(self, Self::Serving | Self::Announced)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Drain {
+    pub dir: PathBuf,
+    settings: DrainSettings,
+    pub stage: watch::Sender<Stage>,
+    /// Set once a successor has taken over. This process then disconnects only its own clients.
+    pub is_retired: AtomicBool,
+    pub disconnected: AtomicUsize,
+    pub haproxy_sessions: AtomicUsize,
+}
+
+impl Drain {
+    pub(crate) fn new(dir: &Path, settings: DrainSettings) -> Self {
+        let stage = watch::Sender::new(if DrainFile::read(dir).is_some() { Stage::Closed } else { Stage::Serving });
+        let (is_retired, disconnected, haproxy_sessions) = Default::default();
+        Self { dir: dir.to_owned(), settings, stage, is_retired, disconnected, haproxy_sessions }
+    }
+
+    pub(crate) fn state(&self) -> BalancerState {
+        match *self.stage.borrow() {
+            Stage::Serving if Presence::Supervisor.is_running(&self.dir) => BalancerState::Serving,
+            Stage::Serving => BalancerState::Stopped,
+            Stage::Announced | Stage::Closed => BalancerState::Draining,
+            Stage::Drained => BalancerState::Drained,
+        }
+    }
+
+    /// Returns when the balancer is drained and its supervisor has stopped. The process must then exit.
+    pub(crate) async fn wait_until_drained_and_stopped(&self) {
+        while *self.stage.borrow() != Stage::Drained || Presence::Supervisor.is_running(&self.dir) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Follows the drain file. Never returns.
+    pub(crate) async fn run(&self, clients: &impl Clients) {
+        // A process that starts out of service never opens its ports.
+        let mut closes = (*self.stage.borrow() != Stage::Serving).then(Instant::now);
+        let mut deadline: Option<Instant> = None;
+        loop {
+            let Some(file) = DrainFile::read(&self.dir) else {
+                if self.stage.send_replace(Stage::Serving) != Stage::Serving {
+                    tracing::info!("the balancer is back in service");
+                }
+                (closes, deadline) = (None, None);
+                [&self.disconnected, &self.haproxy_sessions].iter().for_each(|count| count.store(0, Relaxed));
+                self.wait_for_change(None).await;
+                continue;
+            };
+            tracing::info!(reason = file.reason, within = ?file.within, "draining the balancer");
+            let now = Instant::now();
+            let delay = file.within.map_or(self.settings.delay, |within| self.settings.delay.min(within / 3));
+            let closes = *closes.insert(closes.map_or(now + delay, |earlier| earlier.min(now + delay)));
+            deadline = file.within.and_then(|within| now.checked_add(within)).into_iter().chain(deadline).min();
+            tokio::select! {
+                () = self.drain(clients, closes, deadline) => {}
+                () = self.wait_for_change(Some(&file)) => {}
+            }
+        }
+    }
+
+    async fn wait_for_change(&self, known: Option<&DrainFile>) {
+        while DrainFile::read(&self.dir).as_ref() == known {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Never returns, because the supervisor may have started HAProxy just before the drain began.
+    async fn drain(&self, clients: &impl Clients, closes: Instant, deadline: Option<Instant>) {
+        if Instant::now() < closes {
+            self.stage.send_replace(Stage::Announced);
+            sleep_until(closes).await;
+        }
+        self.stage.send_replace(Stage::Closed);
+        loop {
+            let has_haproxy = !self.is_retired.load(Relaxed) && haproxy::stop_gracefully(&self.dir).await;
+            if has_haproxy || clients.connections().count() > 0 {
+                self.disconnect_all(clients, has_haproxy, deadline).await;
+            } else if !Presence::RetiredProxy.is_running(&self.dir)
+                && self.stage.send_if_modified(|stage| std::mem::replace(stage, Stage::Drained) != Stage::Drained)
+            {
+                self.haproxy_sessions.store(0, Relaxed);
+                tracing::info!(disconnected = self.disconnected.load(Relaxed), "the balancer is drained");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,102 @@
+//! Reports the balancer's state to every agent, and carries out the drain requests that the agents return. Reporting
+//! requires the worker token.
+
+use std::io;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures::future::join_all;
+use mtxfleet_rtsp::AgentClient;
+use mtxfleet_rtsp::node::Node;
+use mtxfleet_wire::{BalancerReply, BalancerRequest, BalancerStatus};
+use tokio::time::timeout;
+
+use crate::connections::Connections;
+use crate::control_files::DrainFile;
+use crate::drain::{Drain, Stage};
+use crate::nodes::Nodes;
+use crate::process::RtspSettings;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) struct Heartbeat<'a> {
+    settings: &'a RtspSettings,
+    nodes: &'a Nodes,
+    drain: &'a Drain,
+    connections: &'a Connections,
+    agents: AgentClient,
+    last_request: Option<String>,
+}
+
+impl<'a> Heartbeat<'a> {
+    pub(crate) fn new(
+        settings: &'a RtspSettings,
+        nodes: &'a Nodes,
+        drain: &'a Drain,
+        connections: &'a Connections,
+    ) -> Self {
+        Self {
+            settings,
+            nodes,
+            drain,
+            connections,
+            agents: AgentClient::new(settings.worker_token_file.clone()),
+            last_request: None,
+        }
+    }
+
+    /// Never returns.
+    pub(crate) async fn run(&mut self) {
+        let mut stage = self.drain.stage.subscribe();
+        loop {
+            stage.mark_unchanged();
+            if let Some(request) = self.report().await {
+                match self.carry_out(&request) {
+                    Ok(()) => {
+                        // Confirm the request together with the state that results from it.
+                        let has_effect = |stage: &Stage| (*stage != Stage::Serving) == request.drain;
+                        _ = timeout(REPORT_INTERVAL, stage.wait_for(has_effect)).await;
+                        self.last_request = Some(request.id);
+                        continue;
+                    }
+                    Err(error) => {
+                        tracing::error!(%error, dir = %self.drain.dir.display(), "cannot store a drain request")
+                    }
+                }
+            }
+            _ = timeout(REPORT_INTERVAL, stage.changed()).await;
+        }
+    }
+
+    /// Sends one report to every agent, and returns a new request if an agent has one.
+    pub(crate) async fn report(&self) -> Option<BalancerRequest> {
+        let state = self.drain.state();
+        self.nodes.set_balancer_state(Some(state));
+        let status = BalancerStatus {
+            balancer: self.settings.name.clone(),
+            state,
+            serves_cameras: self.settings.ports.for_cameras,
+            serves_viewers: self.settings.ports.for_viewers,
+            accepts_connections: self.drain.stage.borrow().accepts_connections(),
+            connections: (self.connections.count() + self.drain.haproxy_sessions.load(Relaxed)) as u32,
+            disconnected: self.drain.disconnected.load(Relaxed) as u32,
+            last_request: self.last_request.clone(),
+        };
+        let send = async |node: &Node| {
+            self.agents.post::<BalancerReply>(node, "/v1/balancers", &status, REQUEST_TIMEOUT).await
+        };
+        let nodes = self.nodes.watch().borrow().clone();
+        let replies = join_all(nodes.iter().filter(|node| node.is_alive || node.is_responding).map(send)).await;
+        replies.into_iter().find_map(|reply| reply.ok()?.request)
+    }
+
+    fn carry_out(&self, request: &BalancerRequest) -> io::Result<()> {
+        let dir = &self.drain.dir;
+        if !request.drain {
+            return DrainFile::remove(dir);
+        }
+        let within = request.within_seconds.map(|seconds| Duration::from_secs(seconds.into()));
+        DrainFile { reason: request.reason.clone(), within, until_restart: false }.write(dir)
+    }
+}

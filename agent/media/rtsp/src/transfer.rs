@@ -1,0 +1,56 @@
+//! Takes a [`Socket`] apart for a handover to another process, and puts it together again there.
+
+use std::any::Any;
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+
+use tokio::net::TcpStream;
+
+use crate::node_tls::{NodeTls, TlsSnapshot};
+use crate::{Socket, adopt};
+
+/// Whether the socket is plain TCP, or TLS 1.3 to a node. A client's TLS connection cannot be handed over.
+pub fn can_export(socket: &Socket) -> bool {
+    match socket {
+        Socket::Left(_) => true,
+        Socket::Right(tls) => (&**tls as &dyn Any).downcast_ref().is_some_and(NodeTls::can_hand_over),
+    }
+}
+
+/// Returns a duplicate of the file descriptor, and the TLS state if there is one. The socket stays usable, but using it
+/// makes the TLS state obsolete.
+///
+/// # Errors
+/// Fails unless [`can_export`] is true.
+pub fn export(socket: &mut Socket) -> io::Result<(OwnedFd, Option<TlsSnapshot>)> {
+    let snapshot = match socket {
+        Socket::Left(_) => None,
+        Socket::Right(tls) => {
+            let tls = (&mut **tls as &mut dyn Any).downcast_mut::<NodeTls>();
+            Some(tls.ok_or(io::ErrorKind::Unsupported)?.snapshot()?)
+        }
+    };
+    Ok((tcp_mut(socket).ok_or(io::ErrorKind::NotConnected)?.as_fd().try_clone_to_owned()?, snapshot))
+}
+
+/// # Errors
+/// Fails if the file descriptor is not a socket.
+pub fn import(file: OwnedFd, tls: Option<TlsSnapshot>) -> io::Result<Socket> {
+    let tcp = adopt(file)?;
+    Ok(match tls {
+        Some(snapshot) => Socket::Right(Box::new(NodeTls::resume(tcp, snapshot)?)),
+        None => Socket::Left(tcp),
+    })
+}
+
+/// Returns the TCP connection under a plain or TLS socket.
+pub fn tcp_mut(socket: &mut Socket) -> Option<&mut TcpStream> {
+    let tls: &mut dyn Any = match socket {
+        Socket::Left(tcp) => return Some(tcp),
+        Socket::Right(tls) => &mut **tls,
+    };
+    if tls.is::<NodeTls>() {
+        return tls.downcast_mut::<NodeTls>()?.tcp_mut();
+    }
+    tls.downcast_mut::<tokio_rustls::server::TlsStream<TcpStream>>().map(|tls| tls.get_mut().0)
+}

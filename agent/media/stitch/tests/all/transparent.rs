@@ -1,0 +1,124 @@
+//! In transparent mode the stitch emits every packet that a camera sends, once and in order, also across a handover.
+
+use std::time::Duration;
+
+use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfig, TrackId};
+
+const FRAMES: u32 = 200;
+const FRAME_INTERVAL: Duration = Duration::from_millis(40);
+
+/// The second leg opens at this frame. The first one is closed as soon as the second covers it.
+const HANDOVER_AT: u32 = 100;
+
+/// Sends each frame from `camera` on all open legs, and checks that the output equals the input.
+fn assert_forwarded(codec: Codec, transparent: bool, mut camera: impl FnMut(u32) -> Vec<RtpPacket>) {
+    let config = StitchConfig { transparent, ..StitchConfig::default() };
+    let mut stitch = Stitch::new(vec![TrackConfig { codec, clock_rate: 90_000 }], config);
+    let mut legs = vec![stitch.open_leg(Duration::ZERO)];
+    let (mut sent, mut emitted) = (Vec::new(), Vec::new());
+    // The last ticks flush a frame whose end is not marked.
+    for frame in 0..FRAMES + 25 {
+        let now = FRAME_INTERVAL * frame;
+        if frame == HANDOVER_AT {
+            legs.push(stitch.open_leg(now));
+        }
+        let packets = if frame < FRAMES { camera(frame) } else { Vec::new() };
+        for leg in &legs {
+            packets.iter().for_each(|packet| stitch.push(now, *leg, TrackId(0), packet.clone()));
+        }
+        sent.extend(packets);
+        stitch.tick(now);
+        while let Some(output) = stitch.poll() {
+            match output {
+                Output::Unit(unit) => emitted.extend(unit.packets.iter().cloned()),
+                Output::Covered { .. } => stitch.close_leg(now, legs.remove(0)),
+                Output::Discontinuity(_) => {}
+            }
+        }
+        assert!(legs.len() == 1 || frame < HANDOVER_AT + 75, "the handover takes more than three seconds");
+    }
+    let numbers = |packets: &[RtpPacket]| packets.iter().map(|packet| packet.sequence).collect::<Vec<_>>();
+    assert_eq!(numbers(&emitted), numbers(&sent));
+    assert!(emitted == sent && stitch.counters().unproven_handovers == 0, "{:?}", stitch.counters());
+}
+
+/// Returns an H.264 frame of three FU-A packets with consecutive sequence numbers. No frame is a keyframe.
+fn fragments(frame: u32) -> Vec<RtpPacket> {
+    let packet = |(index, fu_header): (u32, u8)| {
+        let payload = [&[0x7c, fu_header, 0x9a][..], &frame.to_be_bytes()].concat();
+        RtpPacket::new((3 * frame + index) as u16, 3_600 * frame, index == 2, payload.into())
+    };
+    (0..).zip([0x81, 0x01, 0x41]).map(packet).collect()
+}
+
+#[test]
+fn incomplete_frames_are_forwarded() {
+    for missing in 0..3 {
+        assert_forwarded(Codec::H264, true, |frame| {
+            let mut packets = fragments(frame);
+            if frame % 7 == 2 {
+                packets.remove(missing);
+            }
+            packets
+        });
+    }
+}
+
+#[test]
+fn camera_that_skips_sequence_numbers_is_forwarded() {
+    for has_markers in [true, false] {
+        assert_forwarded(Codec::H264, true, |frame| {
+            let skip = |packet: RtpPacket| RtpPacket {
+                sequence: 2 * packet.sequence,
+                marker: packet.marker && has_markers,
+                ..packet
+            };
+            fragments(frame).into_iter().map(skip).collect()
+        });
+    }
+}
+
+#[test]
+fn reordered_and_repeated_packets_are_forwarded() {
+    assert_forwarded(Codec::H264, true, |frame| {
+        let mut packets = fragments(frame);
+        match frame % 10 {
+            3 => packets.swap(0, 1),
+            6 => packets.insert(1, packets[1].clone()),
+            8 => packets.push(packets[2].clone()),
+            _ => {}
+        }
+        packets
+    });
+}
+
+#[test]
+fn metadata_with_a_constant_timestamp_reaches_viewers_and_workers() {
+    for (transparent, marker, frames_apart) in
+        [(true, true, 1), (true, false, 25), (false, true, 25), (false, false, 25), (true, false, 1)]
+    {
+        assert_forwarded(Codec::Other, transparent, |frame| {
+            let packet =
+                RtpPacket::new((frame / frames_apart) as u16, 7, marker, format!("<event n='{frame}'/>").into());
+            Vec::from_iter((frame % frames_apart == 0).then_some(packet))
+        });
+    }
+}
+
+#[test]
+fn complete_frame_from_another_leg_replaces_an_incomplete_one() {
+    let config = StitchConfig { transparent: true, ..StitchConfig::default() };
+    let mut stitch = Stitch::new(vec![TrackConfig { codec: Codec::H264, clock_rate: 90_000 }], config);
+    let [lossy, complete] = [(); 2].map(|()| stitch.open_leg(Duration::ZERO));
+    for frame in 0..10 {
+        for (leg, lost) in [(lossy, Some(16)), (complete, None)] {
+            let packets = fragments(frame).into_iter().filter(|packet| Some(packet.sequence) != lost);
+            packets.for_each(|packet| stitch.push(FRAME_INTERVAL * frame, leg, TrackId(0), packet));
+        }
+    }
+    let packets = std::iter::from_fn(|| stitch.poll()).map(|output| match output {
+        Output::Unit(unit) => unit.packets.len(),
+        Output::Discontinuity(_) | Output::Covered { .. } => 0,
+    });
+    assert_eq!(packets.sum::<usize>(), 30);
+}

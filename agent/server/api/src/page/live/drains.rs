@@ -1,0 +1,151 @@
+//! Remembers recently finished drains for the status page. Every agent sees a drain end in gossip, and then asks the
+//! drained node for its record. Without the record, the page still lists the drain.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mtxfleet_node::drain::summary;
+use mtxfleet_wire::{BalancerRecord, DrainRecord, DrainView, Liveness, MemberView, NodeId, NodeState, UnixMillis};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::Snapshot;
+use crate::recordings::fetch;
+use crate::workers::WorkerRecords;
+
+const MAX_DRAINS: usize = 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct FinishedDrain {
+    node: NodeId,
+    /// When this agent saw the drain end.
+    at: UnixMillis,
+    /// False if the drain was cancelled.
+    completed: bool,
+    details: Option<Details>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Details {
+    duration_ms: u64,
+    reason: String,
+    clients: String,
+}
+
+impl Details {
+    fn of(record: &DrainRecord, balancers: &[BalancerRecord]) -> Self {
+        Self {
+            duration_ms: record.ended.since(record.started).as_millis() as u64,
+            reason: record.reason.clone(),
+            clients: summary::clients(record, balancers),
+        }
+    }
+}
+
+/// The finished drains, newest first. Clones share the same state.
+#[derive(Debug, Clone, Default)]
+pub struct FinishedDrains(Arc<Mutex<Vec<FinishedDrain>>>);
+
+impl FinishedDrains {
+    /// Follows the snapshots, whether or not a page is open, until the event loop ends.
+    pub async fn record(
+        self,
+        mut snapshots: watch::Receiver<Arc<Snapshot>>,
+        workers: WorkerRecords,
+        http: reqwest::Client,
+    ) {
+        let (mut states, mut requests) = (BTreeMap::new(), JoinSet::new());
+        while snapshots.changed().await.is_ok() {
+            let now = Arc::clone(&snapshots.borrow_and_update());
+            while requests.try_join_next().is_some() {}
+            for (member, drain) in detect(&mut states, &now) {
+                self.add([drain.clone()]);
+                let own = now.drain.clone().filter(|_| member.node == now.node.node);
+                let request = member.facts.as_ref().map(|facts| http.get(format!("{}/v1/drain", facts.agent_url())));
+                let (drains, workers) = (self.clone(), workers.clone());
+                requests.spawn(async move {
+                    let record = match own {
+                        Some(view) => view.record?,
+                        None => fetch_record(request?).await?,
+                    };
+                    let found = workers.read().await.unwrap_or_default();
+                    let details = Details::of(&record, &found.balancers);
+                    drains.lock().iter_mut().find(|known| **known == drain)?.details = Some(details);
+                    Some(())
+                });
+            }
+        }
+    }
+
+    /// Imports the drains that another agent saw before the first one that this agent saw.
+    pub(super) fn import(&self, others: Vec<FinishedDrain>) {
+        let first = self.lock().last().map(|drain| drain.at);
+        self.add(others.into_iter().filter(|drain| first.is_none_or(|first| first.since(drain.at) > REQUEST_TIMEOUT)));
+    }
+
+    fn add(&self, drains: impl IntoIterator<Item = FinishedDrain>) {
+        let mut known = self.lock();
+        known.extend(drains);
+        known.sort_by_key(|drain| std::cmp::Reverse(drain.at));
+        known.truncate(MAX_DRAINS);
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Vec<FinishedDrain>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn fetch_record(request: reqwest::RequestBuilder) -> Option<DrainRecord> {
+    let body = fetch(request.timeout(REQUEST_TIMEOUT), MAX_RESPONSE_BYTES).await.ok()?;
+    serde_json::from_slice::<DrainView>(&body).ok()?.record
+}
+
+/// Returns the drains that have ended since the nodes had the given `states`, and updates those states.
+fn detect<'a>(states: &mut BTreeMap<NodeId, NodeState>, now: &'a Snapshot) -> Vec<(&'a MemberView, FinishedDrain)> {
+    states.retain(|node, _| now.fleet.members.iter().any(|member| member.node == *node));
+    let mut ended = Vec::new();
+    // A dead node is also marked offline, but it was not drained.
+    for member in now.fleet.members.iter().filter(|member| member.liveness != Liveness::Dead) {
+        let Some(load) = &member.load else { continue };
+        let completed = match (states.insert(member.node.clone(), load.state), load.state) {
+            // A short drain can begin and end between two gossip rounds.
+            (Some(NodeState::Active | NodeState::Draining), NodeState::Offline) => true,
+            (Some(NodeState::Draining), NodeState::Active) => false,
+            _ => continue,
+        };
+        ended.push((member, FinishedDrain { node: member.node.clone(), at: now.fleet.at, completed, details: None }));
+    }
+    ended
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn completed_and_cancelled_drains_are_detected_but_a_crash_is_not() {
+        let (mut states, mut now) = (BTreeMap::new(), crate::example::full_snapshot());
+        now.fleet.members.truncate(1);
+        let mut ends = |liveness, state| {
+            now.fleet.members[0].liveness = liveness;
+            now.fleet.members[0].load.as_mut().expect("a report").state = state;
+            detect(&mut states, &now).first().map(|(_, drain)| drain.completed)
+        };
+        for (liveness, state, expected) in [
+            (Liveness::Alive, NodeState::Offline, None),
+            (Liveness::Alive, NodeState::Active, None),
+            (Liveness::Alive, NodeState::Draining, None),
+            (Liveness::Alive, NodeState::Active, Some(false)),
+            (Liveness::Dead, NodeState::Offline, None),
+            (Liveness::Alive, NodeState::Draining, None),
+            (Liveness::Alive, NodeState::Offline, Some(true)),
+            (Liveness::Alive, NodeState::Offline, None),
+        ] {
+            assert_eq!(ends(liveness, state), expected, "{liveness:?}, {state}");
+        }
+    }
+}

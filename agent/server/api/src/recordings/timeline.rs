@@ -1,0 +1,108 @@
+//! Combines the recorded spans of all nodes and the archive into one timeline. Playback takes its pieces from this
+//! timeline, and `mtxfleet recordings` prints it.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use mtxfleet_archive::Archive;
+use mtxfleet_wire::{NodeId, RecordedSpan, UnixMillis};
+
+/// The response header that lists the gaps in a clip, as comma-separated intervals of the form `START/END`.
+pub const GAPS_HEADER: &str = "mtxfleet-gaps";
+
+/// The response header that lists the nodes whose recordings could not be considered for a clip.
+pub const UNANSWERED_HEADER: &str = "mtxfleet-unanswered";
+
+/// The response header with the time that corresponds to time 0 in a clip, unless the MP4 states another.
+pub const START_HEADER: &str = "mtxfleet-start";
+
+/// Spans that are closer than this are continuous, because their times are rounded and audio and video end separately.
+const GAP_TOLERANCE: Duration = Duration::from_millis(100);
+
+/// A part of the timeline that one source provides.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Piece {
+    /// The node that has the recording, or [`Archive::NAME`].
+    pub source: NodeId,
+    pub time: Range<UnixMillis>,
+    /// When the source's span starts. This is before `time` if the span overlaps the previous piece.
+    pub available_from: UnixMillis,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Timeline {
+    /// The pieces in order. They do not overlap.
+    pub pieces: Vec<Piece>,
+    /// The parts of the range that no source has.
+    pub gaps: Vec<Range<UnixMillis>>,
+}
+
+impl Timeline {
+    /// Covers `range` with as few pieces as possible.
+    pub fn of(spans: &[RecordedSpan], range: Range<UnixMillis>) -> Self {
+        let mut spans: Vec<&RecordedSpan> = spans.iter().filter(|span| span.start < range.end).collect();
+        spans.sort_by_key(|span| span.start);
+        let (mut timeline, mut position, mut rest) = (Self::default(), range.start, &spans[..]);
+        while let Some(next) = rest.first().filter(|_| position < range.end) {
+            let from = position.max(next.start);
+            // A node's start times are rounded up, and the archive's are rounded down.
+            let (started, later) = rest.split_at(rest.partition_point(|span| span.start.0 <= from.0 + 1));
+            rest = later;
+            // A node is preferred to the archive, which is slower and may charge for downloads.
+            let rank = |span: &&&RecordedSpan| (span.end().min(range.end), span.node.as_str() != Archive::NAME);
+            let Some(span) = started.iter().max_by_key(rank).filter(|span| span.end() > from) else { continue };
+            timeline.note_gap(position..from);
+            position = span.end().min(range.end);
+            let time = from.max(span.start)..position;
+            timeline.pieces.push(Piece { source: span.node.clone(), time, available_from: span.start });
+        }
+        timeline.note_gap(position..range.end);
+        timeline
+    }
+
+    fn note_gap(&mut self, gap: Range<UnixMillis>) {
+        if gap.end.since(gap.start) > GAP_TOLERANCE {
+            self.gaps.push(gap);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Describes the timeline from 100 s to 200 s. Spans are given as source, start and end in seconds.
+    fn timeline(spans: &[(&str, u64, u64)]) -> String {
+        let span = |&(node, start, end): &(&str, u64, u64)| RecordedSpan {
+            node: NodeId::new(node).expect("valid"),
+            start: UnixMillis(start * 1_000),
+            seconds: (end - start) as f64,
+        };
+        let spans: Vec<_> = spans.iter().map(span).collect();
+        let Timeline { pieces, gaps } = Timeline::of(&spans, UnixMillis(100_000)..UnixMillis(200_000));
+        let parts = pieces.iter().map(|piece| (piece.source.as_str(), &piece.time));
+        let parts = parts.chain(gaps.iter().map(|gap| ("gap", gap)));
+        let text = |(name, time): (&str, &Range<UnixMillis>)| {
+            format!("{name} {}-{}", time.start.0 / 1_000, time.end.0 / 1_000)
+        };
+        parts.map(text).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn overlapping_spans_become_consecutive_pieces() {
+        assert_eq!(timeline(&[("b", 140, 300), ("c", 120, 130), ("a", 0, 150)]), "a 100-150, b 150-200");
+    }
+
+    #[test]
+    fn gaps_are_found_at_the_start_in_the_middle_and_at_the_end() {
+        let expected = "a 110-120, a 130-190, gap 100-110, gap 120-130, gap 190-200";
+        assert_eq!(timeline(&[("a", 0, 50), ("a", 110, 120), ("a", 130, 190), ("b", 250, 260)]), expected);
+        assert_eq!(timeline(&[]), "gap 100-200");
+    }
+
+    #[test]
+    fn archive_provides_only_what_no_node_has() {
+        assert_eq!(timeline(&[("a", 90, 210), ("archive", 0, 300)]), "a 100-200");
+        assert_eq!(timeline(&[("a", 150, 210), ("archive", 0, 170)]), "archive 100-170, a 170-200");
+    }
+}

@@ -1,0 +1,33 @@
+//! Explains why MediaMTX is down if the installed program is too old to start.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mtxfleet_wire::{ProblemReport, ServerHealth};
+use tokio::sync::watch;
+
+use super::http::Snapshot;
+use super::mediamtx::version::{self, Support, Version};
+use crate::node::problems::kinds;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Checks the version of `program` for as long as MediaMTX is unreachable, until the receiver is dropped.
+pub fn watch(program: String, snapshots: watch::Receiver<Arc<Snapshot>>) -> watch::Receiver<Vec<ProblemReport>> {
+    let (problems, receiver) = watch::channel(Vec::new());
+    tokio::spawn(async move {
+        while !problems.is_closed() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let (node, program) = (snapshots.borrow().node.clone(), program.clone());
+            let installed = match node.load.map(|load| load.server) {
+                Some(ServerHealth::Unreachable(_)) => {
+                    tokio::task::spawn_blocking(move || version::installed(&program)).await.ok().flatten()
+                }
+                _ => None,
+            };
+            let why = installed.filter(|version| version.support() == Support::CannotStart).and_then(Version::problem);
+            problems.send_replace(Vec::from_iter(why.map(|why| kinds::MEDIAMTX_TOO_OLD.found(&node.node, why))));
+        }
+    });
+    receiver
+}

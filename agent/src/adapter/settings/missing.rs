@@ -1,0 +1,84 @@
+//! Handles a fleet that has lost its settings: reports the loss, and keeps the operator's token valid so that a backup
+//! can be restored.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use mtxfleet_fleet_settings::History;
+use mtxfleet_wire::decode_text;
+use tokio::sync::watch;
+use toml_edit::{Array, DocumentMut, Item, value};
+
+use crate::adapter::diagnostics::Finder;
+use crate::adapter::http::Snapshot;
+use crate::command::settings_change::item_at;
+use crate::node::problems::kinds;
+
+/// A file next to `agent.toml`. It records that the node has had fleet settings, and outlasts the loss of
+/// `node.state_dir`. It lists the keys of [`TOKEN_FILES`] that those settings had.
+pub const MARKER: &str = "had-settings";
+
+/// The token keys of `[http]`, and the files next to `agent.toml` to which the agent copies them.
+const TOKEN_FILES: [(&str, &str); 2] = [("token", "http.token"), ("worker_token", "worker.token")];
+
+/// Writes [`MARKER`] for these settings. The directory may be read-only, as in a container, so errors are ignored.
+pub(super) async fn write_marker(marker: &Path, settings: &str) {
+    let settings = settings.parse::<toml::Table>().unwrap_or_default();
+    let is_set = |key: &&str| settings.get("http").is_some_and(|http| http.get(key).is_some());
+    let keys: String = TOKEN_FILES.iter().map(|(key, _)| *key).filter(is_set).map(|key| format!("{key}\n")).collect();
+    if !tokio::fs::read_to_string(marker).await.is_ok_and(|old| old == keys) {
+        _ = tokio::fs::write(marker, keys).await;
+    }
+}
+
+/// Adds the tokens of the lost settings to `text`. They are read from the files in
+/// `config_dir`.
+pub fn with_saved_tokens(text: String, config_dir: &Path) -> String {
+    let read = |file: &str| std::fs::read(config_dir.join(file)).and_then(decode_text).unwrap_or_default();
+    let lost = read(MARKER);
+    let Some(mut document) = text.parse::<DocumentMut>().ok().filter(|_| !lost.is_empty()) else { return text };
+    for (key, file) in TOKEN_FILES.into_iter().filter(|(key, _)| lost.lines().any(|lost| lost == *key)) {
+        let saved = read(file);
+        let saved = saved.lines().map(str::trim).filter(|line| mtxfleet_api::settings::token(line).is_ok());
+        add_tokens(&mut document, key, saved.map(str::to_owned).collect());
+    }
+    document.to_string()
+}
+
+/// Returns the tokens in `http.KEY`, which holds one token or a list.
+pub fn tokens(settings: &DocumentMut, key: &str) -> Vec<String> {
+    let item = settings.get("http").and_then(|http| http.get(key));
+    let listed = item.and_then(Item::as_array).into_iter().flatten().filter_map(|token| token.as_str());
+    listed.chain(item.and_then(Item::as_str)).map(str::to_owned).collect()
+}
+
+/// Makes `first` valid in addition to the tokens in `http.KEY`. Commands send the first token of the list.
+pub fn add_tokens(settings: &mut DocumentMut, key: &str, first: Vec<String>) {
+    let existing = tokens(settings, key);
+    let all: Vec<&String> = first.iter().chain(existing.iter().filter(|token| !first.contains(token))).collect();
+    if !all.iter().copied().eq(&existing)
+        && let Ok(item) = item_at(settings, &format!("http.{key}"))
+    {
+        *item = value(all.into_iter().collect::<Array>());
+    }
+}
+
+/// Reports that no live node has fleet settings, if this node needs them or has had them before.
+pub fn finder(
+    history: watch::Receiver<Arc<History>>,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
+    marker: &Path,
+) -> Finder {
+    let had_settings = marker.exists();
+    Box::new(move || {
+        let now = snapshots.borrow();
+        let me = now.fleet.members.iter().find(|member| member.node == now.fleet.seen_by);
+        let is_waiting = me.and_then(|me| me.settings.as_ref()).is_some_and(|report| report.waits);
+        let peer_has_them =
+            super::others(&now).any(|peer| peer.settings.as_ref().is_some_and(|report| report.version.is_some()));
+        let is_missing = (had_settings || is_waiting) && history.borrow().newest().is_none() && !peer_has_them;
+        let why =
+            if had_settings { "lost from node.state_dir" } else { "a new fleet gets them from `mtxfleet user add`" };
+        Vec::from_iter(is_missing.then(|| kinds::SETTINGS_MISSING.found(&now.fleet.seen_by, why)))
+    })
+}

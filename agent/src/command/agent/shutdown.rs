@@ -1,0 +1,63 @@
+//! Decides when the agent stops: on a signal, after a drain that SIGTERM started, or to restart with a new configuration.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stop {
+    Exit,
+    Restart,
+}
+
+pub(super) struct StopSignals {
+    terminate: Signal,
+    interrupt: Signal,
+    /// The value of `--drain-on-sigterm`.
+    drain_timeout: Option<Duration>,
+}
+
+impl StopSignals {
+    /// Call this early. The first process of a container ignores a signal for which it has no handler.
+    pub(super) fn install(drain_timeout: Option<Duration>) -> std::io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            drain_timeout,
+        })
+    }
+
+    /// Waits for SIGTERM or SIGINT.
+    pub(super) async fn any(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+        }
+    }
+
+    /// Runs `reloading`, which completes when the agent must restart, and returns when the event loop must stop. If
+    /// SIGTERM starts a drain, the node ends the event loop itself, and only SIGINT stops it sooner.
+    pub(super) async fn wait(mut self, node: mpsc::Sender<Duration>, reloading: impl Future<Output = ()>) -> Stop {
+        let mut reloading = pin!(reloading);
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => return Stop::Exit,
+            () = &mut reloading => return Stop::Restart,
+        }
+        let Some(timeout) = self.drain_timeout else { return Stop::Exit };
+        tracing::info!(?timeout, "received SIGTERM; draining the node before the agent exits");
+        _ = node.send(timeout).await;
+        // A restart would return the node to service.
+        let reloading_without_restart = async {
+            reloading.await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            () = reloading_without_restart => {}
+        }
+        Stop::Exit
+    }
+}

@@ -1,0 +1,118 @@
+//! The backup file. It is JSON, so a truncated copy cannot be mistaken for a complete one, and changed line endings do
+//! not affect the settings in it.
+//!
+//! Every release must read the backups of all earlier releases. `tests/data/released/backup` has a sample of each
+//! version. A new optional field does not need a new version, because unknown fields are ignored.
+
+use anyhow::{Context as _, ensure};
+use serde::{Deserialize, Serialize};
+
+const FORMAT: &str = "mtxfleet-backup";
+const VERSION: u32 = 1;
+
+/// More than the largest settings and inventory together.
+pub const MAX_BYTES: u64 = 64 << 20;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    /// When the backup was made, in RFC 3339 format.
+    pub created: String,
+    /// The name of the fleet.
+    pub fleet: String,
+    /// The version of the fleet settings. Absent if the fleet had none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings_version: Option<String>,
+    /// The fleet settings as TOML.
+    pub settings: String,
+    /// Absent if the backup was not made on a node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<Node>,
+}
+
+/// What `mtxfleet init` needs to set up the first node again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    /// The parts of `agent.toml` that do not depend on the machine, including the cluster key.
+    pub config: String,
+    /// The contents of the file that `mediamtx.own_settings` names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_settings: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    format: String,
+    version: u32,
+    #[serde(flatten)]
+    contents: T,
+}
+
+#[derive(Deserialize)]
+struct Unknown {}
+
+/// Whether the text is a backup, even a damaged one.
+pub fn is_backup(text: &str) -> bool {
+    text.trim_start().starts_with('{') && text.contains(&format!("\"{FORMAT}\""))
+}
+
+impl Backup {
+    pub fn to_json(&self) -> serde_json::Result<String> {
+        let file = Versioned { format: FORMAT.to_owned(), version: VERSION, contents: self };
+        Ok(serde_json::to_string_pretty(&file)? + "\n")
+    }
+
+    /// # Errors
+    /// Fails if the text is not a backup, is damaged, or has a newer format.
+    pub fn parse(text: &str) -> anyhow::Result<Self> {
+        const DAMAGED: &str = "the backup is incomplete or damaged; use another copy";
+        // DOS programs end a file with Ctrl-Z, and some transfers pad it with zeros.
+        let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\u{1a}', '\0']);
+        ensure!(!text.trim().is_empty(), "the file is empty");
+        ensure!(
+            is_backup(text),
+            "this is not a file from `mtxfleet backup`; use `mtxfleet import` for a mediamtx.yml or a CSV file, and \
+             `mtxfleet settings edit --from` for fleet settings"
+        );
+        let Versioned { version, .. } = serde_json::from_str::<Versioned<Unknown>>(text).context(DAMAGED)?;
+        ensure!(
+            version <= VERSION,
+            "the backup has format version {version}, and this release reads up to {VERSION}; upgrade mtxfleet"
+        );
+        let backup = serde_json::from_str::<Versioned<Self>>(text).context(DAMAGED)?.contents;
+        // The parser's message is dropped, because it quotes the line, which may hold a password.
+        ensure!(backup.settings.parse::<toml::Table>().is_ok(), DAMAGED);
+        Ok(backup)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn released() -> String {
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/data/released/backup/version-1.json"))
+            .expect("a sample")
+    }
+
+    #[test]
+    fn released_backup_is_read_also_after_a_transfer_changed_its_line_endings() {
+        let backup = Backup::parse(&released().replace('\n', "\r\n")).expect("readable");
+        assert!(backup.settings.contains("name = \"site/gate\"\n") && backup.node.is_some(), "{backup:?}");
+        assert_eq!(Backup::parse(&backup.to_json().expect("written")).expect("readable"), backup);
+    }
+
+    #[test]
+    fn truncated_backup_is_never_accepted() {
+        let text = released();
+        for length in 0..text.trim_end().len() {
+            assert!(Backup::parse(&text[..length]).is_err(), "{length}");
+        }
+    }
+
+    #[test]
+    fn newer_format_asks_for_an_upgrade_and_unknown_fields_are_ignored() {
+        let error = Backup::parse(r#"{"format": "mtxfleet-backup", "version": 2, "settings": []}"#).expect_err("newer");
+        assert!(error.to_string().contains("upgrade mtxfleet"), "{error}");
+        Backup::parse(&released().replacen('{', "{\"later\": 1,", 1)).expect("readable");
+    }
+}

@@ -1,0 +1,193 @@
+//! `mtxfleet clip` saves a time range of a stream's recordings as an MP4 file that ordinary players can open and seek
+//! in.
+//!
+//! The agent joins the recordings of all nodes and sends fragmented MP4, an hour at most. This command joins those
+//! hours and rewrites them with a complete index.
+
+use std::fs::File;
+use std::io::{BufWriter, IsTerminal as _};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use mtxfleet_mp4::join::{Joiner, OVERLAP};
+use mtxfleet_mp4::progressive::FileWriter;
+use mtxfleet_wire::{StreamName, UnixMillis};
+
+use super::api::{AgentAccess, Api};
+use super::local_time::{self, LocalTime, length};
+use super::output::print_text;
+use super::recordings;
+use crate::adapter::clock::Clock;
+use crate::adapter::http::timeline::{START_HEADER, Timeline};
+use crate::adapter::mediamtx::rfc3339;
+
+/// The longest range of one request. With the overlap, it must stay within the API's limit of one hour.
+const REQUEST_LENGTH: Duration = Duration::from_secs(1_800);
+
+/// A clip that ends this much earlier than the listed recordings is incomplete. The sources' clocks explain less.
+const MAX_SHORTFALL: Duration = OVERLAP;
+
+#[derive(Debug, clap::Args)]
+pub struct Clip {
+    /// The stream, such as site/gate.
+    stream: StreamName,
+    /// When the clip starts, such as "10m ago", "14:30", "yesterday 22:15" or "2026-01-31 14:30". Times without a zone
+    /// are local. The file starts at the last keyframe before this time.
+    #[arg(long, value_name = "TIME")]
+    start: String,
+    /// The length of the clip, such as 30s or 1h30m.
+    #[arg(long, value_parser = local_time::duration, required_unless_present = "end")]
+    duration: Option<Duration>,
+    /// When the clip ends, instead of --duration.
+    #[arg(long, value_name = "TIME", conflicts_with = "duration")]
+    end: Option<String>,
+    /// The MP4 file to write.
+    #[arg(long, short, value_name = "FILE")]
+    output: PathBuf,
+    /// Replace the file if it exists.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    access: AgentAccess,
+}
+
+impl Clip {
+    pub async fn run(self) -> anyhow::Result<()> {
+        let local = LocalTime::of_machine(Clock::wall())?;
+        let (range, stream, output) = (self.range(&local)?, &self.stream, self.output.display());
+        ensure!(!self.output.is_dir(), "{output} is a directory; pass a file name, such as clip.mp4");
+        ensure!(self.force || !self.output.exists(), "{output} already exists; pass --force to replace it");
+        let api = Api::new(&self.access)?;
+        let listed = recordings::list(&api, stream, Some(range.start), Some(range.end)).await?;
+        let timeline = Timeline::of(&listed.spans, range.clone());
+        let Some((first, last)) = timeline.pieces.first().zip(timeline.pieces.last()) else {
+            eprint!("{}", recordings::unanswered(&listed));
+            bail!(
+                "{stream} has no recordings from {} to {} {}; run `mtxfleet recordings {stream}` to see what exists",
+                local.format(range.start),
+                local.format(range.end),
+                local.zone_at(range.end)
+            );
+        };
+        let recorded = first.time.start..last.time.end;
+
+        let partial = PartialFile::beside(&self.output);
+        let cannot_write = || format!("cannot write {output}");
+        let file = File::create(&partial.0).and_then(|file| FileWriter::new(BufWriter::new(file)));
+        let mut download =
+            Download { joiner: Joiner::default(), file: file.with_context(cannot_write)?, recorded, percent: None };
+        let outcome = tokio::select! {
+            outcome = download.run(&api, stream, &timeline) => outcome,
+            _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
+        };
+        let Download { joiner, file, recorded, percent } = download;
+        if percent.is_some() && std::io::stderr().is_terminal() {
+            eprint!("\r\x1b[K");
+        }
+        // Keep what has arrived, because part of a clip is better than none.
+        let Some((init, end)) = joiner.init().zip(joiner.position()) else {
+            return outcome.and_then(|()| bail!("the recording has no frames in this period"));
+        };
+        let size = megabytes(file.length());
+        let (_, frames) = file.finish(init).with_context(cannot_write)?;
+        std::fs::rename(&partial.0, &self.output).with_context(cannot_write)?;
+        let incomplete = || format!("{output} is incomplete and ends at {}", local.format(end));
+        outcome.with_context(incomplete)?;
+        ensure!(
+            recorded.end.since(end) < MAX_SHORTFALL,
+            "{}; agents of an older release do not join recordings, so pass an upgraded one to --agent",
+            incomplete()
+        );
+
+        let (from, to, zone) = (local.format(recorded.start), local.format(recorded.end), local.zone_at(end));
+        let gap = |gap: &Range<UnixMillis>| {
+            let (from, to) = (local.format(gap.start), local.format(gap.end));
+            format!("Not recorded: {from} to {to} ({}).\n", length(gap.end.since(gap.start)))
+        };
+        let notes = timeline.gaps.iter().map(gap).collect::<String>() + &recordings::unanswered(&listed);
+        print_text(format!("Wrote {output}: {stream} from {from} to {to} {zone}, {frames} frames, {size}.\n{notes}"))
+    }
+
+    /// Returns the requested range, without any part that lies in the future.
+    fn range(&self, local: &LocalTime) -> anyhow::Result<Range<UnixMillis>> {
+        let start = local.parse(&self.start)?;
+        let end = match &self.end {
+            Some(end) => local.parse(end)?,
+            None => later(start, self.duration.unwrap_or_default()),
+        };
+        ensure!(start < end, "--end must be later than --start");
+        ensure!(start < local.now, "--start is in the future: {} {}", local.format(start), local.zone_at(start));
+        Ok(start..end.min(local.now))
+    }
+}
+
+struct Download {
+    joiner: Joiner,
+    file: FileWriter<BufWriter<File>>,
+    /// From the first to the last recorded moment of the requested range.
+    recorded: Range<UnixMillis>,
+    /// The progress that was last shown.
+    percent: Option<u64>,
+}
+
+impl Download {
+    async fn run(&mut self, api: &Api, stream: &StreamName, timeline: &Timeline) -> anyhow::Result<()> {
+        let (mut position, mut overlap) = (self.recorded.start, 0);
+        // Skip gaps, because the agent returns an error for a range without recordings.
+        while let Some(piece) = timeline.pieces.iter().find(|piece| piece.time.end > position) {
+            let from = position.max(piece.time.start);
+            position = later(from, REQUEST_LENGTH).min(self.recorded.end);
+            let start = UnixMillis(from.0.saturating_sub(overlap));
+            let query = [("start", start.to_rfc3339()), ("duration", position.since(start).as_secs_f64().to_string())];
+            let mut response = api.download(&format!("/v1/playback/{stream}"), &query).await?;
+            let origin = response.headers().get(START_HEADER).and_then(|time| rfc3339::parse(time.to_str().ok()?));
+            self.joiner.begin(origin.unwrap_or(start));
+            let aborted = "the download was aborted; the agent's log shows why";
+            while let Some(chunk) = response.chunk().await.context(aborted)? {
+                self.file.write(&self.joiner.push(&chunk)?).context("cannot write the file")?;
+                self.show_progress();
+            }
+            self.file.write(&self.joiner.finish()).context("cannot write the file")?;
+            overlap = OVERLAP.as_millis() as u64;
+        }
+        Ok(())
+    }
+
+    /// Updates one line on a terminal, and prints a line for every 10 % otherwise.
+    fn show_progress(&mut self) {
+        let Some(position) = self.joiner.position() else { return };
+        let (done, total) = (position.since(self.recorded.start), self.recorded.end.since(self.recorded.start));
+        let is_terminal = std::io::stderr().is_terminal();
+        let step = if is_terminal { 1 } else { 10 };
+        let percent = (done.div_duration_f64(total).min(1.0) * 100.0) as u64 / step * step;
+        if self.percent.replace(percent) != Some(percent) {
+            let (before, after) = if is_terminal { ("\r\x1b[K", "") } else { ("", "\n") };
+            eprint!("{before}{percent:3} % of {}, {}{after}", length(total), megabytes(self.file.length()));
+        }
+    }
+}
+
+/// The file that is written until the clip is playable. It is removed if it has not been renamed.
+struct PartialFile(PathBuf);
+
+impl PartialFile {
+    fn beside(output: &Path) -> Self {
+        Self(output.with_added_extension(format!("{}.part", std::process::id())))
+    }
+}
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        _ = std::fs::remove_file(&self.0);
+    }
+}
+
+fn later(time: UnixMillis, by: Duration) -> UnixMillis {
+    UnixMillis(time.0.saturating_add(by.as_millis() as u64))
+}
+
+fn megabytes(bytes: u64) -> String {
+    format!("{:.1} MB", bytes as f64 / 1e6)
+}

@@ -1,0 +1,223 @@
+//! `mtxfleet import` shows what a `mediamtx.yml` or a spreadsheet would change in the fleet settings, asks, and then
+//! makes all changes as one version.
+
+mod old_recordings;
+
+use std::fmt::Write as _;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, anyhow, ensure};
+use mediamtx_config::Network;
+use mtxfleet_wire::{FleetView, SettingsView};
+use toml_edit::{Array, DocumentMut, value};
+
+use self::old_recordings::OldRecordings;
+use super::api::{AgentAccess, Api};
+use super::exit::Exit;
+use super::init::local;
+use super::output::{counted, print_text};
+use super::settings_change::{change, document, item_at};
+use super::table::Table;
+use super::{camera, input, user};
+use crate::import::mediamtx::Options;
+use crate::import::plan::{self, Change, InvalidEntries};
+use crate::import::retentions::Retentions;
+use crate::import::{self, Source};
+
+/// Far more than the cameras that fit in the fleet settings.
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// The number of additions of one kind that are listed without `--dry-run`.
+const MAX_LISTED: usize = 20;
+
+#[derive(Debug, clap::Args)]
+pub struct Import {
+    /// A mediamtx.yml, or a CSV file with the columns name and url. Use `-` for standard input.
+    file: PathBuf,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    /// Show all changes without making them. This also works before the fleet is running.
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Also import the permissions that every client has without credentials.
+    #[arg(long)]
+    allow_anonymous: bool,
+    /// Address of a load balancer, for users that are limited to a network. Can be repeated.
+    #[arg(long, value_name = "ADDRESS")]
+    balancer: Vec<Network>,
+    /// Directory that holds the old server's recordings [default: from recordPath].
+    #[arg(long, value_name = "DIRECTORY")]
+    recordings: Option<PathBuf>,
+    /// Configuration file of the node that takes over the old recordings [default: /etc/mtxfleet/agent.toml].
+    #[arg(long)]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    access: AgentAccess,
+}
+
+/// The effect of an import on one version of the settings.
+#[derive(PartialEq)]
+struct Outcome {
+    changes: Vec<Change>,
+    notes: Vec<String>,
+}
+
+impl Import {
+    pub async fn run(self) -> anyhow::Result<()> {
+        let file = self.file.display().to_string();
+        let bytes = input::bytes(&self.file, MAX_FILE_BYTES)?;
+        let api = Api::new(&self.access)?;
+        let (fleet, current) = match api.fleet().await {
+            Ok(fleet) => (Some(fleet), api.settings(None).await?),
+            Err(_) if self.dry_run => {
+                eprintln!("note: no agent is reachable, so the file is compared with an empty fleet");
+                (None, SettingsView { version: None, text: "[access]\nopen = false\n".to_owned(), own: Vec::new() })
+            }
+            Err(error) => return Err(error),
+        };
+        let node = fleet.as_ref().map(|fleet| local::node_of(self.config.as_deref(), fleet)).transpose()?.flatten();
+        let node = node.map(|(_, config)| config);
+        let own_settings =
+            node.as_ref().and_then(|node| node.mediamtx.rendered.own_settings.as_ref()?.canonicalize().ok());
+        let is_own_settings = own_settings.is_some() && own_settings == self.file.canonicalize().ok();
+        let options = Options { allow_anonymous: self.allow_anonymous, is_own_settings };
+        let mut source = import::read(&bytes, options).map_err(|problem| anyhow!("cannot import {file}: {problem}"))?;
+
+        let apply = |source: &Source, current: &SettingsView, document: &mut DocumentMut| {
+            self.apply(source, fleet.as_ref(), current, document).map_err(|error| {
+                match error.downcast::<InvalidEntries>() {
+                    Ok(InvalidEntries(errors)) => {
+                        let list: String = errors.iter().map(|error| format!("\n  {error}")).collect();
+                        Exit::Refused.with(format!(
+                            "nothing was imported, because {file} has {}:{list}",
+                            counted(errors.len(), "error")
+                        ))
+                    }
+                    Err(error) => error,
+                }
+            })
+        };
+        let mut planned = document(&current)?;
+        let outcome = apply(&source, &current, &mut planned)?;
+        if fleet.is_some() {
+            user::require_regex_support(&api, source.users.iter().flat_map(|user| user.permissions.iter().flatten()))
+                .await?;
+        }
+        let recordings = OldRecordings::find(&self, &mut source, node.as_ref(), &planned)?;
+        let changes: Vec<Change> = outcome.changes.iter().cloned().chain(recordings.change()).collect();
+        print_text(report(&changes, &source, &outcome.notes, self.dry_run))?;
+        if self.dry_run || changes.is_empty() {
+            return Ok(());
+        }
+        input::confirm("Apply these changes?", self.yes)?;
+
+        if !outcome.changes.is_empty() {
+            let edit = |now: &SettingsView, document: &mut DocumentMut| {
+                let is_as_shown = apply(&source, now, document)? == outcome;
+                ensure!(
+                    is_as_shown,
+                    "the fleet settings have just changed, so nothing was imported; run the command again"
+                );
+                Ok(())
+            };
+            let name = self.file.file_name().unwrap_or_default().display();
+            let ((), rollout) = change(&api, &format!("imported {name}"), edit).await?;
+            print_text(format!("Imported {file}. {rollout}\n"))?;
+        }
+        // The retention must be in effect first, or MediaMTX would delete the links after five minutes.
+        print_text(
+            recordings
+                .link()
+                .context("the settings are imported, but the old recordings are not; run the command again")?,
+        )
+    }
+
+    fn apply(
+        &self,
+        source: &Source,
+        fleet: Option<&FleetView>,
+        current: &SettingsView,
+        document: &mut DocumentMut,
+    ) -> anyhow::Result<Outcome> {
+        if source.cameras.iter().any(|camera| camera.fields.iter().any(|(key, _)| *key == "url")) {
+            camera::require_fleet_inventory(current)?;
+        }
+        let changes_access =
+            !source.users.is_empty() || source.settings.iter().any(|(key, _)| key.starts_with("access."));
+        let was_open = changes_access
+            && user::is_open(current, document)?
+            && !fleet.is_some_and(|fleet| user::is_waiting(fleet, current));
+        let before = Retentions::of(document);
+        let mut changes = plan::apply(source, document)?;
+        let mut notes = Vec::from_iter(before.warning(&Retentions::of(document)));
+        if was_open {
+            // As with `user add`, the first users must not lock out clients that have no credentials yet.
+            *item_at(document, "access.open")? = value(true);
+            notes.push(
+                "The fleet still accepts clients without credentials. Run `mtxfleet require-auth` to require authentication."
+                    .to_owned(),
+            );
+        }
+        let limited = source.users.iter().filter(|user| !user.networks.is_empty());
+        let limited: Vec<&str> =
+            limited.map(|user| user.credentials.as_ref().map_or("(no credentials)", |(name, _)| name)).collect();
+        if !limited.is_empty() {
+            changes.extend(self.add_balancers(document)?);
+            notes.push(format!(
+                "Limited to a network: {}. Behind a load balancer, nodes see the balancer's address instead of the client's. \
+                 Add each balancer to access.balancers (or pass --balancer ADDRESS), run `mtxfleet apply`, and then start the \
+                 balancer with --send-proxy.",
+                import::abbreviate(&limited)
+            ));
+        }
+        Ok(Outcome { changes, notes })
+    }
+
+    /// Agents require `access.balancers` as soon as a user has networks, even if the list is empty.
+    fn add_balancers(&self, document: &mut DocumentMut) -> anyhow::Result<Option<Change>> {
+        let item = item_at(document, "access.balancers")?;
+        let known: Vec<&str> = item.as_array().into_iter().flatten().filter_map(|address| address.as_str()).collect();
+        let is_new = |balancer: &&Network| !known.iter().any(|known| known.parse().as_ref() == Ok(*balancer));
+        let new: Vec<String> = self.balancer.iter().filter(is_new).map(ToString::to_string).collect();
+        if new.is_empty() && !item.is_none() {
+            return Ok(None);
+        }
+        let all: Array = known.into_iter().map(str::to_owned).chain(new).collect();
+        let change =
+            Change { verb: "set", kind: "setting", name: "access.balancers".to_owned(), details: all.to_string() };
+        *item = value(all);
+        Ok(Some(change))
+    }
+}
+
+fn report(changes: &[Change], source: &Source, notes: &[String], lists_all: bool) -> String {
+    let mut text = match changes {
+        [] => "There is nothing to change.\n".to_owned(),
+        changes => changes_table(changes, lists_all),
+    };
+    let notes = [&source.notes, notes].concat();
+    for (heading, lines) in [("Not imported", &source.skipped), ("Notes", &notes)] {
+        if !lines.is_empty() {
+            _ = writeln!(text, "\n{heading}:");
+            lines.iter().for_each(|line| _ = writeln!(text, "  - {line}"));
+        }
+    }
+    text + "\n"
+}
+
+/// Formats changes as a table. A long run of additions is shortened unless `lists_all` is set.
+pub(super) fn changes_table(changes: &[Change], lists_all: bool) -> String {
+    let mut table = Table::new(&["CHANGE", "NAME", "DETAILS"]);
+    for run in changes.chunk_by(|a, b| (a.verb, a.kind) == (b.verb, b.kind)) {
+        let listed = if lists_all || run[0].verb != "add" { run.len() } else { run.len().min(MAX_LISTED) };
+        let what = if run[0].verb == "set" { "set".to_owned() } else { format!("{} {}", run[0].verb, run[0].kind) };
+        for change in &run[..listed] {
+            table.row(vec![what.clone(), change.name.clone(), change.details.clone()]);
+        }
+        if listed < run.len() {
+            table.row(vec![what, format!("and {} more", run.len() - listed), "--dry-run lists them all".to_owned()]);
+        }
+    }
+    table.to_string()
+}

@@ -1,0 +1,75 @@
+//! Reads the keys that let an agent start in a container from mounted files and the environment, without `mtxfleet init`.
+
+use std::path::PathBuf;
+
+use mtxfleet_config_reader::addresses::path;
+
+use super::section::Section;
+use crate::adapter::settings::disk::INITIAL_FILE;
+use crate::node::problems::Supervisor;
+
+/// The keys of `[node]` that describe how the node is run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Container {
+    pub supervisor: Supervisor,
+    pub mediamtx_usage_file: PathBuf,
+}
+
+/// `namespace` is the value of `kubernetes.namespace`.
+pub(super) fn container(node: &Section<'_>, namespace: Option<&str>) -> Container {
+    let parse = |text: &str| match text {
+        "systemd" => Ok(Supervisor::Systemd),
+        "compose" => Ok(Supervisor::Compose),
+        "kubernetes" => Ok(Supervisor::Kubernetes { namespace: namespace.unwrap_or("default").to_owned() }),
+        _ => Err(format!("{text:?} is not a supervisor; use systemd, compose or kubernetes")),
+    };
+    let supervisor = node
+        .key(
+            "supervisor",
+            "What runs the agent and MediaMTX: `systemd`, `compose` or `kubernetes`. Remedies use that system's commands. \
+             With `compose` and `kubernetes`, CPU and memory usage are relative to the containers' limits.",
+        )
+        .otherwise("the environment variable `MTXFLEET_SUPERVISOR`, or else `systemd`")
+        .optional("compose", parse)
+        .or_else(|| from_env(node, "supervisor", "MTXFLEET_SUPERVISOR", parse));
+    let mediamtx_usage_file = node
+        .key(
+            "mediamtx_usage_file",
+            "File in which `mtxfleet run-mediamtx` reports the CPU and memory usage of MediaMTX's container. The node \
+             reports the higher of that and its agent's usage. It is not used with `systemd`.",
+        )
+        .text("/var/lib/mediamtx/usage.json", path);
+    Container { supervisor: supervisor.unwrap_or_default(), mediamtx_usage_file }
+}
+
+/// Returns the value of an environment variable that stands in for `key`. An empty variable counts as unset.
+pub(super) fn from_env<T>(
+    section: &Section<'_>,
+    key: &str,
+    variable: &str,
+    parse: impl Fn(&str) -> Result<T, String>,
+) -> Option<T> {
+    let text = std::env::var(variable).ok().filter(|text| !text.is_empty() && !section.has(key))?;
+    parse(&text)
+        .map_err(|error| section.refuse(key, format!("the environment variable {variable} is invalid: {error}")))
+        .ok()
+}
+
+/// Reads `[settings]` and returns the path of the declared settings.
+pub(super) fn declared_file(section: &Section<'_>) -> Option<PathBuf> {
+    section.about("Fleet settings that are [declared in a file](../deploy/kubernetes.md#users-and-cameras).");
+    let parse = |text: &str| match section.dir().join(path(text)?) {
+        file if file == section.dir().join(INITIAL_FILE) => {
+            Err(format!("the agent imports and deletes {INITIAL_FILE} in this directory; choose another name"))
+        }
+        file => Ok(file),
+    };
+    section
+        .key(
+            "file",
+            "TOML file with fleet settings, read again when it changes. Give every node the same file. Its users, cameras \
+             and keys override those set with the command line. It requires authentication unless it sets `access.open`. \
+             Users may have a plain `password`, and users and cameras may have a `password_file`.",
+        )
+        .optional("/etc/mtxfleet/declared.toml", parse)
+}

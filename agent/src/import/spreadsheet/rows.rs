@@ -1,0 +1,105 @@
+//! Splits delimited text into rows, and writes rows back. The syntax is that of RFC 4180 with any separator. Unlike in
+//! the RFC, spaces around a cell are dropped unless they are inside quotes.
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Row {
+    /// The line on which the row starts, from 1.
+    pub line: usize,
+    pub cells: Vec<String>,
+}
+
+impl Row {
+    pub(super) fn cell(&self, column: usize) -> &str {
+        self.cells.get(column).map_or("", String::as_str)
+    }
+
+    pub(super) fn filled(&self) -> impl Iterator<Item = &str> {
+        self.cells.iter().map(String::as_str).filter(|cell| !cell.is_empty())
+    }
+}
+
+/// Returns the rows that are not empty. A quote that is never closed is kept as part of its cell, so that it cannot
+/// swallow the rows that follow.
+pub(super) fn split(text: &str, separator: char) -> Vec<Row> {
+    let is_padding = |c: char| c != separator && c != '\n' && (c.is_whitespace() || c == '\u{200b}');
+    let (mut rows, mut rest) = (Vec::new(), text);
+    let mut row = Row { line: 1, cells: Vec::new() };
+    let mut line = 1;
+    loop {
+        rest = rest.trim_start_matches(is_padding);
+        let quoted = unquote(rest).map(|(cell, after)| (cell, after.trim_start_matches(is_padding)));
+        let (cell, after) = match quoted.filter(|(_, after)| after.is_empty() || after.starts_with([separator, '\n'])) {
+            Some(quoted) => quoted,
+            None => {
+                let (cell, after) = rest.split_at(rest.find([separator, '\n']).unwrap_or(rest.len()));
+                (cell.trim_end_matches(is_padding).to_owned(), after)
+            }
+        };
+        line += cell.matches('\n').count();
+        row.cells.push(without_text_formula(cell));
+        if !after.starts_with(separator) {
+            line += 1;
+            let finished = std::mem::replace(&mut row, Row { line, cells: Vec::new() });
+            if finished.filled().next().is_some() {
+                rows.push(finished);
+            }
+        }
+        match after.chars().next() {
+            Some(end) => rest = &after[end.len_utf8()..],
+            None => return rows,
+        }
+    }
+}
+
+/// Reads a quoted cell at the start of `text`. Returns its contents and the text after the closing quote.
+fn unquote(text: &str) -> Option<(String, &str)> {
+    let (mut cell, mut rest) = (String::new(), text.strip_prefix('"')?);
+    loop {
+        let (part, after) = rest.split_once('"')?;
+        cell += part;
+        match after.strip_prefix('"') {
+            Some(after) => rest = after,
+            None => return Some((cell, after)),
+        }
+        cell.push('"');
+    }
+}
+
+/// Exports write `="0123"` to stop a spreadsheet from treating the cell as a number.
+fn without_text_formula(cell: String) -> String {
+    match cell.strip_prefix('=').and_then(unquote) {
+        Some((text, "")) => text,
+        _ => cell,
+    }
+}
+
+/// Formats one row of a comma-separated file.
+pub(super) fn join(cells: impl Iterator<Item = String>) -> String {
+    let quote = |cell: String| match cell.contains([',', ';', '"', '\n', '\r']) || cell.trim() != cell {
+        true => format!("\"{}\"", cell.replace('"', "\"\"")),
+        false => cell,
+    };
+    cells.map(quote).collect::<Vec<_>>().join(",") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn rows_keep_their_line_numbers() {
+        let rows = split("a; \"b;\"\"c\n d \" ;=\"01\"\n;;\n\n12\" dome;\"open\nlast", ';');
+        let rows: Vec<_> = rows.iter().map(|row| (row.line, row.cells.join("|"))).collect();
+        let expected = [(1, "a|b;\"c\n d |01"), (5, "12\" dome|\"open"), (6, "last")];
+        assert_eq!(rows, expected.map(|(line, cells)| (line, cells.to_owned())));
+    }
+
+    proptest! {
+        #[test]
+        fn written_row_is_read_back(cells in prop::collection::vec("[a ,;\"\n\té]{1,6}", 1..5)) {
+            prop_assert_eq!(split(&join(cells.iter().cloned()), ','), [Row { line: 1, cells }]);
+        }
+    }
+}

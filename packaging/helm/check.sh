@@ -1,0 +1,59 @@
+#!/usr/bin/env bash
+# Lints the chart, and renders it with several sets of values. It needs no cluster. The agent then validates the
+# rendered configuration of both roles together with the declared settings.
+#   check.sh MTXFLEET
+set -euo pipefail
+
+mtxfleet=$1
+chart=$(dirname "$0")/mtxfleet
+if ! command -v helm >/dev/null; then
+    echo "skipped: Helm chart: helm is not installed" | tee -a "${MTXFLEET_TEST_NOTES:-/dev/null}" >&2
+    exit 0
+fi
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+# Linting and rendering must never use the caller's cluster.
+export KUBECONFIG=/dev/null
+version=(--kube-version 1.34.0)
+
+fail() {
+    echo "Helm chart: $1" >&2
+    exit 1
+}
+
+# Prints the Nth value of a key in the rendered Secrets, with the pod's paths moved to the work directory.
+secret() {
+    awk -v key="$1:" '$1 == key { print $2 }' "$work/manifests" | sed -n "$2p" | base64 -d | sed "s|/run/secrets|$work|"
+}
+
+check() {
+    helm lint --quiet --strict "${version[@]}" "$chart" "$@"
+    helm template mtxfleet "${version[@]}" "$chart" "$@" >"$work/manifests"
+    mkdir -p "$work"/{mtxfleet,settings,archive}
+    for key in cluster.key http.token worker.token camera.password viewer.password; do
+        secret "$key" 1 >"$work/mtxfleet/$key"
+    done
+    echo secret >"$work/archive/secret.key"
+    secret settings.toml 1 >"$work/settings/settings.toml"
+    for role in 1 2; do
+        secret agent.toml "$role" >"$work/agent.toml"
+        output=$(MTXFLEET_ADVERTISE=127.0.0.1 "$mtxfleet" check-config "$work/agent.toml" 2>&1) || fail "$*: $output"
+    done
+}
+
+balancer() { helm template mtxfleet "${version[@]}" "$chart" --show-only templates/balancer.yaml "$@"; }
+
+check
+check --set autoscaling.enabled=true,podMonitor.enabled=true,keepSecrets=true,webrtc.enabled=true,balancer.tlsSecret=tls \
+    --set archive.url=https://s3.example/recordings,archive.accessKey=key,archive.existingSecret=archive \
+    --set-json 'settings.users=[{"name": "gate", "password": "a\"<b", "publish": ["gate/*"]}]' \
+    --set-json 'settings.cameras=[{"name": "yard", "url": "rtsp://camera.example/1", "record": false}]' \
+    --set-json 'nodes.config={"log": {"format": "json"}, "mediamtx": {"rtmp": "0.0.0.0:1935"}}'
+
+[[ $(balancer --set balancer.imageTag=a) == $(balancer --set balancer.imageTag=a,image.tag=b,autoscaling.enabled=true) ]] ||
+    fail "an upgrade of the nodes would restart the balancers"
+if helm template mtxfleet "${version[@]}" "$chart" --set ingestion.replica=3 >/dev/null 2>&1; then
+    fail "the schema accepts a misspelled value"
+fi
+grep -qx "appVersion: $("$mtxfleet" --version | cut -d' ' -f2)" "$chart/Chart.yaml" ||
+    fail "appVersion in Chart.yaml is not the agent's version"

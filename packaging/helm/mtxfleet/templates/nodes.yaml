@@ -1,0 +1,164 @@
+{{- $name := include "mtxfleet.name" . }}
+{{- $image := printf "%s:%s" .Values.image.repository (include "mtxfleet.imageTag" .) }}
+{{- $nodes := .Values.nodes }}
+{{- range $role := list "ingestion" "distribution" }}
+{{- $values := get $.Values $role }}
+{{- $config := include "mtxfleet.agentToml" (dict "root" $ "role" $role) }}
+{{- $hostNetwork := and (eq $role "distribution") $.Values.webrtc.enabled }}
+---
+# This is a Secret because registry.url may contain a password.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}-{{ $role }}
+  labels: {{- include "mtxfleet.labels" $ | nindent 4 }}
+data:
+  agent.toml: {{ $config | b64enc }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}-{{ $role }}
+  labels:
+    {{- include "mtxfleet.labels" $ | nindent 4 }}
+    app.kubernetes.io/component: {{ $role }}
+spec:
+  {{- if and (not $.Values.autoscaling.enabled) (not (kindIs "invalid" $values.replicas)) }}
+  replicas: {{ $values.replicas }}
+  {{- else }}
+  {{- /* An autoscaler owns the number. Repeat its value, because removing the field would reset it to 1. */}}
+  {{- with lookup "apps/v1" "Deployment" $.Release.Namespace (printf "%s-%s" $name $role) }}
+  replicas: {{ .spec.replicas }}
+  {{- end }}
+  {{- end }}
+  minReadySeconds: {{ $nodes.minReadySeconds }}
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  selector:
+    matchLabels:
+      {{- include "mtxfleet.selector" $ | nindent 6 }}
+      app.kubernetes.io/component: {{ $role }}
+  template:
+    metadata:
+      labels:
+        {{- include "mtxfleet.selector" $ | nindent 8 }}
+        app.kubernetes.io/component: {{ $role }}
+        mtxfleet.io/node: "true"
+      annotations:
+        checksum/config: {{ $config | sha256sum }}
+        kubectl.kubernetes.io/default-container: agent
+        # MediaMTX is exposed to clients, so it must not receive the pod's AWS identity.
+        eks.amazonaws.com/skip-containers: mediamtx
+        {{- with $values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      {{- include "mtxfleet.podSpec" (dict "root" $ "component" $role "values" $values) | nindent 6 }}
+      serviceAccountName: {{ $name }}
+      terminationGracePeriodSeconds: {{ $nodes.terminationGracePeriodSeconds }}
+      {{- if $hostNetwork }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
+      {{- with $nodes.hostAliases }}
+      hostAliases: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      initContainers:
+        # A native sidecar receives SIGTERM only after the agent has exited, so MediaMTX outlasts the drain.
+        - name: mediamtx
+          restartPolicy: Always
+          image: {{ $image | quote }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          command: [mtxfleet, run-mediamtx, /run/mediamtx/mediamtx.yml]
+          workingDir: /var/lib/mediamtx
+          {{- include "mtxfleet.containerSecurity" 999 | nindent 10 }}
+          resources: {{- toYaml $values.mediamtxResources | nindent 12 }}
+          ports:
+            - {name: rtsp, containerPort: 8554}
+          volumeMounts:
+            - {name: mediamtx-config, mountPath: /run/mediamtx, readOnly: true}
+            - {name: mediamtx, mountPath: /var/lib/mediamtx}
+      containers:
+        - name: agent
+          image: {{ $image | quote }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          # The rest of the grace period is for leaving the member list and stopping MediaMTX.
+          command: [mtxfleet, agent, --drain-on-sigterm={{ sub $nodes.terminationGracePeriodSeconds 8 }}s]
+          env:
+            - name: MTXFLEET_NODE_ID
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: MTXFLEET_INSTANCE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: MTXFLEET_ADVERTISE
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            # Empty unless the cluster copies its nodes' topology labels to pods.
+            - name: MTXFLEET_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            {{- with $nodes.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          {{- include "mtxfleet.containerSecurity" 998 | nindent 10 }}
+          resources: {{- toYaml $values.agentResources | nindent 12 }}
+          ports:
+            - {name: http, containerPort: 8780}
+            - {name: gossip, containerPort: 7946, protocol: UDP}
+          startupProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 120
+          readinessProbe:
+            httpGet: {path: /readyz, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 2
+          livenessProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          volumeMounts:
+            - {name: config, mountPath: /etc/mtxfleet, readOnly: true}
+            - {name: credentials, mountPath: /run/secrets/mtxfleet, readOnly: true}
+            - {name: settings, mountPath: /run/secrets/settings, readOnly: true}
+            - {name: api-access, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- if $.Values.archive.existingSecret }}
+            - {name: archive, mountPath: /run/secrets/archive, readOnly: true}
+            {{- end }}
+            - {name: mediamtx-config, mountPath: /run/mediamtx}
+            - {name: mediamtx, mountPath: /var/lib/mediamtx}
+            - {name: state, mountPath: /var/lib/mtxfleet}
+            - {name: tmp, mountPath: /tmp}
+            {{- with $nodes.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      volumes:
+        - name: config
+          secret: {secretName: {{ $name }}-{{ $role }}, defaultMode: 288}
+        - name: credentials
+          secret: {secretName: {{ include "mtxfleet.credentials" $ }}, defaultMode: 288}
+        - name: settings
+          secret: {secretName: {{ $.Values.settings.existingSecret | default (printf "%s-settings" $name) }}, defaultMode: 288}
+        # Mounted explicitly, so that only the agent gets the token.
+        - name: api-access
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 3600}
+              - configMap:
+                  name: kube-root-ca.crt
+                  items: [{key: ca.crt, path: ca.crt}]
+        {{- with $.Values.archive.existingSecret }}
+        - name: archive
+          secret: {secretName: {{ . }}, defaultMode: 288}
+        {{- end }}
+        - name: mediamtx-config
+          emptyDir: {medium: Memory}
+        - name: mediamtx
+          {{- $values.recordingsVolume | default (dict "emptyDir" dict) | toYaml | nindent 10 }}
+        - name: state
+          emptyDir: {}
+        - name: tmp
+          emptyDir: {medium: Memory}
+        {{- with $nodes.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+{{- end }}

@@ -1,0 +1,211 @@
+"""Starts the servers under test: one plain MediaMTX, and a fleet with two nodes of each role and a balancer."""
+
+import asyncio
+import contextlib
+import json
+import os
+import random
+import signal
+import socket
+import subprocess
+import time
+import urllib.request
+from collections.abc import Callable
+from pathlib import Path
+
+import rtsp
+
+ROLES = ("ingestion", "distribution")
+NODES = tuple(f"{role}-{number}" for number in (1, 2) for role in ROLES)
+START_TIMEOUT = 60
+COMMAND_TIMEOUT = 120
+# The plain server's queue holds a 2 MB keyframe, so that it never drops packets. The other limits match a node's.
+PLAIN_SETTINGS = {
+    "api": True,
+    "rtspTransports": ["tcp"],
+    "readTimeout": "25s",
+    "writeQueueSize": 8192,
+    "udpMaxPayloadSize": 1452,
+    **dict.fromkeys(("rtmp", "hls", "webrtc", "srt", "moq"), False),
+    "paths": {"all_others": {}},
+}
+
+
+class ServerError(Exception):
+    """A server did not start, or a command failed."""
+
+
+def call_api(url: str, body: dict | None = None, method: str = "GET") -> dict:
+    request = urllib.request.Request(url, json.dumps(body).encode() if body else None, method=method)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=10) as response:
+        return json.loads(response.read() or "{}")
+
+
+class Servers:
+    """`programs` has the mtxfleet executable for each of `NODES` and for "balancer"."""
+
+    def __init__(self, directory: Path, mediamtx: str, programs: dict[str, Path]) -> None:
+        self.directory, self.mediamtx, self.programs = directory, mediamtx, programs
+        self.processes: dict[str, subprocess.Popen] = {}
+        # Outgoing connections use 127.0.0.1, so they cannot take a port that was chosen on this random address.
+        self.host = f"127.{random.randint(128, 254)}.{random.randint(0, 255)}.{random.randint(1, 254)}"
+        self.ports: set[int] = set()
+        self.environment = {
+            **{name: value for name, value in os.environ.items() if not name.startswith(("MTXFLEET_", "MTX_"))},
+            "MTXFLEET_ASKS_THIS_MACHINE_ONLY": "true",
+            "AWS_EC2_METADATA_DISABLED": "true",
+            "TZ": "UTC",
+        }
+        self.plain, self.plain_api = self.free_address(), self.free_address()
+        self.fleet_input, self.fleet_output = self.free_address(), self.free_address()
+        self.agents = {node: self.free_address() for node in NODES}
+        self.agent_url = f"http://{self.agents[NODES[0]]}"
+        # One node of each role is in service between drains, so each drain moves every camera or viewer.
+        self.active = {role: f"{role}-1" for role in ROLES}
+        self.spare = {role: f"{role}-2" for role in ROLES}
+
+    def free_address(self) -> str:
+        while True:
+            with socket.create_server((self.host, 0)) as probe:
+                port = probe.getsockname()[1]
+            if port not in self.ports:
+                self.ports.add(port)
+                return f"{self.host}:{port}"
+
+    def spawn(self, name: str, *command: str | Path) -> None:
+        with (self.directory / f"{name}.log").open("wb") as log:
+            self.processes[name] = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd=self.directory,
+                env=self.environment,
+                start_new_session=True,
+            )
+
+    def stop(self) -> None:
+        for process in self.processes.values():
+            # The process group includes children, such as the balancer's HAProxy.
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait(COMMAND_TIMEOUT)
+
+    def check_running(self) -> None:
+        for name, process in self.processes.items():
+            if process.poll() is not None:
+                raise ServerError(f"{name} exited with status {process.returncode}")
+
+    async def run(self, node: str, *arguments: str | Path) -> str:
+        """Runs a command with a node's executable and returns its output."""
+        command = [str(part) for part in (self.programs[node], *arguments)]
+        options = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True, "env": self.environment}
+        try:
+            result = await asyncio.to_thread(subprocess.run, command, timeout=COMMAND_TIMEOUT, **options)
+        except subprocess.TimeoutExpired as error:
+            raise ServerError(str(error)) from None
+        if result.returncode != 0:
+            raise ServerError(f"{' '.join(command)} failed: {result.stdout}{result.stderr}")
+        return result.stdout
+
+    async def operate(self, *arguments: str) -> str:
+        return await self.run(NODES[0], *arguments, "--agent", self.agent_url)
+
+    async def require(self, what: str, condition: Callable[[], object]) -> None:
+        """Polls a blocking condition in a thread, so that the cameras keep streaming."""
+        deadline = time.monotonic() + START_TIMEOUT
+        while time.monotonic() < deadline:
+            self.check_running()
+            with contextlib.suppress(OSError):
+                if await asyncio.to_thread(condition):
+                    return
+            await asyncio.sleep(0.2)
+        raise ServerError(f"timed out after {START_TIMEOUT} s while waiting for {what}")
+
+    async def start(self) -> None:
+        settings = {**PLAIN_SETTINGS, "rtspAddress": self.plain, "apiAddress": self.plain_api}
+        (self.directory / "plain.yml").write_text(json.dumps(settings))
+        self.spawn("plain", self.mediamtx, "plain.yml")
+        first = self.directory / NODES[0]
+        await self.start_node(NODES[0], "--open")
+        invitation = self.directory / "invitation.toml"
+        invitation.write_text(await self.run(NODES[0], "invite", "--config", first / "agent.toml"))
+        for node in NODES[1:]:
+            await self.start_node(node, "--from", invitation)
+        await self.require("the API token", lambda: (first / "http.token").read_text())
+        self.environment["MTXFLEET_TOKEN"] = (first / "http.token").read_text().strip()
+        await self.wait_in_service(*NODES)
+        self.spawn(
+            "balancer",
+            *(self.programs["balancer"], "balancer", "--name", "balancer", "--dir", self.directory / "balancer"),
+            *("--agents", self.agent_url, "--worker-token-file", first / "worker.token"),
+            *("--ingestion-bind", self.fleet_input, "--distribution-bind", self.fleet_output),
+        )
+        for address in self.plain, self.fleet_input, self.fleet_output:
+            await self.require(f"RTSP at {address}", lambda address=address: self.answers(address))
+        await asyncio.gather(*(self.drain(node) for node in self.spare.values()))
+
+    async def start_node(self, node: str, *arguments: str | Path) -> None:
+        role, directory = node.partition("-")[0], self.directory / node
+        rtsp_address = self.free_address()
+        keys = {
+            "node.id": node,
+            "node.state_dir": directory / "state",
+            "http.listen": self.agents[node],
+            "gossip.listen": self.free_address(),
+            "resolver.listen": self.free_address(),
+            "balancer.haproxy.agent_check": self.free_address(),
+            "mediamtx.program": self.mediamtx,
+            "mediamtx.rtsp": rtsp_address,
+            "mediamtx.rtsp_listen": rtsp_address,
+            "mediamtx.min_disk_free": "1MiB",
+            **{f"mediamtx.{server}": f"http://{self.free_address()}" for server in ("api", "metrics", "playback")},
+        }
+        (directory / "state").mkdir(parents=True)
+        if role == "ingestion":
+            keys["mediamtx.recording_dir"] = directory / "recordings"
+            (directory / "recordings").mkdir()
+        flags = [f"--set={key}={value}" for key, value in keys.items()]
+        await self.run(
+            node, "init", "--role", role, "--advertise", self.host, "--directory", directory, *flags, *arguments
+        )
+        self.spawn(f"{node}-mediamtx", self.mediamtx, directory / "mediamtx.yml")
+        self.spawn(f"{node}-agent", self.programs[node], "agent", "--config", directory / "agent.toml")
+
+    def answers(self, address: str) -> bool:
+        with socket.create_connection((self.host, int(address.partition(":")[2])), timeout=5) as connection:
+            connection.sendall(rtsp.encode(f"OPTIONS rtsp://{address}/probe RTSP/1.0", {"CSeq": "1"}))
+            return connection.recv(1024).startswith(b"RTSP/1.0 200")
+
+    async def wait_in_service(self, *nodes: str) -> None:
+        def in_service(agent: str) -> bool:
+            members = call_api(f"http://{agent}/v1/fleet")["members"]
+            states = {member["node"]: (member["load"] or {}).get("state") for member in members}
+            return all(states.get(node) == "active" for node in nodes)
+
+        await self.require(f"{', '.join(nodes)} to be in service", lambda: all(map(in_service, self.agents.values())))
+
+    async def drain(self, node: str) -> str:
+        return await self.operate("drain", node, "--force", "--keep", "--wait")
+
+    async def enable_spares(self) -> None:
+        for node in self.spare.values():
+            await self.operate("undrain", node)
+        await self.wait_in_service(*NODES)
+
+    async def drain_active(self, role: str) -> str:
+        """Drains the node that has all connections of a role, and makes it the spare. Returns the drain's summary."""
+        output = await self.drain(self.active[role])
+        self.active[role], self.spare[role] = self.spare[role], self.active[role]
+        return output.strip().splitlines()[-1]
+
+    async def pull_into_fleet(self, path: str, url: str) -> None:
+        await self.operate("camera", "add", path, url)
+
+    async def pull_into_plain(self, path: str, url: str) -> None:
+        settings = {"source": url, "rtspTransport": "tcp"}
+        await asyncio.to_thread(call_api, f"http://{self.plain_api}/v3/config/paths/add/{path}", settings, "POST")
+
+    async def stop_pulling(self, path: str) -> None:
+        await self.operate("camera", "remove", path)
+        await asyncio.to_thread(call_api, f"http://{self.plain_api}/v3/config/paths/delete/{path}", None, "DELETE")

@@ -1,0 +1,278 @@
+"""Cameras and readers for the Kubernetes test. This runs in a pod and needs only the standard library.
+
+Each frame carries its number and a checksum of that number and its stream, so readers judge frames by content.
+Clients reconnect immediately, as a typical retry loop does. The test controls the program over HTTP on port 8000:
+
+    /stats             the counters since the previous request
+    /extra?count=N     run N additional cameras that have no readers
+    /api?open=0|1      block or allow the TCP proxy on port 6443, which leads to the Kubernetes API server
+    /objects           the names and sizes of the objects in the mock bucket on port 9000
+"""
+
+import asyncio
+import base64
+import collections
+import contextlib
+import hashlib
+import json
+import os
+import re
+import struct
+import time
+import urllib.parse
+
+FPS = 25
+SPS, PPS = "Z0LAHtkDxWhAAAADAEAAAAwDxYuS", "aMuMsg=="
+SDP = (
+    "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 0.0.0.0\r\nt=0 0\r\nm=video 0 RTP/AVP 96\r\n"
+    f"a=rtpmap:96 H264/90000\r\na=fmtp:96 packetization-mode=1; sprop-parameter-sets={SPS},{PPS}\r\n"
+    "a=control:trackID=0\r\n"
+)
+TRANSPORT = "RTP/AVP/TCP;unicast;interleaved=0-1"
+# NAL unit types (RFC 6184).
+SLICE, IDR, STAP_A = 1, 5, 24
+TIMEOUT = 30
+FAILURES = (OSError, EOFError, asyncio.TimeoutError)
+
+started = time.monotonic()
+counters = collections.defaultdict(collections.Counter)
+# The number of the newest frame that each reader has received.
+positions = {}
+
+
+def current_frame():
+    return int((time.monotonic() - started) * FPS)
+
+
+def frame(stream, number):
+    header = bytes([0x65 if number % FPS == 0 else 0x41, 0x88])
+    return header + b"%016x" % number + hashlib.sha256(f"{stream}/{number}".encode()).hexdigest().encode() * 15
+
+
+class Rtsp:
+    """An RTSP connection with interleaved RTP."""
+
+    def __init__(self, url, reader, writer):
+        self.url = f"rtsp://{url.hostname}:{url.port}{url.path}"
+        self.reader, self.writer, self.sequence, self.headers = reader, writer, 0, {}
+        if url.username:
+            credentials = base64.b64encode(f"{url.username}:{url.password}".encode()).decode()
+            self.headers["Authorization"] = f"Basic {credentials}"
+
+    def send(self, method, url=None, body="", **headers):
+        self.sequence += 1
+        headers = {"CSeq": self.sequence, "Content-Length": len(body), **self.headers, **headers}
+        lines = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in headers.items())
+        self.writer.write(f"{method} {url or self.url} RTSP/1.0\r\n{lines}\r\n{body}".encode())
+
+    async def receive(self):
+        """Returns the channel and bytes of a packet, or None and the text of a message."""
+        start = await self.reader.readexactly(4)
+        if start[:1] == b"$":
+            return start[1], await self.reader.readexactly(int.from_bytes(start[2:], "big"))
+        head = (start + await self.reader.readuntil(b"\r\n\r\n")).decode()
+        length = re.search(r"(?im)^content-length: *(\d+)", head)
+        return None, head + (await self.reader.readexactly(int(length[1]) if length else 0)).decode()
+
+    async def request(self, method, url=None, body="", **headers):
+        self.send(method, url, body, **headers)
+        channel = 0
+        while channel is not None:
+            channel, response = await asyncio.wait_for(self.receive(), TIMEOUT)
+        if response.split()[1] != "200":
+            raise ConnectionError(response.splitlines()[0])
+        if session := re.search(r"(?im)^session: *([^;\r]+)", response):
+            self.headers["Session"] = session[1]
+        return response
+
+
+async def keep_connected(kind, url, session):
+    """Runs `session` again whenever it fails. A failure counts as a disconnection if the session was established."""
+    url = urllib.parse.urlsplit(url)
+    while True:
+        established = asyncio.Event()
+        try:
+            reader, writer = await asyncio.wait_for(asyncio.open_connection(url.hostname, url.port), 5)
+            with contextlib.closing(writer):
+                await session(Rtsp(url, reader, writer), url.path.lstrip("/"), established)
+        except FAILURES as error:
+            if established.is_set():
+                counters[kind]["disconnects"] += 1
+                print(f"{kind} of {url.path} was disconnected: {error!r}", flush=True)
+        await asyncio.sleep(0.2)
+
+
+async def publish(rtsp, stream, established):
+    await rtsp.request("ANNOUNCE", body=SDP, Content_Type="application/sdp")
+    await rtsp.request("SETUP", f"{rtsp.url}/trackID=0", Transport=f"{TRANSPORT};mode=record")
+    await rtsp.request("RECORD")
+    established.set()
+
+    async def read_until_closed():
+        with contextlib.suppress(OSError):
+            while await rtsp.reader.read(4096):
+                pass
+
+    closed, number, sequence = asyncio.create_task(read_until_closed()), current_frame(), 0
+    while not closed.done():
+        parameters = [base64.b64decode(SPS), base64.b64decode(PPS)] if number % FPS == 0 else []
+        for unit in [*parameters, frame(stream, number)]:
+            marker = 0 if unit in parameters else 0x80
+            timestamp = number * (90_000 // FPS) % 2**32
+            packet = struct.pack(">BBHII", 0x80, 96 | marker, sequence % 2**16, timestamp, 1) + unit
+            rtsp.writer.write(struct.pack(">cBH", b"$", 0, len(packet)) + packet)
+            sequence += 1
+        number += 1
+        await asyncio.sleep(started + number / FPS - time.monotonic())
+    raise EOFError("the server closed the connection")
+
+
+def nal_units(packet):
+    """Returns the NAL units of an RTP packet. Frames are small enough that no server fragments them."""
+    payload = packet[12 + 4 * (packet[0] & 0x0F) :]
+    if packet[0] & 0x10:
+        payload = payload[4 + 4 * int.from_bytes(payload[2:4], "big") :]
+    if payload[0] & 0x1F != STAP_A:
+        return [payload]
+    units, rest = [], payload[1:]
+    while rest:
+        end = 2 + int.from_bytes(rest[:2], "big")
+        units.append(rest[2:end])
+        rest = rest[end:]
+    return units
+
+
+class Reader:
+    """Checks the frames of one viewer or worker, across reconnections."""
+
+    def __init__(self, kind):
+        self.kind, self.last_arrival = kind, None
+        positions[self] = None
+
+    async def __call__(self, rtsp, stream, established):
+        description = await rtsp.request("DESCRIBE", Accept="application/sdp")
+        control = re.findall(r"(?m)^a=control:(\S+)", description)[-1]
+        await rtsp.request("SETUP", control if "://" in control else f"{rtsp.url}/{control}", Transport=TRANSPORT)
+        await rtsp.request("PLAY")
+        established.set()
+        keepalive = time.monotonic()
+        while True:
+            channel, packet = await asyncio.wait_for(rtsp.receive(), TIMEOUT)
+            for unit in nal_units(packet) if channel == 0 else []:
+                if unit[0] & 0x1F in (SLICE, IDR):
+                    self.check(stream, unit)
+            if time.monotonic() - keepalive > 20:
+                keepalive = time.monotonic()
+                rtsp.send("OPTIONS")
+
+    def check(self, stream, unit):
+        counter, previous, now = counters[self.kind], positions[self], time.monotonic()
+        number = int(unit[2:18], 16) if re.fullmatch(rb"[0-9a-f]{16}", unit[2:18]) else -1
+        if number < 0 or unit != frame(stream, number):
+            counter["damaged"] += 1
+        elif previous is not None and number <= previous:
+            counter["repeated"] += 1
+        else:
+            counter["frames"] += 1
+            if previous is not None:
+                counter["lost"] += number - previous - 1
+                counter["longest_pause"] = max(counter["longest_pause"], round(now - self.last_arrival, 2))
+            positions[self], self.last_arrival = number, now
+
+
+class Storage:
+    """A mock of an S3 bucket, and of the EKS Pod Identity agent that issues the only credentials it accepts."""
+
+    def __init__(self):
+        self.sizes = {}
+
+    async def handle(self, reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(*FAILURES):
+            head = (await reader.readuntil(b"\r\n\r\n")).decode()
+            length = re.search(r"(?im)^content-length: *(\d+)", head)
+            size = len(await reader.readexactly(int(length[1]) if length else 0))
+            status, body = self.respond(head, size)
+            writer.write(f"HTTP/1.0 {status}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
+
+    def respond(self, head, size):
+        method, target = head.split()[:2]
+        url = urllib.parse.urlsplit(target)
+        if url.path == "/credentials":
+            keys = {"AccessKeyId": "POD", "SecretAccessKey": "s", "Token": "t", "Expiration": "2099-01-01T00:00:00Z"}
+            return "200 OK", json.dumps(keys)
+        if "Credential=POD/" not in head:
+            return "403 Forbidden", "<Error><Code>AccessDenied</Code></Error>"
+        if method == "PUT":
+            self.sizes[url.path.removeprefix("/bucket/")] = size
+            return "200 OK", ""
+        query = dict(urllib.parse.parse_qsl(url.query))
+        if "list-type" not in query:
+            return "404 Not Found", "<Error><Code>NoSuchKey</Code></Error>"
+        keys = [
+            key for key in self.sizes if key.startswith(query.get("prefix", "")) and key > query.get("start-after", "")
+        ]
+        items = "".join(f"<Contents><Key>{key}</Key><Size>{self.sizes[key]}</Size></Contents>" for key in sorted(keys))
+        return "200 OK", f"<ListBucketResult>{items}</ListBucketResult>"
+
+
+class Control:
+    def __init__(self):
+        self.storage = Storage()
+        self.extra_cameras, self.api_is_open, self.api_connections = [], True, set()
+
+    async def handle(self, reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(*FAILURES):
+            target = urllib.parse.urlsplit((await reader.readuntil(b"\r\n\r\n")).split()[1].decode())
+            query = dict(urllib.parse.parse_qsl(target.query))
+            body = json.dumps(self.respond(target.path, query))
+            writer.write(f"HTTP/1.0 200 OK\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
+
+    def respond(self, path, query):
+        if path == "/extra":
+            while len(self.extra_cameras) > int(query["count"]):
+                self.extra_cameras.pop().cancel()
+            while len(self.extra_cameras) < int(query["count"]):
+                url = f"{os.environ['PUBLISH_URL']}/extra{len(self.extra_cameras)}"
+                self.extra_cameras.append(asyncio.create_task(keep_connected("extra", url, publish)))
+        elif path == "/api":
+            self.api_is_open = query["open"] == "1"
+            for connection in self.api_connections:
+                connection.close()
+        elif path == "/objects":
+            return self.storage.sizes
+        elif path == "/stats":
+            behind = sum(number is None or current_frame() - number > 2 * FPS for number in positions.values())
+            stats = {"behind": behind, "counters": dict(counters)}
+            counters.clear()
+            return stats
+        return {}
+
+    async def proxy(self, reader, writer):
+        async def copy(source, target):
+            with contextlib.closing(target), contextlib.suppress(OSError):
+                while data := await source.read(65536):
+                    target.write(data)
+
+        with contextlib.closing(writer):
+            if self.api_is_open:
+                address = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
+                api_reader, api_writer = await asyncio.open_connection(*address)
+                self.api_connections.add(writer)
+                await asyncio.gather(copy(reader, api_writer), copy(api_reader, writer))
+                self.api_connections.discard(writer)
+
+
+async def main():
+    control, cameras = Control(), int(os.environ["CAMERAS"])
+    await asyncio.start_server(control.handle, port=8000)
+    await asyncio.start_server(control.proxy, port=6443)
+    await asyncio.start_server(control.storage.handle, port=9000)
+    clients = [keep_connected("camera", f"{os.environ['PUBLISH_URL']}/cam{n}", publish) for n in range(cameras)]
+    for kind in ("viewer", "worker"):
+        for n in range(int(os.environ[f"{kind.upper()}S"])):
+            clients.append(keep_connected(kind, f"{os.environ[f'{kind.upper()}_URL']}/cam{n % cameras}", Reader(kind)))
+    await asyncio.gather(*clients)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())
