@@ -12,8 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use mtxfleet_wire::{
-    CHECKPOINT_SCHEMA, CHECKPOINT_TTL, Checkpoint, CheckpointFrame, InvalidCheckpoint, StreamName, UnixMillis,
-    WorkerId, with_causes,
+    CHECKPOINT_SCHEMA, CHECKPOINT_TTL, Checkpoint, CheckpointFrame, InvalidCheckpoint, UnixMillis, with_causes,
 };
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
@@ -21,6 +20,8 @@ use tokio::time::Instant;
 
 use crate::clock::{millis, wall_now};
 use crate::config::CheckedConfig;
+pub use crate::config::Checkpoints;
+pub use crate::error::CheckpointError;
 use crate::frame::Track;
 use crate::journal::{Journal, JournalError, JournalRecord};
 use crate::ledger::Ledger;
@@ -42,36 +43,6 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How often to check for a second instance of this worker, even if no frames are being processed.
 const OWNERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Controls when frames count as processed and how often the checkpoint is written.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Checkpoints {
-    /// If true, only [`crate::Frame::done`] marks a frame as processed. Otherwise, requesting the next item or closing
-    /// the stream does.
-    pub explicit: bool,
-    /// Write the checkpoint after this many processed frames. Default: 25.
-    pub every_frames: u64,
-    /// Also write the checkpoint after this much time, if any frame was processed. Default: 1 s.
-    pub every: Duration,
-    /// The directory for the journal, which is one small file per worker and stream. With a journal, a worker can stop
-    /// or restart during a Redis outage without losing its checkpoint. Default: none.
-    pub journal: Option<PathBuf>,
-}
-
-impl Default for Checkpoints {
-    fn default() -> Self {
-        Self { explicit: false, every_frames: 25, every: Duration::from_secs(1), journal: None }
-    }
-}
-
-impl Checkpoints {
-    /// Returns the default settings with `explicit` enabled, so that only [`crate::Frame::done`] marks a frame as
-    /// processed.
-    #[must_use]
-    pub fn explicit() -> Self {
-        Self { explicit: true, ..Self::default() }
-    }
-}
-
 /// The position at which a stream started. See [`crate::Stream::start`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
@@ -90,28 +61,6 @@ pub enum Start {
     /// The stream started live, but a checkpoint may exist. Redis is unreachable or has lost its data, and the journal
     /// has no checkpoint.
     Unknown { why: String },
-}
-
-/// A checkpoint failure that prevents a stream from opening or ends it.
-#[derive(Debug, thiserror::Error)]
-pub enum CheckpointError {
-    #[error(
-        "checkpoint {place} cannot be used: {why}. Nothing was changed. Repair it, or remove it to start \
-         from the live stream"
-    )]
-    Invalid {
-        place: String,
-        #[source]
-        why: InvalidCheckpoint,
-    },
-    #[error("the journal cannot be used")]
-    Journal(#[from] JournalError),
-    /// Another instance with the same worker name has claimed the checkpoint, so this instance can no longer write it.
-    #[error(
-        "another instance of worker {worker} has taken over {stream} (epoch {epoch}, this instance had {own}); \
-     stopping"
-    )]
-    Superseded { worker: WorkerId, stream: StreamName, epoch: u64, own: u64 },
 }
 
 /// The extra state that a session needs when checkpoints are enabled.

@@ -6,47 +6,26 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mtxfleet_redis::{OpenError, Redis};
+use mtxfleet_rtsp::tls::Tls;
+pub use mtxfleet_rtsp::tls::Trust;
 use mtxfleet_wire::{ClusterName, RegistryKeys, StreamName, WorkerId, fnv1a, rendezvous_score};
 use url::Url;
 
-use crate::checkpoint::Checkpoints;
 use crate::connector::Connector;
+pub use crate::connector::Credentials;
 use crate::following::Follow;
 use crate::shared_redis::SharedRedis;
-use crate::tls::Tls;
-pub use crate::tls::Trust;
+pub use crate::target::Via;
+
+mod checkpoints;
+
+pub use checkpoints::Checkpoints;
 
 /// The maximum value of [`StreamConfig::buffer`]. For most cameras, this many frames would not fit in memory anyway.
 pub(crate) const MAX_BUFFER: usize = 65_536;
 
 /// The minimum value of [`StreamConfig::latest`]. A busy machine can take this long to wake the application.
 const MIN_LATEST: Duration = Duration::from_millis(100);
-
-/// How a worker connects to another node during a drain.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Via {
-    /// Connect to the suggested nodes directly, and use the stable URL only if all of them fail.
-    #[default]
-    Direct,
-    /// Always connect through the stable URL, which no longer routes to the draining node. Use this if the worker can
-    /// reach only the load balancer.
-    StableUrl,
-}
-
-/// User name and password for RTSP.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct Credentials {
-    /// The user name. If empty, the user name from the URL is used.
-    pub user: String,
-    /// The password, or a JSON Web Token, which works with any user name.
-    pub password: String,
-}
-
-impl std::fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
-    }
-}
 
 /// The settings for [`crate::Stream::open`]. Start from [`StreamConfig::new`] and override fields as needed.
 #[derive(Clone)]

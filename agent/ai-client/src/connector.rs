@@ -3,7 +3,20 @@
 use futures::future::BoxFuture;
 use mtxfleet_rtsp::Socket;
 
-use crate::config::Credentials;
+/// User name and password for RTSP.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Credentials {
+    /// The user name. If empty, the user name from the URL is used.
+    pub user: String,
+    /// The password, or a JSON Web Token, which works with any user name.
+    pub password: String,
+}
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+    }
+}
 
 /// Chooses the node and the credentials for each new leg, and connects to that node.
 pub trait Connector: std::fmt::Debug + Send + Sync {

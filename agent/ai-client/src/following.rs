@@ -4,7 +4,7 @@
 use mtxfleet_wire::{LegId, NodeId};
 use tokio::sync::watch;
 
-use crate::leg_change::Target;
+use crate::target::Target;
 
 /// The ingestion node that receives a stream from its camera.
 #[derive(Debug, Clone, PartialEq, Eq)]

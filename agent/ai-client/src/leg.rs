@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mtxfleet_codec::{RtpHeader, RtpPacket, SenderReport};
 use mtxfleet_rtsp::Socket;
-use mtxfleet_rtsp::client::{Client, ClientError};
+use mtxfleet_rtsp::client::Client;
 use mtxfleet_rtsp::sdp::Description;
 use mtxfleet_wire::LegId;
 use tokio::net::TcpStream;
@@ -19,8 +19,9 @@ use url::Url;
 use crate::config::{CheckedConfig, Credentials};
 use crate::connector::{LegCredentials, NodeConnection};
 use crate::frame::Track;
-use crate::leg_change::Target;
-use crate::tracks::{self, MAX_TRACKS, Selection};
+use crate::target::Target;
+use crate::leg_error::LegError;
+use crate::tracks::{self, Selection};
 
 const USER_AGENT: &str = concat!("mtxfleet-ai-client/", env!("CARGO_PKG_VERSION"));
 
@@ -39,51 +40,6 @@ const RTSP_PORT: u16 = 554;
 
 /// The default port of `rtsps://` in MediaMTX. RFC 7826 specifies 322.
 const RTSPS_PORT: u16 = 8322;
-
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum LegError {
-    #[error(transparent)]
-    Rtsp(#[from] ClientError),
-    #[error("the server requires a user and password, but none are configured (401)")]
-    WantsCredentials,
-    #[error("the stream is not published on this server (404)")]
-    NotPublished,
-    #[error("the server rejected the user and password (401)")]
-    WrongCredentials,
-    #[error("cannot connect to {address}: {why}")]
-    Connect { address: String, why: io::Error },
-    #[error("RTSPS at {address}: {why}")]
-    Tls { address: String, why: io::Error },
-    /// The server does not respond at all, for example because of a firewall.
-    #[error("{address} cannot be reached: {why}")]
-    Unreachable { address: String, why: io::Error },
-    #[error("the server offers no readable track")]
-    NoTracks,
-    #[error("the server offers {0} tracks, more than the maximum of {MAX_TRACKS}")]
-    TooManyTracks(usize),
-    #[error("the tracks have changed since the stream was opened: {0}")]
-    OtherTracks(String),
-    #[error("the SSRC of track {0} changed")]
-    SsrcChanged(usize),
-    #[error("{0:?} is not a valid host:port")]
-    BadAddress(String),
-}
-
-impl LegError {
-    /// Whether the server rejected the credentials, so that retrying with them will not help.
-    pub(crate) const fn is_refusal(&self) -> bool {
-        matches!(self, Self::WantsCredentials | Self::WrongCredentials)
-    }
-
-    /// Whether the camera may be off. MediaMTX answers 400 after it has waited in vain for an on-demand source.
-    pub(crate) fn may_be_off(&self) -> bool {
-        match self {
-            Self::NotPublished => true,
-            Self::Rtsp(error) => error.status() == Some(400),
-            _ => false,
-        }
-    }
-}
 
 /// What a leg delivers. `track` is an index into the stream's tracks.
 #[derive(Debug)]

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use mtxfleet_wire::{DrainId, EventKind, FleetEvent, LegId, LegNotice, MoveReason, NodeId, NodeState};
 
-use crate::config::Via;
+use crate::target::{Target, Via};
 
 mod detour;
 mod following;
@@ -26,7 +26,6 @@ mod targets;
 use detour::{Detour, Purpose, RETURN_TIMEOUT};
 use following::Goal;
 use memory::{Kind, Memory};
-pub(crate) use targets::Target;
 
 /// The initial reconnect delay. It doubles after each failure, up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);

@@ -56,6 +56,8 @@ mod budget;
 mod catch_up;
 mod clock;
 mod connector;
+mod discontinuity;
+mod error;
 mod following;
 mod items;
 mod journal;
@@ -63,6 +65,7 @@ mod lag;
 mod ledger;
 mod leg;
 mod leg_change;
+mod leg_error;
 mod notices;
 mod outage;
 mod owners;
@@ -76,10 +79,10 @@ mod session;
 mod shared_redis;
 mod sharing;
 mod sse;
+mod status;
 mod stream;
-mod tls;
+mod target;
 mod tracks;
-mod tunnel;
 mod uplink;
 mod verification;
 mod wall;
@@ -89,21 +92,19 @@ pub use checkpoint::{CheckpointError, Checkpoints, Start};
 pub use config::{Credentials, StreamConfig, Trust, Via};
 #[doc(hidden)]
 pub use connector::{Connector, LegCredentials, NodeConnection};
+pub use error::Error;
 pub use following::{Follow, Owner};
 pub use frame::{Codec, Data, Discontinuity, DiscontinuityKind, Frame, Item, Packet, ParameterSets, Track};
 pub use lag::Lag;
 pub use leg_change::State;
 pub use metrics::{Metrics, MetricsListener};
 #[doc(hidden)]
+pub use mtxfleet_rtsp::{tls::Tls, tunnel::open as open_tunnel};
+#[doc(hidden)]
 pub use mtxfleet_stitch::LegKey;
 pub use mtxfleet_wire::{LegId, StitchCounters};
-pub use stream::{Error, ReplayStatus, Status, Stream};
-/// Used by the agent to connect to cameras and to its own MediaMTX over `rtsps://`. Not part of the public API.
-#[doc(hidden)]
-pub use tls::Tls;
-/// Used by the agent's resolver. Not part of the public API.
-#[doc(hidden)]
-pub use tunnel::open as open_tunnel;
+pub use status::{ReplayStatus, Status};
+pub use stream::Stream;
 
 /// Spawns a task in the current tracing span, so that its log lines name the stream.
 fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> tokio::task::JoinHandle<T> {

@@ -1,16 +1,19 @@
 //! Renders the metrics of a worker's streams in Prometheus text format. Include them in your own metrics page, or serve
 //! them on a separate port.
 
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use prometheus::TextEncoder;
+use prometheus::proto::MetricType::{COUNTER, GAUGE};
+use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::status::backlog;
 use crate::{Lag, State, Status, Stream, lock};
 
 /// The maximum number of concurrent connections to the listener. Prometheus needs only one.
@@ -79,73 +82,67 @@ impl MetricsListener {
 }
 
 /// A metric's name, type, help text and getter. The metric is omitted if the getter returns `None`.
-type MetricDefinition = (&'static str, &'static str, &'static str, fn(&Status, &Lag) -> Option<f64>);
+type MetricDefinition = (&'static str, MetricType, &'static str, fn(&Status, &Lag) -> Option<f64>);
 
 /// The number of entries at the end of `METRICS` that come from [`Lag`].
 const LAG_METRICS: usize = 2;
 
 const METRICS: [MetricDefinition; 14] = [
-    ("frames_total", "counter", "Frames delivered, including frames from recordings.", |s, _| {
+    ("frames_total", COUNTER, "Frames delivered, including frames from recordings.", |s, _| {
         Some(s.counters.frames as f64)
     }),
-    ("handovers_total", "counter", "Moves from one leg to another.", |s, _| Some(s.counters.handovers as f64)),
-    ("unproven_handovers_total", "counter", "Moves that may have lost or repeated frames.", |s, _| {
+    ("handovers_total", COUNTER, "Moves from one leg to another.", |s, _| Some(s.counters.handovers as f64)),
+    ("unproven_handovers_total", COUNTER, "Moves that may have lost or repeated frames.", |s, _| {
         Some(s.counters.unproven_handovers as f64)
     }),
-    ("lost_packets_total", "counter", "RTP packets known to be permanently lost.", |s, _| {
+    ("lost_packets_total", COUNTER, "RTP packets known to be permanently lost.", |s, _| {
         Some(s.counters.lost_packets as f64)
     }),
     (
         "missed_frames_total",
-        "counter",
+        COUNTER,
         "Frames missed while no leg was delivering and not recovered from a recording.",
         |s, _| Some(s.counters.missed_frames as f64),
     ),
     (
         "duplicates_dropped_total",
-        "counter",
+        COUNTER,
         "Frames dropped because another leg had already delivered them.",
         |s, _| Some(s.counters.duplicates_dropped as f64),
     ),
-    ("replayed_frames_total", "counter", "Frames that came from recordings.", |s, _| Some(s.counters.replayed as f64)),
+    ("replayed_frames_total", COUNTER, "Frames that came from recordings.", |s, _| Some(s.counters.replayed as f64)),
     (
         "gap_seconds",
-        "gauge",
+        GAUGE,
         "Longest pause between two frames in the last handover, minus the frame interval.",
         |s, _| s.last_pause.map(|pause| pause.as_secs_f64()),
     ),
     (
         "backlog_seconds",
-        "gauge",
+        GAUGE,
         "How far the worker is behind its camera because of a replay or a slow application; otherwise 0.",
         |s, lag| Some(backlog(s, lag).unwrap_or_default().as_secs_f64()),
     ),
-    ("replay_rate", "gauge", "Seconds of recording delivered per second during a replay; otherwise 0.", |s, _| {
+    ("replay_rate", GAUGE, "Seconds of recording delivered per second during a replay; otherwise 0.", |s, _| {
         s.replay.map_or(Some(0.0), |replay| replay.rate)
     }),
-    ("legs", "gauge", "RTSP connections that are delivering frames.", |s, _| Some(s.legs as f64)),
-    ("up", "gauge", "1 while frames are arriving; otherwise 0.", |s, _| {
+    ("legs", GAUGE, "RTSP connections that are delivering frames.", |s, _| Some(s.legs as f64)),
+    ("up", GAUGE, "1 while frames are arriving; otherwise 0.", |s, _| {
         Some(f64::from(u8::from(matches!(s.state, State::Live | State::Moving))))
     }),
     (
         "behind_seconds",
-        "gauge",
+        GAUGE,
         "How long the oldest frame has waited for the application; 0 while it keeps up.",
         |_, lag| Some(lag.behind.as_secs_f64()),
     ),
     (
         "skipped_frames_total",
-        "counter",
+        COUNTER,
         "Frames skipped to keep the application up to date with its camera.",
         |_, lag| Some(lag.skipped as f64),
     ),
 ];
-
-/// Returns how far the worker is behind its camera for any reason, or `None` if it is keeping up.
-pub(crate) fn backlog(status: &Status, lag: &Lag) -> Option<Duration> {
-    let behind = Some(lag.behind).filter(|behind| !behind.is_zero());
-    status.replay.map(|replay| replay.backlog).max(behind)
-}
 
 /// Returns every metric that has a value, by its Prometheus name without the `mtxfleet_worker_` prefix.
 pub fn figures(status: &Status, lag: &Lag) -> impl Iterator<Item = (&'static str, f64)> {
@@ -188,11 +185,7 @@ impl Metrics {
     pub fn render(&self) -> String {
         let mut streams = lock(&self.streams);
         streams.retain(|followed| followed.status.borrow().state != State::Closed);
-        let mut text = String::new();
-        for value_of in METRICS {
-            write(&mut text, value_of, &streams);
-        }
-        text
+        METRICS.into_iter().map(|definition| encode(&family(definition, &streams))).collect()
     }
 
     /// Serves [`Metrics::render`] for every request to `listen`, on the current Tokio runtime.
@@ -205,15 +198,41 @@ impl Metrics {
     }
 }
 
-fn write(text: &mut String, (name, kind, help, value_of): MetricDefinition, streams: &[Followed]) {
-    // Writing to a `String` does not fail.
-    let _ = writeln!(text, "# HELP mtxfleet_worker_{name} {help}\n# TYPE mtxfleet_worker_{name} {kind}");
-    for followed in streams {
-        let Followed { worker, stream, status, lag } = followed;
+fn encode(family: &MetricFamily) -> String {
+    // The encoder rejects a family without samples, but the page lists every metric even before a stream is open.
+    TextEncoder::new().encode_to_string(std::slice::from_ref(family)).unwrap_or_else(|_| {
+        let kind = if family.get_field_type() == COUNTER { "counter" } else { "gauge" };
+        format!("# HELP {0} {1}\n# TYPE {0} {kind}\n", family.name(), family.help())
+    })
+}
+
+fn family((name, kind, help, value_of): MetricDefinition, streams: &[Followed]) -> MetricFamily {
+    let mut family = MetricFamily::default();
+    family.set_name(format!("mtxfleet_worker_{name}"));
+    family.set_help(help.to_owned());
+    family.set_field_type(kind);
+    for Followed { worker, stream, status, lag } in streams {
         let Some(value) = value_of(&status.borrow(), &lag.borrow()) else { continue };
-        // IDs contain no characters that need escaping.
-        let _ = writeln!(text, "mtxfleet_worker_{name}{{worker=\"{worker}\",stream=\"{stream}\"}} {value}");
+        let mut sample = Metric::from_label(vec![label("worker", worker), label("stream", stream)]);
+        if kind == COUNTER {
+            let mut counter = Counter::default();
+            counter.set_value(value);
+            sample.set_counter(counter);
+        } else {
+            let mut gauge = Gauge::default();
+            gauge.set_value(value);
+            sample.set_gauge(gauge);
+        }
+        family.mut_metric().push(sample);
     }
+    family
+}
+
+fn label(name: &str, value: &str) -> LabelPair {
+    let mut label = LabelPair::default();
+    label.set_name(name.to_owned());
+    label.set_value(value.to_owned());
+    label
 }
 
 async fn answer(mut stream: TcpStream, page: impl Fn() -> String) -> std::io::Result<()> {

@@ -9,7 +9,7 @@ use mtxfleet_wire::{FleetView, Liveness, StreamName, StreamView};
 
 use crate::agent::{first_of, get};
 use crate::config::CheckedConfig;
-use crate::leg_change::Target;
+use crate::target::Target;
 
 /// How long an answer is reused.
 const MAX_AGE: Duration = Duration::from_millis(200);

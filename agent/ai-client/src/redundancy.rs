@@ -15,7 +15,8 @@ use url::Url;
 
 use crate::agent::get;
 use crate::config::CheckedConfig;
-use crate::leg_change::{Action, Input, LegChange, Limits, State, Target};
+use crate::leg_change::{Action, Input, LegChange, Limits, State};
+use crate::target::Target;
 use crate::spawn;
 
 /// How often the agents are polled for the locations of nodes and legs.

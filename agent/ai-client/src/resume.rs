@@ -24,7 +24,7 @@ mod take;
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
-use crate::frame::{Discontinuity, DiscontinuityKind};
+use crate::discontinuity::{Discontinuity, DiscontinuityKind};
 
 pub(crate) use frames::{DeliveredFrame, Entry, Live, Need, Out, Recorded};
 use take::Take;

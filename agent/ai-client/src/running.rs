@@ -7,7 +7,8 @@ use std::time::Duration;
 use mtxfleet_stitch::LegKey;
 use mtxfleet_wire::LegId;
 
-use crate::leg::{Leg, LegError, LegItem};
+use crate::leg::{Leg, LegItem};
+use crate::leg_error::LegError;
 
 /// A playing leg and its state in the session.
 pub(crate) struct Running {

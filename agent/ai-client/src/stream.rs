@@ -1,5 +1,4 @@
-//! The [`Stream`] handle that applications use, with its errors and status. Opening a stream starts the session, uplink
-//! and checkpoint tasks.
+//! The [`Stream`] handle that applications use. Opening a stream starts the session, uplink and checkpoint tasks.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,7 +11,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tracing::Instrument as _;
 
-use crate::checkpoint::{CheckpointError, Start, Store};
+use crate::checkpoint::{Start, Store};
+use crate::error::Error;
+use crate::status::Status;
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::frame::{Item, Track};
 use crate::items::{Items, NewestItems};
@@ -29,76 +30,6 @@ const QUEUE: usize = 64;
 
 /// How long [`Stream::close`] waits for the final checkpoint, and again for the final reports.
 const LAST_REPORTS: Duration = Duration::from_secs(2);
-
-/// The reason why a stream could not be opened or has ended. After an error, [`Stream::next`] returns `None`.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The configuration is invalid. No tasks were started.
-    #[error("the stream's configuration is not valid:\n{0}")]
-    Config(String),
-    /// The HTTP client could not be created. No tasks were started.
-    #[error("cannot create the HTTP client")]
-    Http(#[source] reqwest::Error),
-    #[error("{}", not_opened(*after, why))]
-    NotOpened { after: Duration, why: String },
-    #[error("the stream has been unavailable for {after:.1?}, longer than `give_up_after`. Last error: {why}")]
-    Gone { after: Duration, why: String },
-    /// The camera's tracks or codecs changed. Recreate your decoders and open the stream again.
-    #[error("the camera's tracks have changed, so open the stream again ({0})")]
-    TracksChanged(String),
-    /// The checkpoint cannot be used, or another instance has taken it over. The stream did not open or has ended.
-    #[error(transparent)]
-    Checkpoint(#[from] CheckpointError),
-    #[error("the stream's task ended unexpectedly; this is a bug")]
-    Task,
-}
-
-fn not_opened(after: Duration, why: &str) -> String {
-    if why.ends_with("(401)") {
-        return format!(
-            "the stream cannot be opened: {why}; check the user and password, and that they may read this stream"
-        );
-    }
-    format!(
-        "the stream did not open in {after:.1?}; check that the camera is publishing and the stable URL is \
-         correct. Last error: {why}"
-    )
-}
-
-/// A snapshot of a stream's state and counters.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Status {
-    pub state: State,
-    /// The leg that is delivering frames, or `None` if there is none.
-    pub leg: Option<LegId>,
-    /// The number of legs that are delivering frames. Normally 2 with `redundancy = 2`.
-    pub legs: usize,
-    pub counters: StitchCounters,
-    /// `Some` while frames come from a recording.
-    pub replay: Option<ReplayStatus>,
-    /// The longest pause between two frames in the last handover, minus the frame interval. This covers both planned
-    /// moves and lost legs. `None` before the first handover.
-    pub last_pause: Option<Duration>,
-}
-
-impl Status {
-    /// Returns the status of a stream that has not delivered anything yet.
-    #[must_use]
-    pub fn opening() -> Self {
-        let counters = StitchCounters::default();
-        Self { state: State::Opening, leg: None, legs: 0, counters, replay: None, last_pause: None }
-    }
-}
-
-/// The progress of a worker that is catching up from a recording.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct ReplayStatus {
-    /// How far the last delivered frame is behind the camera, in steps of 100 ms.
-    pub backlog: Duration,
-    /// The average seconds of recording delivered per second. The worker is catching up if this is above 1. `None` for
-    /// the first 200 ms.
-    pub rate: Option<f64>,
-}
 
 /// The frames of one camera. Dropping the stream closes its connections. [`Stream::close`] also waits for that to
 /// finish.

@@ -5,10 +5,7 @@ use std::collections::HashMap;
 use mtxfleet_rtsp::sdp::{Description, Format};
 
 use crate::frame::{Codec, Track};
-use crate::leg::LegError;
-
-/// A stream with more media sections or formats than this is refused. Cameras have two or three.
-pub(crate) const MAX_TRACKS: usize = 64;
+use crate::leg_error::{LegError, MAX_TRACKS};
 
 /// The clock rate assumed for a format whose description gives none.
 const DEFAULT_CLOCK_RATE: u32 = 90_000;

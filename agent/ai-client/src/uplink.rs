@@ -11,7 +11,7 @@ use url::Url;
 
 use crate::clock::{millis, wall_now};
 use crate::config::CheckedConfig;
-use crate::metrics::backlog;
+use crate::status::backlog;
 use crate::{Lag, Status, agent};
 
 /// The maximum number of reports queued while Redis and all agents are unreachable. The oldest are dropped first.

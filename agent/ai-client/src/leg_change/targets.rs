@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use mtxfleet_wire::{Candidate, LegNotice, MoveReason, NodeId, rendezvous_score};
 
-use crate::config::Via;
+use crate::target::{Target, Via};
 
 /// The maximum number of nodes tried per command, so that the move ends within the drain's deadline even if every
 /// attempt times out.
@@ -16,39 +16,6 @@ const STABLE_TRIES: usize = 3;
 /// The maximum number of [`Target::Apart`] moves per drain. Each lands on a random node, possibly the current one. With
 /// two nodes, about one worker in a million fails to move.
 pub(super) const MOVES_APART: u32 = 20;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Target {
-    Node {
-        node: NodeId,
-        /// `host:port`.
-        rtsp: String,
-    },
-    StableUrl,
-    /// The stable URL, with a request that the load balancer choose a different node than for the stream's other
-    /// readers.
-    Apart,
-}
-
-impl Target {
-    /// Returns the target node, or `None` if the load balancer chooses it.
-    pub(crate) const fn node(&self) -> Option<&NodeId> {
-        match self {
-            Self::Node { node, .. } => Some(node),
-            Self::StableUrl | Self::Apart => None,
-        }
-    }
-}
-
-impl std::fmt::Display for Target {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Node { node, rtsp } => write!(f, "{node} ({rtsp})"),
-            Self::StableUrl => f.write_str("stable URL"),
-            Self::Apart => f.write_str("stable URL, apart"),
-        }
-    }
-}
 
 /// Returns the targets for a move, in the order to try them. `moves` is the number of moves already made for this
 /// drain.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::alignment::FrameSignature;
-use crate::frame::Discontinuity;
+use crate::discontinuity::Discontinuity;
 
 /// The properties of a delivered frame that are needed to find it in a recording.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use super::{
     COMPARED, DeliveredFrame, Filling, HASH_HISTORY, Live, Located, Out, Splice, TAIL, Undecided, Waiting, steps,
     timestamp_offset,
 };
-use crate::frame::{Discontinuity, DiscontinuityKind};
+use crate::discontinuity::{Discontinuity, DiscontinuityKind};
 
 /// The number of matching unique frames that aligns live frames with a different timeline, if the clocks agree.
 const MIN_UNIQUE_MATCHES: usize = 3;

@@ -8,8 +8,10 @@ use mtxfleet_wire::LegId;
 
 use super::Session;
 use crate::assembly::Assembly;
-use crate::leg::{Described, Leg, LegError, LegItem};
-use crate::leg_change::{Input, Target};
+use crate::leg::{Described, Leg, LegItem};
+use crate::leg_error::LegError;
+use crate::leg_change::Input;
+use crate::target::Target;
 use crate::running::Running;
 use crate::{Error, StreamConfig};
 

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use super::Session;
 use crate::config::Via;
-use crate::leg_change::Target;
+use crate::target::Target;
 use crate::owners;
 use crate::running::Running;
 

@@ -31,7 +31,7 @@ mod streams;
 mod unread;
 mod writer;
 
-pub use metrics::empty as metrics;
+pub use metrics::example as metrics;
 pub use relay::{Error, Relay, RelayConfig, worker};
 pub use shared::{Joined, Shared, SharedConfig, Viewer};
 pub use source::{Find, ReaderPermit, Source, SourceConfig};

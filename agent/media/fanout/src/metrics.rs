@@ -1,56 +1,47 @@
-//! Renders the Prometheus metrics of the relay, followed by the worker metrics of its upstreams.
-
-use std::fmt::Write as _;
+//! Renders the Prometheus metrics of the relay and of the balancer's shared streams.
 
 use mtxfleet_ai_client::Metrics;
+use mtxfleet_wire::StreamName;
+use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
 use crate::streams::{StreamStatus, Totals};
 
-type Metric = (&'static str, &'static str, &'static str, fn(&Totals) -> f64);
-
-/// The agent of a relaying node exports the same names.
-const METRICS: [Metric; 5] = [
-    ("streams", "gauge", "Streams that are currently open.", |all| all.streams as f64),
-    ("not_opened_total", "counter", "Streams that could not be read from the fleet.", |all| all.not_opened as f64),
-    ("packets_total", "counter", "RTP packets sent to viewers.", |all| all.packets as f64),
-    ("discarded_packets_total", "counter", "RTP packets skipped because a viewer read too slowly.", |all| {
-        all.discarded_packets as f64
-    }),
-    ("lost_packets_total", "counter", "RTP packets that neither a node nor a recording supplied.", |all| {
-        all.lost_packets as f64
-    }),
-];
-
-const READERS: &str =
-    "# HELP mtxfleet_relay_readers Viewers that are currently playing.\n# TYPE mtxfleet_relay_readers gauge\n";
-
-/// Renders the metrics of a relay without streams, for the reference documentation.
-pub fn empty() -> String {
-    page(&Totals::default(), &[], &Metrics::default())
+/// Renders every metric for an imaginary stream. The reference documentation is generated from this.
+pub fn example() -> String {
+    let open = StreamName::new("stream").map(|stream| StreamStatus { stream, readers: Vec::new() });
+    page(&Totals::default(), open.ok().as_slice()) + &Metrics::default().render()
 }
 
-pub(crate) fn page(totals: &Totals, open: &[StreamStatus], upstreams: &Metrics) -> String {
-    let mut text = String::new();
-    for (name, kind, help, value) in METRICS {
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(
-            text,
-            "# HELP mtxfleet_relay_{name} {help}\n# TYPE mtxfleet_relay_{name} {kind}\nmtxfleet_relay_{name} {}",
-            value(totals)
-        );
+pub(crate) fn page(totals: &Totals, open: &[StreamStatus]) -> String {
+    encode(totals, open).expect("the metric names are valid and distinct")
+}
+
+/// The agent of a relaying node exports the same names.
+fn encode(totals: &Totals, open: &[StreamStatus]) -> prometheus::Result<String> {
+    let registry = Registry::new_custom(Some("mtxfleet_relay".to_owned()), None)?;
+    for (name, help, value) in [
+        ("not_opened_total", "Streams that could not be read from the fleet.", totals.not_opened),
+        ("packets_total", "RTP packets sent to viewers.", totals.packets),
+        ("discarded_packets_total", "RTP packets skipped because a viewer read too slowly.", totals.discarded_packets),
+        ("lost_packets_total", "RTP packets that neither a node nor a recording supplied.", totals.lost_packets),
+    ] {
+        let counter = IntCounter::new(name, help)?;
+        counter.inc_by(value);
+        registry.register(Box::new(counter))?;
     }
-    text.push_str(READERS);
+    let streams = IntGauge::new("streams", "Streams that are currently open.")?;
+    streams.set(totals.streams as i64);
+    registry.register(Box::new(streams))?;
+    let readers = IntGaugeVec::new(Opts::new("readers", "Viewers that are currently playing."), &["stream"])?;
     for status in open {
-        // Stream names contain no characters that need escaping.
-        let _ = writeln!(text, "mtxfleet_relay_readers{{stream=\"{}\"}} {}", status.stream, status.readers.len());
+        readers.with_label_values(&[status.stream.as_str()]).set(status.readers.len() as i64);
     }
-    text + &upstreams.render()
+    registry.register(Box::new(readers))?;
+    TextEncoder::new().encode_to_string(&registry.gather())
 }
 
 #[cfg(test)]
 mod tests {
-    use mtxfleet_wire::StreamName;
-
     use super::*;
 
     #[test]
@@ -58,7 +49,7 @@ mod tests {
         let totals = Totals { streams: 1, packets: 70, discarded_packets: 7, lost_packets: 3, ..Totals::default() };
         let stream = StreamName::new("site/cam1").expect("a name");
         let open = [StreamStatus { stream, readers: vec![(60, 0), (10, 7)] }];
-        let page = page(&totals, &open, &Metrics::default());
+        let page = page(&totals, &open);
         for line in [
             "# TYPE mtxfleet_relay_streams gauge",
             "mtxfleet_relay_streams 1",
@@ -67,9 +58,9 @@ mod tests {
             "mtxfleet_relay_discarded_packets_total 7",
             "mtxfleet_relay_lost_packets_total 3",
             "mtxfleet_relay_readers{stream=\"site/cam1\"} 2",
-            "# TYPE mtxfleet_worker_frames_total counter",
         ] {
             assert!(page.lines().any(|found| found == line), "{line} is missing in:\n{page}");
         }
+        assert!(example().contains("# TYPE mtxfleet_worker_gap_seconds gauge"));
     }
 }

@@ -201,7 +201,7 @@ impl Streams {
     }
 
     pub(crate) fn metrics(&self) -> String {
-        metrics::page(&self.totals(), &self.status(), &self.upstreams)
+        metrics::page(&self.totals(), &self.status()) + &self.upstreams.render()
     }
 
     pub(crate) fn totals(&self) -> Totals {

@@ -36,7 +36,11 @@ mod node_tls;
 
 pub mod threads;
 
+pub mod tls;
+
 pub mod transfer;
+
+pub mod tunnel;
 
 mod unprotected;
 

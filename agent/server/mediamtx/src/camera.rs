@@ -9,7 +9,7 @@ mod conversation;
 use std::io;
 use std::time::Duration;
 
-use mtxfleet_ai_client::{Tls, Trust};
+use mtxfleet_rtsp::tls::{Tls, Trust};
 use mtxfleet_node::inventory::Camera;
 use mtxfleet_wire::CameraFault;
 use tokio::net::TcpStream;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_ai_client::Tls;
+use mtxfleet_rtsp::tls::Tls;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 

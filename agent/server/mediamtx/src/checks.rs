@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_ai_client::{Tls, Trust};
+use mtxfleet_rtsp::tls::{Tls, Trust};
 use mtxfleet_node::effect::{CheckList, PeerToCheck};
 use mtxfleet_node::event::Checked;
 use mtxfleet_wire::NodeId;

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use mtxfleet_ai_client::Tls;
+use mtxfleet_rtsp::tls::Tls;
 use mtxfleet_wire::StreamName;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, timeout};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use mtxfleet_ai_client::{Tls, Trust};
+use mtxfleet_rtsp::tls::{Tls, Trust};
 use mtxfleet_test_support::real_server::{find, wait_for};
 
 use super::*;

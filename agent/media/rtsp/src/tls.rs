@@ -1,4 +1,5 @@
-//! RTSP over TLS (`rtsps://`).
+//! The client side of RTSP over TLS (`rtsps://`). Workers use it to reach the fleet, and agents use it to reach cameras and
+//! their own MediaMTX.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
