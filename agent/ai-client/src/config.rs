@@ -107,7 +107,8 @@ pub struct StreamConfig {
     /// because a camera may send as few as three frames per minute.
     pub open_timeout: Duration,
     /// How long a new leg may take to deliver its first packet. A node that must first pull the stream starts at a
-    /// keyframe. The timeout is extended for cameras that are known to be slow.
+    /// keyframe. The timeout is extended for cameras that are known to be slow. While no leg delivers, it also doubles
+    /// each time a server does not answer in time, up to four times this value.
     pub leg_timeout: Duration,
     /// How long a new leg may run alongside the old leg before all of its tracks must be aligned.
     pub cover_timeout: Duration,

@@ -31,6 +31,10 @@ use memory::{Kind, Memory};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
+/// A server that is too busy to open a leg in time would miss the same timeout on every retry. While no leg delivers,
+/// the timeout therefore doubles after each miss, up to this many times.
+const MAX_TIMEOUT_DOUBLINGS: u32 = 2;
+
 /// A leg that lasted this long resets the back-off, so it is replaced without delay.
 const STEADY: Duration = Duration::from_secs(5);
 
@@ -183,6 +187,8 @@ pub(crate) struct LegChange {
     attempt: Option<Attempt>,
     /// The number of consecutive attempts that failed or produced a short-lived leg.
     failures: u32,
+    /// See [`MAX_TIMEOUT_DOUBLINGS`].
+    timeout_doublings: u32,
     /// Move commands for this stream's legs that cannot be carried out yet.
     commands: VecDeque<(DrainId, LegNotice)>,
     bridge: Option<Bridge>,
@@ -219,6 +225,7 @@ impl LegChange {
             longest_pause: Duration::ZERO,
             attempt: None,
             failures: 0,
+            timeout_doublings: 0,
             commands: VecDeque::new(),
             bridge: None,
             detour: Detour::default(),
@@ -396,7 +403,7 @@ impl LegChange {
     ) {
         let leg = (self.new_id)();
         self.actions.push(Action::Open { leg: leg.clone(), target: target.clone() });
-        let deadline = now.saturating_add(self.limits.leg_timeout);
+        let deadline = now.saturating_add(self.leg_timeout());
         self.attempt = Some(Attempt {
             leg,
             target,
@@ -407,6 +414,10 @@ impl LegChange {
             left,
             errors,
         });
+    }
+
+    const fn leg_timeout(&self) -> Duration {
+        self.limits.leg_timeout.saturating_mul(1 << self.timeout_doublings)
     }
 
     fn packets(&mut self, now: Duration, leg: &LegId) {
@@ -431,7 +442,7 @@ impl LegChange {
         if let Some(old) = old {
             self.actions.push(Action::Close { leg: old });
         }
-        self.since = now;
+        (self.since, self.timeout_doublings) = (now, 0);
         let was_lost = std::mem::replace(&mut self.ever_live, true) && nothing_delivered;
         let moves = attempt.command.as_ref().map_or(0, |command| self.moves_for(&command.drain)) + 1;
         let bridge = self.bridge.take();
@@ -552,9 +563,15 @@ impl LegChange {
                 let errors = self.attempt.take().map_or_else(VecDeque::new, |attempt| attempt.errors);
                 self.open_home(now, errors);
             }
-            Stage::Opening => self.next_target(now, format!("no answer in {:?}", self.limits.leg_timeout)),
+            Stage::Opening => {
+                let why = format!("no answer in {:?}", self.leg_timeout());
+                if self.current.is_none() {
+                    self.timeout_doublings = (self.timeout_doublings + 1).min(MAX_TIMEOUT_DOUBLINGS);
+                }
+                self.next_target(now, why);
+            }
             Stage::Playing => {
-                let timeout = self.limits.leg_timeout.max(self.longest_pause);
+                let timeout = self.leg_timeout().max(self.longest_pause);
                 self.next_target(now, format!("no packet in {timeout:?}"));
             }
             Stage::Joining => {

@@ -193,6 +193,23 @@ fn every_stage_has_a_timeout() {
 }
 
 #[test]
+fn slow_server_gets_more_time_on_each_retry_until_a_leg_delivers() {
+    let mut script = Script::new(LIMITS);
+    let (mut opened, mut allowed) = (ms(0), Vec::new());
+    for _ in 0..4 {
+        let timed_out = script.machine.deadline().expect("a leg is opening");
+        allowed.push((timed_out - opened).as_secs());
+        script.machine.apply(timed_out, Input::Tick);
+        opened = script.machine.deadline().expect("the back-off is running");
+        script.machine.apply(opened, Input::Tick);
+    }
+    assert_eq!(allowed, [10, 20, 40, 40]);
+    script.on(120_000, Input::Packets(&id("9")));
+    assert_eq!(script.order(130_000, "d1", "9", &[("b", true)]), ["open 10 b (b:554)"]);
+    assert_eq!(script.machine.deadline(), Some(ms(140_000)));
+}
+
+#[test]
 fn slow_camera_extends_the_first_packet_timeout() {
     let mut script = Script::live(LIMITS);
     script.machine.set_longest_pause(ms(60_000));
