@@ -85,10 +85,15 @@ class Servers:
             )
 
     def stop(self) -> None:
+        # The balancer's children have their own process groups, but they stay in the session that `spawn` created.
+        sessions = {process.pid for process in self.processes.values()}
         for process in self.processes.values():
-            # The process group includes children, such as the balancer's HAProxy.
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+            process.kill()
+        for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                if os.getsid(pid) in sessions:
+                    os.kill(pid, signal.SIGKILL)
+        for process in self.processes.values():
             process.wait(COMMAND_TIMEOUT)
 
     def check_running(self) -> None:

@@ -19,8 +19,8 @@ use url::Url;
 use crate::config::{CheckedConfig, Credentials};
 use crate::connector::{LegCredentials, NodeConnection};
 use crate::frame::Track;
-use crate::target::Target;
 use crate::leg_error::LegError;
+use crate::target::Target;
 use crate::tracks::{self, Selection};
 
 const USER_AGENT: &str = concat!("mtxfleet-ai-client/", env!("CARGO_PKG_VERSION"));

@@ -104,12 +104,9 @@ const METRICS: [MetricDefinition; 14] = [
         "Frames missed while no leg was delivering and not recovered from a recording.",
         |s, _| Some(s.counters.missed_frames as f64),
     ),
-    (
-        "duplicates_dropped_total",
-        COUNTER,
-        "Frames dropped because another leg had already delivered them.",
-        |s, _| Some(s.counters.duplicates_dropped as f64),
-    ),
+    ("duplicates_dropped_total", COUNTER, "Frames dropped because another leg had already delivered them.", |s, _| {
+        Some(s.counters.duplicates_dropped as f64)
+    }),
     ("replayed_frames_total", COUNTER, "Frames that came from recordings.", |s, _| Some(s.counters.replayed as f64)),
     (
         "gap_seconds",

@@ -16,8 +16,8 @@ use url::Url;
 use crate::agent::get;
 use crate::config::CheckedConfig;
 use crate::leg_change::{Action, Input, LegChange, Limits, State};
-use crate::target::Target;
 use crate::spawn;
+use crate::target::Target;
 
 /// How often the agents are polled for the locations of nodes and legs.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

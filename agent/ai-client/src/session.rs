@@ -20,14 +20,14 @@ use crate::following::Follow;
 use crate::frame::Item;
 use crate::lag::{self, Lag};
 use crate::leg::{Described, Leg, LegItem};
-use crate::leg_error::LegError;
 use crate::leg_change::{Action, Input, Limits, State};
-use crate::target::Target;
+use crate::leg_error::LegError;
 use crate::outage::Outage;
 use crate::playback;
 use crate::redundancy::{LegChanges, Topology, TopologyPoller};
 use crate::replay::Replay;
 use crate::running::{Running, next_item};
+use crate::target::Target;
 use crate::{Error, Status};
 
 mod legs;

@@ -12,9 +12,8 @@ use tokio::task::JoinHandle;
 use tracing::Instrument as _;
 
 use crate::checkpoint::{Start, Store};
-use crate::error::Error;
-use crate::status::Status;
 use crate::config::{CheckedConfig, StreamConfig};
+use crate::error::Error;
 use crate::frame::{Item, Track};
 use crate::items::{Items, NewestItems};
 use crate::lag::Lag;
@@ -22,6 +21,7 @@ use crate::ledger::LedgerEntry;
 use crate::leg::Described;
 use crate::leg_change::State;
 use crate::session::{Outlets, Session};
+use crate::status::Status;
 use crate::uplink::StatusSource;
 use crate::{access, agent, sharing, spawn, uplink};
 

@@ -9,10 +9,10 @@ use mtxfleet_wire::LegId;
 use super::Session;
 use crate::assembly::Assembly;
 use crate::leg::{Described, Leg, LegItem};
-use crate::leg_error::LegError;
 use crate::leg_change::Input;
-use crate::target::Target;
+use crate::leg_error::LegError;
 use crate::running::Running;
+use crate::target::Target;
 use crate::{Error, StreamConfig};
 
 /// A leg counts as silent only after this many frame intervals. This matters for slow cameras, such as three frames per

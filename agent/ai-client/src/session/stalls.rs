@@ -8,9 +8,9 @@ use tokio::task::JoinSet;
 
 use super::Session;
 use crate::config::Via;
-use crate::target::Target;
 use crate::owners;
 use crate::running::Running;
+use crate::target::Target;
 
 /// A new leg that has delivered no video for this long is on a cold path.
 const START_TIMEOUT: Duration = Duration::from_millis(250);

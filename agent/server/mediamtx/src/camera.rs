@@ -9,8 +9,8 @@ mod conversation;
 use std::io;
 use std::time::Duration;
 
-use mtxfleet_rtsp::tls::{Tls, Trust};
 use mtxfleet_node::inventory::Camera;
+use mtxfleet_rtsp::tls::{Tls, Trust};
 use mtxfleet_wire::CameraFault;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use mtxfleet_rtsp::tls::{Tls, Trust};
 use mtxfleet_node::effect::{CheckList, PeerToCheck};
 use mtxfleet_node::event::Checked;
+use mtxfleet_rtsp::tls::{Tls, Trust};
 use mtxfleet_wire::NodeId;
 use tokio::net::TcpStream;
 

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mediamtx_config::Tls;
-use mtxfleet_rtsp::tls::{Tls, Trust};
 use mtxfleet_haproxy::{Balancer, Config, Frontends};
+use mtxfleet_rtsp::tls::{Tls, Trust};
 use mtxfleet_wire::{
     FleetView, Liveness, LoadReport, MemberView, NodeFacts, NodeId, NodeState, Role, ServerHealth, StreamName,
     StreamReport, StreamView, UnixMillis,
