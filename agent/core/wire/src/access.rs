@@ -22,7 +22,9 @@ pub fn split_ticket_user(user: &str) -> (&str, Option<&str>) {
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BasicCredentials {
+    /// The user name.
     pub user: String,
+    /// The password.
     pub password: String,
 }
 
@@ -32,7 +34,7 @@ impl std::fmt::Debug for BasicCredentials {
     }
 }
 
-/// Response of `POST /v1/tickets`.
+/// The response of `POST /v1/tickets`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TicketView {
@@ -49,22 +51,25 @@ pub struct BalancerSession {
     pub user: String,
     /// The client's IP address. Empty if the nodes see the balancer's address instead.
     pub address: String,
+    /// True for a publisher, and false for a reader.
     pub publishes: bool,
+    /// The name of the stream.
     pub stream: String,
     /// Milliseconds since the client authenticated.
     pub age_ms: u64,
 }
 
-/// Body of `POST /v1/revocations/check`.
+/// The body of `POST /v1/revocations/check`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SessionCheck {
     /// The balancer's name.
     pub balancer: String,
+    /// The sessions to check.
     pub sessions: Vec<BalancerSession>,
 }
 
-/// Response of `POST /v1/revocations/check`.
+/// The response of `POST /v1/revocations/check`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SessionCheckResult {
@@ -78,9 +83,13 @@ pub struct SessionCheckResult {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EndedSession {
+    /// When the session was disconnected.
     pub at: UnixMillis,
+    /// The user name.
     pub user: String,
+    /// The name of the stream.
     pub stream: String,
+    /// True for a publisher, and false for a reader.
     pub publishes: bool,
     /// The balancer that held the session. Absent for a session at the node's MediaMTX.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -90,7 +99,7 @@ pub struct EndedSession {
     pub worker: Option<String>,
 }
 
-/// Response of `GET /v1/revocations`.
+/// The response of `GET /v1/revocations`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RevocationsView {

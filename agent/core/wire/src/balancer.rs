@@ -2,10 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Whether a balancer accepts clients.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum BalancerState {
+    /// The balancer is in service.
     #[default]
     Serving,
     /// `mtxfleet balancer` has been stopped, but its child processes still accept and serve clients.
@@ -54,13 +56,15 @@ impl std::fmt::Display for BalancerState {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BalancerStatus {
+    /// The name of the balancer.
     pub balancer: String,
+    /// Whether the balancer is in service.
     pub state: BalancerState,
     /// Whether the balancer has a port for cameras.
     pub serves_cameras: bool,
     /// Whether the balancer has a port for viewers.
     pub serves_viewers: bool,
-    /// Whether the ports are open. They stay open at the start of a drain, until the front has noticed.
+    /// Whether the ports are open. They stay open for `--drain-delay` at the start of a drain.
     pub accepts_connections: bool,
     /// The number of open RTSP connections. Once the ports are closed, it includes HAProxy's connections.
     pub connections: u32,
@@ -84,6 +88,7 @@ pub struct BalancerView {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BalancerReply {
+    /// The operator's request that the balancer has yet to carry out, if any.
     pub request: Option<BalancerRequest>,
 }
 
@@ -91,10 +96,13 @@ pub struct BalancerReply {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BalancerRequest {
+    /// The ID of the request.
     pub id: String,
     /// True to drain, false to return to service.
     pub drain: bool,
+    /// Free text for the balancer's log.
     pub reason: String,
+    /// The number of seconds within which the drain must finish.
     pub within_seconds: Option<u32>,
 }
 
@@ -103,6 +111,7 @@ pub struct BalancerRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BalancerDrainCommand {
+    /// The name of the balancer.
     pub balancer: String,
     /// Drain even if no other balancer can take the clients.
     #[serde(default)]
@@ -122,5 +131,6 @@ pub struct BalancerDrainCommand {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BalancerUndrainCommand {
+    /// The name of the balancer.
     pub balancer: String,
 }

@@ -60,17 +60,29 @@ pub struct CamerasReport {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum CameraFault {
+    /// The camera rejected the credentials.
     Password,
+    /// The camera's user may not read the stream.
     Forbidden,
+    /// The camera has no stream at that path.
     NoSuchStream,
+    /// The camera's host name does not resolve.
     UnknownHost,
+    /// The camera refused the TCP connection.
     Refused,
+    /// The node cannot reach the camera.
     Unreachable,
+    /// The camera accepts the connection but does not respond.
     NoAnswer,
+    /// The port does not speak RTSP.
     NotRtsp,
+    /// The camera's TLS certificate is not trusted.
     Certificate,
+    /// The camera does not support RTSP over TCP.
     NoTcp,
+    /// The camera does not support RTSP over UDP.
     NoUdp,
+    /// The camera has reached its connection limit.
     Busy,
     /// The camera responds correctly to RTSP requests, but MediaMTX receives no media.
     SendsNothing,
@@ -127,6 +139,7 @@ pub struct HandOverRecord {
     /// Workers that were disconnected because they had not moved by the deadline.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub cut: BTreeSet<WorkerId>,
+    /// The duration of the handover.
     pub seconds: f64,
 }
 
@@ -136,7 +149,9 @@ pub struct HandOverRecord {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "Named"))]
 pub struct StreamList {
+    /// The total number of streams.
     pub count: u32,
+    /// The names that fit into the list.
     pub first: Vec<StreamName>,
 }
 

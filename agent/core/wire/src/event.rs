@@ -20,8 +20,11 @@ pub const MAX_WORKER_FILTERS: usize = 100;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FleetEvent {
+    /// The version of this format.
     pub schema: u16,
+    /// The unique ID of the event.
     pub id: EventId,
+    /// When the event occurred.
     pub at: UnixMillis,
     /// The node that the event concerns. A different node may have reported the event.
     pub node: NodeId,
@@ -36,6 +39,7 @@ pub enum EventKind {
     /// A node was seen for the first time.
     #[serde(rename = "node.joined")]
     NodeJoined { role: Role },
+    /// A node entered service, started to drain, or went out of service.
     #[serde(rename = "node.state")]
     NodeStateChanged { from: NodeState, to: NodeState, why: String },
     /// A node stopped responding to gossip. No new connections are sent to it.

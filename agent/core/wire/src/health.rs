@@ -86,6 +86,7 @@ pub struct HealthReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Replaced {
+    /// The cloud instance ID.
     pub instance: InstanceId,
     /// The age of the request when this report was sent. An age is used so that nodes do not depend on each other's
     /// clocks.
@@ -98,8 +99,11 @@ pub struct Replaced {
 #[serde(rename_all = "snake_case", tag = "kind", content = "name")]
 #[cfg_attr(feature = "schema", schemars(rename = "Subject"))]
 pub enum AvailabilitySubject {
+    /// All nodes of one role, which count as available while at least one is in service.
     Cluster(Role),
+    /// One node.
     Node(String),
+    /// One stream.
     Stream(String),
 }
 
@@ -107,7 +111,9 @@ pub enum AvailabilitySubject {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Availability {
+    /// The time during which the subject was available.
     pub available_seconds: u64,
+    /// The time during which the subject was monitored.
     pub watched_seconds: u64,
 }
 
@@ -126,8 +132,11 @@ pub struct AvailabilityLine {
     pub of: AvailabilitySubject,
     /// The start of the current period of uninterrupted availability. Null if the subject is unavailable now.
     pub up_since: Option<UnixMillis>,
+    /// The availability over the last day.
     pub day: Availability,
+    /// The availability over the last week.
     pub week: Availability,
+    /// The availability over the last month.
     pub month: Availability,
 }
 

@@ -62,6 +62,7 @@ impl std::fmt::Display for Phase {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Liveness {
+    /// The node is responding.
     Alive,
     /// The node recently stopped responding. No new connections are sent to it.
     Suspect,
@@ -73,10 +74,15 @@ pub enum Liveness {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MemberView {
+    /// The name of the node.
     pub node: NodeId,
+    /// Whether the node is responding.
     pub liveness: Liveness,
+    /// The node's role, addresses and version. Absent until the node has reported them.
     pub facts: Option<NodeFacts>,
+    /// The node's latest load report.
     pub load: Option<LoadReport>,
+    /// The drain in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainReport>,
     /// The handover in progress, if the node is moving cameras to other nodes while it stays in service.
@@ -94,10 +100,13 @@ pub struct MemberView {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FleetView {
+    /// The name of the fleet.
     pub cluster: String,
     /// The node whose agent sent this response.
     pub seen_by: NodeId,
+    /// When this response was created.
     pub at: UnixMillis,
+    /// The nodes.
     pub members: Vec<MemberView>,
 }
 
@@ -107,6 +116,7 @@ pub struct FleetView {
 pub struct StreamView {
     #[serde(flatten)]
     pub stream: StreamReport,
+    /// The node that has the stream.
     pub node: NodeId,
     /// The cause of the failure, if the camera has sent no data for a while and the agent has probed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,6 +128,7 @@ pub struct StreamView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WorkersView {
+    /// When this response was created.
     pub at: UnixMillis,
     /// The records, sorted by worker and stream. A killed worker stays in the list until its record expires, but its
     /// `updated` time stops advancing.
@@ -138,6 +149,7 @@ pub struct WorkersView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BalancerRecord {
+    /// The name of the balancer.
     pub balancer: String,
     /// Identifies the balancer process. A balancer has two processes while a new one takes over from the old one.
     pub process: u32,
@@ -163,7 +175,9 @@ pub struct UnprotectedClients {
     pub stream: String,
     /// True for cameras and false for viewers.
     pub publishes: bool,
+    /// Why the balancer cannot move these clients.
     pub reason: String,
+    /// The number of clients.
     pub count: u32,
 }
 
@@ -213,6 +227,7 @@ impl std::fmt::Display for BalancerClients<'_> {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "ToldRecords"))]
 pub struct ReportedRecords {
+    /// One record for each stream that the sender reads.
     pub records: Vec<WorkerRecord>,
     /// Present if the sender is `mtxfleet balancer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -317,6 +332,7 @@ pub enum DrainRefusal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReloadView {
+    /// The name of the node.
     pub node: NodeId,
     /// Changed keys that have taken effect, such as `drain.notice`.
     #[serde(rename = "taken")]
@@ -335,6 +351,7 @@ pub struct ReloadView {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", schemars(rename = "ForgetOrder"))]
 pub struct ForgetCommand {
+    /// The name of the camera's stream or of the load balancer.
     pub stream: StreamName,
 }
 
@@ -352,11 +369,15 @@ pub struct Forgotten {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainView {
+    /// The ID of the drain.
     pub drain: DrainId,
+    /// The name of the node.
     pub node: NodeId,
+    /// When the drain started.
     pub started: UnixMillis,
     /// The current phase. Null if the drain has ended.
     pub phase: Option<Phase>,
+    /// The number of seconds since the current phase began.
     pub seconds_in_phase: f64,
     /// The number of seconds until the current phase times out.
     pub seconds_left: f64,
@@ -364,10 +385,12 @@ pub struct DrainView {
     pub waiting_for: Vec<String>,
     /// The completed phases.
     pub phases: Vec<PhaseTime>,
+    /// The state of each worker connection.
     pub legs: Vec<LegOutcome>,
     /// The state of each camera. Present only on ingestion nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cameras: Vec<CameraOutcome>,
+    /// The number of viewers that are still connected.
     pub viewers: u32,
     /// The preview of the drain. Present only in the response to a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]

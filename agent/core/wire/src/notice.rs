@@ -21,6 +21,7 @@ use crate::{DrainId, LegId, NodeId, StreamName, UnixMillis, WorkerId};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Candidate {
+    /// The name of the node.
     pub node: NodeId,
     /// The `host:port` of the node's RTSP server.
     pub rtsp: String,
@@ -52,11 +53,15 @@ pub enum MoveReason {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LegNotice {
+    /// The ID of the worker's connection.
     pub leg: LegId,
+    /// The name of the worker.
     pub worker: WorkerId,
+    /// The name of the stream.
     pub stream: StreamName,
     /// Healthy nodes to move to, best first.
     pub candidates: Vec<Candidate>,
+    /// Why the connection must move.
     #[serde(default)]
     pub reason: MoveReason,
 }
@@ -65,10 +70,13 @@ pub struct LegNotice {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainNotice {
+    /// The ID of the drain.
     pub drain: DrainId,
+    /// The draining node.
     pub node: NodeId,
     /// The time at which the node disconnects the remaining workers.
     pub deadline: UnixMillis,
+    /// The worker connections that will have to move.
     pub legs: Vec<LegNotice>,
 }
 
@@ -78,8 +86,11 @@ pub struct DrainNotice {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "MoveOrder"))]
 pub struct MoveCommand {
+    /// The ID of the drain.
     pub drain: DrainId,
+    /// The draining node.
     pub node: NodeId,
+    /// The worker connections that must move now.
     pub legs: Vec<LegNotice>,
 }
 
@@ -89,6 +100,7 @@ pub struct MoveCommand {
 pub struct StitchCounters {
     /// The number of access units delivered to the application.
     pub frames: u64,
+    /// The number of times that the worker has switched to another connection.
     pub handovers: u64,
     /// The number of handovers in which the two connections could not be proven to align, so that frames may be
     /// missing.
@@ -111,6 +123,7 @@ pub struct StitchCounters {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "report", rename_all = "snake_case")]
 pub enum WorkerReport {
+    /// The worker has received the drain notice.
     Acknowledged {
         drain: DrainId,
         worker: WorkerId,
@@ -132,7 +145,7 @@ pub enum WorkerReport {
         extra_pause_ms: u64,
         counters: StitchCounters,
     },
-    /// The worker receives frames again after its camera was disconnected ([`MoveReason::CameraLeaves`]).
+    /// The worker receives frames again after its camera was disconnected for the reason `camera_leaves`.
     Returned {
         drain: DrainId,
         worker: WorkerId,

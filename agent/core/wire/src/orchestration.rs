@@ -17,7 +17,9 @@ use crate::{ImageId, NodeId, Role, UnixMillis};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanId {
+    /// The orchestrator's term.
     pub epoch: u64,
+    /// The number of the plan within the term.
     pub number: u64,
 }
 
@@ -31,6 +33,7 @@ impl std::fmt::Display for PlanId {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct OrchestratorView {
+    /// The role that this applies to.
     pub role: Role,
     /// The node that currently acts as the orchestrator, if the agent knows one.
     pub leader: Option<NodeId>,
@@ -93,11 +96,15 @@ impl ElectionStatusView {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanView {
+    /// The ID of the plan.
     pub id: PlanId,
     /// The desired number of nodes, counting both serving and launching nodes.
     pub size: u32,
+    /// The nodes to drain.
     pub drains: Vec<PlannedDrain>,
+    /// The policy rule that determined the plan.
     pub rule: String,
+    /// Human-readable reasons for the plan.
     pub reasons: Vec<String>,
 }
 
@@ -105,7 +112,9 @@ pub struct PlanView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlannedDrain {
+    /// The name of the node.
     pub node: NodeId,
+    /// Why the node was chosen.
     pub why: String,
 }
 
@@ -113,22 +122,30 @@ pub struct PlannedDrain {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DecisionView {
+    /// The role that this applies to.
     pub role: Role,
-    /// The node that made the decision. `epoch` is its term, and `number` counts the decisions since its agent started.
+    /// The node that made the decision.
     pub by: NodeId,
+    /// The term of the orchestrator that made the decision.
     pub epoch: Option<u64>,
+    /// The sequence number of the decision since that agent started.
     pub number: u64,
-    /// When the decision was first made. `last` is when it was last repeated, and `count` is how often it was made.
+    /// When the decision was first made.
     pub first: UnixMillis,
+    /// When the decision was last repeated.
     pub last: UnixMillis,
+    /// How many times the decision was made.
     pub count: u64,
+    /// Whether the decision was executed.
     pub effect: DecisionEffect,
+    /// What the orchestrator decided.
     pub outcome: OutcomeView,
     /// The policy rule that determined the outcome: `range`, `load`, `cpu`, `window`, `hold`, `underway` or `schedule`.
     pub rule: String,
     /// The number of nodes that the current load requires, limited to the policy's range. Stabilization windows and
     /// step limits are not applied.
     pub wanted: u32,
+    /// The measurements on which the decision was based.
     pub inputs: InputsView,
     /// The reasons for the decision. The deciding reason comes first.
     pub reasons: Vec<String>,
@@ -152,16 +169,19 @@ pub enum DecisionEffect {
     GrowOnly,
 }
 
+/// What an orchestrator decided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum OutcomeView {
+    /// Keep the current nodes.
     Nothing,
     /// Add capacity by cancelling `cancel` drains and launching `launch` new nodes.
     Grow {
         cancel: u32,
         launch: u32,
     },
+    /// Remove capacity by draining `drain` nodes.
     Shrink {
         drain: u32,
     },
@@ -182,12 +202,17 @@ impl OutcomeView {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct InputsView {
+    /// The number of nodes in service.
     pub serving: u32,
+    /// The number of nodes that are starting.
     pub launching: u32,
+    /// The number of nodes that are draining.
     pub draining: u32,
     /// The number of draining nodes that the orchestrator could return to service.
     pub cancellable: u32,
+    /// The number of unhealthy nodes.
     pub unhealthy: u32,
+    /// The load, with one entry for each metric.
     pub loads: Vec<MetricView>,
     /// The mean CPU utilization of the serving nodes, as a fraction of all cores. Null if any serving node did not
     /// report it.
@@ -228,13 +253,18 @@ pub struct DecisionsReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Control {
+    /// The role that this applies to.
     pub role: Role,
+    /// Whether autoscaling is paused.
     pub paused: bool,
+    /// A counter that increases with every change.
     pub version: u64,
     /// The node whose agent received the request.
     pub by: NodeId,
+    /// The reason that the operator gave.
     #[serde(default)]
     pub why: String,
+    /// When the request was made.
     pub at: UnixMillis,
     /// The role's renewal request. It is gossiped with this value but has its own version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -254,6 +284,7 @@ impl Control {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", schemars(rename = "ControlOrder"))]
 pub struct ControlCommand {
+    /// The role that this applies to.
     pub role: Role,
     /// A free-text reason, which is stored with the request.
     #[serde(default)]
@@ -268,9 +299,11 @@ pub struct ControlCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Renewal {
+    /// A counter that increases with every change.
     pub version: u64,
     /// The version that started this renewal. Stopping and continuing the renewal do not change it.
     pub since: u64,
+    /// Whether an operator has stopped the renewal.
     pub stopped: bool,
     /// Machines with one of these images are replaced, regardless of when they joined. An image that no machine had at
     /// the time of the request is considered new, even if the request named a different image.
@@ -281,8 +314,10 @@ pub struct Renewal {
     pub force: bool,
     /// The node whose agent received the request.
     pub by: NodeId,
+    /// The reason that the operator gave.
     #[serde(default)]
     pub why: String,
+    /// When the request was made.
     pub at: UnixMillis,
 }
 
@@ -301,7 +336,9 @@ impl Renewal {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", schemars(rename = "RenewalOrder"))]
 pub struct RenewalCommand {
+    /// The role that this applies to.
     pub role: Role,
+    /// Whether to start, stop or resume the renewal.
     #[serde(default)]
     pub step: RenewalStep,
     /// For the `begin` step: keep the machines that have this image and replace the others. Agents that do not support

@@ -17,6 +17,7 @@ pub const QUERY_HEADER: &str = "mtxfleet-query";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RecordingsView {
+    /// The name of the stream.
     pub stream: StreamName,
     /// The recorded spans, sorted by start time. Spans from two nodes can overlap if the camera moved between them.
     pub spans: Vec<RecordedSpan>,
@@ -35,6 +36,7 @@ pub struct RecordingsView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RecordedSegment {
+    /// The node that has the file.
     pub node: NodeId,
     /// Identifies an uninterrupted recording run. The value changes whenever recording restarts.
     pub run: String,
@@ -48,6 +50,7 @@ pub struct RecordedSegment {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RecordedSpan {
+    /// The node that has the recording.
     pub node: NodeId,
     /// The start time, according to the node's clock. The same clock timestamps the frames.
     pub start: UnixMillis,
@@ -67,14 +70,19 @@ impl RecordedSpan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeClock {
+    /// The name of the node.
     pub node: NodeId,
+    /// The time on the node's clock.
     pub now: UnixMillis,
 }
 
+/// An ingestion node whose recordings could not be listed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct UnansweredNode {
+    /// The name of the node.
     pub node: NodeId,
+    /// The error.
     pub why: String,
 }
 
@@ -105,6 +113,7 @@ pub struct KeptRecordings {
     pub first: Vec<StreamName>,
     /// The approximate period that the recordings cover. Absent if the agent cannot read the files.
     pub from: Option<UnixMillis>,
+    /// The end of that period.
     pub to: Option<UnixMillis>,
 }
 

@@ -32,6 +32,7 @@ pub struct Attempt<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Refusal {
+    /// The name of the stream.
     pub stream: String,
     /// A human-readable description of the client's address, its action and its user name.
     pub why: String,

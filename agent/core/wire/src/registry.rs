@@ -159,8 +159,11 @@ pub struct LegRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WorkerRecord {
+    /// The name of the worker.
     pub worker: WorkerId,
+    /// The name of the stream.
     pub stream: StreamName,
+    /// The worker's frame and handover counters.
     pub counters: StitchCounters,
     /// The number of RTSP connections that are delivering data.
     #[serde(default)]
@@ -173,6 +176,7 @@ pub struct WorkerRecord {
     /// its application cannot keep up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlog_ms: Option<u64>,
+    /// When the record was last updated.
     pub updated: UnixMillis,
 }
 
@@ -198,10 +202,13 @@ pub enum DrainOutcome {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PhaseTime {
+    /// The phase.
     pub phase: Phase,
+    /// The duration of the phase.
     pub seconds: f64,
     /// Whether the phase reached its deadline while still waiting for the items in `waiting_for`.
     pub timed_out: bool,
+    /// What the phase was still waiting for when it timed out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_for: Vec<String>,
 }
@@ -210,10 +217,15 @@ pub struct PhaseTime {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LegOutcome {
+    /// The ID of the worker's connection.
     pub leg: LegId,
+    /// The name of the worker.
     pub worker: WorkerId,
+    /// The name of the stream.
     pub stream: StreamName,
+    /// Whether the worker acknowledged the drain notice.
     pub acknowledged: bool,
+    /// How the connection ended.
     pub how: LegEnd,
     /// The counters that the worker reported. Null if it reported none.
     pub counters: Option<StitchCounters>,
@@ -225,9 +237,11 @@ pub struct LegOutcome {
     /// recovered from a recording.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missed_frames: Option<u64>,
+    /// The longest gap between two frames during the move, minus the frame interval, in milliseconds.
     pub extra_pause_ms: Option<u64>,
 }
 
+/// How a worker connection ended during a drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -236,7 +250,7 @@ pub enum LegEnd {
     Here,
     /// The worker left voluntarily. The value is its new node, if the worker reported it.
     Moved(Option<NodeId>),
-    /// The node disconnected the worker at the deadline. The worker reconnects through the stable URL.
+    /// The node disconnected the worker at the deadline. The worker reconnects through its configured URL.
     Disconnected,
     /// The camera was moved to another ingestion node, and the worker's connection ended with the camera's connection.
     CameraLeft,
@@ -257,8 +271,11 @@ pub enum CameraSource {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CameraOutcome {
+    /// The name of the stream.
     pub stream: StreamName,
+    /// Whether the camera is pulled or publishes.
     pub source: CameraSource,
+    /// Where the camera is now.
     pub how: CameraEnd,
     /// For a pushed camera, the time from its disconnection until another node received its stream, in milliseconds.
     #[serde(default)]
@@ -273,6 +290,7 @@ pub struct CameraOutcome {
     pub frames_missed: Option<u64>,
 }
 
+/// Where a camera is after a drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -290,10 +308,15 @@ pub enum CameraEnd {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainRecord {
+    /// The version of this format.
     pub schema: u16,
+    /// The ID of the drain.
     pub drain: DrainId,
+    /// The name of the node.
     pub node: NodeId,
+    /// The reason that was given for the drain.
     pub reason: String,
+    /// Whether the drain was requested with `force`.
     pub forced: bool,
     /// Whether the machine was to keep running after the drain.
     #[serde(default)]
@@ -304,10 +327,15 @@ pub struct DrainRecord {
     /// The source of a manual request. Absent for automatic drains and in records from older agents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ordered_by: Option<RequestedBy>,
+    /// Whether the drain completed or was cancelled.
     pub outcome: DrainOutcome,
+    /// When the drain started.
     pub started: UnixMillis,
+    /// When the drain ended.
     pub ended: UnixMillis,
+    /// The duration of each phase.
     pub phases: Vec<PhaseTime>,
+    /// What happened to each worker connection.
     pub legs: Vec<LegOutcome>,
     /// The number of finished connections omitted from `legs`. A client that reconnects constantly can exceed the limit
     /// of that list.
@@ -315,8 +343,9 @@ pub struct DrainRecord {
     pub legs_more: u32,
     /// The number of plain RTSP readers that were disconnected. These readers have no leg ID and cannot be notified.
     pub readers_disconnected: u32,
-    /// The number of viewers that left voluntarily. `viewers_disconnected` counts the rest.
+    /// The number of viewers that left voluntarily.
     pub viewers_left: u32,
+    /// The number of viewers that the node disconnected.
     pub viewers_disconnected: u32,
     /// What happened to each camera. Present only for ingestion nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

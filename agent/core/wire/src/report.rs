@@ -32,6 +32,7 @@ pub const MAX_GOSSIP_VALUE: usize = 60_000;
 /// The number of `streams/` gossip keys across which a node's streams are sharded.
 pub const STREAM_SHARDS: u8 = 16;
 
+/// What a node does in the fleet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
@@ -57,6 +58,7 @@ impl std::fmt::Display for Role {
     }
 }
 
+/// Whether a node is in service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
@@ -90,7 +92,9 @@ impl std::fmt::Display for NodeState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeFacts {
+    /// The version of this format.
     pub schema: u16,
+    /// The node's role.
     pub role: Role,
     /// The availability zone or rack. Empty if unknown.
     pub zone: String,
@@ -106,6 +110,7 @@ pub struct NodeFacts {
     pub agent_check: u16,
     /// The version of mtxfleet.
     pub version: String,
+    /// When the agent started.
     pub started: UnixMillis,
     /// The machine's cloud instance ID. Absent if the machine is not a cloud instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -124,6 +129,7 @@ pub struct NodeFacts {
     /// The path of the agent's configuration file, if it differs from the default for those units.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub config: String,
+    /// The TLS endpoints that the node offers.
     #[serde(default, skip_serializing_if = "NodeTls::is_none")]
     pub tls: NodeTls,
 }
@@ -148,6 +154,7 @@ pub struct NodeTls {
     /// The fingerprint of the certificate that the agent presents to TLS clients on its HTTP port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<String>,
+    /// The endpoint for RTSP over TLS, if MediaMTX has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rtsps: Option<Rtsps>,
     /// Whether HLS, WHEP and RTMP are served only over TLS.
@@ -183,6 +190,7 @@ pub enum ServerHealth {
     /// The agent has not polled MediaMTX yet.
     #[default]
     Unknown,
+    /// MediaMTX responded normally.
     Up,
     /// The connection failed or the request timed out.
     #[serde(rename = "away")]
@@ -196,7 +204,9 @@ pub enum ServerHealth {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LoadReport {
+    /// Whether the node is in service.
     pub state: NodeState,
+    /// Whether MediaMTX is responding.
     pub server: ServerHealth,
     /// On an ingestion node, the number of owned streams that are ready, plus pulled cameras that are not responding.
     pub cameras: Option<u32>,
@@ -211,6 +221,7 @@ pub struct LoadReport {
     /// The inbound bitrate. Cameras that are moving are included only as far as `cameras` counts them, because their
     /// next owner also reports them.
     pub inbound: Option<Bitrate>,
+    /// The outbound bitrate.
     pub outbound: Option<Bitrate>,
     /// The number of packets that MediaMTX discarded because a reader was too slow, since the agent started.
     #[serde(default)]
@@ -290,6 +301,7 @@ pub struct LoadReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StreamReport {
+    /// The name of the stream.
     pub name: StreamName,
     /// True on the ingestion node that receives the stream from its camera.
     pub owned: bool,
@@ -331,7 +343,9 @@ impl StreamReport {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Leg {
+    /// The name of the worker.
     pub worker: WorkerId,
+    /// The ID of the worker's connection.
     pub leg: LegId,
 }
 
@@ -340,9 +354,13 @@ pub struct Leg {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainReport {
+    /// The ID of the drain.
     pub id: DrainId,
+    /// The current phase.
     pub phase: Phase,
+    /// When the drain started.
     pub started: UnixMillis,
+    /// The latest time at which the drain will end.
     pub deadline: UnixMillis,
     /// The nodes that take over. The indices in `streams` refer to this list.
     pub nodes: Vec<NodeId>,

@@ -30,13 +30,16 @@ pub struct SettingsReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SettingsVersion {
+    /// The name of the version, such as `14-6bf7dacf`.
     pub version: SettingsId,
     /// The version on which this version is based.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<SettingsId>,
+    /// When the change was made.
     pub at: UnixMillis,
     /// The author of the change.
     pub by: String,
+    /// The reason for the change.
     pub why: String,
     /// Whether this version lost a conflict with a concurrent change, and no operator has resolved the conflict yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -64,9 +67,11 @@ pub struct SettingsView {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "StrangerView"))]
 pub struct UnauthenticatedClientView {
+    /// The name of the stream.
     pub stream: String,
     /// True for a publisher, false for a reader.
     pub publishes: bool,
+    /// The protocol that the client uses.
     pub protocol: String,
     /// The client's `host:port`, as seen by MediaMTX.
     pub address: String,
@@ -84,10 +89,12 @@ pub struct SettingsCommand {
     /// different version is now in effect.
     #[serde(default)]
     pub from: Option<SettingsId>,
+    /// The complete new settings, as TOML.
     pub text: String,
     /// The author of the change, which is recorded in the history.
     #[serde(default)]
     pub by: String,
+    /// The reason for the change, which is recorded in the history.
     #[serde(default)]
     pub why: String,
     /// Versions that lost a conflict and that this change marks as resolved, so that they are no longer reported.

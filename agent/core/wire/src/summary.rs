@@ -42,6 +42,7 @@ impl std::fmt::Display for Severity {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "Concerned"))]
 pub struct Subject {
+    /// The name of the node, camera or worker, or the address.
     pub name: String,
     /// Details that are specific to this subject. It may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -64,6 +65,7 @@ pub struct Problem {
     /// The problem's ID, such as `node_dead`. It is also the `problem` label of the `mtxfleet_problems` metric and the
     /// heading in the runbook.
     pub problem: String,
+    /// How serious the problem is.
     pub severity: Severity,
     /// The affected subjects, up to a limit of 20.
     pub concerns: Vec<Subject>,
@@ -93,10 +95,13 @@ impl Problem {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HealthView {
+    /// The version of this format.
     pub schema: u16,
+    /// The name of the fleet.
     pub cluster: String,
     /// The node whose agent sent this response.
     pub seen_by: NodeId,
+    /// When this response was created.
     pub at: UnixMillis,
     /// Whether the fleet is healthy. A healthy fleet can still have notes.
     #[serde(rename = "well")]
@@ -120,6 +125,7 @@ impl HealthView {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "Finding"))]
 pub struct ProblemReport {
+    /// The problem's ID.
     pub problem: String,
     #[serde(flatten)]
     pub subject: Subject,

@@ -29,11 +29,11 @@ const MAX_NAME_CHARS: usize = 200;
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct SessionQuery {
-    /// The session's stream. Without it, only `revision` is of use.
+    /// The session's stream. Omit it to fetch only `revision`.
     stream: Option<String>,
     /// The user name that the node accepted.
     user: Option<String>,
-    /// The client's IP address, if the nodes are told it.
+    /// The client's IP address, if the balancer forwards client addresses to the nodes.
     address: Option<String>,
     /// Whether the client publishes.
     publishes: Option<bool>,
@@ -43,7 +43,7 @@ struct SessionQuery {
 
 pub(super) fn add_to(api: &mut Routes) {
     api.post("/v1/tickets", ticket)
-        .summary("Exchanges a user's password for credentials that this node's MediaMTX verifies without Argon2.")
+        .summary("Exchanges a user's password for a ticket, which this node's MediaMTX can verify quickly.")
         .details(
             "Balancers call this. A ticket has the permissions and networks of its user, and is valid for as long as the \
              password. A wrong password gets a ticket that MediaMTX refuses.",
@@ -52,19 +52,19 @@ pub(super) fn add_to(api: &mut Routes) {
         .body::<BasicCredentials>()
         .returns::<TicketView>();
     api.post("/v1/revocations/check", check)
-        .summary("Tells a balancer which of its sessions have lost their access.")
+        .summary("Returns those of a balancer's sessions whose access has been revoked.")
         .details("A balancer polls with an empty list, and sends its sessions when `revision` has changed.")
         .needs(RequiredAuth::Worker)
         .body::<SessionCheck>()
         .returns::<SessionCheckResult>();
     api.get("/v1/revocations/check", check_one)
-        .summary("Tells a balancer without the worker token whether one session has lost its access.")
+        .summary("Returns whether one session's access has been revoked, for a balancer that has no worker token.")
         .details("`revoked` is `[0]` or empty. The session is not recorded in `/v1/revocations`.")
         .query::<SessionQuery>()
         .returns::<SessionCheckResult>();
     api.get("/v1/revocations", ended)
         .summary("Lists the sessions that were disconnected because their access was revoked.")
-        .details("It has the sessions of this node, and those of balancers that asked this agent.")
+        .details("The list contains the sessions of this node, and those that balancers have checked with this agent.")
         .needs(RequiredAuth::Operator)
         .returns::<RevocationsView>();
 }

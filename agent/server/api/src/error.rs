@@ -55,6 +55,7 @@ pub(super) struct ApiProblem {
 pub(super) struct NotReady {
     /// Always false.
     pub ready: bool,
+    /// Human-readable reasons.
     pub reasons: Vec<String>,
 }
 

@@ -189,7 +189,7 @@ impl Page<'_> {
             let named = &self.schemas[name];
             // Simple wrappers around a string or number get no section of their own.
             match (name, named["type"].as_str()) {
-                ("UnixMillis", _) => return "ms since 1970".to_owned(),
+                ("UnixMillis", _) => return "Unix time in ms".to_owned(),
                 ("Bitrate", _) => return "bit/s".to_owned(),
                 (_, Some("string")) if named["enum"].is_null() => return "text".to_owned(),
                 _ => {}
@@ -218,7 +218,7 @@ impl Page<'_> {
         match kind {
             "string" => "text".to_owned(),
             "integer" => "number".to_owned(),
-            "boolean" => "true, false".to_owned(),
+            "boolean" => "boolean".to_owned(),
             "array" => format!("list of {}", self.kind(&schema["items"])),
             "object" if schema["properties"].is_null() => "map".to_owned(),
             "object" => self.inlined(schema),

@@ -72,6 +72,7 @@ pub(crate) struct PlaybackQuery {
     duration: Option<f64>,
     /// Together with `segment`, selects a segment file, or the next one in the same run. Takes precedence over `start`.
     run: Option<String>,
+    /// The number of a segment file within `run`.
     segment: Option<u64>,
     /// With `segment`, the byte offset at which to resume.
     #[serde(default)]
