@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use mtxfleet_wire::{
     BalancerDrainCommand, BalancerRecord, CameraEnd, CameraOutcome, CameraSource, DrainCommand, DrainId, DrainOutcome,
-    DrainPreview, DrainRecord, DrainRefusal, DrainView, MoveReason, NodeId, Phase,
+    DrainPreview, DrainRecord, DrainRefusal, DrainView, MoveReason, NodeId, Phase, StreamName,
 };
 
 use super::api::{AGENT_RESTART_TIMEOUT, AgentAccess, Api, POLL_INTERVAL, wait_for};
@@ -16,8 +16,11 @@ use super::output::{counted, print_json, print_result, print_text};
 use crate::config::units;
 use crate::node::drain::summary::{clients, viewers_behind};
 
-/// A progress line in which only numbers changed is printed again after this many polls (5 s).
-const POLLS_PER_REPEAT: u32 = 20;
+/// A progress line in which only numbers changed is printed again after this many polls (10 s).
+const POLLS_PER_REPEAT: u32 = 40;
+
+/// Once a phase has lasted this long, the command prints what the phase is waiting for.
+const SLOW_PHASE_SECONDS: f64 = 2.0;
 
 #[derive(Debug, clap::Args)]
 pub struct Drain {
@@ -64,7 +67,7 @@ impl Drain {
             return balancer.drain(command, self.wait, self.json).await;
         }
         let node = api.for_node(self.node.as_ref()).await?;
-        let mut what = "has started";
+        let mut what = "Draining";
         let request = DrainCommand { force, keep, reason, dry_run, within_seconds, ..DrainCommand::default() };
         let view = match node.request_drain(&request).await? {
             Ok(view) => view,
@@ -72,16 +75,16 @@ impl Drain {
             Err(DrainRefusal::AlreadyDraining { drain })
                 if self.wait || !dry_run && (keep || within_seconds.is_some()) =>
             {
-                what = "is already in progress";
+                what = "Already draining";
                 join(&node, &drain).await?
             }
             Err(refusal) => return refused("cannot drain", &refusal, self.json),
         };
-        let begun = format!("drain {} of {} {what}\n", view.drain, view.node);
+        let begun = format!("{what} {} (drain {}).\n", view.node, view.drain);
         if !self.wait {
             let text = match &view.outlook {
                 Some(preview) => describe_preview(&view, preview, &node.balancers().await),
-                None => begun,
+                None => format!("{begun}To follow the drain, run `mtxfleet drain {} --wait`.\n", view.node),
             };
             return print_result(self.json, &view, text);
         }
@@ -95,7 +98,7 @@ impl Drain {
 /// Returns the state of the drain that is already in progress.
 pub(super) async fn join(node: &Api, drain: &DrainId) -> anyhow::Result<DrainView> {
     let in_progress = node.drain().await?.filter(|view| view.drain == *drain);
-    in_progress.ok_or_else(|| Exit::Busy.with(format!("drain {drain} is still waiting for admission; try again")))
+    in_progress.ok_or_else(|| Exit::Busy.with(format!("the fleet is still checking whether drain {drain} may start; run the command again")))
 }
 
 /// Reports a refused request. Always returns an error with the exit code [`Exit::Refused`].
@@ -125,10 +128,12 @@ fn describe_preview(view: &DrainView, preview: &DrainPreview, balancers: &[Balan
         };
         text += &format!("  {reader} {how}\n");
     }
+    let is_held = |stream: &StreamName| balancers.iter().any(|record| record.cameras.contains(stream));
     for camera in &view.cameras {
         let how = match camera.source {
-            CameraSource::Pulled => "would be pulled by another node first",
-            CameraSource::Pushed => "would have to reconnect, unless it publishes through `mtxfleet balancer`",
+            CameraSource::Pulled => "would move to another node, which connects to it first",
+            CameraSource::Pushed if is_held(&camera.stream) => "would be moved by its balancer and stay connected",
+            CameraSource::Pushed => "would have to reconnect, unless `mtxfleet balancer` can move it",
         };
         text += &format!("  camera {} {how}\n", camera.stream);
     }
@@ -161,7 +166,7 @@ pub(super) async fn watch(node: &Api, mut view: DrainView, json: bool) -> anyhow
     let balancers = node.balancers().await;
     loop {
         if !json {
-            progress.show(&view)?;
+            print_text(progress.update(&view))?;
         }
         if let Some(record) = &view.record {
             print_result(json, record, summary(record, &balancers))?;
@@ -180,49 +185,42 @@ pub(super) async fn watch(node: &Api, mut view: DrainView, json: bool) -> anyhow
 #[derive(Default)]
 struct Progress {
     ended: usize,
-    phase: Option<Phase>,
     waiting_for: String,
     polls_since_print: u32,
 }
 
 impl Progress {
-    fn show(&mut self, view: &DrainView) -> anyhow::Result<()> {
+    /// Returns the lines to print: one for each phase that has ended, and what a slow phase is waiting for.
+    fn update(&mut self, view: &DrainView) -> String {
+        let mut text = String::new();
         for phase in view.phases.iter().skip(self.ended) {
             let how = if phase.timed_out { "timed out" } else { "done" };
-            print_text(format!(
-                "  {}/5 {:<17} {how} after {:.1} s\n",
-                phase.phase.number(),
-                phase.phase,
-                phase.seconds
-            ))?;
-            for reason in &phase.waiting_for {
-                print_text(format!("        still waiting: {reason}\n"))?;
-            }
-        }
-        self.ended = view.phases.len();
-        if let Some(phase) = view.phase.filter(|phase| self.phase != Some(*phase)) {
-            print_text(format!("  {}/5 {phase:<17} ...\n", phase.number()))?;
+            text += &phase_line(phase.phase, &format!("{how} after {:.1} s", phase.seconds));
+            text.extend(phase.waiting_for.iter().map(|reason| format!("        still waiting: {reason}\n")));
             self.waiting_for.clear();
         }
-        self.phase = view.phase;
-        let Some(first) = view.waiting_for.first() else { return Ok(()) };
-        let more = match view.waiting_for.len() - 1 {
-            0 => String::new(),
-            more => format!(" (and {more} more)"),
+        self.ended = view.phases.len();
+        let slow_phase = view.phase.filter(|_| view.seconds_in_phase >= SLOW_PHASE_SECONDS);
+        let (Some(phase), Some(first)) = (slow_phase, view.waiting_for.first()) else { return text };
+        let line = match view.waiting_for.len() - 1 {
+            0 => first.clone(),
+            more => format!("{first} (and {more} more)"),
         };
-        let line = format!("{first}{more}");
         // Limit how often a line is repeated when only its numbers change, as in a countdown.
         let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
         let same = self.waiting_for.replace(is_numeric, "") == line.replace(is_numeric, "");
         self.polls_since_print += 1;
-        if line == self.waiting_for || (same && self.polls_since_print < POLLS_PER_REPEAT) {
-            return Ok(());
+        if line != self.waiting_for && (!same || self.polls_since_print >= POLLS_PER_REPEAT) {
+            text += &phase_line(phase, &line);
+            self.waiting_for = line;
+            self.polls_since_print = 0;
         }
-        print_text(format!("        {line}\n"))?;
-        self.waiting_for = line;
-        self.polls_since_print = 0;
-        Ok(())
+        text
     }
+}
+
+fn phase_line(phase: Phase, status: &str) -> String {
+    format!("  {}/5 {phase:<17} {status}\n", phase.number())
 }
 
 /// Summarizes a finished drain in a few sentences, followed by one line per affected camera.
@@ -266,5 +264,28 @@ fn camera_line(camera: &CameraOutcome) -> String {
             format!("  {stream} was disconnected and has not reconnected to another node\n")
         }
         (CameraEnd::Here, _) => format!("  {stream} was not handed over\n"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_slow_phase_says_what_it_is_waiting_for() {
+        let mut progress = Progress::default();
+        let mut update = |seconds_in_phase: f64| {
+            let view = json!({
+                "drain": "d1.1", "node": "d1", "started": 1, "phase": "load_balancer", "seconds_in_phase": seconds_in_phase,
+                "seconds_left": 9.0, "waiting_for": ["a", "b"], "legs": [], "viewers": 0,
+                "phases": [{ "phase": "pre_notification", "seconds": 0.2, "timed_out": false }],
+            });
+            progress.update(&serde_json::from_value(view).expect("valid"))
+        };
+        assert_eq!(update(0.5), "  1/5 pre-notification  done after 0.2 s\n");
+        assert_eq!(update(3.0), "  2/5 load balancer     a (and 1 more)\n");
+        assert_eq!(update(3.5), "");
     }
 }

@@ -13,7 +13,7 @@ pub fn render(view: &HealthView) -> String {
         };
         let Problem { severity, problem, explanation: means, remedy: helps, .. } = problem;
         text += &format!(
-            "\n{severity:<8}  {problem}: {}{more}\n          {means}\n          -> {helps}\n",
+            "\n{severity:<8}  {problem}: {}{more}\n          {means}\n          Next step: {helps}\n",
             subjects.join(", ")
         );
     }
@@ -53,7 +53,7 @@ mod tests {
         };
         let expected = "Problems found: 1 critical.\n\n\
                         critical  camera_gone: cam1, cam2, cam3, cam4, cam5, cam6, cam7 and 3 more\n          \
-                        No node has the camera.\n          -> mtxfleet streams\n";
+                        No node has the camera.\n          Next step: mtxfleet streams\n";
         assert_eq!(render(&view(vec![problem])), expected);
     }
 }

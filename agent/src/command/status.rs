@@ -105,7 +105,7 @@ fn render(fleet: &FleetView) -> String {
         .column("REDIS", |member| metric(member, |load| Some(if load.redis? { "yes" } else { "no" })))
         .column("DRAIN", |member| or_dash(drain(member)));
     let nodes = super::output::counted(fleet.members.len(), "node");
-    format!("fleet {} as seen by {}, {nodes}\n\n{}", fleet.cluster, fleet.seen_by, shown.table)
+    format!("The fleet \"{}\" has {nodes}, as seen by {}.\n\n{}", fleet.cluster, fleet.seen_by, shown.table)
 }
 
 /// Formats one metric of a node. A dead node's last report is stale, so its metrics are shown as unknown.
@@ -161,7 +161,7 @@ mod tests {
         let shown = fetch_status(&agent(Router::new().route("/v1/fleet", get(fleet))).await).await.expect("it answers");
         assert!(
             shown.starts_with("health summary unavailable: the agent returned 404")
-                && shown.contains("fleet a as seen by d1"),
+                && shown.contains("has 0 nodes, as seen by d1"),
             "{shown}"
         );
     }

@@ -1,5 +1,7 @@
 //! `mtxfleet streams` lists every stream with its owner and its readers on each node.
 
+use std::collections::BTreeSet;
+
 use mtxfleet_wire::{BalancerClients, BalancerRecord, StreamName, StreamView, UnprotectedClients};
 use serde::Serialize;
 
@@ -7,6 +9,7 @@ use super::api::{Api, Listing};
 use super::output::{print_json, print_text};
 use super::table::{Table, age, or_dash};
 use crate::adapter::clock::Clock;
+use crate::node::drain::summary::viewers_behind;
 
 /// One row of the JSON output.
 #[derive(Serialize)]
@@ -66,6 +69,13 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         let through = BalancerClients::of(&balancers, Some(&view.stream.name)).to_string();
         (!through.is_empty() && owner(&view.stream.name) == Some(&view.node)).then_some(through)
     };
+    // A balancer reads a stream from one node for all of its viewers.
+    let viewers = |view: &StreamView| {
+        let reading: BTreeSet<&str> =
+            view.stream.legs.iter().filter_map(|leg| leg.worker.balancer_among(&balancers)).collect();
+        let behind = reading.into_iter().map(|balancer| viewers_behind(balancer, &view.stream.name, &balancers));
+        behind.fold(view.stream.readers, u32::saturating_add)
+    };
     let yes = |what: bool| if what { "yes" } else { "no" };
     let shown = Table::of(&streams)
         .column("STREAM", |view| &view.stream.name)
@@ -77,7 +87,7 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         .column("WORKERS", |view| {
             view.stream.legs.iter().filter(|leg| leg.worker.balancer_among(&balancers).is_none()).count()
         })
-        .column("READERS", |view| view.stream.readers)
+        .column("VIEWERS", viewers)
         .column("AGE", |view| or_dash((view.stream.since.0 > 0).then(|| age(now.since(view.stream.since)))))
         .column("BALANCERS", |view| or_dash(through(view)))
         .column("PROBLEM", |view| view.why.as_ref().map(ToString::to_string).unwrap_or_default());
@@ -86,6 +96,6 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     if lines.is_empty() {
         Ok(())
     } else {
-        print_text(format!("\nA drain of their node will disconnect these clients:{lines}"))
+        print_text(format!("\nThese clients cannot be moved, so a drain will disconnect them:{lines}"))
     }
 }
