@@ -50,7 +50,7 @@ pub(crate) enum Command {
     Apply(apply::Apply),
     /// Show the health of the fleet and its nodes.
     Status(status::Status),
-    /// List streams with their owners and readers.
+    /// List the streams, with the nodes that carry them and their viewers.
     Streams(Listing),
     /// List when a stream was recorded, on which nodes, and where the gaps are.
     Recordings(recordings::Recordings),
@@ -70,7 +70,7 @@ pub(crate) enum Command {
     Protect(NodeArgs),
     /// Allow autoscaling to drain a protected node again.
     Unprotect(NodeArgs),
-    /// Show the uptime of clusters, nodes and streams over the last day, week and month.
+    /// Show the uptime of roles, nodes and streams over the last day, week and month.
     Availability(Listing),
     /// Stop reporting a decommissioned camera or load balancer as missing.
     Forget(forget::Forget),

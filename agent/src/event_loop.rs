@@ -63,8 +63,7 @@ pub(crate) struct EventLoop {
 /// The gossip task has stopped. The agent must exit, because an isolated agent must not hold a lease or appear healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "gossip has stopped, so this agent is cut off from its peers; exiting so that it can be restarted \
-     (systemd does this with Restart=on-failure). See the log above for the cause"
+    "gossip has stopped, so this agent cannot reach other nodes; exiting so that systemd can restart it. See the log above for the cause"
 )]
 pub struct GossipEnded;
 

@@ -25,15 +25,17 @@ pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, cluster_min
     }
     let under = |min: u32| cluster_min.filter(|cluster_min| min < *cluster_min);
     if let Some(cluster_min) = under(policy.min) {
-        let problem =
-            format!("{} is below {cluster_min_key} ({cluster_min}), which no drain may go under; raise it", policy.min);
+        let problem = format!(
+            "{} is below {cluster_min_key} ({cluster_min}), the number of nodes that must stay in service; raise it",
+            policy.min
+        );
         section.refuse("min", problem);
         return policy;
     }
     for schedule in &policy.schedules {
         if let Some(cluster_min) = schedule.min.and_then(under) {
             let problem = format!(
-                "{:?}: its min is below {cluster_min_key} ({cluster_min}), which no drain may go under; raise it",
+                "{:?}: its min is below {cluster_min_key} ({cluster_min}), the number of nodes that must stay in service; raise it",
                 schedule.name
             );
             section.refuse("schedule", problem);

@@ -105,8 +105,9 @@ fn parse_metric_docs(text: &str) -> MetricDocs<'_> {
 
 #[test]
 fn generated_pages_contain_no_rust_paths_or_empty_defaults() {
-    let is_rust_path =
-        |word: &&str| word.split_once("::").is_some_and(|(_, rest)| rest.starts_with(|c: char| c.is_ascii_alphabetic()));
+    let is_rust_path = |word: &&str| {
+        word.split_once("::").is_some_and(|(_, rest)| rest.starts_with(|c: char| c.is_ascii_alphabetic()))
+    };
     // The metrics page names the worker library's Rust API on purpose.
     for (name, page) in pages().into_iter().filter(|(name, _)| *name != "ref/metrics.md") {
         assert_eq!(page.split_whitespace().find(is_rust_path), None, "docs/{name}");

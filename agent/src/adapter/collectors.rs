@@ -20,36 +20,34 @@ metrics! {
     counter PROBES = "mtxfleet_gossip_probes_total",
         "Liveness probes and probe responses.";
     counter DOUBTS = "mtxfleet_gossip_indirect_probes_total",
-        "Times that this node asked all peers to probe a node that did not respond.";
+        "Number of times that this node asked the other nodes to probe a node that did not respond.";
     counter OLD_KEY = "mtxfleet_gossip_opened_with_old_key_total",
-        "Datagrams that could only be decrypted with the second cluster key. This increases until a key \
-         rotation is complete.";
+        "Gossip datagrams that could only be decrypted with `cluster.next_key`. The count increases until a key rotation is complete.";
     counter FAILURES = "mtxfleet_gossip_failures_total",
         "Gossip errors. Labels: `kind`: `send`, `receive`, `unreadable_value`, `oversize_value`, \
          `seed_lookup`.";
-    counter REDIRECTS = "mtxfleet_resolver_redirects_total", "MediaMTX requests that the resolver redirected to the stream's owner.";
+    counter REDIRECTS = "mtxfleet_resolver_redirects_total", "Stream requests from the local MediaMTX that the agent redirected to the ingestion node that has the stream.";
     counter UNKNOWN = "mtxfleet_resolver_unknown_total",
-        "MediaMTX requests that timed out because the stream had no known owner.";
+        "Stream requests from the local MediaMTX that timed out because no ingestion node had the stream.";
     counter RESOLVER_REFUSED = "mtxfleet_resolver_refused_total",
         "Connections and requests that the resolver rejected. Labels: `reason`: `own_address`, `connections`, `held_questions`, \
          `garbage`, `oversize`, `slow`.";
-    counter RELAYED = "mtxfleet_relay_opened_total", "MediaMTX requests that the resolver served by relaying the stream.";
+    counter RELAYED = "mtxfleet_relay_opened_total", "Stream requests from the local MediaMTX that the agent served by relaying the stream.";
     counter RELAY_FULL = "mtxfleet_relay_overflow_total",
         "Streams that were redirected instead of relayed because `relay_max_streams` was reached.";
-    counter RELAY_NOT_OPENED = "mtxfleet_relay_not_opened_total", "Streams that the relay could not open on their owner.";
+    counter RELAY_NOT_OPENED = "mtxfleet_relay_not_opened_total", "Streams that the relay could not open on their ingestion node.";
     counter RELAY_PACKETS = "mtxfleet_relay_packets_total", "RTP packets relayed to MediaMTX.";
     counter RELAY_DISCARDED = "mtxfleet_relay_discarded_packets_total",
         "RTP packets dropped because MediaMTX read too slowly.";
     counter RELAY_HANDOVERS = "mtxfleet_relay_handovers_total",
-        "Owner changes of relayed streams. The label is `false` if the relay could not prove that no packet \
-         was lost. Labels: `proven`.";
-    counter RELAY_LOST = "mtxfleet_relay_lost_packets_total", "RTP packets that the relay never received from any owner, for example after a crash.";
+        "Moves of a relayed stream to another ingestion node. The label is `false` if packets may have been lost in the move. Labels: `proven`.";
+    counter RELAY_LOST = "mtxfleet_relay_lost_packets_total", "RTP packets that the relay never received from any ingestion node, for example after a crash.";
     counter POLLS = "mtxfleet_agent_check_polls_total",
         "Agent checks received from load balancers. Labels: `outcome`: `answered`, `refused`, `broken`.";
     gauge NOT_GOSSIPED = "mtxfleet_gossip_streams_not_gossiped",
         "Streams that are omitted from this node's gossip report, or listed without all of their workers, \
          because the report is full.";
-    gauge HOLDING = "mtxfleet_resolver_pending_requests", "MediaMTX requests that are waiting for the stream's owner to become known.";
+    gauge HOLDING = "mtxfleet_resolver_pending_requests", "Stream requests from the local MediaMTX that are waiting for an ingestion node to have the stream.";
     gauge RELAY_STREAMS = "mtxfleet_relay_streams",
         "Streams that are being relayed to this node's MediaMTX (`distribution.source = \"relay\"`).";
 }

@@ -80,7 +80,8 @@ impl Diagnostics {
         let mut found = self.startup_problems.clone();
         found.extend(self.finders.iter().flat_map(|finder| finder()));
         if let Some(now) = *self.moved_to.borrow() {
-            let why = format!("its name now resolves to {now}, but it advertises {}", self.advertised.ip());
+            let why =
+                format!("the node's host name now resolves to {now}, but the node advertises {}", self.advertised.ip());
             found.push(kinds::ADDRESS_CHANGED.found(&self.node, why));
         } else if self.was_local && !is_local(self.advertised.ip()) {
             let why =
@@ -198,7 +199,7 @@ mod tests {
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
         let problems = world.node.health_view(world.now, "fleet").problems;
         for (problem, concerned) in [
-            ("address_changed", "me (its name now resolves to 10.0.0.9, but it advertises 10.0.0.7)"),
+            ("address_changed", "me (the node's host name now resolves to 10.0.0.9, but the node advertises 10.0.0.7)"),
             ("address_family", "me (gossip.listen is [::1]:7946)"),
         ] {
             let expected =

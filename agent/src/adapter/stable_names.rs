@@ -32,8 +32,7 @@ const MAX_ADDRESSES: usize = 16;
 metrics! {
     METRICS;
     gauge NAMES = "mtxfleet_stable_names",
-        "Number of names in `balancer.names`, by DNS lookup result on this node. The problem `name_astray` \
-         reports names with wrong addresses. Labels: `leads`: `somewhere`, `nowhere`, `unknown`.";
+        "Number of DNS names in `balancer.names`, by whether this node can resolve them to an address. Labels: `leads`: `somewhere`, `nowhere`, `unknown`.";
 }
 
 /// The values of `balancer.names` and `balancer.addresses`.

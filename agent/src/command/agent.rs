@@ -117,8 +117,7 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal, signa
     tokio::select! {
         ended = EventLoop::new(clock, config.cluster.name.to_string(), node, edges, pace).run(first, stop) => ended?,
         last = gossip.later_start.wait() => {
-            tracing::warn!("peers have seen a later start time for this node, so its clock was ahead then or is behind \
-             now; restarting the agent");
+            tracing::warn!("other nodes remember a later start time for this agent, which means that this machine's clock has jumped backwards; restarting the agent");
             restart_after = Some(*last);
         }
         address = moves => {

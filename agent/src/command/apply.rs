@@ -157,7 +157,7 @@ fn needs_attention(load: &LoadReport) -> bool {
 /// Explains why this command does not undrain the node.
 async fn skip_reason(agent: &Api, node: &NodeId) -> String {
     if agent.load().await.is_ok_and(|load| load.state == NodeState::Active) {
-        return format!("{node} is back in service: its drain was ended by another request");
+        return format!("{node} is back in service, because another command cancelled its drain");
     }
     format!(
         "{node} remains drained because this command did not start its drain; run `mtxfleet undrain {node}` to \

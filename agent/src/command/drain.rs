@@ -98,7 +98,9 @@ impl Drain {
 /// Returns the state of the drain that is already in progress.
 pub(super) async fn join(node: &Api, drain: &DrainId) -> anyhow::Result<DrainView> {
     let in_progress = node.drain().await?.filter(|view| view.drain == *drain);
-    in_progress.ok_or_else(|| Exit::Busy.with(format!("the fleet is still checking whether drain {drain} may start; run the command again")))
+    in_progress.ok_or_else(|| {
+        Exit::Busy.with(format!("the fleet is still checking whether drain {drain} may start; run the command again"))
+    })
 }
 
 /// Reports a refused request. Always returns an error with the exit code [`Exit::Refused`].

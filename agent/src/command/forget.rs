@@ -45,8 +45,7 @@ impl Forget {
         );
         ensure!(
             knew > 0,
-            "no agent knows {name}; `mtxfleet status` lists what is missing, and `mtxfleet availability` \
-             lists all cameras"
+            "no agent knows a camera or load balancer named {name}; run `mtxfleet status` to see the names that are reported as missing"
         );
         Ok(())
     }

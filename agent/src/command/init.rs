@@ -145,8 +145,7 @@ impl Init {
             || settings.seeds().is_empty() && settings.get("cloud").is_none() && settings.get("access").is_none();
         ensure!(
             restored.is_none() || settings.seeds().is_empty() && !open,
-            "a backup starts a fleet with its saved settings, so --join and --open do not apply; use `mtxfleet restore` for a \
-             running fleet"
+            "--join and --open cannot be used with a backup, which creates a new fleet; to restore into a running fleet, use `mtxfleet restore`"
         );
         let secrets = secrets(&mut settings, &dir, is_new_fleet)?;
         if is_new_fleet && !open && restored.is_none() {
@@ -246,7 +245,7 @@ fn render(mut config: Config, own_settings: Option<&str>) -> anyhow::Result<Stri
     {
         // MediaMTX deletes expired files as soon as it starts, and the default retention is five minutes.
         eprintln!(
-            "note: {} already has recordings, so none are deleted until recording.retention is set",
+            "note: {} already contains recordings, so the node deletes no recordings until you set recording.retention",
             directory.display()
         );
         config.recording.defaults.retention = Some(mediamtx_config::Retention::Forever);
@@ -271,7 +270,7 @@ fn contains_recordings(directory: &Path) -> bool {
 /// Derives a second node's fleet, address, name and RTSP listener from the existing node in `directory`.
 fn second_node_keys(directory: &Path) -> anyhow::Result<InitKeys> {
     let (mut settings, config) = invite::invitation(&directory.join(AGENT_TOML))
-        .context("--second-node adds a second node, so this machine must already have one")?;
+        .context("--second-node requires an existing node on this machine; run `mtxfleet init` without it first")?;
     ensure!(
         !uses_instance_metadata(&settings),
         "--second-node is not supported on AWS, where each instance belongs to one role's group; launch another \
@@ -440,7 +439,8 @@ fn parse_input(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
 impl Plan {
     /// Returns the command's output: the files written and the next steps.
     fn summary(&self, new: &[PathBuf], has_units: bool) -> String {
-        let mut text = format!("{} of fleet {} is set up", self.node, self.config.cluster.name);
+        let mut text =
+            format!("Created {} in the fleet \"{}\", with these files:", self.node, self.config.cluster.name);
         for file in &self.files {
             let path = self.dir.join(file.name);
             let how = if new.contains(&path) { "" } else { "  (already existed)" };
@@ -481,7 +481,8 @@ impl Plan {
             let address = &self.config.node.advertise;
             let invite =
                 format!("ssh root@{address} mtxfleet invite{config} | mtxfleet init --from - --role distribution");
-            let _ = writeln!(text, "To add another machine, run this on it:\n  {invite}");
+            let _ =
+                writeln!(text, "\nTo add another machine to the fleet, run this command on that machine:\n  {invite}");
             let _ = writeln!(text, "If that machine's host name is already used by a node, add --set node.id=NAME.");
         }
         text

@@ -15,7 +15,7 @@ const STATUS_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub struct Relay {
-    /// The fleet's stable base URL, such as rtsp://live.example:9554 or rtsps://. It may include a user and password.
+    /// The RTSP address of the fleet's load balancer, such as rtsp://live.example:9554. It may use rtsps://, and it may include a user and password.
     #[arg(long, env = "MTXFLEET_UPSTREAM", hide_env_values = true)]
     upstream: String,
     /// PEM file with the certificate authorities to trust for rtsps://, instead of the system's.
@@ -50,7 +50,7 @@ pub struct Relay {
     /// The relay reads each stream as the worker PREFIX.STREAM. The prefix must be unique in the fleet.
     #[arg(long, default_value = "relay")]
     worker_prefix: String,
-    /// Switch nodes through the stable URL instead of their own addresses. This saves 5 s per drain if nodes are not
+    /// In a drain, reconnect through --upstream instead of connecting to the next node directly. This saves 5 s per drain if nodes are not
     /// directly reachable.
     #[arg(long)]
     via_stable_url: bool,

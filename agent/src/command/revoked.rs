@@ -60,7 +60,7 @@ impl std::fmt::Display for Ended {
             let nodes = self.unconfirmed.join(", ");
             write!(
                 f,
-                " No confirmation from {nodes}: sessions continue on a node whose agent is down or of an earlier release."
+                " No confirmation from {nodes}. If a node's agent is down or runs an earlier release, its sessions stay connected."
             )?;
         }
         Ok(())

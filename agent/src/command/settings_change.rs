@@ -46,7 +46,7 @@ pub async fn change<T>(
             None => settles.push(made.version),
         }
     }
-    bail!("the fleet settings keep changing concurrently; try again")
+    bail!("another command keeps changing the fleet settings at the same time; try again")
 }
 
 /// Waits for all nodes to apply `version`, and describes the outcome. Returns `None` if the version lost to a

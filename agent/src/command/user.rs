@@ -162,7 +162,7 @@ async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
     let (is_open, rollout) = change(&api, &format!("user {name} removed"), remove).await?;
     let ended = Ended::wait(&api, began, Some(name)).await;
     let warning = if is_open {
-        "The fleet is open, so every client still has access. Run `mtxfleet require-auth`.\n"
+        "The fleet does not require authentication, so every client still has access. Run `mtxfleet require-auth` to change that.\n"
     } else {
         ""
     };
@@ -205,7 +205,7 @@ async fn rotate_password(access: &AgentAccess, name: &str, keep: &str) -> anyhow
     text += &connection_details(&fleet, name, &secret, &publishes, &watches);
     if !keep.is_zero() {
         return print_text(format!(
-            "{text}The old password is valid until {until}. Its sessions end then.\n{rollout}\n"
+            "{text}The old password is valid until {until}. Clients that still use it are then disconnected.\n{rollout}\n"
         ));
     }
     // The password is printed first, so that it is not lost if the wait is interrupted.

@@ -95,7 +95,9 @@ fn every_remedy_has_a_valid_command_that_the_status_page_can_copy() {
         // A role name is valid for every kind of argument.
         let helps = kind.remedy.replace("NAME", "ingestion");
         let command = helps.split_once(": ").map_or(&*helps, |(_, command)| command);
-        let command = [", for ", ", with "].iter().fold(command, |text, end| text.split(end).next().unwrap_or(text));
+        let command = [", to ", ", with ", ", if ", ", after "]
+            .iter()
+            .fold(command, |text, end| text.split(end).next().unwrap_or(text));
         assert!(command.split(' ').next().is_some_and(|program| programs.contains(&program)), "{}: {command}", kind.id);
         assert_eq!(refused(command, false), [] as [&str; 0], "{}", kind.id);
     }

@@ -63,8 +63,7 @@ pub(super) fn cameras(
     let release_after = section
         .key(
             "release_delay",
-            "How long the new owner must receive a camera before the old owner disconnects. The new owner \
-             records from its first keyframe, so set this longer than the keyframe interval.",
+            "When a camera moves, how long the new node must receive its video before the old node disconnects. The new node starts recording at a keyframe, so set this longer than the keyframe interval.",
         )
         .duration("3s", "0s"..="10m");
     if !section.are_valid(&["file", "redis"]) {

@@ -93,9 +93,7 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
     let state_dir = state_dir(section);
     let advertise = section.key(
         "advertise",
-        "IP address or host name at which other nodes, workers and load balancers reach this node. A host \
-         name must not resolve to loopback on the node itself, as a machine's own name does by default on \
-         Debian. If this key is absent, the environment variable `MTXFLEET_ADVERTISE` is used.",
+        "IP address or host name at which other nodes, workers and load balancers reach this node. A host name must not resolve to a loopback address on this machine. On Debian, the machine's own name does so by default. If this key is absent, the environment variable `MTXFLEET_ADVERTISE` is used.",
     );
     let default = from_env(section, "advertise", "MTXFLEET_ADVERTISE", host);
     let advertise = match default.or_else(|| Some(machine?.address.clone())) {
@@ -135,8 +133,7 @@ pub(super) fn state_dir(section: &Section<'_>) -> PathBuf {
         .key(
             "state_dir",
             "Directory for state that survives a restart, such as the fleet settings and a drain in \
-             progress. State that belongs to another node, as in a cloned machine image, is moved to \
-             `of-another-node`. The fleet settings are kept.",
+             progress. If the directory was cloned from another node, the agent keeps the fleet settings and moves the other files to the subdirectory `of-another-node`.",
         )
         .text("/var/lib/mtxfleet", path)
 }
@@ -194,8 +191,7 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let starts_strict = section
         .key(
             "strict_by_default",
-            "Default value of `strict`. `mtxfleet init` sets this for a new fleet unless you pass `--open`, \
-             and `mtxfleet invite` copies it to new nodes.",
+            "The value that `cluster.strict` has if it is not set. `mtxfleet init` sets this key for a new fleet unless you pass `--open`.",
         )
         .flag(false);
     let strict = section
@@ -206,9 +202,7 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let tls = section
         .key(
             "tls",
-            "Use [TLS between machines](../operate/tls.md#tls-between-machines). `on` covers RTSP and the \
-             agent API. `all` also covers HLS, WHEP and RTMP, which only `mtxfleet balancer` can then \
-             reach.",
+            "Use [TLS between machines](../operate/tls.md#tls-between-machines). `on` encrypts RTSP and the agent API. `all` also encrypts HLS, WHEP and RTMP, whose clients must then connect through `mtxfleet balancer`.",
         )
         .otherwise("`on` if `strict` is set, otherwise `off`")
         .optional_choice(&[("on", ClusterTls::On), ("all", ClusterTls::All), ("off", ClusterTls::Off)])

@@ -26,7 +26,7 @@ pub(super) fn container(node: &Section<'_>, namespace: Option<&str>) -> Containe
     let supervisor = node
         .key(
             "supervisor",
-            "What runs the agent and MediaMTX: `systemd`, `compose` or `kubernetes`. Remedies use that system's commands. \
+            "What runs the agent and MediaMTX: `systemd`, `compose` or `kubernetes`. `mtxfleet status` suggests commands for that system. \
              With `compose` and `kubernetes`, CPU and memory usage are relative to the containers' limits.",
         )
         .otherwise("the environment variable `MTXFLEET_SUPERVISOR`, or else `systemd`")
@@ -35,8 +35,7 @@ pub(super) fn container(node: &Section<'_>, namespace: Option<&str>) -> Containe
     let mediamtx_usage_file = node
         .key(
             "mediamtx_usage_file",
-            "File in which `mtxfleet run-mediamtx` reports the CPU and memory usage of MediaMTX's container. The node \
-             reports the higher of that and its agent's usage. It is not used with `systemd`.",
+            "File in which `mtxfleet run-mediamtx` reports the CPU and memory usage of MediaMTX's container. The node reports that usage or the agent's own usage, whichever is higher. The file is not used with `systemd`.",
         )
         .text("/var/lib/mediamtx/usage.json", path);
     Container { supervisor: supervisor.unwrap_or_default(), mediamtx_usage_file }

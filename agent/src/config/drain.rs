@@ -18,15 +18,15 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
     );
     let settings = DrainSettings {
         notice: section
-            .key("notice", "How long phase 1 waits for workers to acknowledge the drain notice.")
+            .key("notice", "How long phase 1 of a drain waits for workers to acknowledge the drain notice.")
             .duration("3s", "0s"..="10m"),
         balancer_deadline: section
-            .key("balancer_deadline", "How long phase 2 waits for load balancers to remove the node.")
+            .key("balancer_deadline", "How long phase 2 of a drain waits for load balancers to stop sending new clients to the node.")
             .duration("15s", "0s"..="1h"),
         worker_deadline: section
             .key(
                 "worker_deadline",
-                "How long phase 3 waits for workers to move. Remaining workers are then disconnected.",
+                "How long phase 3 of a drain waits for workers to move. Remaining workers are then disconnected.",
             )
             .duration("30s", "1s"..="1d"),
         warm_timeout: section
@@ -37,40 +37,38 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
             )
             .duration("5s", "0s"..="10m"),
         batch: section
-            .key("batch", "Fraction of the other nodes' spare bandwidth that one batch of moving workers may use.")
+            .key("batch", "A drain moves workers in batches. One batch may use this fraction of the other nodes' spare bandwidth.")
             .number(0.5, 0.01..=1.0),
         viewer_window: section
             .key(
                 "viewer_window",
-                "How long phase 4 gives viewers to leave, including `viewer_disconnect_period`. Viewers on [the \
-                 balancer's web page](../connect/browsers.md) need 20 s.",
+                "How long phase 4 of a drain gives viewers to leave, including `viewer_disconnect_period`. The [balancer's web player](../connect/browsers.md) needs at least 20 s to move to another node.",
             )
             .duration("60s", "0s"..="1d"),
         viewer_cut: section
             .key(
                 "viewer_disconnect_period",
                 "The final part of `viewer_window`, during which remaining viewers are disconnected at an \
-                 even rate. If `disconnects_per_second` requires more time, this part starts earlier (but \
-                 not in the first 20 s) and may end later.",
+                 even rate. With many viewers, the period is extended to respect `disconnects_per_second`, but it never extends into the first 20 s of the window.",
             )
             .duration("10s", "0s"..="1d"),
         disconnects_per_second: section
             .key(
                 "disconnects_per_second",
-                "Maximum rate of disconnections. It is exceeded only if the machine would otherwise go down first.",
+                "Maximum number of clients that a drain disconnects per second. A drain exceeds this rate only if the machine is about to shut down.",
             )
             .number(20.0, 0.1..=10_000.0),
         cleanup_deadline: section
             .key(
                 "cleanup_deadline",
-                "How long phase 5 waits for the last connection to close. Up to 3 s of this time is spent \
+                "How long phase 5 of a drain waits for the last connection to close. Up to 3 s of this time is spent \
                  collecting the workers' loss reports.",
             )
             .duration("10s", "0s"..="1h"),
         camera_deadline: section
             .key(
                 "camera_deadline",
-                "Timeout for moving cameras, in phase 3 of an ingestion node or any other handover. If no \
+                "Timeout for moving cameras to another ingestion node, for example in a drain. If no \
                  camera moves for this long, the remaining cameras are \
                  [disconnected](../operate/drain.md#drain-an-ingestion-node).",
             )
@@ -78,8 +76,7 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
         recording_grace: section
             .key(
                 "recording_grace",
-                "How long phase 5 of an ingestion node waits for a disconnected or absent worker that may \
-                 still need its recordings.",
+                "How long the drain of an ingestion node waits at its end, so that workers that lost their connection can fetch missed frames from the node's recordings.",
             )
             .duration("30s", "0s"..="1d"),
         ..DrainSettings::default()

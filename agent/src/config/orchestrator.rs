@@ -31,7 +31,7 @@ impl Policies {
     /// # Panics
     /// Panics if the policy is invalid, which cannot happen for a configuration that was loaded successfully.
     pub fn orchestrator(&self, role: Role) -> Orchestrator {
-        Orchestrator::new(role, self.of(role).clone()).expect("the policy was checked when it was read")
+        Orchestrator::new(role, self.of(role).clone()).expect("the policy was validated on load")
     }
 
     pub(super) const fn set_dry_run(&mut self, dry_run: bool) {

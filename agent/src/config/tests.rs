@@ -388,7 +388,7 @@ fn policy_errors_say_how_to_fix_them() {
         ),
         (
             "[distribution]\nmin = 1\n",
-            "distribution.min: 1 is below cluster.min_distribution (2), which no drain may go under; raise it",
+            "distribution.min: 1 is below cluster.min_distribution (2), the number of nodes that must stay in service; raise it",
         ),
         (
             "[distribution]\nreaders_per_node = 0\n",

@@ -46,7 +46,7 @@ impl EventLoop {
                 // to fetch the new ones.
                 let is_urgent = matches!(report, OwnReport::Drain(_) | OwnReport::Moves(_) | OwnReport::Settings(_));
                 if let Err(error) = fleet.gossip.set(report).await {
-                    tracing::warn!(%error, "cannot gossip a report; peers keep the previous one");
+                    tracing::warn!(%error, "cannot send this node's status to the other nodes, so they keep its previous status");
                 }
                 if is_urgent {
                     fleet.gossip.push().await;
@@ -54,7 +54,7 @@ impl EventLoop {
             }
             Effect::PersistControls(saved) => {
                 if let Err(error) = files.controls.save(Some(saved)).await {
-                    tracing::error!(%error, "cannot save the pause and protection state; check the free space in node.state_dir");
+                    tracing::error!(%error, "cannot save the effect of `mtxfleet pause` or `mtxfleet protect`; check the free space in node.state_dir");
                 }
             }
             Effect::Project(projection) => {
@@ -101,7 +101,7 @@ impl EventLoop {
             Effect::SaveTerms(terms) => {
                 let saved = files.terms.save(Some(terms)).await;
                 if let Err(error) = &saved {
-                    tracing::error!(%error, "cannot save the election terms; check the free space in node.state_dir");
+                    tracing::error!(%error, "cannot save the state of the orchestrator election; check the free space in node.state_dir");
                 }
                 self.follow_up_events.push_back(Event::TermsSaved { terms, done: saved.is_ok() });
             }

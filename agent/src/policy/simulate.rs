@@ -258,7 +258,7 @@ fn role() -> impl TypedValueParser<Value = Role> {
 }
 
 fn own(policy: Policy) -> Own {
-    Engine::new(policy).map(Own::new).expect("the policy was validated when it was read")
+    Engine::new(policy).map(Own::new).expect("the policy was validated on load")
 }
 
 fn reserves(name: &'static str, policy: &Policy, trace: &Trace, world: &World) -> Frontier {

@@ -177,14 +177,9 @@ pub enum OutcomeView {
     /// Keep the current nodes.
     Nothing,
     /// Add capacity by cancelling `cancel` drains and launching `launch` new nodes.
-    Grow {
-        cancel: u32,
-        launch: u32,
-    },
+    Grow { cancel: u32, launch: u32 },
     /// Remove capacity by draining `drain` nodes.
-    Shrink {
-        drain: u32,
-    },
+    Shrink { drain: u32 },
 }
 
 impl OutcomeView {

@@ -57,7 +57,7 @@ impl Distribution {
 }
 
 pub fn resolver(section: &Section<'_>) -> ResolverSection {
-    section.about("Tells MediaMTX on a distribution node which ingestion node owns a stream.");
+    section.about("The resolver is the part of the agent that directs a distribution node's MediaMTX to the ingestion node that has a stream.");
     let on_loopback = |text: &str| match socket(text)? {
         address if address.ip().is_loopback() => Ok(address),
         _ => Err(format!(

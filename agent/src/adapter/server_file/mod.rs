@@ -138,8 +138,7 @@ impl ServerFileWriter {
             Ok(SyncOutcome::Unchanged | SyncOutcome::AwaitingCameras | SyncOutcome::Written) => (None, Vec::new()),
             Ok(SyncOutcome::Deferred(disruptive)) => {
                 let why = format!(
-                    "these settings are pending until no client is connected, because changing them makes \
-                     MediaMTX close connections; run `mtxfleet apply` to apply them: {}",
+                    "some MediaMTX settings are not applied yet, because changing them would disconnect clients; run `mtxfleet apply` to drain the node and apply them: {}",
                     join_truncated(&disruptive, ", ")
                 );
                 (Some(why), disruptive)
@@ -319,8 +318,7 @@ impl ServerFileWriter {
         } else {
             let kept = self.mediamtx.kept(&commands.keep).await;
             cameras.extend(kept.context(
-                "cannot read the settings of pulled cameras that are missing from the inventory, so writing the \
-             file would drop them",
+                "cannot update mediamtx.yml without disconnecting cameras that are no longer configured, because their settings cannot be read",
             )?);
         }
         Ok(Some(cameras))

@@ -302,7 +302,7 @@ impl SettingsReplicator {
             let marker = self.initial_file.with_file_name(disk::CLOSED_MARKER);
             if let Err(error) = tokio::fs::write(&marker, "").await {
                 let file = marker.display();
-                tracing::warn!(%file, %error, "cannot record that the fleet is closed; set cluster.require_auth_at_start = true");
+                tracing::warn!(%file, %error, "cannot save the fact that the fleet requires authentication; set cluster.require_auth_at_start = true");
             }
         }
         if let Some(newest) = self.saved.history.newest() {
@@ -333,7 +333,7 @@ impl SettingsReplicator {
             if self.declared.borrow().is_empty() && others_are_closed(now) {
                 return STAYS_CLOSED.call_once(warn_of_staying_closed);
             }
-            tracing::info!("the fleet has no fleet settings, so only this node's agent.toml controls access");
+            tracing::info!("no fleet settings exist yet, so only this node's agent.toml controls access");
             self.put(Saved::of(History::default(), true, &self.cluster.key)).await;
         }
     }
@@ -395,7 +395,7 @@ fn others_are_closed(now: &Snapshot) -> bool {
 
 fn warn_of_staying_closed() {
     tracing::warn!(
-        "this node admits no client: the other nodes require authentication, but the fleet settings have no [access] section; run \
+        "this node rejects all clients: the other nodes require authentication, but the fleet settings have no [access] section; run \
          `mtxfleet settings adopt` on a node that has the users, or copy its [access] section into this node's agent.toml"
     );
 }

@@ -43,8 +43,8 @@ impl Api {
         let auth = AuthService::start(&config).await?;
         if auth.servers.iter().any(|server| !server.is_shared) {
             tracing::warn!(
-                "no authentication fallback is running on this machine, so MediaMTX rejects new connections \
-                 whenever the agent is down; run `mtxfleet auth-fallback` alongside the agent"
+                "`mtxfleet auth-fallback` is not running on this machine, so MediaMTX rejects new connections \
+                 whenever the agent is down; start that command alongside the agent"
             );
         }
         let authenticator = &auth.authenticator;

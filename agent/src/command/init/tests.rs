@@ -200,7 +200,7 @@ fn multiple_tokens_survive_a_repeated_init() {
 fn both_roles_share_a_machine() {
     let folder = tempfile::tempdir().expect("a directory");
     let alone = refused(folder.path(), "--role distribution --beside");
-    assert!(alone.contains("this machine must already have one"), "{alone}");
+    assert!(alone.contains("requires an existing node on this machine"), "{alone}");
     init(folder.path(), "--role ingestion --advertise 127.77.0.1 --set node.id=m1").expect("set up");
     let plan = init(folder.path(), "--role distribution --second-node").expect("the second node is set up");
     let (one, two) = (load(folder.path()), load(&folder.path().join("distribution")));
@@ -294,7 +294,7 @@ fn aws_config_has_no_instance_specific_keys() {
     }
     assert_eq!(settings.text("http.listen"), Some("0.0.0.0:8780"), "{text}");
     let summary = plan.summary(&[], true);
-    assert!(summary.starts_with("ingestion node of fleet fleet is set up") && !summary.contains("invite"), "{summary}");
+    assert!(summary.starts_with("Created ingestion node in the fleet") && !summary.contains("invite"), "{summary}");
 
     // An autoscaling group has one role, so a second node's orchestrator would scale the wrong group.
     let refusal = refused(folder.path(), "--role distribution --beside");

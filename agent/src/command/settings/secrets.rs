@@ -50,7 +50,7 @@ pub(super) fn restore(text: &str, sources: &[&str]) -> anyhow::Result<String> {
     }
     if !missing.is_empty() {
         bail!(
-            "the fleet settings have no value to keep for {}; replace {HIDDEN:?} with the secret",
+            "the fleet settings contain no existing secret for {}; replace {HIDDEN:?} with the secret",
             missing.join(", ")
         );
     }

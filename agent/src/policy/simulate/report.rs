@@ -31,7 +31,7 @@ impl Report<'_> {
             format!("{what}, peak {peak:.0}; {per_node} {unit} per node, lead time {lead}\n\n{}", self.rules());
         if let [own, .., _] = frontiers {
             text += &format!(
-                "\nCost at equal service, as a multiple of the ideal (clairvoyant) node-hours:\n\n{}",
+                "\nCost at the same level of service, relative to an ideal autoscaler that knows the future load (clairvoyant):\n\n{}",
                 self.levels()
             );
             for peer in frontiers.iter().filter(|peer| peer.setting != own.setting) {

@@ -94,7 +94,7 @@ kinds! {
     /// $ mtxfleet undrain NODE
     NOBODY_SERVES = "nobody_serves", Critical, 3,
         "No node of this role is in service.",
-        "mtxfleet status, for the state of each node";
+        "mtxfleet status, to see the state of each node";
     /// The node's agent has stopped responding, and a second node has confirmed the failure.
     /// Impact: The node gets no new connections, and the fleet has less capacity. Other ingestion nodes take over its
     /// pulled cameras.
@@ -116,7 +116,7 @@ kinds! {
     /// $ systemctl restart mediamtx
     MEDIAMTX_TOO_OLD = "mediamtx_too_old", Critical, 0,
         "MediaMTX is too old to start.",
-        "on NAME: systemctl restart mediamtx, with a supported version installed";
+        "on NAME: systemctl restart mediamtx, after you have installed a supported version";
     /// The agent cannot connect to the MediaMTX API on its node.
     /// Impact: The node gets no new connections.
     /// Diagnosis: Read the MediaMTX log. Common causes are a port that is already in use and an invalid configuration
@@ -211,7 +211,7 @@ kinds! {
     /// $ mtxfleet forget NAME
     CAMERA_GONE = "camera_gone", Critical, 6,
         "A camera has stopped publishing.",
-        "mtxfleet forget NAME, for a camera that you removed permanently";
+        "mtxfleet forget NAME, if you have removed this camera permanently";
     /// The fleet has received no data from the camera for 12 seconds, and keeps retrying.
     /// Impact: The camera's stream is unavailable and is not being recorded.
     /// Diagnosis: The stream list shows the reason, such as a wrong password or an unreachable host. For a camera that
@@ -221,14 +221,14 @@ kinds! {
     /// or its entry in the fleet settings.
     CAMERA_SILENT = "camera_silent", Critical, 0,
         "A pulled camera is sending no data.",
-        "mtxfleet streams, for the state of each camera";
+        "mtxfleet streams, to see the state of each camera";
     /// The camera's entry is invalid or duplicated, or `mediamtx.yml` already has a path with the same name.
     /// Impact: The camera's stream is unavailable.
     /// Diagnosis: Check the configuration on an ingestion node.
     /// $ mtxfleet check-config /etc/mtxfleet/agent.toml
     /// Fix: Correct the camera's entry. If two entries or paths have the same name, rename one of them.
     CAMERA_REFUSED = "camera_refused", Critical, 0,
-        "A camera in the inventory cannot be pulled.",
+        "A configured camera cannot be pulled.",
         "mtxfleet check-config /etc/mtxfleet/agent.toml";
     /// Impact: The workers never received these frames, because no recording contained them.
     /// Diagnosis: List the losses of each worker. The `LOST` column counts packets. The `MISSED` column counts frames
@@ -247,7 +247,7 @@ kinds! {
     /// 8780 of the agents.
     WORKER_DEAF = "worker_deaf", Warning, 3,
         "A worker is not in contact with the fleet.",
-        "mtxfleet workers, for a list of the workers that are still in contact";
+        "mtxfleet workers, to list the workers that are still in contact";
     /// A cloud instance failed or was terminated, and its recordings had not been uploaded to an archive.
     /// Impact: Those recordings cannot be played unless the instance returns.
     /// Diagnosis: `mtxfleet status` shows the affected streams and times. List the recordings that remain of a stream.
@@ -257,7 +257,7 @@ kinds! {
     /// $ mtxfleet forget NODE
     RECORDINGS_LOST = "recordings_lost", Warning, 0,
         "Recordings were lost with an instance.",
-        "mtxfleet forget NAME, for acknowledging the loss";
+        "mtxfleet forget NAME, to acknowledge the loss";
     /// One node keeps recordings for less time than the others, or runs an older release that ignores the `[recording]`
     /// settings.
     /// Impact: When a camera moves to that node, the camera's new recordings are deleted too early.
@@ -267,8 +267,8 @@ kinds! {
     /// that runs an older release.
     /// $ mtxfleet settings edit
     RETENTION_DIFFERS = "retention_differs", Warning, 15,
-        "Ingestion nodes keep recordings for different times.",
-        "mtxfleet settings edit, for setting recording.retention on all nodes";
+        "Ingestion nodes have different retention periods for recordings.",
+        "mtxfleet settings edit, to set one recording.retention for all nodes";
     /// At the current bitrate of the node's cameras, its disk will be full before the oldest recordings expire.
     /// Impact: Once the disk is nearly full, the node gets no new cameras.
     /// Diagnosis: `mtxfleet status` shows how much space the node needs and how much time is left.
@@ -285,8 +285,8 @@ kinds! {
     /// $ cat /etc/mtxfleet/own.yml
     /// Fix: Copy the same file to all nodes of the role, and run `mtxfleet reload` for each node.
     OWN_SETTINGS_DIFFER = "own_settings_differ", Warning, 30,
-        "Nodes of the same role have different own.yml files.",
-        "on NAME: grep -v '^#' /etc/mtxfleet/own.yml, for a comparison with the other nodes";
+        "Nodes of the same role have different MediaMTX overrides.",
+        "on NAME: grep -v '^#' /etc/mtxfleet/own.yml, to compare the file with that of the other nodes";
     /// The disk that holds the recordings has less free space than `mediamtx.min_disk_free`.
     /// Impact: The node gets no new connections. After ten minutes, the node asks to be replaced.
     /// Diagnosis: Check the free space and the size of the recordings.
@@ -324,8 +324,8 @@ kinds! {
     /// $ systemctl restart mtxfleet
     SEEDS_SILENT = "seeds_silent", Warning, 10,
         "A node cannot reach its gossip seeds.",
-        "on NAME: systemctl restart mtxfleet, with the corrected gossip.seeds in /etc/mtxfleet/agent.toml";
-    /// No other node has confirmed that the silent node is down.
+        "on NAME: systemctl restart mtxfleet, after you have corrected gossip.seeds in /etc/mtxfleet/agent.toml";
+    /// No other node has confirmed that the unresponsive node is down.
     /// Impact: The two nodes may be unable to exchange streams, and they disagree about the state of the fleet.
     /// Diagnosis: The network may be partitioned, or one machine may be overloaded. Run these commands on both machines
     /// and compare the output.
@@ -342,7 +342,7 @@ kinds! {
     /// Fix: Allow TCP ports 8554 and 8322 between all nodes.
     NODE_UNREACHABLE = "node_unreachable", Warning, 25,
         "Some nodes cannot reach a node's RTSP port.",
-        "on NAME: nft list ruleset, for the firewall rules";
+        "on NAME: nft list ruleset, to check the firewall rules";
     /// Impact: The fleet does not launch, drain or replace nodes of this role automatically. Running nodes continue to
     /// serve video.
     /// Diagnosis: The usual cause is that [Redis is unavailable](#redis_away), because the orchestrator election needs
@@ -429,7 +429,7 @@ kinds! {
     /// $ mtxfleet settings edit
     CLIENTS_HIDDEN = "clients_hidden", Warning, 0,
         "Clients behind a load balancer can bypass a network restriction.",
-        "mtxfleet settings edit, for adding NAME to access.balancers";
+        "mtxfleet settings edit, to add NAME to access.balancers";
     /// The node's clock differs from the median of the fleet's clocks by more than 10 seconds.
     /// Impact: The node's events, recordings and logs have wrong timestamps, and the node may reject valid JSON Web
     /// Tokens.
@@ -447,7 +447,7 @@ kinds! {
     /// Fix: Write the renewed certificate and key to the same files. The node loads them without a restart.
     CERTIFICATE_EXPIRES = "certificate_expires", Warning, 0,
         "A TLS certificate has expired or expires soon.",
-        "on NAME: certbot renew, for a certificate from certbot; otherwise replace the certificate file";
+        "on NAME: certbot renew, if you use certbot; otherwise replace the certificate file";
     /// The host sends gossip messages that are encrypted with a different `cluster.key`.
     /// Impact: The host cannot join this fleet. The other nodes are not affected.
     /// Diagnosis: `mtxfleet status` shows the host's address. If the host is yours, it was probably reinstalled and
@@ -476,7 +476,7 @@ kinds! {
     /// $ mtxfleet settings edit
     WEBHOOK_FAILS = "webhook_fails", Warning, 0,
         "Webhook delivery is failing.",
-        "mtxfleet settings edit, for correcting the url in [[webhook]]";
+        "mtxfleet settings edit, to correct the url of the [[webhook]] entry";
     /// The agent rejected its new configuration and is still running with the previous one.
     /// Impact: Your changes are not in effect, and the agent will fail to start at its next restart.
     /// Diagnosis: List the errors with their line numbers.
@@ -496,7 +496,7 @@ kinds! {
     /// settings and clear the warning, run `mtxfleet settings discard-lost`.
     SETTINGS_LOST = "settings_lost", Warning, 0,
         "A change to the fleet settings was lost in a conflict.",
-        "mtxfleet settings restore NAME, for applying the lost change";
+        "mtxfleet settings restore NAME, to apply the lost change";
     /// No running node has the fleet settings. This happens when every node has lost its `node.state_dir`.
     /// Impact: The fleet has none of its users or pulled cameras. A fleet that required authentication rejects all
     /// clients.
@@ -515,7 +515,7 @@ kinds! {
     /// Fix: Make the store reachable and writable again. Until then, keep a file from `mtxfleet backup FILE`.
     SETTINGS_COPY_FAILS = "settings_copy_fails", Warning, 300,
         "The fleet settings cannot be copied to Redis or the archive.",
-        "mtxfleet backup FILE, for a copy of your own until the error is corrected";
+        "mtxfleet backup FILE, to keep your own copy of the settings until the error is fixed";
     /// A user, camera or key is defined both in the declared settings (`settings.file` or the Helm values) and through
     /// an `mtxfleet` command.
     /// Impact: The declared value is in effect, and the value from the command is ignored.
@@ -524,8 +524,8 @@ kinds! {
     /// Fix: To keep the declared value, delete the other one with `mtxfleet user remove`, `mtxfleet camera remove` or
     /// `mtxfleet settings edit`. To use the value from the command, remove the entry from the declared settings.
     SETTINGS_CONFLICT = "settings_conflict", Warning, 0,
-        "A declared setting hides one that was made with the command line.",
-        "mtxfleet settings history, for the author of the change";
+        "A setting in settings.file or the Helm values overrides one that was made with a command.",
+        "mtxfleet settings history, to see who made the change";
     /// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
     /// stream.
     /// Diagnosis: Check which users exist, and [create one for each camera and viewer](users.md#add-a-user).
@@ -544,7 +544,7 @@ kinds! {
     /// $ mtxfleet user add camera-2 --publish NAME
     NO_LOGIN = "no_login", Warning, 0,
         "A client is still connected without credentials.",
-        "mtxfleet user add camera-2 --publish NAME, for a new URL to enter in the camera";
+        "mtxfleet user add camera-2 --publish NAME, to get a URL with credentials for the camera";
     /// A camera, recorder or worker keeps connecting with wrong or missing credentials.
     /// Impact: The client cannot publish or watch.
     /// Diagnosis: Compare the client's user name and stream with the permissions of the users. Unless you use an
@@ -555,7 +555,7 @@ kinds! {
     /// $ mtxfleet user password NAME
     LOGIN_REFUSED = "login_refused", Warning, 0,
         "A client is repeatedly failing authentication.",
-        "mtxfleet user list, for the users and their permissions";
+        "mtxfleet user list, to check the users and their permissions";
     /// Impact: This node uses the values in its own `agent.toml`, and ignores changes to the same keys in the fleet
     /// settings.
     /// Diagnosis: The status output lists the overridden keys.
@@ -601,7 +601,7 @@ kinds! {
     /// $ mtxfleet apply
     MEDIAMTX_SETTINGS = "mediamtx_settings", Warning, 0,
         "MediaMTX's configuration needs attention.",
-        "mtxfleet apply, for settings that are pending on NAME";
+        "mtxfleet apply, if NAME has pending settings";
     /// You have set a recording retention but no archive, so these nodes hold the only copy of some recordings.
     /// Impact: Autoscaling neither drains nor replaces these nodes while they are running, and `mtxfleet renew`
     /// requires `--force`.
@@ -611,7 +611,7 @@ kinds! {
     /// [archive](../connect/recordings.md#archive-to-object-storage) on every node.
     RECORDINGS_PIN_NODE = "recordings_pin_node", Note, 0,
         "Ingestion nodes are not scaled in, because their recordings are not archived.",
-        "on NAME: mtxfleet reload, with an [archive] section added to /etc/mtxfleet/agent.toml";
+        "on NAME: mtxfleet reload, after you have added an [archive] section to /etc/mtxfleet/agent.toml";
     /// The node runs a MediaMTX version that this release of mtxfleet has not been tested with.
     /// Impact: The node will probably work, but a change in the MediaMTX API or configuration could break drains.
     /// Diagnosis: Test a drain of this node before you upgrade MediaMTX on the other nodes.
@@ -620,7 +620,7 @@ kinds! {
     /// Fix: Upgrade mtxfleet, or go back to a supported version of MediaMTX.
     MEDIAMTX_UNTESTED = "mediamtx_untested", Note, 0,
         "MediaMTX is newer than the tested versions.",
-        "mtxfleet drain NAME --keep --wait, for a test drain";
+        "mtxfleet drain NAME --keep --wait, to test a drain with this version";
     /// An operator ran `mtxfleet pause`.
     /// Impact: The orchestrator still records its decisions, but does not launch, drain or replace nodes.
     /// Diagnosis: The list of decisions shows what the orchestrator would do.

@@ -15,7 +15,7 @@ use crate::reference::{KeyEntry, Unset};
 use crate::{renamed, units};
 
 #[derive(Debug, Clone, Copy)]
-#[must_use = "a key only counts as known once it is read"]
+#[must_use = "call a method that reads this key"]
 pub struct Key<'s, 'a> {
     pub(super) section: &'s Section<'a>,
     pub(super) name: &'static str,
