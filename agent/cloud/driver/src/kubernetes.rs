@@ -5,6 +5,7 @@ mod client;
 mod deployments;
 mod secret;
 mod settings;
+mod trust;
 
 #[cfg(test)]
 pub(crate) mod mock;

@@ -6,11 +6,12 @@ use anyhow::Context as _;
 use mtxfleet_leader::cloud::{CALL_TIMEOUT, CloudError};
 use mtxfleet_wire::with_causes;
 use reqwest::header::CONTENT_TYPE;
-use reqwest::{Certificate, Method, RequestBuilder, StatusCode};
+use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::KubernetesSettings;
+use super::trust::Authorities;
 
 /// The path prefixes of the two API groups that the agent uses.
 pub(super) const CORE: &str = "api/v1";
@@ -68,18 +69,16 @@ impl Client {
             "cannot find the Kubernetes API server because KUBERNETES_SERVICE_HOST is not set; run the agent in a pod, \
              or set kubernetes.api_url",
         )?;
-        let mut authorities = Vec::new();
-        if url.scheme() == "https" {
+        let builder = if url.scheme() == "https" {
             let file = settings.credentials_dir.join("ca.crt");
-            let read = || anyhow::Ok(Certificate::from_pem_bundle(&std::fs::read(&file)?)?);
-            authorities = read().with_context(|| format!("cannot read the API server's CA from {}", file.display()))?;
-        }
-        let http = reqwest::Client::builder()
-            .tls_certs_only(authorities)
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .timeout(CALL_TIMEOUT)
-            .build()?;
+            let read = || Authorities::from_pem(&std::fs::read(&file)?);
+            let trusted = read().with_context(|| format!("cannot read the API server's CA from {}", file.display()))?;
+            reqwest::Client::builder().tls_backend_preconfigured(trusted.into_client_config()?)
+        } else {
+            // This avoids loading the system's certificate authorities, which a minimal image lacks.
+            reqwest::Client::builder().tls_certs_only(Vec::<reqwest::Certificate>::new())
+        };
+        let http = builder.no_proxy().redirect(reqwest::redirect::Policy::none()).timeout(CALL_TIMEOUT).build()?;
         Ok(Self {
             http,
             server: url.as_str().trim_end_matches('/').to_owned(),
