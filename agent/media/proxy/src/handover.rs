@@ -4,9 +4,11 @@
 //! `rtsp.sock`, and the old process hands over its connections one by one ([`mtxfleet_rtsp::Successor`]). Clients'
 //! TLS connections cannot be handed over, so the old process keeps running until the last of them closes.
 
+use std::fs::Permissions;
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use mtxfleet_rtsp::{HandoverConnection, HandoverKind};
@@ -47,6 +49,8 @@ impl ControlSocket {
         let (path, new) = (path(dir), dir.join("rtsp.sock.new"));
         _ = std::fs::remove_file(&new);
         let listener = UnixListener::bind(&new)?;
+        // The messages carry sockets, passwords and TLS keys, so the permissions must not depend on the umask.
+        std::fs::set_permissions(&new, Permissions::from_mode(0o600))?;
         std::fs::rename(new, path)?;
         Ok(Self(listener))
     }
@@ -93,6 +97,7 @@ mod tests {
         let _connecting = std::net::TcpStream::connect(at).expect("connect to the listener");
         assert_eq!(running_identity(dir.path()).await.expect("query the control socket"), None);
         let answering = ControlSocket::listen(dir.path()).expect("a socket").serve("one", vec![old], |_, _| {});
+        assert_eq!(path(dir.path()).metadata().expect("the socket exists").permissions().mode() & 0o777, 0o600);
         let ((), taken) = tokio::join!(answering, async {
             assert_eq!(running_identity(dir.path()).await.expect("query the control socket").as_deref(), Some("one"));
             take_listeners(dir.path()).await.expect("handed over")

@@ -3,15 +3,17 @@
 //! rustls performs the handshake and normally carries all data. It cannot resume an established connection, so a
 //! handover extracts the traffic secrets, and [`record_layer`] carries the connection from then on.
 
+mod keys;
 mod record_layer;
 
-use std::io::{self, IoSlice, Read as _};
+use std::io::{self, IoSlice, Read as _, Write as _};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
+use keys::{Direction, Secret, Suite};
 pub use record_layer::TlsSnapshot;
-use record_layer::{Direction, RecordLayer, Suite, record_length};
+use record_layer::{Flags, RecordLayer, record_length};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ConnectionTrafficSecrets, KeyLog};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -30,8 +32,8 @@ pub(crate) enum NodeTls {
 /// The first application traffic secrets of a TLS 1.3 connection.
 #[derive(Default)]
 pub(crate) struct Secrets {
-    client: OnceLock<Vec<u8>>,
-    server: OnceLock<Vec<u8>>,
+    client: OnceLock<Secret>,
+    server: OnceLock<Secret>,
 }
 
 impl std::fmt::Debug for Secrets {
@@ -43,8 +45,8 @@ impl std::fmt::Debug for Secrets {
 impl KeyLog for Secrets {
     fn log(&self, label: &str, _client_random: &[u8], secret: &[u8]) {
         match label {
-            "CLIENT_TRAFFIC_SECRET_0" => _ = self.client.set(secret.to_vec()),
-            "SERVER_TRAFFIC_SECRET_0" => _ = self.server.set(secret.to_vec()),
+            "CLIENT_TRAFFIC_SECRET_0" => _ = self.client.set(Secret(secret.to_vec())),
+            "SERVER_TRAFFIC_SECRET_0" => _ = self.server.set(Secret(secret.to_vec())),
             _ => {}
         }
     }
@@ -55,6 +57,7 @@ impl KeyLog for Secrets {
 pub(crate) struct Transport {
     tcp: TcpStream,
     incomplete: Vec<u8>,
+    is_write_closed: bool,
 }
 
 impl NodeTls {
@@ -63,7 +66,8 @@ impl NodeTls {
         config.enable_secret_extraction = true;
         config.key_log = secrets.clone();
         let name = ServerName::try_from("localhost").map_err(io::Error::other)?;
-        let stream = TlsConnector::from(Arc::new(config)).connect(name, Transport { tcp, incomplete: Vec::new() });
+        let transport = Transport { tcp, incomplete: Vec::new(), is_write_closed: false };
+        let stream = TlsConnector::from(Arc::new(config)).connect(name, transport);
         Ok(Self::Rustls(Box::new(stream.await?), secrets))
     }
 
@@ -101,7 +105,7 @@ impl NodeTls {
         };
         let snapshot = layer.snapshot();
         *self = Self::Resumed(layer);
-        Ok(snapshot)
+        snapshot
     }
 
     fn stream(self: Pin<&mut Self>) -> io::Result<Pin<&mut dyn crate::Duplex>> {
@@ -114,25 +118,30 @@ impl NodeTls {
 }
 
 fn leave_rustls(stream: TlsStream<Transport>, secrets: &Secrets) -> io::Result<RecordLayer> {
-    let (Transport { tcp, incomplete }, mut connection) = stream.into_inner();
+    let (Transport { tcp, incomplete, is_write_closed }, mut connection) = stream.into_inner();
     let (mut plaintext, mut unsent) = (Vec::new(), Vec::new());
-    // This ends with `WouldBlock` once the buffer is empty.
-    _ = connection.reader().read_to_end(&mut plaintext);
+    // This succeeds only after a `close_notify`. Otherwise it ends with `WouldBlock` once the buffer is empty.
+    let is_read_closed = connection.reader().read_to_end(&mut plaintext).is_ok();
+    // After the node asks for a key update, rustls changes its key immediately but holds back the announcement until
+    // the next write. Without this write, the node would never learn of the new key.
+    _ = connection.writer().write(&[])?;
     while connection.wants_write() {
         connection.write_tls(&mut unsent)?;
     }
     let extracted = connection.dangerous_extract_secrets().map_err(io::Error::other)?;
-    let direction = |(sequence, keys): (u64, ConnectionTrafficSecrets), first: &OnceLock<Vec<u8>>| {
+    let direction = |(sequence, keys): (u64, ConnectionTrafficSecrets), first: &OnceLock<Secret>| {
         let (suite, iv) = match keys {
             ConnectionTrafficSecrets::Aes128Gcm { iv, .. } => (Suite::Aes128Gcm, iv),
             ConnectionTrafficSecrets::Aes256Gcm { iv, .. } => (Suite::Aes256Gcm, iv),
             ConnectionTrafficSecrets::Chacha20Poly1305 { iv, .. } => (Suite::Chacha20Poly1305, iv),
             _ => return Err(io::Error::other("the connection to the node uses an unknown cipher")),
         };
-        Direction::find(suite, first.get().cloned().unwrap_or_default(), iv.as_ref(), sequence)
+        let first = first.get().ok_or_else(|| io::Error::other("the traffic secret was not recorded"))?;
+        Direction::find(suite, first.clone(), iv.as_ref(), sequence)
     };
     let (send, receive) = (direction(extracted.tx, &secrets.client)?, direction(extracted.rx, &secrets.server)?);
-    RecordLayer::new(tcp, TlsSnapshot { send, receive, received: incomplete, plaintext, unsent })
+    let flags = Flags { is_read_closed, is_write_closed, owes_key_update: false };
+    RecordLayer::new(tcp, TlsSnapshot { send, receive, received: incomplete, plaintext, unsent, flags })
 }
 
 impl AsyncRead for NodeTls {
@@ -203,6 +212,7 @@ impl AsyncWrite for Transport {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.is_write_closed = true;
         Pin::new(&mut self.tcp).poll_shutdown(cx)
     }
 }

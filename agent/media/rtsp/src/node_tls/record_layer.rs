@@ -1,21 +1,24 @@
 //! The TLS 1.3 record layer (RFC 8446, section 5) for a connection that rustls has established and verified. Its whole
 //! state can be serialized. It supports application data, key updates and alerts, and ignores session tickets.
+//!
+//! A protocol error ends the connection permanently. Otherwise a caller that read again would skip the damaged record.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
-use ring::aead::{self, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::hkdf;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
+use super::keys::{Cipher, Direction, invalid};
+
 const HEADER_BYTES: usize = 5;
 const TAG_BYTES: usize = 16;
 const MAX_PLAINTEXT_BYTES: usize = 1 << 14;
+const MAX_CIPHERTEXT_BYTES: usize = MAX_PLAINTEXT_BYTES + 256;
 
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
@@ -23,30 +26,23 @@ const APPLICATION_DATA: u8 = 23;
 
 const NEW_SESSION_TICKET: u8 = 4;
 const KEY_UPDATE: u8 = 24;
+
+const WARNING: u8 = 1;
+const FATAL: u8 = 2;
+
 const CLOSE_NOTIFY: u8 = 0;
+const UNEXPECTED_MESSAGE: u8 = 10;
+const BAD_RECORD_MAC: u8 = 20;
+const RECORD_OVERFLOW: u8 = 22;
+const INTERNAL_ERROR: u8 = 80;
+const USER_CANCELED: u8 = 90;
 
 /// AES-GCM may protect 2^24.5 records with one key (RFC 8446, section 5.5).
-const MAX_RECORDS_PER_KEY: u64 = 1 << 23;
-
-/// Bounds the search for the current secret. At the highest bit rates, rustls updates its key a few times per day.
-const MAX_KEY_UPDATES: usize = 100_000;
-
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) enum Suite {
-    Aes128Gcm,
-    Aes256Gcm,
-    Chacha20Poly1305,
-}
-
-/// The traffic secret and the next record number of one direction.
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Direction {
-    suite: Suite,
-    secret: Vec<u8>,
-    pub sequence: u64,
-}
+pub(super) const MAX_RECORDS_PER_KEY: u64 = 1 << 23;
 
 /// Everything that another process needs, besides the socket, to continue a TLS connection. It contains secrets.
+///
+/// Only one holder of this state may ever write to the connection. Two would encrypt different records with one nonce.
 #[derive(Serialize, Deserialize)]
 pub struct TlsSnapshot {
     pub(super) send: Direction,
@@ -57,6 +53,16 @@ pub struct TlsSnapshot {
     pub(super) plaintext: Vec<u8>,
     /// Ciphertext that has not been written to the socket.
     pub(super) unsent: Vec<u8>,
+    #[serde(default)]
+    pub(super) flags: Flags,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Flags {
+    pub is_read_closed: bool,
+    pub is_write_closed: bool,
+    /// The node has asked for a key update. One update before the next data answers any number of requests.
+    pub owes_key_update: bool,
 }
 
 impl std::fmt::Debug for TlsSnapshot {
@@ -65,68 +71,12 @@ impl std::fmt::Debug for TlsSnapshot {
     }
 }
 
-struct OutputLength(usize);
+/// A protocol error, with the alert that tells the node about it. An alert from the node gets no reply.
+struct Violation(Option<u8>, String);
 
-impl hkdf::KeyType for OutputLength {
-    fn len(&self) -> usize {
-        self.0
-    }
-}
-
-impl Direction {
-    /// Applies key updates to the connection's first secret until it yields the `iv` that is in use.
-    pub(super) fn find(suite: Suite, secret: Vec<u8>, iv: &[u8], sequence: u64) -> io::Result<Self> {
-        let mut direction = Self { suite, secret, sequence };
-        for _ in 0..MAX_KEY_UPDATES {
-            if direction.expand("iv", NONCE_LEN)? == iv {
-                return Ok(Self { sequence, ..direction });
-            }
-            direction = direction.updated()?;
-        }
-        Err(invalid("the traffic secret is unknown"))
-    }
-
-    /// RFC 8446, section 7.2.
-    fn updated(&self) -> io::Result<Self> {
-        Ok(Self { suite: self.suite, secret: self.expand("traffic upd", self.secret.len())?, sequence: 0 })
-    }
-
-    /// `HKDF-Expand-Label` with an empty context (RFC 8446, section 7.1).
-    fn expand(&self, label: &str, length: usize) -> io::Result<Vec<u8>> {
-        let hash = if matches!(self.suite, Suite::Aes256Gcm) { hkdf::HKDF_SHA384 } else { hkdf::HKDF_SHA256 };
-        let label = format!("tls13 {label}");
-        let info: [&[u8]; 4] = [&(length as u16).to_be_bytes(), &[label.len() as u8], label.as_bytes(), &[0]];
-        let (secret, mut output) = (hkdf::Prk::new_less_safe(hash, &self.secret), vec![0; length]);
-        let expanded = secret.expand(&info, OutputLength(length)).and_then(|material| material.fill(&mut output));
-        expanded.map(|()| output).map_err(|_| invalid("cannot derive a key"))
-    }
-}
-
-struct Cipher {
-    direction: Direction,
-    key: LessSafeKey,
-    iv: Vec<u8>,
-}
-
-impl Cipher {
-    fn new(direction: Direction) -> io::Result<Self> {
-        let algorithm = match direction.suite {
-            Suite::Aes128Gcm => &aead::AES_128_GCM,
-            Suite::Aes256Gcm => &aead::AES_256_GCM,
-            Suite::Chacha20Poly1305 => &aead::CHACHA20_POLY1305,
-        };
-        let key = UnboundKey::new(algorithm, &direction.expand("key", algorithm.key_len())?);
-        let key = LessSafeKey::new(key.map_err(|_| invalid("cannot derive a key"))?);
-        Ok(Self { key, iv: direction.expand("iv", NONCE_LEN)?, direction })
-    }
-
-    /// RFC 8446, section 5.3.
-    fn next_nonce(&mut self) -> Nonce {
-        let mut nonce = [0; NONCE_LEN];
-        nonce[NONCE_LEN - 8..].copy_from_slice(&self.direction.sequence.to_be_bytes());
-        nonce.iter_mut().zip(&self.iv).for_each(|(byte, iv)| *byte ^= iv);
-        self.direction.sequence += 1;
-        Nonce::assume_unique_for_key(nonce)
+impl Violation {
+    fn new(alert: u8, why: &str) -> Self {
+        Self(Some(alert), why.to_owned())
     }
 }
 
@@ -137,8 +87,9 @@ pub(crate) struct RecordLayer {
     received: BytesMut,
     plaintext: BytesMut,
     unsent: BytesMut,
-    is_read_closed: bool,
-    is_write_closed: bool,
+    flags: Flags,
+    /// The error that ended the connection.
+    failure: Option<String>,
 }
 
 impl std::fmt::Debug for RecordLayer {
@@ -149,12 +100,12 @@ impl std::fmt::Debug for RecordLayer {
 
 /// Returns the length of the record at the start of `bytes`, including its header, if the record is complete.
 pub(super) fn record_length(bytes: &[u8]) -> Option<usize> {
-    let [_, _, _, high, low, ..] = bytes else { return None };
-    Some(HEADER_BYTES + usize::from(u16::from_be_bytes([*high, *low]))).filter(|length| *length <= bytes.len())
+    announced_length(bytes).map(|length| HEADER_BYTES + length).filter(|length| *length <= bytes.len())
 }
 
-fn invalid(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("TLS connection to the node: {why}"))
+fn announced_length(bytes: &[u8]) -> Option<usize> {
+    let [_, _, _, high, low, ..] = bytes else { return None };
+    Some(usize::from(u16::from_be_bytes([*high, *low])))
 }
 
 impl RecordLayer {
@@ -166,19 +117,25 @@ impl RecordLayer {
             received: snapshot.received[..].into(),
             plaintext: snapshot.plaintext[..].into(),
             unsent: snapshot.unsent[..].into(),
-            is_read_closed: false,
-            is_write_closed: false,
+            flags: snapshot.flags,
+            failure: None,
         })
     }
 
-    pub(super) fn snapshot(&self) -> TlsSnapshot {
-        TlsSnapshot {
-            send: self.send.direction.clone(),
-            receive: self.receive.direction.clone(),
+    pub(super) fn snapshot(&self) -> io::Result<TlsSnapshot> {
+        self.check_usable()?;
+        Ok(TlsSnapshot {
+            send: self.send.direction().clone(),
+            receive: self.receive.direction().clone(),
             received: self.received.to_vec(),
             plaintext: self.plaintext.to_vec(),
             unsent: self.unsent.to_vec(),
-        }
+            flags: self.flags,
+        })
+    }
+
+    fn check_usable(&self) -> io::Result<()> {
+        self.failure.as_deref().map_or(Ok(()), |why| Err(invalid(why)))
     }
 
     /// Encrypts as much of `slices` as fits into one record, and returns the number of bytes used.
@@ -193,52 +150,83 @@ impl RecordLayer {
             self.unsent.extend_from_slice(&slice[..slice.len().min(room)]);
         }
         self.unsent.extend_from_slice(&[content_type]);
-        let nonce = self.send.next_nonce();
-        let tag = self.send.key.seal_in_place_separate_tag(nonce, Aad::from(header), &mut self.unsent[start..]);
-        self.unsent.extend_from_slice(tag.map_err(|_| invalid("cannot encrypt a record"))?.as_ref());
+        match self.send.seal(&header, &mut self.unsent[start..]) {
+            Ok(tag) => self.unsent.extend_from_slice(tag.as_ref()),
+            Err(error) => {
+                // The content is still unencrypted, and must never reach the socket.
+                self.unsent.truncate(start - HEADER_BYTES);
+                return Err(error);
+            }
+        }
         Ok(length)
     }
 
     pub(super) fn update_send_key(&mut self) -> io::Result<()> {
         self.seal(HANDSHAKE, &[IoSlice::new(&[KEY_UPDATE, 0, 0, 1, 0])])?;
-        self.send = Cipher::new(self.send.direction.updated()?)?;
-        Ok(())
+        self.flags.owes_key_update = false;
+        self.send.update_key()
     }
 
-    fn open(&mut self, mut record: BytesMut) -> io::Result<()> {
-        let (header, nonce) = (record.split_to(HEADER_BYTES), self.receive.next_nonce());
-        let opened = self.receive.key.open_in_place(nonce, Aad::from(&header[..]), &mut record);
-        let opened = opened.map_err(|_| invalid("a record failed authentication"))?;
-        // The content type is the last byte before the padding.
-        let end = opened.iter().rposition(|byte| *byte != 0).ok_or_else(|| invalid("a record has no content type"))?;
-        match (opened[end], &opened[..end]) {
-            (APPLICATION_DATA, data) => self.plaintext.extend_from_slice(data),
-            (HANDSHAKE, messages) => self.process_handshake(messages)?,
-            (ALERT, [_, CLOSE_NOTIFY]) => self.is_read_closed = true,
-            (ALERT, [_, code]) => return Err(invalid(&format!("the node sent alert {code}"))),
-            _ => return Err(invalid("unexpected record")),
+    /// Decrypts the next record. Returns false if it has not arrived completely.
+    fn open_next(&mut self) -> Result<bool, Violation> {
+        if self.received.first().is_some_and(|content_type| *content_type != APPLICATION_DATA) {
+            return Err(Violation::new(UNEXPECTED_MESSAGE, "a record is not encrypted"));
         }
-        Ok(())
+        if announced_length(&self.received).is_some_and(|length| length > MAX_CIPHERTEXT_BYTES) {
+            return Err(Violation::new(RECORD_OVERFLOW, "a record is too long"));
+        }
+        let Some(length) = record_length(&self.received) else { return Ok(false) };
+        let mut record = self.received.split_to(length);
+        let header = record.split_to(HEADER_BYTES);
+        let opened = self.receive.open(&header, &mut record);
+        let opened = opened.ok_or_else(|| Violation::new(BAD_RECORD_MAC, "a record failed authentication"))?;
+        if opened.len() > MAX_PLAINTEXT_BYTES + 1 {
+            return Err(Violation::new(RECORD_OVERFLOW, "a record is too long"));
+        }
+        // The content type is the last byte before the padding.
+        let content = opened.iter().rposition(|byte| *byte != 0).map(|end| (opened[end], &opened[..end]));
+        match content {
+            Some((APPLICATION_DATA, data)) => self.plaintext.extend_from_slice(data),
+            Some((HANDSHAKE, messages @ [_, ..])) => self.process_handshake(messages)?,
+            Some((ALERT, [_, CLOSE_NOTIFY])) => self.flags.is_read_closed = true,
+            // A `close_notify` follows.
+            Some((ALERT, [_, USER_CANCELED])) => {}
+            Some((ALERT, [_, code])) => return Err(Violation(None, format!("the node sent alert {code}"))),
+            _ => return Err(Violation::new(UNEXPECTED_MESSAGE, "unexpected record")),
+        }
+        Ok(true)
     }
 
-    fn process_handshake(&mut self, mut messages: &[u8]) -> io::Result<()> {
+    /// A message that spans several records is rejected. Only a session ticket could be long enough, and those of
+    /// MediaMTX are a few hundred bytes.
+    fn process_handshake(&mut self, mut messages: &[u8]) -> Result<(), Violation> {
         loop {
             messages = match messages {
                 [] => return Ok(()),
                 [KEY_UPDATE, 0, 0, 1, is_requested @ (0 | 1)] => {
-                    self.receive = Cipher::new(self.receive.direction.updated()?)?;
-                    return if *is_requested == 1 { self.update_send_key() } else { Ok(()) };
+                    self.flags.owes_key_update |= *is_requested == 1;
+                    return self.receive.update_key().map_err(|_| Violation::new(INTERNAL_ERROR, "cannot derive a key"));
                 }
                 [NEW_SESSION_TICKET, 0, high, low, rest @ ..] => {
                     let rest = rest.get(usize::from(u16::from_be_bytes([*high, *low]))..);
-                    rest.ok_or_else(|| invalid("a session ticket spans several records"))?
+                    rest.ok_or_else(|| Violation::new(UNEXPECTED_MESSAGE, "a session ticket spans several records"))?
                 }
-                _ => return Err(invalid("unexpected handshake message")),
+                _ => return Err(Violation::new(UNEXPECTED_MESSAGE, "unexpected handshake message")),
             };
         }
     }
 
+    /// Ends the connection. The alert is sent only if the socket has room for it.
+    fn fail(&mut self, cx: &mut Context<'_>, Violation(alert, why): Violation) -> io::Error {
+        if let Some(alert) = alert.filter(|_| !self.flags.is_write_closed) {
+            _ = self.seal(ALERT, &[IoSlice::new(&[FATAL, alert])]);
+            _ = self.poll_send(cx);
+        }
+        invalid(self.failure.insert(why))
+    }
+
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_usable()?;
         while !self.unsent.is_empty() {
             if ready!(poll_write_buf(Pin::new(&mut self.tcp), cx, &mut self.unsent))? == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
@@ -251,13 +239,13 @@ impl RecordLayer {
 impl AsyncRead for RecordLayer {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        while this.plaintext.is_empty() && !this.is_read_closed {
-            if let Some(length) = record_length(&this.received) {
-                let record = this.received.split_to(length);
-                this.open(record)?;
+        this.check_usable()?;
+        while this.plaintext.is_empty() && !this.flags.is_read_closed {
+            if this.open_next().map_err(|violation| this.fail(cx, violation))? {
                 continue;
             }
             this.received.reserve(MAX_PLAINTEXT_BYTES);
+            // Without a `close_notify`, the end of the data may be a truncation.
             if ready!(poll_read_buf(Pin::new(&mut this.tcp), cx, &mut this.received))? == 0 {
                 return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
@@ -280,8 +268,14 @@ impl AsyncWrite for RecordLayer {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        if this.flags.is_write_closed {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
         ready!(this.poll_send(cx))?;
-        if this.send.direction.sequence >= MAX_RECORDS_PER_KEY {
+        if slices.iter().all(|slice| slice.is_empty()) {
+            return Poll::Ready(Ok(0));
+        }
+        if this.flags.owes_key_update || this.send.direction().sequence >= MAX_RECORDS_PER_KEY {
             this.update_send_key()?;
         }
         let length = this.seal(APPLICATION_DATA, slices)?;
@@ -300,8 +294,9 @@ impl AsyncWrite for RecordLayer {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if !std::mem::replace(&mut this.is_write_closed, true) {
-            this.seal(ALERT, &[IoSlice::new(&[1, CLOSE_NOTIFY])])?;
+        this.check_usable()?;
+        if !std::mem::replace(&mut this.flags.is_write_closed, true) {
+            this.seal(ALERT, &[IoSlice::new(&[WARNING, CLOSE_NOTIFY])])?;
         }
         ready!(this.poll_send(cx))?;
         Pin::new(&mut this.tcp).poll_shutdown(cx)

@@ -75,13 +75,76 @@ async fn data_in_flight_survives_handovers_and_key_updates_with_every_cipher() -
     Ok(())
 }
 
+async fn handed_over() -> io::Result<(NodeTls, server::TlsStream<TcpStream>)> {
+    let (client, server) = timeout(TEST_TIMEOUT, connected(ring::cipher_suite::TLS13_AES_128_GCM_SHA256)).await??;
+    Ok((hand_over(client)?, server))
+}
+
 #[tokio::test]
-async fn forged_record_is_rejected_after_a_handover() -> io::Result<()> {
-    let (client, mut server) = timeout(TEST_TIMEOUT, connected(ring::cipher_suite::TLS13_AES_128_GCM_SHA256)).await??;
-    let mut client = hand_over(client)?;
-    server.get_mut().0.write_all(&[&[23, 3, 3, 0, 20][..], &[23; 20]].concat()).await?;
-    let error = timeout(TEST_TIMEOUT, client.read_u8()).await?.unwrap_err();
-    assert!(error.to_string().contains("failed authentication"), "{error}");
+async fn invalid_record_ends_the_connection_permanently_and_alerts_the_node() -> io::Result<()> {
+    for (record, why, alert) in [
+        ([&[23, 3, 3, 0, 20][..], &[23; 20]].concat(), "failed authentication", "BadRecordMac"),
+        (vec![23, 3, 3, 0, 0], "failed authentication", "BadRecordMac"),
+        (vec![23, 3, 3, 0x41, 1], "too long", "RecordOverflow"),
+        (vec![21, 3, 3, 0, 2, 1, 0], "not encrypted", "UnexpectedMessage"),
+    ] {
+        let (mut client, mut server) = handed_over().await?;
+        server.get_mut().0.write_all(&record).await?;
+        for _ in 0..2 {
+            let error = timeout(TEST_TIMEOUT, client.read_u8()).await?.unwrap_err();
+            assert!(error.to_string().contains(why), "{error}");
+        }
+        assert!(client.write_u8(1).await.is_err() && client.snapshot().is_err(), "{why}");
+        let error = timeout(TEST_TIMEOUT, server.read_u8()).await?.unwrap_err();
+        assert!(error.to_string().contains(alert), "{error}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn truncation_is_an_error_but_a_close_survives_a_handover() -> io::Result<()> {
+    let (mut client, mut server) = handed_over().await?;
+    server.get_mut().0.shutdown().await?;
+    assert_eq!(timeout(TEST_TIMEOUT, client.read(&mut [0])).await?.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+
+    let (mut client, mut server) = timeout(TEST_TIMEOUT, connected(ring::cipher_suite::TLS13_AES_128_GCM_SHA256)).await??;
+    server.shutdown().await?;
+    assert_eq!(timeout(TEST_TIMEOUT, client.read(&mut [0])).await??, 0);
+    client = hand_over(hand_over(client)?)?;
+    assert_eq!(timeout(TEST_TIMEOUT, client.read(&mut [0])).await??, 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn many_key_update_requests_get_one_reply() -> io::Result<()> {
+    let (mut client, mut server) = handed_over().await?;
+    for _ in 0..3 {
+        server.get_mut().1.refresh_traffic_keys().map_err(io::Error::other)?;
+        server.write_u8(1).await?;
+        server.flush().await?;
+        timeout(TEST_TIMEOUT, client.read_u8()).await??;
+    }
+    assert!(client.snapshot()?.unsent.is_empty());
+    client = hand_over(client)?;
+    client.write_u8(7).await?;
+    client.flush().await?;
+    assert_eq!(timeout(TEST_TIMEOUT, server.read_u8()).await??, 7);
+    assert_eq!(client.snapshot()?.send.sequence, 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn worn_key_is_replaced_and_record_numbers_never_wrap() -> io::Result<()> {
+    for (sequence, next) in [(record_layer::MAX_RECORDS_PER_KEY, Some(1)), (u64::MAX, None)] {
+        let (mut old, _server) = handed_over().await?;
+        let mut snapshot = old.snapshot()?;
+        snapshot.send.sequence = sequence;
+        let mut client = NodeTls::resume(crate::adopt(old.tcp_mut().unwrap().as_fd().try_clone_to_owned()?)?, snapshot)?;
+        let written = client.write_u8(7).await;
+        let after = client.snapshot()?;
+        assert_eq!(written.ok().map(|()| after.send.sequence), next);
+        assert!(next.is_some() || after.unsent.is_empty(), "unencrypted bytes wait to be sent");
+    }
     Ok(())
 }
 
