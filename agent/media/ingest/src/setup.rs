@@ -72,6 +72,9 @@ pub(crate) async fn serve(
             }
             Err(error) => return Err(error),
         };
+        if !publishing.settings.logins.allows(address, &request) {
+            return client.write_all(&unavailable(&bytes)).await;
+        }
         let is_announced = accepted.announce.is_some();
         // Like MediaMTX, the balancer accepts SRTP only inside TLS, because the request contains the key.
         let mut secure = SecureSetup::of(&request).filter(|_| is_announced && matches!(client, Socket::Right(_)));

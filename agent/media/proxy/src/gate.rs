@@ -161,6 +161,9 @@ impl Gate {
                 }
                 Err(error) => return Err(error),
             };
+            if !self.logins.allows(client.ends.1, &request) {
+                return client.socket.write_all(&unavailable(&bytes)).await.map(|()| None);
+            }
             let target = Target::of(&request);
             let Some(mut node) = self.connect(connected.take(), &target, client, &bytes).await? else {
                 return Ok(None);

@@ -1,5 +1,5 @@
 //! Tracks the authentication failures that nodes return to the balancer's clients. MediaMTX does not report which
-//! clients it rejects, but the balancer sees every response.
+//! clients it rejects, but the balancer sees every response. It reports them, and applies the [`GuessLimit`].
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,17 +10,34 @@ use mtxfleet_wire::{Attempt, Mono, Refusal, Refusals};
 use rtsp_types::{Method, Request, StatusCode, headers};
 use tokio::time::Instant;
 
+use crate::guess_limit::GuessLimit;
+
 /// Recent authentication failures, by client and stream. Clones share the same state.
 #[derive(Debug, Clone)]
-pub struct AuthFailures(Instant, Arc<Mutex<Refusals>>);
+pub struct AuthFailures {
+    began: Instant,
+    refusals: Arc<Mutex<Refusals>>,
+    guesses: Arc<Mutex<GuessLimit>>,
+}
 
 impl Default for AuthFailures {
     fn default() -> Self {
-        Self(Instant::now(), Arc::default())
+        Self { began: Instant::now(), refusals: Arc::default(), guesses: Arc::default() }
     }
 }
 
 impl AuthFailures {
+    /// Returns false if the request must be refused, because its client is guessing passwords too fast.
+    pub fn allows(&self, client: SocketAddr, request: &Request<Vec<u8>>) -> bool {
+        let needs_password = matches!(request.method(), Method::Announce | Method::Describe | Method::Setup);
+        let header = request.header(&headers::AUTHORIZATION).filter(|_| needs_password);
+        header.and_then(|header| parse_basic_auth(header.as_str())).is_none_or(|credentials| {
+            let mut guesses = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
+            let login = guesses.login(client.ip(), &credentials);
+            guesses.allows(login)
+        })
+    }
+
     pub fn record_response(&self, client: SocketAddr, request: &Request<Vec<u8>>, status: StatusCode) {
         let publishes = match request.method() {
             Method::Announce => true,
@@ -30,15 +47,24 @@ impl AuthFailures {
         let address = client.ip().to_canonical().to_string();
         let stream = crate::path(request);
         let credentials = request.header(&headers::AUTHORIZATION).map(|encoded| parse_basic_auth(encoded.as_str()));
+        if let Some(Some(credentials)) = &credentials {
+            let mut guesses = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
+            let login = guesses.login(client.ip(), credentials);
+            match status {
+                StatusCode::Ok => guesses.record_accepted(login),
+                StatusCode::Unauthorized => guesses.record_rejected(login),
+                _ => {}
+            }
+        }
         let user =
             credentials.as_ref().map_or("", |credentials| credentials.as_ref().map_or("somebody", |(user, _)| user));
         let wrong = (status == StatusCode::Unauthorized).then_some("whose password is wrong or who lacks permission");
-        let mut refusals = self.1.lock().unwrap_or_else(PoisonError::into_inner);
-        refusals.record(Mono(self.0.elapsed()), Attempt { address: &address, publishes, stream, user }, wrong);
+        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        refusals.record(Mono(self.began.elapsed()), Attempt { address: &address, publishes, stream, user }, wrong);
     }
 
     pub fn repeated_failures(&self) -> Vec<Refusal> {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner).repeated(Mono(self.0.elapsed()))
+        self.refusals.lock().unwrap_or_else(PoisonError::into_inner).repeated(Mono(self.began.elapsed()))
     }
 }
 

@@ -22,6 +22,8 @@ mod load;
 
 mod auth_failures;
 
+mod guess_limit;
+
 mod sessions;
 
 mod splice;

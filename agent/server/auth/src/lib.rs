@@ -128,11 +128,13 @@ impl Authenticator {
         // Do not follow redirects, because a sign-in page returns 200 and would count as success. Bypass proxies, which
         // must not see passwords.
         let client = builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
+        // Leave a core for video while wrong passwords arrive.
+        let spare_cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1);
         let authenticator = Self {
             rules: RwLock::default(),
             client,
             jwks: builder().build()?,
-            verifier: Verifier::new(MAX_CONCURRENT_CHECKS),
+            verifier: Verifier::new(spare_cores.clamp(1, MAX_CONCURRENT_CHECKS)),
             recordings_verifier: Verifier::new(MAX_CONCURRENT_LOCAL_CHECKS),
             counts: Counts::default(),
             refusals: Mutex::default(),

@@ -15,7 +15,7 @@ async fn mock_node(mut client: TcpStream) {
     while client.read_buf(&mut read).await.is_ok_and(|read| read > 0) {
         while let Some(end) = read.windows(4).position(|part| part == b"\r\n\r\n") {
             let request = String::from_utf8(read.drain(..end + 4).collect()).expect("text");
-            let answer = match (request.starts_with("DESCRIBE"), request.contains("Authorization: ")) {
+            let answer = match (request.starts_with("DESCRIBE"), request.contains("Authorization: Basic YW5uOnM=")) {
                 (true, false) => REFUSAL,
                 (true, true) => DESCRIPTION,
                 _ => OTHER,
@@ -99,6 +99,19 @@ async fn viewer_that_starts_with_setup_is_authenticated_through_describe() {
     // The stream cannot be shared here, so the node gets the SETUP, and the client must not see the description.
     ask(&mut client, &format!("{setup}\r\nAuthorization: Basic YW5uOnM="), OTHER).await;
     assert_eq!(gate.unprotected.list()[0].stream, "cam1");
+}
+
+#[tokio::test]
+async fn client_that_guesses_passwords_is_refused_without_asking_a_node() {
+    let (_gate, mut client) = connected().await;
+    let guess = b"DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nAuthorization: Basic YW5uOng=\r\n\r\n";
+    client.write_all(&guess.repeat(50)).await.expect("it reads");
+    let mut answers = String::new();
+    timeout(REQUEST_TIMEOUT, client.read_to_string(&mut answers)).await.expect("it closes").expect("text");
+    assert!(
+        answers.starts_with(&REFUSAL.repeat(20)) && answers.ends_with("503 Service Unavailable\r\n\r\n"),
+        "{answers}"
+    );
 }
 
 #[tokio::test]

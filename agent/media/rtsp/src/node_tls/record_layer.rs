@@ -205,7 +205,10 @@ impl RecordLayer {
                 [] => return Ok(()),
                 [KEY_UPDATE, 0, 0, 1, is_requested @ (0 | 1)] => {
                     self.flags.owes_key_update |= *is_requested == 1;
-                    return self.receive.update_key().map_err(|_| Violation::new(INTERNAL_ERROR, "cannot derive a key"));
+                    return self
+                        .receive
+                        .update_key()
+                        .map_err(|_| Violation::new(INTERNAL_ERROR, "cannot derive a key"));
                 }
                 [NEW_SESSION_TICKET, 0, high, low, rest @ ..] => {
                     let rest = rest.get(usize::from(u16::from_be_bytes([*high, *low]))..);

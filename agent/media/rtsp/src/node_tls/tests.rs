@@ -107,7 +107,8 @@ async fn truncation_is_an_error_but_a_close_survives_a_handover() -> io::Result<
     server.get_mut().0.shutdown().await?;
     assert_eq!(timeout(TEST_TIMEOUT, client.read(&mut [0])).await?.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
 
-    let (mut client, mut server) = timeout(TEST_TIMEOUT, connected(ring::cipher_suite::TLS13_AES_128_GCM_SHA256)).await??;
+    let (mut client, mut server) =
+        timeout(TEST_TIMEOUT, connected(ring::cipher_suite::TLS13_AES_128_GCM_SHA256)).await??;
     server.shutdown().await?;
     assert_eq!(timeout(TEST_TIMEOUT, client.read(&mut [0])).await??, 0);
     client = hand_over(hand_over(client)?)?;
@@ -139,7 +140,8 @@ async fn worn_key_is_replaced_and_record_numbers_never_wrap() -> io::Result<()> 
         let (mut old, _server) = handed_over().await?;
         let mut snapshot = old.snapshot()?;
         snapshot.send.sequence = sequence;
-        let mut client = NodeTls::resume(crate::adopt(old.tcp_mut().unwrap().as_fd().try_clone_to_owned()?)?, snapshot)?;
+        let mut client =
+            NodeTls::resume(crate::adopt(old.tcp_mut().unwrap().as_fd().try_clone_to_owned()?)?, snapshot)?;
         let written = client.write_u8(7).await;
         let after = client.snapshot()?;
         assert_eq!(written.ok().map(|()| after.send.sequence), next);
