@@ -12,6 +12,7 @@ pub use mtxfleet_gossip::fuzzing::gossip;
 pub use mtxfleet_mediamtx::fuzzing::camera;
 use mtxfleet_mp4::segment;
 pub use mtxfleet_resolver::fuzzing::resolver;
+pub use mtxfleet_rtmp::fuzzing::rtmp;
 use mtxfleet_rtsp::message::MessageReader;
 use mtxfleet_wire::{
     Checkpoint, FleetEvent, LegRecord, NodeRecord, StreamRecord, UnixMillis, WorkerRecord, WorkerReport,
@@ -77,13 +78,13 @@ mod tests {
 
     use super::*;
 
-    const PARSERS: [fn(&[u8]); 13] = [
+    const PARSERS: [fn(&[u8]); 14] = [
         gossip, resolver, balancer, relay, recording, registry, inventory, settings, camera, tokens, rtp, playback,
-        events,
+        events, rtmp,
     ];
 
     /// Valid inputs for the parsers, which the test corrupts.
-    const VALID_INPUTS: [&[u8]; 13] = [
+    const VALID_INPUTS: [&[u8]; 14] = [
         b"DESCRIBE rtsp://127.0.0.1:8700/site/cam1 RTSP/1.0\r\nCSeq: 3\r\nContent-Length: 4\r\n\r\nbody$\x00\x00\x02ab",
         b"\x00\x00\x00\x10ftypiso6\x00\x00\x00\x00\x00\x00\x00\x10moov\x00\x00\x00\x08mvhd\x00\x00\x00\x08moof",
         br#"{"worker":"w","stream":"cam1","node":"d1","leg":"l1","owner":"i1","url":"rtsp://h/s","updated":1}"#,
@@ -97,6 +98,7 @@ mod tests {
         include_bytes!("../../fuzz/seeds/registry/checkpoint.json"),
         include_bytes!("../../fuzz/seeds/gossip/unsealed"),
         include_bytes!("../../fuzz/seeds/balancer/haproxy"),
+        include_bytes!("../../fuzz/seeds/rtmp/ffmpeg"),
     ];
 
     proptest! {

@@ -85,8 +85,8 @@ pub struct Haproxy {
     pub send_proxy: bool,
     /// TLS termination for clients. Default: none.
     pub tls: Option<Tls>,
-    /// Whether another program serves RTSP. The RTSP backends are still rendered, because nodes learn of this balancer
-    /// from their agent checks. Default: false.
+    /// Whether another program serves RTSP and RTMP publishers. Their backends are still rendered, because nodes learn
+    /// of this balancer from their agent checks. Default: false.
     pub rtsp_elsewhere: bool,
     pub ingestion: Option<Frontend>,
     pub distribution: Option<DistributionFrontends>,

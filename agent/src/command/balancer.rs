@@ -55,8 +55,8 @@ pub struct Balancer {
     /// `access.balancers` on every node.
     #[arg(long)]
     send_proxy: bool,
-    /// Route RTSP through HAProxy instead of the built-in proxy. Viewers are then disconnected when their node drains
-    /// or fails.
+    /// Route RTSP and RTMP publishers through HAProxy instead of the built-in proxy. Cameras and viewers are then
+    /// disconnected when their node drains or fails.
     #[arg(long)]
     rtsp_by_haproxy: bool,
     /// File with the worker token (`http.worker_token`). With it, the balancer fills gaps from recordings when a node

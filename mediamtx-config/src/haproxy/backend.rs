@@ -218,9 +218,12 @@ pub(super) fn agents(haproxy: &Haproxy, frontend: &Frontend, out: &mut String) {
     servers(haproxy, name, &frontend.servers, Kind::Http, out);
 }
 
-/// Renders an RTMP frontend. Its health check is a plain TCP connection.
+/// Renders an RTMP backend, and its frontend unless another program serves it. The health check is a plain TCP
+/// connection.
 pub(super) fn rtmp(haproxy: &Haproxy, name: &str, frontend: &Frontend, out: &mut String) {
-    _ = writeln!(out, "\nfrontend to_{name}\n    mode tcp\n    bind {}\n    default_backend {name}", frontend.bind);
+    if !(haproxy.rtsp_elsewhere && name == INGESTION_RTMP) {
+        _ = writeln!(out, "\nfrontend to_{name}\n    mode tcp\n    bind {}\n    default_backend {name}", frontend.bind);
+    }
     _ = writeln!(out, "\nbackend {name}\n    mode tcp\n    balance leastconn");
     servers(haproxy, name, &frontend.servers, Kind::Rtsp, out);
 }

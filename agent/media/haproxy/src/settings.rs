@@ -37,7 +37,7 @@ pub struct Frontends {
     pub send_proxy: bool,
     /// The TLS settings. If they are set, players must use TLS, and RTSP is also offered over TLS.
     pub tls: Option<Tls>,
-    /// Whether HAProxy proxies RTSP itself. Viewers are then disconnected when their node drains or fails.
+    /// Whether HAProxy also serves RTSP and RTMP publishers. Clients are then disconnected when their node drains or fails.
     pub rtsp_by_haproxy: bool,
 }
 
@@ -45,19 +45,20 @@ impl Frontends {
     /// Returns every address on which HAProxy listens for clients.
     pub fn binds(&self) -> impl Iterator<Item = SocketAddr> {
         let players = [self.hls, self.whep].map(|frontend| frontend.map(|(bind, _)| bind));
-        let others = [self.ingestion_rtmp, self.distribution_rtmp, self.agents];
-        let rtsp = self.rtsp().filter(|_| self.rtsp_by_haproxy).map(|bind| bind.address);
+        let others = [self.distribution_rtmp, self.agents];
+        let rtsp = self.proxied().filter(|_| self.rtsp_by_haproxy).map(|bind| bind.address);
         others.into_iter().chain(players).flatten().chain(rtsp)
     }
 
-    /// Returns the addresses on which RTSP is served.
-    pub fn rtsp(&self) -> impl Iterator<Item = Bind> {
+    /// Returns the addresses of the built-in proxy, which serves RTSP and RTMP publishers.
+    pub fn proxied(&self) -> impl Iterator<Item = Bind> {
         let tls = self.tls.as_ref();
         let binds = [
             (self.ingestion, ListenerKind::Cameras, false),
             (self.distribution, ListenerKind::Viewers, false),
             (tls.and_then(|tls| tls.ingestion), ListenerKind::Cameras, true),
             (tls.and_then(|tls| tls.distribution), ListenerKind::Viewers, true),
+            (self.ingestion_rtmp, ListenerKind::RtmpCameras, false),
         ];
         binds.into_iter().filter_map(|(address, who, tls)| Some(Bind { address: address?, who, tls }))
     }

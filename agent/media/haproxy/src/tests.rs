@@ -297,3 +297,23 @@ fn every_node_id_maps_to_a_valid_server_name() {
     assert!(name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte)), "{name}");
     assert_eq!(node_of(&name), Some(node));
 }
+
+#[test]
+fn rtmp_publishers_are_served_by_either_the_proxy_or_haproxy() {
+    let [ingestion, rtmp] = ["10.0.0.1:8554", "10.0.0.1:1935"].map(|address| address.parse().ok());
+    for rtsp_by_haproxy in [false, true] {
+        let name = "lb-1".to_owned();
+        let frontends = Frontends {
+            name,
+            ingestion,
+            ingestion_rtmp: rtmp,
+            rtmp_port: 1935,
+            rtsp_by_haproxy,
+            ..Frontends::default()
+        };
+        let text = frontends.settings(&Fleet::example(), Path::new("/run")).render().unwrap();
+        assert!(text.contains("\nbackend ingestion_rtmp\n"), "nodes may expect this backend's agent checks");
+        assert_eq!(text.contains("bind 10.0.0.1:1935"), rtsp_by_haproxy);
+        assert_eq!(frontends.binds().any(|bind| Some(bind) == rtmp), rtsp_by_haproxy);
+    }
+}

@@ -1,11 +1,12 @@
-//! Stores the RTSP requests with which a camera started publishing, and replays them to another node. The replay uses
-//! the camera's own credentials.
+//! Stores the requests with which a camera started publishing, and replays them to another node. The replay uses the
+//! camera's own credentials. The RTMP part is in `rtmp::handshake`.
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use mtxfleet_rtmp::ChunkReader;
 use mtxfleet_rtsp::message::{Headers as _, read_raw};
 use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::{ConnectionGuard, Socket, request_bytes};
@@ -14,8 +15,8 @@ use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout};
 
-use crate::Publishing;
 use crate::plan::{OpenError, PathState};
+use crate::{Publishing, rtmp};
 
 /// MediaMTX delays its response to wrong credentials by 2 s, so this must be longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,6 +28,19 @@ pub(crate) struct Handshake {
     /// The user name that the first node accepted, which may be that of a ticket.
     pub user: String,
     pub authenticated: Instant,
+    pub path: String,
+    pub requests: Requests,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) enum Requests {
+    Rtsp(Box<RtspRequests>),
+    /// The bytes that the publisher sent, from the start of the handshake to the end of `publish`.
+    Rtmp(Vec<u8>),
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct RtspRequests {
     pub announce: Request<Vec<u8>>,
     /// The SETUP requests, rewritten to ask for the negotiated channels, each with its RTP channel.
     pub setups: Vec<(Request<Vec<u8>>, u8)>,
@@ -43,19 +57,44 @@ pub(crate) struct Connection {
     pub read: BytesMut,
     /// The RTSP session ID that the node assigned.
     pub session: Option<String>,
+    /// The reader for the node's messages, if the connection uses RTMP.
+    pub chunks: Option<ChunkReader>,
     pub _counted: ConnectionGuard,
 }
 
 impl Handshake {
-    /// Returns the URL to which the camera publishes.
-    pub(crate) fn url(&self) -> &str {
-        self.record.request_uri().or(self.announce.request_uri()).map_or("*", |url| url.as_str())
-    }
-
     /// Replays the handshake to `node`. The caller must apply a timeout.
     pub(crate) async fn replay(&self, publishing: &Publishing, node: &Node) -> Result<Connection, OpenError> {
-        let unreachable = |error: io::Error| OpenError::Unreachable(error.to_string());
-        let mut connection = publishing.connect(node, self.client).await.map_err(unreachable)?;
+        match &self.requests {
+            Requests::Rtsp(requests) => requests.replay(publishing, node, self.client).await,
+            Requests::Rtmp(setup) => rtmp::handshake::replay(publishing, node, self.client, setup).await,
+        }
+    }
+
+    /// Finds out why a node closed the camera's connection.
+    pub(crate) async fn path_state(&self, publishing: &Publishing, node: &Node) -> PathState {
+        match &self.requests {
+            Requests::Rtsp(requests) => requests.path_state(publishing, node, self.client).await,
+            Requests::Rtmp(setup) => rtmp::handshake::path_state(publishing, node, self.client, setup).await,
+        }
+    }
+
+    /// Returns a request that the node answers once it has read all earlier data on the connection.
+    pub(crate) fn probe(&self, connection: &Connection) -> Bytes {
+        let Requests::Rtsp(requests) = &self.requests else { return mtxfleet_rtmp::Message::ping_request().encode() };
+        let url = requests.record.request_uri().or(requests.announce.request_uri()).map_or("*", |url| url.as_str());
+        let session = connection.session.as_ref().map(|session| format!("Session: {session}\r\n")).unwrap_or_default();
+        format!("GET_PARAMETER {url} RTSP/1.0\r\nCSeq: 1\r\n{session}\r\n").into()
+    }
+
+    pub(crate) fn is_srtp(&self) -> bool {
+        matches!(&self.requests, Requests::Rtsp(requests) if requests.is_srtp)
+    }
+}
+
+impl RtspRequests {
+    async fn replay(&self, publishing: &Publishing, node: &Node, client: SocketAddr) -> Result<Connection, OpenError> {
+        let mut connection = publishing.connect(node, client).await?;
         let with_ticket = publishing.settings.tickets.apply(node, &self.announce).await;
         let requests = [with_ticket.as_ref().unwrap_or(&self.announce)]
             .into_iter()
@@ -68,21 +107,21 @@ impl Handshake {
             if let Some(session) = &connection.session {
                 request.insert_header(headers::SESSION, session.clone());
             }
-            let answer = connection.call(&request).await.map_err(unreachable)?;
+            let answer = connection.call(&request).await?;
             if answer.status() != StatusCode::Ok {
-                return Err(OpenError::Refused(answer.status().into()));
+                return Err(OpenError::Refused(format!("status {}", u16::from(answer.status()))));
             }
         }
         Ok(connection)
     }
 
-    /// Uses DESCRIBE to find out why a node closed the camera's connection. The camera may lack permission to read, so
-    /// any response other than 404 counts as another publisher.
-    pub(crate) async fn path_state(&self, publishing: &Publishing, node: &Node) -> PathState {
+    /// Asks with DESCRIBE. The camera may lack permission to read, so any response other than 404 counts as another
+    /// publisher.
+    async fn path_state(&self, publishing: &Publishing, node: &Node, client: SocketAddr) -> PathState {
         let mut describe = self.announce.clone().replace_body(Vec::new());
         describe.set_method(Method::Describe);
         describe.remove_header(&headers::CONTENT_TYPE);
-        let asked = async { publishing.connect(node, self.client).await?.call(&describe).await };
+        let asked = async { publishing.connect(node, client).await?.call(&describe).await };
         match timeout(RESPONSE_TIMEOUT, asked).await {
             Ok(Ok(answer)) if answer.status() == StatusCode::NotFound => PathState::Free,
             Ok(Ok(_)) => PathState::Taken,

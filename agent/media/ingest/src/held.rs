@@ -9,25 +9,24 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Buf as _, BytesMut};
+use bytes::BytesMut;
 pub(crate) use handover::take_over;
-use mtxfleet_rtsp::message::parse;
 use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::threads::{self, MediaThread};
-use mtxfleet_rtsp::{HandoverConnection, SessionInfo, Socket, path};
+use mtxfleet_rtsp::{HandoverConnection, SessionInfo, Socket};
 use mtxfleet_wire::{Mono, NodeId};
-use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
 use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval_at, timeout};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::handshake::{Connection, Handshake};
+use crate::input::{Buffers, Input};
 use crate::leg::{Leg, LegEvent};
 use crate::plan::{Command, EndReason, LegId, OPEN_TIMEOUT, OpenError, PathState, Plan};
 use crate::publishing::{Claim, Publishing};
 use crate::ring::{MAX_BYTES, Ring, StartPoint};
-use crate::video::{PacketKind, Video};
+use crate::video::Video;
 
 /// How often the plan is re-evaluated against the current node list.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,10 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a node may take to record and forward a packet that it has read. After a failure, this much extra data is
 /// resent.
 const NODE_PROCESSING_DELAY: Duration = Duration::from_secs(1);
-
-/// The maximum backlog sent to a new node. If packets run 5 s ahead of the clock, MediaMTX restarts its recording after
-/// a 2 s gap (`ntpDriftTolerance`, v1.20.1).
-const MAX_REPLAY: Duration = Duration::from_millis(4500);
 
 /// A camera that sends nothing for this long is disconnected. This matches the MediaMTX timeout that `mtxfleet render
 /// mediamtx` sets.
@@ -56,19 +51,17 @@ const READ_SIZE: usize = 8 * 1024;
 /// The read buffer grows in blocks of this size, which consecutive packets share.
 const BLOCK_SIZE: usize = 64 * 1024;
 
-/// The limit for unsent responses and RTCP reports. Further ones are dropped if the camera does not read them.
-const MAX_OUTGOING_BYTES: usize = 16 * 1024;
+/// The camera is not read while a working node is this far behind. A publisher that sends faster than real time is
+/// then slowed down, as it would be by MediaMTX, instead of losing data.
+const MAX_UNSENT_BYTES: u64 = MAX_BYTES as u64 / 2;
 
 pub(crate) struct Held {
     publishing: Arc<Publishing>,
     handshake: Arc<Handshake>,
     claim: Claim,
-    session: Option<String>,
     camera: Socket,
-    read: BytesMut,
-    answers: BytesMut,
-    video: Option<Video>,
-    ring: Ring,
+    input: Input,
+    buffers: Buffers,
     plan: Plan,
     legs: Vec<Leg>,
     tasks: JoinSet<Event>,
@@ -78,7 +71,6 @@ pub(crate) struct Held {
     resend_from: Option<Mono>,
     /// The time at which the camera disconnected.
     disconnected_at: Option<Mono>,
-    last_packet_at: Mono,
 }
 
 enum Event {
@@ -97,35 +89,41 @@ enum Event {
 }
 
 impl Held {
-    /// `read` contains the bytes that were received from the camera after its RECORD request.
+    /// `read` contains the bytes that were received from the camera after its RECORD request or `publish` command.
     pub(crate) fn new(
         publishing: &Arc<Publishing>,
         camera: Socket,
         read: BytesMut,
+        input: Input,
         handshake: Handshake,
         connection: Connection,
     ) -> Self {
-        let (now, path) = (publishing.now(), path(&handshake.announce));
-        tracing::info!(path, client = %handshake.client, node = %connection.node, "camera started publishing");
-        let (mut ring, video) = (Ring::new(MAX_BYTES), Video::new(handshake.announce.body(), &handshake.setups));
-        ring.bridge.h264 = video.as_ref().and_then(Video::h264);
+        let (now, claim) = (publishing.now(), publishing.claim(&handshake.path));
+        tracing::info!(path = claim.path, client = %handshake.client, node = %connection.node, "camera started publishing");
+        let mut buffers = Buffers::new(read, claim.state.keyframes.clone(), now);
+        if let Input::Rtsp(input) = &input {
+            buffers.ring.bridge.h264 = input.video.as_ref().and_then(Video::h264);
+        }
         Self {
             publishing: Arc::clone(publishing),
-            claim: publishing.claim(path),
-            session: connection.session.clone(),
+            claim,
             camera,
-            read,
-            answers: BytesMut::new(),
-            video,
+            input,
             plan: Plan::new(connection.node.clone(), now),
-            legs: vec![Leg::new(0, handshake.url(), connection, &ring, StartPoint::default(), now)],
+            legs: vec![Leg::new(
+                0,
+                handshake.probe(&connection),
+                connection,
+                &buffers.ring,
+                StartPoint::default(),
+                now,
+            )],
             handshake: Arc::new(handshake),
-            ring,
+            buffers,
             tasks: JoinSet::new(),
             now,
             resend_from: None,
             disconnected_at: None,
-            last_packet_at: now,
         }
     }
 
@@ -151,9 +149,12 @@ impl Held {
         self.process_input();
         let mut last_received = self.now;
         let why = loop {
-            let Self { camera, read, answers, legs, ring, tasks, now, disconnected_at, .. } = &mut self;
+            let is_behind =
+                |leg: &Leg| leg.unsent_bytes(&self.buffers.ring) > MAX_UNSENT_BYTES && !leg.is_stuck(self.now);
+            let may_read = self.disconnected_at.is_none() && !self.owner().is_some_and(is_behind);
+            let Self { camera, buffers: Buffers { read, answers, ring, .. }, legs, tasks, now, .. } = &mut self;
             let event = tokio::select! {
-                event = poll_fn(|cx| poll_camera(cx, camera, answers, disconnected_at.is_none().then_some(read))) => event,
+                event = poll_fn(|cx| poll_camera(cx, camera, answers, may_read.then_some(read))) => event,
                 event = poll_fn(|cx| poll_legs(cx, legs, ring, *now)) => event,
                 Some(Ok(event)) = tasks.join_next() => event,
                 _ = ticks.tick() => Event::Tick,
@@ -187,7 +188,7 @@ impl Held {
             if let Some(why) = self.follow_plan() {
                 break why.to_string();
             }
-            let is_all_read = self.owner().is_some_and(|leg| leg.is_done(&self.ring));
+            let is_all_read = self.owner().is_some_and(|leg| leg.is_done(&self.buffers.ring));
             match self.disconnected_at {
                 None if self.now.since(last_received) >= IDLE_TIMEOUT => break "timed out waiting for data".to_owned(),
                 Some(since) if is_all_read || self.now.since(since) >= FLUSH_TIMEOUT => {
@@ -198,34 +199,15 @@ impl Held {
         };
         tracing::info!(path = self.claim.path, client = %self.handshake.client, why, "camera stopped publishing");
         // Send the response to the camera's last request, usually TEARDOWN.
-        _ = timeout(POLL_INTERVAL, self.camera.write_all(&self.answers)).await;
+        _ = timeout(POLL_INTERVAL, self.camera.write_all(&self.buffers.answers)).await;
     }
 
     /// Processes the data received from the camera.
     fn process_input(&mut self) {
-        let mut is_over = false;
-        loop {
-            self.buffer_packets(self.now);
-            let length = match self.read.first() {
-                None | Some(b'$') => break,
-                // Skip stray bytes, as MediaMTX does.
-                Some(byte) if !byte.is_ascii_uppercase() => 1,
-                Some(_) => match parse(&self.read) {
-                    Ok(None) => break,
-                    Ok(Some((message, length))) => {
-                        if let Message::Request(request) = message {
-                            is_over |= *request.method() == Method::Teardown;
-                            self.respond(&request);
-                        }
-                        length
-                    }
-                    Err(_) => self.read.iter().take_while(|byte| **byte != b'$').count(),
-                },
-            };
-            self.read.advance(length);
-        }
-        if self.read.capacity() - self.read.len() < READ_SIZE {
-            self.read.reserve(BLOCK_SIZE);
+        let is_over = self.input.process(&mut self.buffers, self.now);
+        let read = &mut self.buffers.read;
+        if read.capacity() - read.len() < READ_SIZE {
+            read.reserve(BLOCK_SIZE);
         }
         self.send();
         if is_over {
@@ -240,62 +222,10 @@ impl Held {
         self.send();
     }
 
-    /// Moves the complete packets at the start of the read buffer into the ring, with the arrival time `arrived`.
-    fn buffer_packets(&mut self, arrived: Mono) {
-        let mut length = 0;
-        while let [b'$', channel, high, low, rest @ ..] = &self.read[length..]
-            && let Some(packet) = rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
-        {
-            let next = 4 + packet.len();
-            let PacketKind { begins, is_late, is_keyframe } =
-                self.video.as_mut().map(|video| video.classify(*channel, packet)).unwrap_or_default();
-            if begins {
-                self.push_to_ring(arrived, std::mem::take(&mut length));
-                self.ring.begin_frame(arrived, is_late);
-            }
-            if is_keyframe {
-                self.ring.mark_keyframe();
-                self.claim.state.keyframes.tick();
-            }
-            length += next;
-        }
-        self.push_to_ring(arrived, length);
-    }
-
-    fn push_to_ring(&mut self, arrived: Mono, length: usize) {
-        if length > 0 {
-            self.last_packet_at = arrived;
-            self.ring.push(arrived, self.read.split_to(length).freeze());
-        }
-    }
-
-    /// Responds to a request that the camera sends while recording, such as a keep-alive or PAUSE. Such requests are
-    /// not forwarded, so the node sees a pause only as missing packets.
-    fn respond(&mut self, request: &Request<Vec<u8>>) {
-        let status = match request.method() {
-            Method::Announce | Method::Describe | Method::Setup | Method::Play => StatusCode::MethodNotValidInThisState,
-            _ => StatusCode::Ok,
-        };
-        let mut answer = Response::builder(Version::V1_0, status).build(Vec::new());
-        if let Some(sequence) = request.header(&headers::CSEQ) {
-            answer.insert_header(headers::CSEQ, sequence.clone());
-        }
-        if let Some(session) = &self.session {
-            answer.insert_header(headers::SESSION, session.clone());
-        }
-        let mut bytes = Vec::new();
-        // Writing to a `Vec` cannot fail.
-        _ = answer.write(&mut bytes);
-        // Drop the response if the camera keeps sending requests without reading.
-        if self.answers.len() + bytes.len() <= MAX_OUTGOING_BYTES {
-            self.answers.extend_from_slice(&bytes);
-        }
-    }
-
     fn send(&mut self) {
         for index in (0..self.legs.len()).rev() {
             let leg = &mut self.legs[index];
-            let sent = leg.send(&self.ring, self.now);
+            let sent = leg.send(&self.buffers.ring, self.now);
             if leg.skipped_bytes > 0 && self.plan.owner() == Some(leg.id) {
                 self.publishing.counters().lost_bytes += std::mem::take(&mut leg.skipped_bytes);
             }
@@ -308,10 +238,7 @@ impl Held {
     fn on_leg_event(&mut self, index: usize, event: LegEvent) {
         let is_owner = self.plan.owner() == Some(self.legs[index].id);
         match event {
-            LegEvent::Data(_) if self.handshake.is_srtp => {}
-            LegEvent::Data(data) if is_owner && self.answers.len() + data.len() <= MAX_OUTGOING_BYTES => {
-                self.answers.extend_from_slice(&data);
-            }
+            LegEvent::Data(data) if is_owner && !self.handshake.is_srtp() => self.buffers.send_to_camera(&data),
             LegEvent::Data(_) => {}
             // The camera is gone, so send the remaining data and probe again immediately.
             LegEvent::Acknowledged if self.disconnected_at.is_some() => self.send(),
@@ -339,7 +266,7 @@ impl Held {
 
     /// Returns the arrival time of the oldest packet that the leg's node may not have processed.
     fn unprocessed_since(&self, leg: &Leg) -> Mono {
-        let unread = self.ring.arrival_time(leg.acknowledged()).unwrap_or(self.now);
+        let unread = self.buffers.ring.arrival_time(leg.acknowledged()).unwrap_or(self.now);
         Mono(unread.0.saturating_sub(NODE_PROCESSING_DELAY))
     }
 
@@ -356,11 +283,10 @@ impl Held {
         let failed = self.resend_from.take().or(late);
         self.publishing.counters().moved += 1;
         self.publishing.counters().rescued += u64::from(failed.is_some());
-        let oldest = Mono(now.0.saturating_sub(MAX_REPLAY));
-        let begin = self.ring.start(failed.unwrap_or(now), oldest);
-        let ago = self.ring.arrival_time(begin.at).map(|arrived| now.since(arrived));
+        let begin = self.input.start(&self.buffers.ring, failed.unwrap_or(now), now);
+        let ago = self.buffers.ring.arrival_time(begin.at).map(|arrived| now.since(arrived));
         tracing::info!(path = self.claim.path, %node, is_rescue = failed.is_some(), ?ago, "camera is now published to another node");
-        self.legs.push(Leg::new(id, self.handshake.url(), connection, &self.ring, begin, now));
+        self.legs.push(Leg::new(id, self.handshake.probe(&connection), connection, &self.buffers.ring, begin, now));
         self.plan.opened(id, now);
         self.send();
     }
@@ -369,7 +295,7 @@ impl Held {
     fn follow_plan(&mut self) -> Option<EndReason> {
         let now = self.now;
         let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());
-        let is_silent = self.disconnected_at.is_none() && now.since(self.last_packet_at) >= SILENT_AFTER;
+        let is_silent = self.disconnected_at.is_none() && now.since(self.buffers.last_packet_at) >= SILENT_AFTER;
         self.claim
             .state
             .set_silent_at(is_silent.then(|| self.legs.iter().map(|leg| leg.connection.node.clone()).collect()));

@@ -1,7 +1,8 @@
 //! Repeats the last keyframe for a node that joins a stream between keyframes. MediaMTX starts recording only at a
-//! keyframe, and tolerates at most 5 s of backlog (`MAX_REPLAY` in `held`). If the last keyframe is older than that, a
+//! keyframe, and tolerates at most 5 s of backlog (`MAX_REPLAY` in `input`). If the last keyframe is older than that, a
 //! copy of it is rewritten to look as if it had just been sent. This module does no I/O.
 
+pub(crate) mod flv;
 mod order;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -68,12 +69,7 @@ impl KeyframeInjector {
                 Payload::Fragment { header, is_first, data } => Vec::from_iter(is_first.then_some((header[0], data))),
                 other => other.complete_units().filter_map(|unit| Some((*unit.first()?, &unit[1..]))).collect(),
             });
-        let mut numbers = slices.filter_map(|(header, slice)| layout.read(Codec::H264.nal_type(header), slice));
-        let number = numbers.next()?;
-        // Most encoders count in steps of two. MediaMTX detects steps of one by an odd count, so make the copy's count
-        // odd in that case.
-        let is_odd = number % 2 == 0 && numbers.any(|number| number % 2 == 1);
-        Some((layout, number.wrapping_sub(is_odd.into())))
+        Some((layout, layout.number_for_copy(slices)?))
     }
 }
 
@@ -151,9 +147,10 @@ mod tests {
     }
 
     /// The first bytes of three NAL units from OpenH264: the SPS, a keyframe, and the 30th frame after the keyframe.
-    const SPS: &[u8] = &[0x67, 0x42, 0xd0, 0x0b, 0x8c, 0x8d, 0x41, 0x46, 0x90, 0x0f, 0x08, 0x84, 0x6a];
-    const KEYFRAME: &[u8] = &[0x65, 0xb8, 0x00, 0x04, 0x00, 0x00, 0x17, 0xff, 0xff, 0xe1, 0xe8, 0xa0, 0x00, 0x20];
-    const LATER: &[u8] = &[0x61, 0xe0, 0x07, 0x80, 0x0f, 0x3e, 0x40, 0x77, 0x82, 0x66, 0x53, 0x84];
+    pub(super) const SPS: &[u8] = &[0x67, 0x42, 0xd0, 0x0b, 0x8c, 0x8d, 0x41, 0x46, 0x90, 0x0f, 0x08, 0x84, 0x6a];
+    pub(super) const KEYFRAME: &[u8] =
+        &[0x65, 0xb8, 0x00, 0x04, 0x00, 0x00, 0x17, 0xff, 0xff, 0xe1, 0xe8, 0xa0, 0x00, 0x20];
+    pub(super) const LATER: &[u8] = &[0x61, 0xe0, 0x07, 0x80, 0x0f, 0x3e, 0x40, 0x77, 0x82, 0x66, 0x53, 0x84];
 
     #[test]
     fn injected_keyframe_takes_the_replaced_order_count_in_every_packetization() {

@@ -1,6 +1,6 @@
-//! Sends a held camera's packets to one node. To learn how far the node has read, the leg inserts `GET_PARAMETER`
-//! probes between the packets, which the node answers in order. Successful writes prove nothing, because the kernel
-//! buffers megabytes even for a frozen server.
+//! Sends a held camera's packets to one node. To learn how far the node has read, the leg inserts probes between the
+//! packets, which the node answers in order. A probe is `GET_PARAMETER` in RTSP and a ping in RTMP. Successful writes
+//! prove nothing, because the kernel buffers megabytes even for a frozen server.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -64,14 +64,18 @@ pub(crate) struct Leg {
 }
 
 impl Leg {
-    /// `url` is the URL to which the camera publishes.
-    pub(crate) fn new(id: LegId, url: &str, connection: Connection, ring: &Ring, start: StartPoint, now: Mono) -> Self {
-        let session = connection.session.as_ref().map(|session| format!("Session: {session}\r\n")).unwrap_or_default();
-        let probe = format!("GET_PARAMETER {url} RTSP/1.0\r\nCSeq: 1\r\n{session}\r\n");
+    pub(crate) fn new(
+        id: LegId,
+        probe: Bytes,
+        connection: Connection,
+        ring: &Ring,
+        start: StartPoint,
+        now: Mono,
+    ) -> Self {
         Self {
             id,
             connection,
-            probe: probe.into(),
+            probe,
             first: start.first,
             next: start.at,
             pending_probe: None,
@@ -86,6 +90,10 @@ impl Leg {
     /// Returns the ring offset of the first packet that the node may not have read.
     pub(crate) const fn acknowledged(&self) -> u64 {
         self.acknowledged
+    }
+
+    pub(crate) const fn unsent_bytes(&self, ring: &Ring) -> u64 {
+        ring.end() - self.next
     }
 
     /// Whether the node has read everything in the ring.
@@ -193,20 +201,24 @@ impl Leg {
     }
 
     fn parse_event(&mut self) -> io::Result<Option<LegEvent>> {
-        while let Some((message, length)) = parse(&self.connection.read)? {
-            let bytes = self.connection.read.split_to(length);
-            match message {
-                Message::Data(_) => return Ok(Some(LegEvent::Data(bytes.freeze()))),
-                Message::Response(_) => {
-                    if let Some((read, _)) = self.pending_probe.take() {
-                        self.acknowledged = read;
-                        return Ok(Some(LegEvent::Acknowledged));
-                    }
+        let Connection { read, chunks, .. } = &mut self.connection;
+        loop {
+            let is_response = if let Some(chunks) = chunks {
+                let Some(message) = chunks.read(read)? else { return Ok(None) };
+                message.is_ping_response()
+            } else {
+                let Some((message, length)) = parse(read)? else { return Ok(None) };
+                let bytes = read.split_to(length);
+                if let Message::Data(_) = message {
+                    return Ok(Some(LegEvent::Data(bytes.freeze())));
                 }
-                Message::Request(_) => {}
+                matches!(message, Message::Response(_))
+            };
+            if is_response && let Some((offset, _)) = self.pending_probe.take() {
+                self.acknowledged = offset;
+                return Ok(Some(LegEvent::Acknowledged));
             }
         }
-        Ok(None)
     }
 }
 
@@ -242,10 +254,18 @@ mod tests {
             socket: Socket::Right(Box::new(socket)),
             read: bytes::BytesMut::new(),
             session: None,
+            chunks: None,
             _counted: ConnectionGuard::default(),
         };
         let mut ring = Ring::new(1 << 20);
-        let mut leg = Leg::new(0, "rtsp://lb/cam1", connection, &ring, StartPoint::default(), at(0));
+        let mut leg = Leg::new(
+            0,
+            Bytes::from_static(b"GET_PARAMETER * RTSP/1.0\r\n\r\n"),
+            connection,
+            &ring,
+            StartPoint::default(),
+            at(0),
+        );
         let packets: Vec<_> = (0..10).map(|number| [&[b'$', 0, 0, 96][..], &[number; 96]].concat()).collect();
         packets.iter().for_each(|packet| ring.push(at(0), packet.clone().into()));
         let (wanted, mut read) =

@@ -13,8 +13,11 @@
 //! Connections that cannot be held are forwarded to a single node. These are readers, cameras that use Digest
 //! authentication (valid for only one node), and cameras that do not send their packets over the RTSP connection.
 //!
-//! - `publishing` is the public interface, and `setup` handles a connection until RECORD.
-//! - `held` runs one held camera, and `plan` decides when to open and close its legs.
+//! RTMP publishers are held in the same way, with `publish` in place of RECORD and messages in place of packets.
+//!
+//! - `publishing` is the public interface. `setup` handles an RTSP connection until RECORD, and `rtmp` handles an RTMP
+//!   connection until `publish`.
+//! - `held` runs one held camera, `input` reads its data, and `plan` decides when to open and close its legs.
 //! - `leg` is the connection to one node, which `handshake` opens and `choice` picks.
 //! - `ring` buffers packets, `video` finds keyframes, and `keyframe_injector` repeats the last keyframe.
 
@@ -22,7 +25,11 @@ mod publishing;
 
 mod setup;
 
+mod rtmp;
+
 mod held;
+
+mod input;
 
 mod plan;
 

@@ -54,10 +54,16 @@ pub enum EndReason {
 /// Why a leg could not be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    #[error("the node responded with status {0}")]
-    Refused(u16),
+    #[error("the node rejected the camera: {0}")]
+    Refused(String),
     #[error("the node is unreachable: {0}")]
     Unreachable(String),
+}
+
+impl From<std::io::Error> for OpenError {
+    fn from(error: std::io::Error) -> Self {
+        Self::Unreachable(error.to_string())
+    }
 }
 
 /// The state of the camera's path on a node that has closed the camera's connection.

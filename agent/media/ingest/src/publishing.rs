@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::BytesMut;
 use mtxfleet_rtsp::node::{self, Node};
 use mtxfleet_rtsp::{
-    AuthFailures, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Socket, Successor, Tickets, Unprotected,
+    AuthFailures, ConnectionGuard, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Socket, Successor, Tickets,
+    Unprotected,
 };
 use mtxfleet_wire::{Mono, NodeId};
 use tokio::sync::watch;
@@ -17,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::handshake::Connection;
 use crate::ring::RETENTION;
-use crate::{choice, held, setup};
+use crate::{choice, held, rtmp, setup};
 
 #[derive(Debug, Clone)]
 pub struct PublishSettings {
@@ -94,12 +95,20 @@ impl Publishing {
         Arc::new(Self { settings, began: Instant::now(), load, unprotected, cameras, counters })
     }
 
-    /// Serves a connection until it closes or is handed to the successor process.
+    /// Serves an RTSP connection until it closes or is handed to the successor process.
     ///
     /// # Errors
     /// Fails on an I/O error or a timeout.
     pub async fn serve(self: &Arc<Self>, socket: Socket, client: SocketAddr, slot: &Slot) -> io::Result<()> {
         setup::serve(self, socket, client, slot).await
+    }
+
+    /// Like [`Self::serve`], for an RTMP connection.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the client does not use RTMP.
+    pub async fn serve_rtmp(self: &Arc<Self>, socket: Socket, client: SocketAddr, slot: &Slot) -> io::Result<()> {
+        rtmp::setup::serve(self, socket, client, slot).await
     }
 
     /// Takes over a held camera from the previous process and serves it.
@@ -133,6 +142,13 @@ impl Publishing {
         lock(&self.cameras).get(path).map(|state| state.keyframes.clone())
     }
 
+    /// Counts a camera that cannot be held, and lists it until the result is dropped.
+    pub(crate) fn report_unprotected(&self, client: SocketAddr, path: &str, why: &'static str) -> ConnectionGuard {
+        self.counters().passed_on += 1;
+        tracing::info!(%client, path, why, "cannot hold this camera, so it will be disconnected when its node drains or fails");
+        self.unprotected.add(path, true, why)
+    }
+
     pub(crate) fn counters(&self) -> MutexGuard<'_, Status> {
         lock(&self.counters)
     }
@@ -154,7 +170,14 @@ impl Publishing {
     }
 
     pub(crate) fn connection(&self, node: NodeId, socket: Socket) -> Connection {
-        Connection { _counted: self.load.add(node.clone()), node, socket, read: BytesMut::new(), session: None }
+        Connection {
+            _counted: self.load.add(node.clone()),
+            node,
+            socket,
+            read: BytesMut::new(),
+            session: None,
+            chunks: None,
+        }
     }
 
     pub(crate) fn holds(&self, path: &str) -> bool {

@@ -1,5 +1,5 @@
 //! A ring buffer with the last few seconds of a camera's stream, stored as whole interleaved packets (RFC 2326, section
-//! 10.12). It lets a new node start at an earlier point in the stream. This module does no I/O.
+//! 10.12) or RTMP messages. It lets a new node start at an earlier point in the stream. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -45,8 +45,18 @@ struct Frame {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct StartPoint {
     pub at: u64,
-    /// An injected keyframe to send first. Empty if the stream has a keyframe at `at`.
+    /// What the node needs first: an injected keyframe unless the stream has one at `at`, and the headers for RTMP.
     pub first: Bytes,
+}
+
+/// A starting point without the data that must precede it.
+#[derive(Debug, Clone, Copy)]
+pub struct Position {
+    pub at: u64,
+    /// Whether `at` is the start of a frame other than a keyframe.
+    needs_keyframe: bool,
+    /// In that case, the offset of the frame whose place an injected keyframe takes.
+    pub replaced: Option<u64>,
 }
 
 /// The packet buffer. Positions are byte offsets from the camera's first packet.
@@ -112,24 +122,36 @@ impl Ring {
         }
     }
 
-    /// Returns a starting point that covers everything that arrived since `wanted`. This is the last keyframe before
-    /// `wanted`, unless that keyframe arrived before `oldest`. In that case it is the last frame before `wanted`,
-    /// preceded by a copy of the latest keyframe.
-    pub fn start(&self, wanted: Mono, oldest: Mono) -> StartPoint {
+    /// Prevents a new node from starting at any frame received so far.
+    pub fn forget_frames(&mut self) {
+        self.frames.clear();
+    }
+
+    /// Returns a position that covers everything that arrived since `wanted`. This is the last keyframe before
+    /// `wanted`, unless that keyframe arrived before `oldest`. In that case it is the last frame before `wanted`.
+    pub fn position(&self, wanted: Mono, oldest: Mono) -> Position {
         let before = |frame: &&Frame| frame.arrived <= wanted && frame.arrived >= oldest;
-        if let Some(keyframe) = self.frames.iter().filter(before).rfind(|frame| frame.is_keyframe) {
-            return StartPoint { at: keyframe.at, first: Bytes::new() };
-        }
+        let keyframe = self.frames.iter().filter(before).rfind(|frame| frame.is_keyframe);
         let next = || self.frames.iter().find(|frame| frame.arrived >= wanted.max(oldest));
-        if let Some(frame) = self.frames.iter().rfind(before).or_else(next) {
-            let replaced = self.frames.iter().rfind(|other| other.at < frame.at).map(|other| self.copy(other.at));
-            return StartPoint {
+        if let Some(frame) = keyframe.or_else(|| self.frames.iter().rfind(before)).or_else(next) {
+            let replaced = self.frames.iter().rfind(|other| other.at < frame.at && !frame.is_keyframe);
+            return Position {
                 at: frame.at,
-                first: self.bridge.inject_before(&replaced.unwrap_or_default(), &self.copy(frame.at)),
+                needs_keyframe: !frame.is_keyframe,
+                replaced: replaced.map(|other| other.at),
             };
         }
         let since = self.chunks.get(self.chunks.partition_point(|chunk| chunk.arrived < wanted.max(oldest)));
-        StartPoint { at: since.map_or(self.end, |chunk| chunk.at), first: Bytes::new() }
+        Position { at: since.map_or(self.end, |chunk| chunk.at), needs_keyframe: false, replaced: None }
+    }
+
+    /// Like [`Self::position`]. If the ring holds RTP packets, a frame other than a keyframe is preceded by a copy of
+    /// the latest keyframe.
+    pub fn start(&self, wanted: Mono, oldest: Mono) -> StartPoint {
+        let Position { at, needs_keyframe, replaced } = self.position(wanted, oldest);
+        let inject =
+            || self.bridge.inject_before(&replaced.map(|at| self.copy(at)).unwrap_or_default(), &self.copy(at));
+        StartPoint { at, first: if needs_keyframe { inject() } else { Bytes::new() } }
     }
 
     /// Returns the arrival time of the packet at offset `at`.
@@ -158,7 +180,7 @@ impl Ring {
     }
 
     /// Copies all data from offset `from` onwards.
-    fn copy(&self, from: u64) -> Vec<u8> {
+    pub fn copy(&self, from: u64) -> Vec<u8> {
         self.chunks.range(self.chunk_index(from)..).map(|chunk| chunk.bytes_from(from)).collect::<Vec<_>>().concat()
     }
 

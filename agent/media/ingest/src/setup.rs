@@ -1,4 +1,4 @@
-//! Handles a new connection on a camera port until the balancer knows whether it can hold it. Requests and responses
+//! Handles a new RTSP connection from a camera until the balancer knows whether it can hold it. Requests and responses
 //! are forwarded unchanged between the client and one node.
 
 use std::io;
@@ -15,8 +15,9 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout};
 
 use crate::Publishing;
-use crate::handshake::{self, Connection, Handshake};
+use crate::handshake::{self, Connection, Handshake, Requests, RtspRequests};
 use crate::held::Held;
+use crate::input::{Input, RtspInput};
 use crate::srtp::{Decrypting, SecureSetup};
 
 /// How long to wait for the client's next request or the node's response. It is long because the node's authentication
@@ -118,21 +119,15 @@ pub(crate) async fn serve(
                 }
                 let (Some(announce), None) = (accepted.announce, accepted.cannot_be_held) else {
                     let why = accepted.cannot_be_held.unwrap_or("the camera sent no ANNOUNCE");
-                    publishing.counters().passed_on += 1;
-                    tracing::info!(client = %address, path, why, "cannot hold this camera, so it will be disconnected when its node drains or fails");
-                    let _reported = publishing.unprotected.add(self::path(&request), true, why);
+                    let _reported = publishing.report_unprotected(address, self::path(&request), why);
                     return splice(client, node, &[&read]).await;
                 };
-                let handshake = Handshake {
-                    client: address,
-                    user,
-                    authenticated,
-                    announce,
-                    setups: accepted.setups,
-                    record: request,
-                    is_srtp,
-                };
-                Held::new(publishing, client, read, handshake, node).run().await;
+                let path = self::path(&announce).to_owned();
+                let requests = Box::new(RtspRequests { announce, setups: accepted.setups, record: request, is_srtp });
+                let input = Input::Rtsp(RtspInput::new(&requests, node.session.clone()));
+                let handshake =
+                    Handshake { client: address, user, authenticated, path, requests: Requests::Rtsp(requests) };
+                Held::new(publishing, client, read, input, handshake, node).run().await;
                 return Ok(());
             }
         }

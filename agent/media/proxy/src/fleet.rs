@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mtxfleet_rtsp::node::Encryption;
-use mtxfleet_wire::{FleetView, Liveness, MemberView, Mono, NodeId, NodeState, NodeTls, Role, ServerHealth};
+use mtxfleet_wire::{FleetView, Liveness, MemberView, Mono, NodeId, NodeState, NodeTls, Role, Rtsps, ServerHealth};
 use serde::{Deserialize, Serialize};
 
 /// The file in the balancer's directory that keeps the fleet across restarts.
@@ -109,6 +109,18 @@ impl Member {
     pub fn encryption(&self) -> Encryption {
         let own = if self.tls == Some(true) { Encryption::AnyCertificate } else { Encryption::Plain };
         self.offers.rtsps.clone().map_or(own, Encryption::Pinned)
+    }
+
+    /// Returns the address and encryption of the node's RTMP server, which listens on `port`.
+    pub fn rtmp(&self, port: u16) -> Option<(SocketAddr, Encryption)> {
+        // A node lists its agent's certificate first, and MediaMTX's certificate last.
+        let fingerprint = || mtxfleet_tls::fingerprints(self.offers.pem.as_bytes()).last();
+        let encryption = if self.offers.players {
+            Encryption::Pinned(Rtsps { port, fingerprint: fingerprint()? })
+        } else {
+            Encryption::Plain
+        };
+        Some((SocketAddr::new(self.rtsp.ip(), port), encryption))
     }
 
     /// Returns the socket address of the agent's HTTP API.

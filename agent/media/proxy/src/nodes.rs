@@ -47,6 +47,7 @@ pub(super) struct Nodes {
     /// Whether to send client addresses to nodes with the PROXY protocol.
     pub(super) send_proxy: bool,
     pub(super) tickets: Arc<Tickets>,
+    rtmp_port: u16,
 }
 
 impl Nodes {
@@ -62,11 +63,16 @@ impl Nodes {
             load: Load::default(),
             send_proxy,
             tickets: Arc::default(),
+            rtmp_port: 0,
         }
     }
 
     pub(super) fn with_tickets(self, tickets: Tickets) -> Self {
         Self { tickets: Arc::new(tickets), ..self }
+    }
+
+    pub(super) fn with_rtmp_port(self, rtmp_port: u16) -> Self {
+        Self { rtmp_port, ..self }
     }
 
     /// Creates a node list whose only distribution node is at `rtsp`.
@@ -131,6 +137,7 @@ impl Nodes {
                 is_alive: node.has_agent(),
                 is_responding: is_responding(id),
                 weight: state.weight,
+                rtmp: node.rtmp(self.rtmp_port),
                 agent: node.http().map(|address| {
                     let pinned = |fingerprint| Encryption::Pinned(Rtsps { port: address.port(), fingerprint });
                     (address, node.offers.agent.clone().map(pinned).unwrap_or_default())

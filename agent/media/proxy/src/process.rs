@@ -30,6 +30,7 @@ const EXIT_TIME: Duration = Duration::from_secs(3);
 pub enum ListenerKind {
     Cameras,
     Viewers,
+    RtmpCameras,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +61,8 @@ pub struct RtspSettings {
     pub binds: Vec<Bind>,
     pub certificate: Option<String>,
     pub send_proxy: bool,
+    /// The RTMP port of every ingestion node.
+    pub rtmp_port: u16,
     pub max_connections: Option<u32>,
     /// The address on which to serve Prometheus metrics.
     pub metrics: Option<SocketAddr>,

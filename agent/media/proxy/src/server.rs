@@ -82,7 +82,9 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     // listeners.
     settings.addresses().try_for_each(|address| listeners::bind(address).map(drop))?;
     let nodes = Arc::new(
-        Nodes::new(&settings.name, settings.send_proxy).with_tickets(Tickets::new(settings.worker_token_file.clone())),
+        Nodes::new(&settings.name, settings.send_proxy)
+            .with_tickets(Tickets::new(settings.worker_token_file.clone()))
+            .with_rtmp_port(settings.rtmp_port),
     );
     let agents = Agents::new(&settings.agents, settings.token.clone()).map_err(io::Error::other)?;
     let (following, known) = (Arc::clone(&nodes), Fleet::saved(dir, settings.agents.len()));
@@ -104,7 +106,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let sockets = listeners::bind_all(&settings.binds, handover::take_listeners(dir).await?)?;
     let calls = ControlSocket::listen(dir)?;
     for (bind, socket) in settings.binds.iter().copied().zip(&sockets) {
-        tracing::info!(address = %bind.address, who = ?bind.who, tls = bind.tls, "listening for RTSP connections");
+        tracing::info!(address = %bind.address, who = ?bind.who, tls = bind.tls, "listening for connections");
         let server = Arc::clone(&server);
         let admit = move |socket, peer| server.admit(bind, socket, peer);
         let accepting = listeners::accept_while_open(socket.try_clone()?, drain.stage.subscribe(), admit);
@@ -202,7 +204,7 @@ impl Server {
             tunnels: Default::default(),
             unprotected: Default::default(),
         };
-        let admission = Admission::new(max, settings.binds.iter().any(|bind| bind.who == ListenerKind::Cameras));
+        let admission = Admission::new(max, settings.binds.iter().any(|bind| bind.who != ListenerKind::Viewers));
         Ok(Self {
             gate,
             publishing,
@@ -216,13 +218,15 @@ impl Server {
     /// Serves or refuses a new connection in its own task.
     fn admit(self: &Arc<Self>, bind: Bind, socket: TcpStream, peer: SocketAddr) {
         let server = Arc::clone(self);
-        let kind = if bind.who == ListenerKind::Cameras { ClientKind::Camera } else { ClientKind::Viewer };
+        let kind = if bind.who == ListenerKind::Viewers { ClientKind::Viewer } else { ClientKind::Camera };
         let Some(slot) = self.admission.admit(kind) else {
             tracing::warn!(%peer, "connection rejected: the connection limit has been reached");
-            if bind.who == ListenerKind::Cameras {
+            if kind == ClientKind::Camera {
                 self.publishing.count_refused();
             }
-            tokio::spawn(async move { server.refuse(socket).await });
+            if bind.who != ListenerKind::RtmpCameras {
+                tokio::spawn(async move { server.refuse(socket).await });
+            }
             return;
         };
         self.connections.spawn(async move {
@@ -258,6 +262,7 @@ impl Server {
                 self.gate.serve(Client { socket, read: BytesMut::new(), ends, slot: slot.clone() }).await
             }
             ListenerKind::Cameras => self.publishing.serve(socket, peer, slot).await,
+            ListenerKind::RtmpCameras => self.publishing.serve_rtmp(socket, peer, slot).await,
         }
     }
 

@@ -38,6 +38,8 @@ pub struct Node {
     pub weight: f64,
     /// The address and encryption of the agent's HTTP API.
     pub agent: Option<(SocketAddr, Encryption)>,
+    /// The address and encryption of MediaMTX's RTMP server.
+    pub rtmp: Option<(SocketAddr, Encryption)>,
 }
 
 /// The encryption to use when connecting to a node.

@@ -43,8 +43,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 const STAGGER_INTERVAL: Duration = Duration::from_millis(5);
 const STAGGER_SLOTS: u32 = 400;
 
-/// The largest message carries the listening sockets: two for cameras and two for viewers.
-const MAX_FDS: usize = 4;
+/// The largest message carries the listening sockets: three for cameras and two for viewers.
+const MAX_FDS: usize = 5;
 
 /// The size limit for one message. It must fit everything that a process buffers for one camera.
 const MAX_MESSAGE_BYTES: usize = 32 << 20;

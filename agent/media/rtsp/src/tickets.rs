@@ -126,6 +126,7 @@ mod tests {
             is_responding: true,
             weight: 100.0,
             agent: Some((address, Encryption::Plain)),
+            rtmp: None,
         };
         (node, requests)
     }

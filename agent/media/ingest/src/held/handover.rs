@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_rtmp::ChunkReader;
 use mtxfleet_rtsp::message::parse;
 use mtxfleet_rtsp::{HandoverConnection, HandoverKind, TlsSnapshot, path, request_bytes, transfer, user_of};
 use mtxfleet_wire::{Mono, NodeId};
@@ -16,25 +17,44 @@ use serde::{Deserialize, Serialize};
 
 use super::{Event, Held};
 use crate::Publishing;
-use crate::handshake::Handshake;
+use crate::handshake::{Handshake, Requests, RtspRequests};
+use crate::input::{Buffers, Input, RtmpInput, RtspInput};
 
 #[derive(Serialize, Deserialize)]
 struct Handover {
     client: SocketAddr,
     /// Absent when a process of an earlier release hands the camera over.
     user: Option<String>,
-    announce: Vec<u8>,
-    setups: Vec<(Vec<u8>, u8)>,
-    record: Vec<u8>,
-    /// The session ID that the camera uses. The next two fields hold partially received input and unsent output.
-    session: Option<String>,
+    /// Partially received input from the camera, and unsent output to it.
     read: Vec<u8>,
     answers: Vec<u8>,
     node: NodeId,
-    node_session: Option<String>,
     node_read: NodeInput,
     /// The age and length of each chunk in the ring. The chunks' bytes follow in a separate message.
     kept: Vec<(Duration, usize)>,
+    #[serde(flatten)]
+    protocol: Protocol,
+}
+
+/// A process of an earlier release accepts only the RTSP form, so an RTMP publisher stays in this process.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Protocol {
+    Rtsp {
+        announce: Vec<u8>,
+        setups: Vec<(Vec<u8>, u8)>,
+        record: Vec<u8>,
+        /// The session ID that the camera uses.
+        session: Option<String>,
+        node_session: Option<String>,
+    },
+    Rtmp {
+        path: String,
+        setup: Vec<u8>,
+        headers: Vec<mtxfleet_rtmp::Message>,
+        chunks: ChunkReader,
+        node_chunks: Option<ChunkReader>,
+    },
 }
 
 /// The unparsed bytes from the node. A process of an earlier release accepts only the plain form, so it never takes over
@@ -58,31 +78,45 @@ impl Held {
 
     pub(super) async fn hand_over(&mut self, mut call: HandoverConnection) -> io::Result<()> {
         let leg = match &mut self.legs[..] {
-            [leg] if self.plan.is_settled() && leg.is_idle(&self.ring) && self.disconnected_at.is_none() => leg,
+            [leg] if self.plan.is_settled() && leg.is_idle(&self.buffers.ring) && self.disconnected_at.is_none() => leg,
             _ => return Err(io::Error::other("the camera is moving between nodes, or its node is lagging")),
         };
         let ((camera, _), (node, tls)) =
             (transfer::export(&mut self.camera)?, transfer::export(&mut leg.connection.socket)?);
         let read = leg.connection.read.to_vec();
         let (now, handshake) = (self.now, &self.handshake);
+        let Buffers { ring, answers, .. } = &self.buffers;
+        let protocol = match (&handshake.requests, &self.input) {
+            (Requests::Rtsp(requests), Input::Rtsp(input)) => Protocol::Rtsp {
+                announce: request_bytes(&requests.announce),
+                setups: requests.setups.iter().map(|(setup, channel)| (request_bytes(setup), *channel)).collect(),
+                record: request_bytes(&requests.record),
+                session: input.session.clone(),
+                node_session: leg.connection.session.clone(),
+            },
+            (Requests::Rtmp(setup), Input::Rtmp(input)) => Protocol::Rtmp {
+                path: handshake.path.clone(),
+                setup: setup.clone(),
+                headers: input.kept_messages(ring.end()).cloned().collect(),
+                chunks: input.chunks.clone(),
+                node_chunks: leg.connection.chunks.clone(),
+            },
+            _ => return Err(io::Error::other("the handshake and the input use different protocols")),
+        };
         let handover = Handover {
             client: handshake.client,
             user: Some(handshake.user.clone()),
-            announce: request_bytes(&handshake.announce),
-            setups: handshake.setups.iter().map(|(setup, channel)| (request_bytes(setup), *channel)).collect(),
-            record: request_bytes(&handshake.record),
-            session: self.session.clone(),
-            read: self.read.to_vec(),
-            answers: self.answers.to_vec(),
+            read: self.buffers.read.to_vec(),
+            answers: answers.to_vec(),
             node: leg.connection.node.clone(),
-            node_session: leg.connection.session.clone(),
+            protocol,
             node_read: match tls {
                 Some(tls) => NodeInput::Tls { read, tls },
                 None => NodeInput::Plain(read),
             },
-            kept: self.ring.chunks().map(|(came, bytes)| (now.since(came), bytes.len())).collect(),
+            kept: ring.chunks().map(|(came, bytes)| (now.since(came), bytes.len())).collect(),
         };
-        let kept = self.ring.chunks().map(|(_, bytes)| bytes).collect::<Vec<_>>().concat();
+        let kept = ring.chunks().map(|(_, bytes)| bytes).collect::<Vec<_>>().concat();
         call.send_json(&handover, &[camera.as_fd(), node.as_fd()]).await?;
         call.send(&kept, &[]).await?;
         call.give().await
@@ -93,37 +127,51 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: HandoverCo
     let (handover, files) = call.receive_json::<Handover>().await?;
     let (kept, _) = call.receive().await?;
     let [camera, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
-    let setups = handover.setups.iter().map(|(setup, channel)| Ok((request(setup)?, *channel)));
-    let announce = request(&handover.announce)?;
-    let handshake = Handshake {
-        client: handover.client,
-        user: handover.user.unwrap_or_else(|| user_of(&announce)),
-        authenticated: tokio::time::Instant::now(),
-        announce,
-        setups: setups.collect::<io::Result<_>>()?,
-        record: request(&handover.record)?,
-        // SRTP arrives inside TLS, and such a connection is never handed over.
-        is_srtp: false,
-    };
-    if publishing.holds(path(&handshake.announce)) {
-        return Err(io::Error::other("a newer camera is already publishing to this path"));
-    }
     let (node_read, tls) = match handover.node_read {
         NodeInput::Plain(read) => (read, None),
         NodeInput::Tls { read, tls } => (read, Some(tls)),
     };
     let (camera, mut connection) =
         (transfer::import(camera, None)?, publishing.connection(handover.node, transfer::import(node, tls)?));
-    (connection.read, connection.session) = (node_read[..].into(), handover.node_session);
+    connection.read = node_read[..].into();
+    let mut user = handover.user;
+    let (path, input, requests) = match handover.protocol {
+        Protocol::Rtsp { announce, setups, record, session, node_session } => {
+            let setups = setups.iter().map(|(setup, channel)| Ok((request(setup)?, *channel)));
+            let requests = Box::new(RtspRequests {
+                announce: request(&announce)?,
+                setups: setups.collect::<io::Result<_>>()?,
+                record: request(&record)?,
+                // SRTP arrives inside TLS, and such a connection is never handed over.
+                is_srtp: false,
+            });
+            user.get_or_insert_with(|| user_of(&requests.announce));
+            connection.session = node_session;
+            (
+                path(&requests.announce).to_owned(),
+                Input::Rtsp(RtspInput::new(&requests, session)),
+                Requests::Rtsp(requests),
+            )
+        }
+        Protocol::Rtmp { path, setup, headers, chunks, node_chunks } => {
+            connection.chunks = node_chunks;
+            (path, Input::Rtmp(RtmpInput::new(chunks, headers)), Requests::Rtmp(setup))
+        }
+    };
+    if publishing.holds(&path) {
+        return Err(io::Error::other("a newer camera is already publishing to this path"));
+    }
+    let (user, authenticated) = (user.unwrap_or_default(), tokio::time::Instant::now());
+    let handshake = Handshake { client: handover.client, user, authenticated, path, requests };
     call.take().await?;
-    let mut held = Held::new(publishing, camera, BytesMut::new(), handshake, connection);
+    let mut held = Held::new(publishing, camera, BytesMut::new(), input, handshake, connection);
     let (now, mut kept) = (held.now, &kept[..]);
     for (age, length) in handover.kept {
-        held.read.extend_from_slice(kept.split_off(..length).unwrap_or_default());
-        held.buffer_packets(Mono(now.0.saturating_sub(age)));
+        let chunk = kept.split_off(..length).unwrap_or_default();
+        held.input.restore(&mut held.buffers, Mono(now.0.saturating_sub(age)), chunk);
     }
-    held.legs[0].mark_caught_up(&held.ring);
-    (held.session, held.read, held.answers) = (handover.session, handover.read[..].into(), handover.answers[..].into());
+    held.legs[0].mark_caught_up(&held.buffers.ring);
+    (held.buffers.read, held.buffers.answers) = (handover.read[..].into(), handover.answers[..].into());
     held.run().await;
     Ok(())
 }
@@ -132,5 +180,21 @@ fn request(bytes: &[u8]) -> io::Result<Request<Vec<u8>>> {
     match parse(bytes)? {
         Some((Message::Request(request), _)) => Ok(request),
         _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rtsp_camera_has_the_same_form_as_in_the_previous_release() {
+        let earlier = serde_json::json!({
+            "client": "192.0.2.1:5000", "user": null, "announce": [65], "setups": [[[83], 0]], "record": [82],
+            "session": "1", "read": [36], "answers": [], "node": "ingest-1", "node_session": "2", "node_read": [],
+            "kept": [[{"secs": 1, "nanos": 0}, 100]],
+        });
+        let handover: Handover = serde_json::from_str(&earlier.to_string()).unwrap();
+        assert_eq!(serde_json::to_value(handover).unwrap(), earlier);
     }
 }

@@ -196,7 +196,7 @@ fn camera_is_disconnected_when_replaced_or_rejected_everywhere() {
     plan.closed(0, PathState::Free, at(100));
     for id in 1..=3 {
         assert!(matches!(plan.step(at(100 * id), &nodes, three, |_| false)[..], [Command::Open(..)]));
-        plan.failed(id, &OpenError::Refused(401), at(100 * id));
+        plan.failed(id, &OpenError::Refused("status 401".to_owned()), at(100 * id));
     }
     assert_eq!(plan.step(at(400), &nodes, three, |_| false), [Command::End(EndReason::Refused)]);
 }

@@ -31,6 +31,7 @@ pub(crate) fn example_node(number: usize, rtsp: SocketAddr) -> Node {
         is_alive: true,
         is_responding: true,
         agent: None,
+        rtmp: Some((rtsp, Encryption::Plain)),
     }
 }
 
@@ -65,15 +66,19 @@ async fn connect(answer: &'static str) -> (Arc<Publishing>, DuplexStream, JoinHa
     connect_among(watch::channel(Arc::new(vec![node(answer).await])).1)
 }
 
-fn connect_among(nodes: watch::Receiver<Arc<Vec<Node>>>) -> (Arc<Publishing>, DuplexStream, JoinHandle<()>) {
-    let publishing = Publishing::new(PublishSettings {
+pub(crate) fn publishing(nodes: watch::Receiver<Arc<Vec<Node>>>, successor: Successor) -> Arc<Publishing> {
+    Publishing::new(PublishSettings {
         tickets: Arc::default(),
         sessions: Sessions::default(),
         nodes,
         send_proxy: false,
-        successor: Successor::default(),
+        successor,
         logins: AuthFailures::default(),
-    });
+    })
+}
+
+fn connect_among(nodes: watch::Receiver<Arc<Vec<Node>>>) -> (Arc<Publishing>, DuplexStream, JoinHandle<()>) {
+    let publishing = publishing(nodes, Successor::default());
     let (camera, socket) = duplex(64 * 1024);
     let client = ([192, 0, 2, 1], 5000).into();
     let serving = Arc::clone(&publishing);

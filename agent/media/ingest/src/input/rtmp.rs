@@ -1,0 +1,139 @@
+//! Reads the messages of a held RTMP publisher. Each message goes into the ring as one self-contained chunk, with its
+//! body and timestamp unchanged. The metadata and sequence headers are also kept, because a new node needs them first.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mtxfleet_rtmp::{ChunkError, ChunkReader, Content, Message, Tag, Track};
+use mtxfleet_wire::Mono;
+
+use super::Buffers;
+use crate::keyframe_injector::flv;
+use crate::ring::{Ring, StartPoint};
+
+/// MediaMTX reads 2 s of an RTMP stream to find its tracks before it offers the stream (v1.20.1). A new node gets at
+/// least this much backlog, so that it offers the stream immediately.
+const MIN_REPLAY: Duration = Duration::from_millis(2300);
+
+/// Frames are assumed to be reordered by less than this many milliseconds.
+const MAX_REORDERING_MS: u32 = 1000;
+
+/// Real headers have a few hundred bytes. A publisher can name 512 tracks, so larger messages are not kept.
+const MAX_KEPT_BYTES: usize = 64 * 1024;
+
+#[derive(Debug, Default)]
+pub(crate) struct RtmpInput {
+    pub chunks: ChunkReader,
+    sequence_headers: BTreeMap<Track, Message>,
+    metadata: BTreeMap<Track, Message>,
+    /// The last frame of each audio track, with its ring offset. MediaMTX detects most audio tracks by their frames, so
+    /// a new node needs one even if the track is muted.
+    last_audio: BTreeMap<Track, (u64, Message)>,
+    /// The latest presentation time of a video frame.
+    newest: Option<u32>,
+}
+
+impl RtmpInput {
+    /// `kept` is the result of [`Self::kept_messages`] in the previous process, if there was one.
+    pub(crate) fn new(chunks: ChunkReader, kept: Vec<Message>) -> Self {
+        let mut input = Self { chunks, ..Self::default() };
+        kept.into_iter().for_each(|message| input.keep(message, 0));
+        input
+    }
+
+    /// Returns the messages that a node needs before it can start at the ring offset `start`.
+    pub(crate) fn kept_messages(&self, start: u64) -> impl Iterator<Item = &Message> {
+        let muted = self.last_audio.values().filter(move |(at, _)| *at < start).map(|(_, frame)| frame);
+        let of_tracks = self.metadata.iter().filter(|(track, _)| **track != Track::Data).map(|(_, message)| message);
+        self.metadata.get(&Track::Data).into_iter().chain(self.sequence_headers.values()).chain(of_tracks).chain(muted)
+    }
+
+    pub(super) fn process(&mut self, buffers: &mut Buffers, now: Mono) -> Result<(), ChunkError> {
+        while let Some(message) = self.chunks.read(&mut buffers.read)? {
+            if let Some(response) = message.ping_response() {
+                buffers.send_to_camera(&response.encode());
+            } else if !message.is_control() {
+                self.buffer(buffers, now, message);
+            }
+        }
+        if let Some(acknowledgement) = self.chunks.take_acknowledgement() {
+            buffers.send_to_camera(&acknowledgement.encode());
+        }
+        Ok(())
+    }
+
+    pub(super) fn restore(&mut self, buffers: &mut Buffers, arrived: Mono, chunk: &[u8]) {
+        Message::decode_all(chunk).for_each(|message| self.buffer(buffers, arrived, message));
+    }
+
+    fn buffer(&mut self, buffers: &mut Buffers, arrived: Mono, message: Message) {
+        match Tag::of(&message) {
+            Some(Tag { track, content: Content::SequenceHeader, is_enhanced, .. }) => {
+                let is_repeated = self.sequence_headers.get(&track).is_some_and(|known| known.body == message.body);
+                // MediaMTX ignores a repeated Enhanced RTMP header, except in the first 2 s, when it disconnects.
+                if is_repeated && is_enhanced {
+                    return;
+                }
+                // A new node gets the current headers, so it must not start at a frame that precedes one of them.
+                if !is_repeated {
+                    buffers.ring.forget_frames();
+                }
+            }
+            Some(Tag { track, content: Content::Frame { is_keyframe, composition_offset }, .. })
+                if track == self.main_track().unwrap_or(track) =>
+            {
+                let time = message.timestamp.wrapping_add_signed(composition_offset);
+                let is_late =
+                    self.newest.is_some_and(|newest| (1..MAX_REORDERING_MS).contains(&newest.wrapping_sub(time)));
+                if !is_late {
+                    self.newest = Some(time);
+                }
+                buffers.ring.begin_frame(arrived, is_late && !is_keyframe);
+                if is_keyframe {
+                    buffers.mark_keyframe();
+                }
+            }
+            _ => {}
+        }
+        let at = buffers.ring.end();
+        if message.is_media() {
+            buffers.push_packets(arrived, message.encode());
+        } else {
+            buffers.ring.push(arrived, message.encode());
+        }
+        self.keep(message, at);
+    }
+
+    /// Returns the track whose frames are the starting points for a new node. Video tracks sort first.
+    fn main_track(&self) -> Option<Track> {
+        self.sequence_headers.keys().next().copied()
+    }
+
+    fn keep(&mut self, message: Message, at: u64) {
+        match Tag::of(&message).filter(|_| message.body.len() <= MAX_KEPT_BYTES).map(|tag| (tag.track, tag.content)) {
+            Some((track, Content::SequenceHeader)) => _ = self.sequence_headers.insert(track, message),
+            Some((track, Content::Metadata)) => _ = self.metadata.insert(track, message),
+            Some((track @ Track::Audio(_), Content::Frame { .. })) => _ = self.last_audio.insert(track, (at, message)),
+            _ => {}
+        }
+    }
+
+    pub(super) fn start(&self, ring: &Ring, wanted: Mono, oldest: Mono, now: Mono) -> StartPoint {
+        let position = ring.position(wanted.min(Mono(now.0.saturating_sub(MIN_REPLAY))), oldest);
+        let backlog = ring.copy(position.replaced.unwrap_or(position.at));
+        let keyframe = ring.bridge.keyframe.first().filter(|_| position.replaced.is_some());
+        let injected = keyframe.and_then(|keyframe| {
+            let header = self.sequence_headers.get(&self.main_track()?)?;
+            flv::inject(Message::decode_all(keyframe).next()?, header, &Vec::from_iter(Message::decode_all(&backlog)))
+        });
+        // MediaMTX measures the 2 s from the first message, which may be a header. Old timestamps would end that period
+        // before it has seen every track.
+        let first = injected.clone().or_else(|| Message::decode_all(&backlog).next());
+        let timestamp = first.map_or(self.newest.unwrap_or_default(), |message| message.timestamp);
+        let kept = self.kept_messages(position.at).map(|message| Message { timestamp, ..message.clone() });
+        StartPoint { at: position.at, first: kept.chain(injected).flat_map(|message| message.encode()).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests;

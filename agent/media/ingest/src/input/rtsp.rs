@@ -1,0 +1,95 @@
+//! Reads the interleaved packets of a held RTSP camera, and responds to its requests.
+
+use bytes::Buf as _;
+use mtxfleet_rtsp::message::parse;
+use mtxfleet_wire::Mono;
+use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
+
+use super::Buffers;
+use crate::handshake::RtspRequests;
+use crate::video::{PacketKind, Video};
+
+#[derive(Debug)]
+pub(crate) struct RtspInput {
+    /// The session ID that the camera uses.
+    pub session: Option<String>,
+    pub video: Option<Video>,
+}
+
+impl RtspInput {
+    pub(crate) fn new(requests: &RtspRequests, session: Option<String>) -> Self {
+        Self { session, video: Video::new(requests.announce.body(), &requests.setups) }
+    }
+
+    /// Returns whether the camera has sent TEARDOWN.
+    pub(super) fn process(&mut self, buffers: &mut Buffers, now: Mono) -> bool {
+        let mut is_over = false;
+        loop {
+            self.buffer_packets(buffers, now);
+            let length = match buffers.read.first() {
+                None | Some(b'$') => return is_over,
+                // Skip stray bytes, as MediaMTX does.
+                Some(byte) if !byte.is_ascii_uppercase() => 1,
+                Some(_) => match parse(&buffers.read) {
+                    Ok(None) => return is_over,
+                    Ok(Some((message, length))) => {
+                        if let Message::Request(request) = message {
+                            is_over |= *request.method() == Method::Teardown;
+                            buffers.send_to_camera(&self.response(&request));
+                        }
+                        length
+                    }
+                    Err(_) => buffers.read.iter().take_while(|byte| **byte != b'$').count(),
+                },
+            };
+            buffers.read.advance(length);
+        }
+    }
+
+    /// Moves the complete packets at the start of the read buffer into the ring, with the arrival time `arrived`.
+    pub(super) fn buffer_packets(&mut self, buffers: &mut Buffers, arrived: Mono) {
+        let push = |buffers: &mut Buffers, length: usize| {
+            if length > 0 {
+                let packets = buffers.read.split_to(length).freeze();
+                buffers.push_packets(arrived, packets);
+            }
+        };
+        let mut length = 0;
+        while let [b'$', channel, high, low, rest @ ..] = &buffers.read[length..]
+            && let Some(packet) = rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
+        {
+            let next = 4 + packet.len();
+            let PacketKind { begins, is_late, is_keyframe } =
+                self.video.as_mut().map(|video| video.classify(*channel, packet)).unwrap_or_default();
+            if begins {
+                push(buffers, std::mem::take(&mut length));
+                buffers.ring.begin_frame(arrived, is_late);
+            }
+            if is_keyframe {
+                buffers.mark_keyframe();
+            }
+            length += next;
+        }
+        push(buffers, length);
+    }
+
+    /// Builds the response to a request that the camera sends while recording, such as a keep-alive or PAUSE. Such
+    /// requests are not forwarded, so the node sees a pause only as missing packets.
+    fn response(&self, request: &Request<Vec<u8>>) -> Vec<u8> {
+        let status = match request.method() {
+            Method::Announce | Method::Describe | Method::Setup | Method::Play => StatusCode::MethodNotValidInThisState,
+            _ => StatusCode::Ok,
+        };
+        let mut answer = Response::builder(Version::V1_0, status).build(Vec::new());
+        if let Some(sequence) = request.header(&headers::CSEQ) {
+            answer.insert_header(headers::CSEQ, sequence.clone());
+        }
+        if let Some(session) = &self.session {
+            answer.insert_header(headers::SESSION, session.clone());
+        }
+        let mut bytes = Vec::new();
+        // Writing to a `Vec` cannot fail.
+        _ = answer.write(&mut bytes);
+        bytes
+    }
+}

@@ -1,0 +1,153 @@
+//! Handles a new connection on the RTMP port until the balancer knows whether it can hold it. All bytes are forwarded
+//! unchanged between the client and one node.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use mtxfleet_rtmp::{Commands, HELLO_BYTES, Request, Status, VERSION_ENCRYPTED, VERSION_PLAIN};
+use mtxfleet_rtsp::{HANDSHAKE_TIMEOUT, Slot, Socket, Splice};
+use tokio::io::AsyncReadExt as _;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::handshake::{MAX_SETUP_BYTES, Transcript, greet, start_publishing};
+use crate::Publishing;
+use crate::handshake::{Connection, Handshake, Requests};
+use crate::held::Held;
+use crate::input::{Input, RtmpInput};
+
+/// A connection that the balancer cannot read is reported after this time. By then, MediaMTX has normally closed it if
+/// the data or the credentials were invalid.
+const REPORT_DELAY: Duration = Duration::from_secs(5);
+
+/// Such a connection counts as authenticated if it is still open this long before the handshake deadline. MediaMTX
+/// closes a connection that has not authenticated within 25 s.
+const DEADLINE_MARGIN: Duration = Duration::from_secs(2);
+
+/// How the relayed part of a connection ended.
+enum Outcome {
+    Closed,
+    Answered(Request, Status),
+    /// The balancer cannot follow the connection, for this reason.
+    Unreadable(&'static str),
+}
+
+struct Relay {
+    client: Socket,
+    node: Connection,
+    from_client: Transcript,
+    from_node: Transcript,
+}
+
+pub(crate) async fn serve(
+    publishing: &Arc<Publishing>,
+    mut client: Socket,
+    address: SocketAddr,
+    slot: &Slot,
+) -> io::Result<()> {
+    let (began, mut hello) = (Instant::now(), BytesMut::zeroed(HELLO_BYTES));
+    hello[0] = client.read_u8().await?;
+    if ![VERSION_PLAIN, VERSION_ENCRYPTED].contains(&hello[0]) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the client does not use RTMP"));
+    }
+    client.read_exact(&mut hello[1..]).await?;
+    let Some(mut node) = connect_to_best(publishing, address, &hello).await else {
+        tracing::warn!(client = %address, "no ingestion node accepts RTMP; check `mediamtx.rtmp` and --rtmp-port");
+        return Ok(());
+    };
+    let (from_client, from_node) = (Transcript::new(hello, HELLO_BYTES), Transcript::new(node.read.split(), 0));
+    let mut relay = Relay { client, node, from_client, from_node };
+    let request = match relay.run().await? {
+        Outcome::Closed | Outcome::Answered(_, Status::Rejected(_)) => return Ok(()),
+        Outcome::Answered(request, Status::Accepted) => request,
+        Outcome::Unreadable(why) => {
+            let reporting = async {
+                sleep(REPORT_DELAY).await;
+                let _reported = publishing.report_unprotected(address, "", why);
+                sleep_until(began + HANDSHAKE_TIMEOUT - DEADLINE_MARGIN).await;
+                slot.authenticated();
+                std::future::pending().await
+            };
+            return tokio::select! {
+                result = relay.splice(publishing) => result,
+                result = reporting => result,
+            };
+        }
+    };
+    slot.authenticated();
+    if !request.publishes {
+        let _reported = publishing.unprotected.add(&request.path, false, "it reads from the port for RTMP publishers");
+        return relay.splice(publishing).await;
+    }
+    if relay.from_client.chunks.has_incomplete_message() {
+        let why = "the camera sent `publish` in the middle of another message";
+        let _reported = publishing.report_unprotected(address, &request.path, why);
+        return relay.splice(publishing).await;
+    }
+    let Relay { client, mut node, mut from_client, from_node } = relay;
+    start_publishing(&mut node, from_node).await?;
+    let read = from_client.take_rest();
+    let (Request { path, user, .. }, requests) = (request, Requests::Rtmp(from_client.bytes.to_vec()));
+    let handshake = Handshake { client: address, user, authenticated: began, path, requests };
+    let input = Input::Rtmp(RtmpInput::new(from_client.chunks, Vec::new()));
+    Held::new(publishing, client, read, input, handshake, node).run().await;
+    Ok(())
+}
+
+/// Connects to the most preferred node that responds. The RTMP handshake does not name the stream, so nodes are ranked
+/// by the client's address.
+async fn connect_to_best(publishing: &Publishing, client: SocketAddr, hello: &[u8]) -> Option<Connection> {
+    for node in publishing.ranked(&client.ip().to_canonical().to_string()) {
+        match greet(publishing, &node, client, hello).await {
+            Ok(connection) => return Some(connection),
+            Err(error) => {
+                tracing::info!(node = %node.id, %error, "cannot connect to node by RTMP, trying the next one")
+            }
+        }
+    }
+    None
+}
+
+impl Relay {
+    /// Relays both directions until the node responds to `publish` or `play`. Nothing that the client sent after that
+    /// command is forwarded.
+    async fn run(&mut self) -> io::Result<Outcome> {
+        const UNPARSED: Outcome = Outcome::Unreadable("the balancer cannot parse its RTMP messages");
+        let Self { client, node, from_client, from_node } = self;
+        if from_client.bytes[0] == VERSION_ENCRYPTED {
+            return Ok(Outcome::Unreadable("it uses RTMPE encryption"));
+        }
+        let (mut commands, mut request) = (Commands::default(), None);
+        while from_client.bytes.len().max(from_node.bytes.len()) <= MAX_SETUP_BYTES {
+            if request.is_none() {
+                let Ok(found) = from_client.find(|message| commands.observe(message)) else { break };
+                request = found;
+            }
+            from_client.forward(&mut node.socket).await?;
+            let Ok(status) = from_node.find(Status::of) else { break };
+            from_node.forward(client).await?;
+            if let Some(status) = status {
+                return Ok(request.map_or(UNPARSED, |request| Outcome::Answered(request, status)));
+            }
+            from_client.bytes.reserve(4096);
+            from_node.bytes.reserve(4096);
+            let read = tokio::select! {
+                read = client.read_buf(&mut from_client.bytes), if request.is_none() => read?,
+                read = node.socket.read_buf(&mut from_node.bytes) => read?,
+            };
+            if read == 0 {
+                return Ok(Outcome::Closed);
+            }
+        }
+        Ok(UNPARSED)
+    }
+
+    async fn splice(mut self, publishing: &Publishing) -> io::Result<()> {
+        let (for_node, for_client) = (self.from_client.take_rest(), self.from_node.take_rest());
+        Splice { client: self.client, node: self.node.socket, for_node, for_client }
+            .run(&publishing.settings.successor)
+            .await
+    }
+}

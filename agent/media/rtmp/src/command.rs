@@ -1,0 +1,143 @@
+//! Follows the commands that start a session (section 7.2), to learn the stream's path and whether the server accepted
+//! the client.
+
+use percent_encoding::percent_decode_str;
+
+use crate::amf::{self, Value};
+use crate::message::{COMMAND, Message};
+
+/// A client's `publish` or `play` command, interpreted by the same rules as MediaMTX.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Request {
+    pub publishes: bool,
+    pub path: String,
+    /// The `user` parameter of the query, or an empty string.
+    pub user: String,
+}
+
+/// The state of a client's commands before it publishes or plays.
+#[derive(Debug, Default)]
+pub struct Commands {
+    /// The `tcUrl` of the `connect` command.
+    url: Option<String>,
+}
+
+impl Commands {
+    /// Returns the client's request if this message completes it.
+    pub fn observe(&mut self, message: &Message) -> Option<Request> {
+        let (name, mut arguments) = command(message)?;
+        if name == b"connect" && self.url.is_none() {
+            let object = arguments.next()?;
+            let url = object.property("tcUrl").or_else(|| object.property("tcurl"))?;
+            self.url = Some(String::from_utf8_lossy(url).trim_matches('\'').to_owned());
+        }
+        if name != b"publish" && name != b"play" {
+            return None;
+        }
+        let (mut url, key) = (self.url.clone()?, String::from_utf8_lossy(arguments.nth(1)?.as_bytes()?));
+        if !key.is_empty() && !key.starts_with('?') {
+            url = format!("{url}/{key}");
+        }
+        let (path, user) = path_and_user(&url);
+        Some(Request { publishes: name == b"publish", path, user })
+    }
+}
+
+/// The server's response to `publish` or `play`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Status {
+    Accepted,
+    /// The status code, such as `NetStream.Publish.Unauthorized`.
+    Rejected(String),
+}
+
+impl Status {
+    /// Returns `None` unless the message is an `onStatus` command.
+    pub fn of(message: &Message) -> Option<Self> {
+        let (_, mut arguments) = command(message).filter(|(name, _)| *name == b"onStatus")?;
+        let information = arguments.nth(1)?;
+        Some(match information.property("level")? {
+            b"error" => Self::Rejected(String::from_utf8_lossy(information.property("code")?).into_owned()),
+            _ => Self::Accepted,
+        })
+    }
+}
+
+/// Returns a command's name and the values after its transaction ID.
+fn command(message: &Message) -> Option<(&[u8], impl Iterator<Item = Value<'_>>)> {
+    let mut values = amf::values(&message.body);
+    let name = (message.kind == COMMAND).then(|| values.next())??.as_bytes()?;
+    Some((name, values.skip(1)))
+}
+
+/// The URL is split by hand, because MediaMTX neither requires a valid host nor normalises the path.
+fn path_and_user(url: &str) -> (String, String) {
+    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let url = url.split_once('#').map_or(url, |(before, _)| before);
+    let (location, query) = url.split_once('?').unwrap_or((url, ""));
+    let path = location.split_once("://").map_or(location, |(_, rest)| rest.find('/').map_or("", |at| &rest[at..]));
+    let user = query.split('&').find_map(|pair| pair.strip_prefix("user=")).unwrap_or_default();
+    (decode(path).trim_start_matches('/').to_owned(), decode(&user.replace('+', " ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(text: &str) -> Vec<u8> {
+        [&(text.len() as u16).to_be_bytes()[..], text.as_bytes()].concat()
+    }
+
+    fn message(name: &str, arguments: &[&[u8]]) -> Message {
+        Message {
+            kind: COMMAND,
+            body: [&[2][..], &text(name), &[0; 9], &arguments.concat()].concat(),
+            ..Message::default()
+        }
+    }
+
+    /// The `connect` command has an Enhanced RTMP codec list and a nested object before the URL.
+    fn request(url: &str, action: &str, key: &str) -> Option<Request> {
+        let others =
+            [&text("fourCcList")[..], &[10, 0, 0, 0, 1, 2], &text("av01"), &text("map"), &[3, 0, 0, 9]].concat();
+        let connect = message("connect", &[&[8, 0, 0, 0, 3], &others, &text("tcUrl"), &[2], &text(url), &[0, 0, 9]]);
+        let mut commands = Commands::default();
+        assert_eq!(commands.observe(&connect), None);
+        assert_eq!(commands.observe(&message("FCPublish", &[&[5, 2], &text("other")])), None);
+        commands.observe(&message(action, &[&[5, 2], &text(key)]))
+    }
+
+    #[test]
+    fn path_and_user_are_found_however_the_client_splits_the_url() {
+        for (url, key, path, user) in [
+            ("rtmp://lb:1935/cam1?user=ann&pass=x", "", "cam1", "ann"),
+            ("rtmp://lb/site", "cam1?pass=x&user=a%40b+c", "site/cam1", "a@b c"),
+            ("rtmp://lb", "cam1", "cam1", ""),
+            ("rtmp://lb/", "cam1", "cam1", ""),
+            ("'rtmp://[::1]/a/b'", "c", "a/b/c", ""),
+            ("rtmp://lb/cam%31?user=ann", "?user=ignored", "cam1", "ann"),
+            ("rtmp://lb/live?user=ann&pass=x", "key", "live", "ann"),
+        ] {
+            let expected = Request { publishes: true, path: path.to_owned(), user: user.to_owned() };
+            assert_eq!(request(url, "publish", key), Some(expected), "{url} {key}");
+        }
+        assert_eq!(request("rtmp://lb/cam1", "play", "").map(|request| request.publishes), Some(false));
+    }
+
+    #[test]
+    fn only_an_error_status_is_a_rejection() {
+        let status = |name, level| {
+            let object = [&text("level")[..], &[2], &text(level), &text("code"), &[2], &text("Code")].concat();
+            Status::of(&message(name, &[&[5, 3], &object, &[0, 0, 9]]))
+        };
+        assert_eq!(status("onStatus", "status"), Some(Status::Accepted));
+        assert_eq!(status("onStatus", "error"), Some(Status::Rejected("Code".to_owned())));
+        assert_eq!(status("_result", "status"), None);
+    }
+
+    #[test]
+    fn deeply_nested_command_does_not_overflow_the_stack() {
+        let nested = [10, 0, 0, 0, 1].repeat(100_000);
+        assert_eq!(Commands::default().observe(&message("connect", &[&nested])), None);
+    }
+}
