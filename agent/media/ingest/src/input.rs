@@ -88,7 +88,7 @@ impl Input {
     pub(crate) fn start(&self, ring: &Ring, wanted: Mono, now: Mono) -> StartPoint {
         let oldest = Mono(now.0.saturating_sub(MAX_REPLAY));
         match self {
-            Self::Rtsp(_) => ring.start(wanted, oldest),
+            Self::Rtsp(input) => input.start(ring, wanted, oldest),
             Self::Rtmp(input) => input.start(ring, wanted, oldest, now),
         }
     }

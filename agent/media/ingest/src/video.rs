@@ -1,7 +1,9 @@
 //! Finds frame boundaries and keyframes in a camera's H.264 or H.265 RTP packets. The ring buffer uses them as starting
 //! points. This module does no I/O.
 
-use mtxfleet_codec::{Codec, Keyframe, KeyframeDetector, RtpHeader, nal_units, sdp_parameter_sets};
+use std::collections::BTreeMap;
+
+use mtxfleet_codec::{Codec, Keyframe, KeyframeDetector, Payload, RtpHeader, nal_units, sdp_parameter_sets};
 use rtsp_types::Request;
 use sdp_types::{Media, Session};
 
@@ -21,6 +23,8 @@ pub struct Video {
     current_frame: Option<(u32, KeyframeDetector)>,
     /// The latest presentation timestamp seen so far.
     newest: Option<u32>,
+    /// The latest parameter set of each NAL unit type, from the SDP or from the stream.
+    parameter_sets: BTreeMap<u8, Vec<u8>>,
 }
 
 /// The role of a packet within the video stream.
@@ -61,15 +65,41 @@ impl Video {
                 format: attribute(media, "fmtp"),
                 current_frame: None,
                 newest: None,
+                parameter_sets: BTreeMap::new(),
             })
         };
-        setups.iter().enumerate().find_map(track)
+        let mut video = setups.iter().enumerate().find_map(track)?;
+        nal_units(&video.announced_parameter_sets()).for_each(|unit| video.note_parameter_set(unit));
+        Some(video)
+    }
+
+    fn announced_parameter_sets(&self) -> bytes::Bytes {
+        sdp_parameter_sets(self.codec, self.format.split_once(' ').map_or("", |(_payload_type, parameters)| parameters))
+    }
+
+    fn note_parameter_set(&mut self, unit: &[u8]) {
+        if self.codec.nal_kind(unit).is_parameter_set() {
+            self.parameter_sets.insert(self.codec.nal_type(unit[0]), unit.to_vec());
+        }
+    }
+
+    /// Returns interleaved packets that add the parameter sets to the frame that starts `next`. MediaMTX discards video
+    /// until it receives a keyframe or a parameter set, and a camera with intra refresh has no keyframe to repeat.
+    pub fn parameter_sets_before(&self, next: &[u8]) -> Vec<u8> {
+        let Some([b'$', channel, _, _, _, payload_type, high, low, time_and_source @ ..]) = next.first_chunk::<16>() else {
+            return Vec::new();
+        };
+        let first = u16::from_be_bytes([*high, *low]).wrapping_sub(self.parameter_sets.len() as u16);
+        let packet = |(index, unit): (usize, &Vec<u8>)| {
+            let [length, sequence] = [(12 + unit.len()) as u16, first.wrapping_add(index as u16)].map(u16::to_be_bytes);
+            [&[b'$', *channel][..], &length, &[0x80, payload_type & 0x7f], &sequence, time_and_source, unit].concat()
+        };
+        self.parameter_sets.values().filter(|_| *channel == self.channel).enumerate().flat_map(packet).collect()
     }
 
     /// Returns the parameter sets from the SDP (RFC 6184, section 8.1), or `None` if the track is not H.264.
     pub fn h264(&self) -> Option<Vec<Vec<u8>>> {
-        let parameters = self.format.split_once(' ').map_or("", |(_payload_type, parameters)| parameters);
-        let sets = sdp_parameter_sets(self.codec, parameters);
+        let sets = self.announced_parameter_sets();
         (self.codec == Codec::H264).then(|| nal_units(&sets).map(<[u8]>::to_vec).collect())
     }
 
@@ -77,6 +107,7 @@ impl Video {
         let Some((time, payload)) = payload(packet).filter(|_| channel == self.channel) else {
             return PacketKind::default();
         };
+        Payload::parse(self.codec, payload).complete_units().for_each(|unit| self.note_parameter_set(unit));
         let known = self.current_frame.take().filter(|(last, _)| *last == time);
         let begins = known.is_none();
         let mut detector = known.map_or_else(|| KeyframeDetector::new(self.codec), |(_, detector)| detector);
@@ -152,6 +183,20 @@ mod tests {
         ] {
             assert_eq!(h265.classify(2, &packet(time, payload)), seen((true, is_keyframe)), "{time} {payload:x?}");
         }
+    }
+
+    #[test]
+    fn latest_parameter_sets_are_added_to_the_first_replayed_frame() {
+        let mut video = video("streamid=1");
+        for payload in [&[0x78, 0, 2, 0x67, 1, 0, 2, 0x68, 1][..], &[0x41, 0], &[0x67, 2]] {
+            video.classify(2, &packet(1, payload));
+        }
+        let interleaved = |channel, second_byte, sequence, payload: [u8; 2]| {
+            [&[b'$', channel, 0, 14, 0x80, second_byte, 0, sequence, 0, 0, 0, 9, 1, 2, 3, 4][..], &payload].concat()
+        };
+        let expected = [interleaved(2, 96, 5, [0x67, 2]), interleaved(2, 96, 6, [0x68, 1])].concat();
+        assert_eq!(video.parameter_sets_before(&interleaved(2, 0x80 | 96, 7, [0x41, 0])), expected);
+        assert!(video.parameter_sets_before(&interleaved(4, 0, 7, [0, 0])).is_empty(), "another track comes first");
     }
 
     #[test]

@@ -7,6 +7,7 @@ use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, header
 
 use super::Buffers;
 use crate::handshake::RtspRequests;
+use crate::ring::{Ring, StartPoint};
 use crate::video::{PacketKind, Video};
 
 #[derive(Debug)]
@@ -71,6 +72,16 @@ impl RtspInput {
             length += next;
         }
         push(buffers, length);
+    }
+
+    pub(super) fn start(&self, ring: &Ring, wanted: Mono, oldest: Mono) -> StartPoint {
+        let start = ring.start(wanted, oldest);
+        match &self.video {
+            Some(video) if ring.bridge.keyframe.is_empty() => {
+                StartPoint { first: video.parameter_sets_before(&ring.copy(start.at)).into(), ..start }
+            }
+            _ => start,
+        }
     }
 
     /// Builds the response to a request that the camera sends while recording, such as a keep-alive or PAUSE. Such
