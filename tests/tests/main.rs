@@ -46,6 +46,7 @@ mod soak {
     pub mod replacement;
     pub mod resume;
     pub mod revocation;
+    pub mod rtmp_publishers;
     pub mod source;
     pub mod status_page;
     pub mod two_clusters;

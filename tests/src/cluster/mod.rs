@@ -152,7 +152,8 @@ impl Builder {
         self
     }
 
-    /// Also accepts RTMP publishers. The mock server does not support RTMP.
+    /// Also accepts RTMP publishers. Each ingestion node gets its own address with the same RTMP port, so at most three
+    /// fit. The mock server does not support RTMP.
     #[must_use]
     pub const fn rtmp(mut self) -> Self {
         self.rtmp = true;
@@ -212,6 +213,7 @@ impl Builder {
             true => Some([address::common_port()?, address::common_port()?]),
             false => None,
         };
+        let rtmp_port = self.rtmp.then(address::common_port).transpose()?;
         let mut planned: Vec<node::Plan> = Vec::new();
         for (role, short, count) in
             [(Role::Ingestion, "ingest", self.ingestion), (Role::Distribution, "dist", self.distribution)]
@@ -220,15 +222,14 @@ impl Builder {
                 let is_new = |own: &Loopback| {
                     own.ip() != loopback.ip() && planned.iter().all(|plan| plan.at.rtsp.ip() != own.ip())
                 };
-                let mut own = match common.filter(|_| role == Role::Distribution) {
-                    Some(_) => std::iter::repeat_with(Loopback::next).take(100).find(is_new),
-                    None => None,
+                let rtmp_port = rtmp_port.filter(|_| role == Role::Ingestion);
+                let mut own = match common.is_some() && role == Role::Distribution || rtmp_port.is_some() {
+                    true => std::iter::repeat_with(Loopback::next).take(100).find(is_new),
+                    false => None,
                 };
                 let at = own.as_mut().unwrap_or(&mut loopback);
                 let mut plan = node::Plan::next(NodeId::new(format!("{short}-{number}"))?, role, at)?;
-                if self.rtmp && role == Role::Ingestion {
-                    plan.at.rtmp = Some(at.port()?);
-                }
+                plan.at.rtmp = rtmp_port.map(|port| (at.ip(), port).into());
                 if self.web && role == Role::Distribution {
                     let mut web = media_server::Web::next(at)?;
                     if let Some([hls, whep]) = common {

@@ -86,7 +86,8 @@ impl Video {
     /// Returns interleaved packets that add the parameter sets to the frame that starts `next`. MediaMTX discards video
     /// until it receives a keyframe or a parameter set, and a camera with intra refresh has no keyframe to repeat.
     pub fn parameter_sets_before(&self, next: &[u8]) -> Vec<u8> {
-        let Some([b'$', channel, _, _, _, payload_type, high, low, time_and_source @ ..]) = next.first_chunk::<16>() else {
+        let Some([b'$', channel, _, _, _, payload_type, high, low, time_and_source @ ..]) = next.first_chunk::<16>()
+        else {
             return Vec::new();
         };
         let first = u16::from_be_bytes([*high, *low]).wrapping_sub(self.parameter_sets.len() as u16);
