@@ -10,7 +10,7 @@ mod camera_restarts;
 mod crashes;
 mod cycles;
 mod detection;
-mod doors;
+mod connection_cost;
 mod drains;
 mod failover;
 mod frontier;
@@ -47,7 +47,7 @@ fn main() -> Result<()> {
         "crashes" => crashes::run(),
         "cycles" => cycles::run(),
         "detection" => detection::run(rest),
-        "doors" => doors::run(),
+        "connection_cost" => connection_cost::run(),
         "drains" => drains::run(),
         "failover" => failover::run(),
         "frontier" => frontier::run(),
