@@ -73,7 +73,10 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Require authentication, after listing the clients that have no credentials", "require-auth"),
     ("Apply changes to a node's agent.toml", "reload dist-1"),
     ("Run the agent in the foreground", "agent --config /etc/mtxfleet/agent.toml"),
-    ("Run a load balancer for the fleet of the given agent", "balancer --agents http://10.0.0.5:8780"),
+    (
+        "Run a load balancer for the fleet of the given agent",
+        "balancer --agents http://10.0.0.5:8780 --ingestion-bind 0.0.0.0:8554",
+    ),
     (
         "Serve the fleet's streams to programs on this machine",
         "relay --cluster fleet --upstream rtsp://live.example:9554 --agents http://10.0.0.5:8780",

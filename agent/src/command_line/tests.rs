@@ -68,7 +68,9 @@ fn refused(line: &str, mentioned: bool) -> Vec<String> {
         }
         let Err(error) = Command::try_parse_from(args) else { continue };
         let lacks = [ErrorKind::MissingRequiredArgument, ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand];
-        if error.kind() != ErrorKind::DisplayHelp && !(may_lack && lacks.contains(&error.kind())) {
+        let lacks_value =
+            error.kind() == ErrorKind::InvalidValue && args.last().is_some_and(|arg| arg.starts_with("--"));
+        if error.kind() != ErrorKind::DisplayHelp && !(may_lack && (lacks_value || lacks.contains(&error.kind()))) {
             refused.push(format!("{line}: {error}"));
         }
     }

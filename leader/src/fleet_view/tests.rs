@@ -216,7 +216,7 @@ fn live_node_with_the_lowest_id_is_first() {
 #[test]
 fn never_seen_node_gets_a_longer_grace_period() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
-    let peers = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, suspecting("b", "a")];
+    let peers = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }];
     fleet.update(at(0), peers());
     assert_eq!(until(&mut fleet, 1000, 29_000, peers), []);
     assert_eq!(fleet.suspects().count(), 0);

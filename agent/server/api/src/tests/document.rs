@@ -344,7 +344,7 @@ fn documented_stream_name_pattern_matches_validation() {
 /// This test lists the public routes explicitly.
 #[test]
 fn only_listed_read_routes_are_public() {
-    let shown = "availability availability/record decisions drain events fleet health node openapi.json orchestrators \
+    let shown = "availability availability/record balancers decisions drain events fleet health node openapi.json orchestrators \
         revocations/check streams worker-records workers";
     for open in routes::api().operations.iter().filter(|operation| operation.needs.is_none()) {
         assert_eq!(open.method, "GET", "{}", open.path);
