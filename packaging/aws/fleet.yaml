@@ -1,3 +1,4 @@
+# README.md explains the design. Comments are kept there, because CloudFormation limits this file to 51,200 bytes.
 AWSTemplateFormatVersion: "2010-09-09"
 Description: >-
   An autoscaling fleet of MediaMTX ingestion and distribution nodes behind fixed addresses, with Redis and a recordings archive.
@@ -32,7 +33,6 @@ Parameters:
     Description: An existing VPC. If empty, the stack creates one, and its instances get public addresses.
   Subnets:
     Type: CommaDelimitedList
-    # Placeholders, because Fn::Select needs two values.
     Default: subnet-00000000,subnet-00000000
     Description: Subnets of that VPC for instances and Redis, one in each of two or three zones. They must reach AWS services.
   BalancerSubnets:
@@ -83,9 +83,7 @@ Parameters:
     Type: Number
     Default: -1
     MinValue: -1
-    Description: >-
-      Number of on-demand distribution instances. The rest are spot instances. -1 disables spot.
-      On a running stack, deploy WarmMachines=0 first, because AWS refuses spot instances while a warm pool exists.
+    Description: Number of on-demand distribution instances. The rest are spot instances. -1 disables spot.
   SpotTypes:
     Type: CommaDelimitedList
     Default: c7i.large,c6i.large,m7i.large
@@ -122,9 +120,6 @@ Rules:
         AssertDescription: Subnets is required if Vpc is set.
 
 Mappings:
-  # Max allows 50 cameras or 100 readers per node, plus 25 %. Most, the group's limit, is one higher, so that a replacement can
-  # start first. Once every zone has a node, cameras stay in the zone where they arrive. Balancers are sized for 100 cameras each
-  # with one of them down. From six up, their number divides evenly among two or three zones.
   Ingestion:
     "100": { Max: 4, Most: 5, Min: 1, Balancers: 2, CrossZone: "true" }
     "200": { Max: 7, Most: 8, Min: 1, Balancers: 3, CrossZone: "true" }
@@ -153,7 +148,6 @@ Conditions:
   HasSpot: !Not [!Equals [!Ref OnDemand, -1]]
   HasWarmPool: !Not [!Or [!Condition HasSpot, !Equals [!Ref WarmMachines, 0]]]
   HasReaderBalancers: !Equals [!Ref ReaderBalancers, "yes"]
-  # The padding gives a list of two subnets an empty third item.
   HasTwoSubnets: !Equals [!Select [2, !Split [",", !Join [",", [!Join [",", !Ref Subnets], "", ""]]]], ""]
   HasThirdReaderBalancer: !And [!Condition HasReaderBalancers, !Not [!Or [!Condition HasOwnNetwork, !Condition HasTwoSubnets]]]
   HasCameraBalancers: !Equals [!Ref CameraBalancers, "yes"]
@@ -191,7 +185,6 @@ Resources:
       RouteTableId: !Ref Routes
       DestinationCidrBlock: 0.0.0.0/0
       GatewayId: !Ref Gateway
-  # Recordings reach the archive without leaving AWS.
   WayToArchive:
     Type: AWS::EC2::VPCEndpoint
     Condition: HasOwnNetwork
@@ -223,7 +216,6 @@ Resources:
     Type: AWS::EC2::SubnetRouteTableAssociation
     Condition: HasOwnNetwork
     Properties: { SubnetId: !Ref SubnetB, RouteTableId: !Ref Routes }
-  # Other resources depend on this handle, because DependsOn cannot be conditional.
   NetworkIsThere:
     Type: AWS::CloudFormation::WaitConditionHandle
     Metadata:
@@ -274,7 +266,6 @@ Resources:
     Type: AWS::EC2::SecurityGroupIngress
     Properties: { Description: Gossip, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtNodes,
       IpProtocol: udp, FromPort: 7946, ToPort: 7946 }
-  # Workers read streams and report to agents. They get no access to Redis, whose only user has all permissions.
   AtWorkers:
     Type: AWS::EC2::SecurityGroup
     Properties:
@@ -288,7 +279,6 @@ Resources:
     Type: AWS::EC2::SecurityGroupIngress
     Properties: { Description: Agents, GroupId: !Ref AtNodes, SourceSecurityGroupId: !Ref AtWorkers,
       IpProtocol: tcp, FromPort: 8780, ToPort: 8780 }
-  # Balancers receive clients from the network load balancer and forward them to nodes.
   AtCameraBalancers:
     Type: AWS::EC2::SecurityGroup
     Condition: HasCameraBalancers
@@ -405,7 +395,6 @@ Resources:
       Description: Seals gossip
       GenerateSecretString:
         PasswordLength: 64
-        # Leaves only hexadecimal digits.
         ExcludeCharacters: ghijklmnopqrstuvwxyz
         ExcludePunctuation: true
         ExcludeUppercase: true
@@ -425,7 +414,6 @@ Resources:
       Description: Redis
       GenerateSecretString: { PasswordLength: 40, ExcludePunctuation: true }
 
-  # A node reads this at first boot. It has access to no other secret.
   Settings:
     Type: AWS::SecretsManager::Secret
     Properties:
@@ -458,7 +446,6 @@ Resources:
           [distribution]
           max = ${Distribution}
         - Ingestion: !FindInMap [Ingestion, !Ref Cameras, Max]
-          # Players connect only through `mtxfleet balancer`.
           Tls: !If [IsStrict, 'tls = "all"', ""]
           IngestionMin: !FindInMap [Ingestion, !Ref Cameras, Min]
           Distribution: !FindInMap [Distribution, !Ref Readers, Max]
@@ -474,7 +461,6 @@ Resources:
       Description: Of the fleet
       CacheParameterGroupFamily: redis7
       Properties:
-        # The default policy would evict leases and checkpoints first when memory is full.
         maxmemory-policy: noeviction
   Redis:
     Type: AWS::ElastiCache::ReplicationGroup
@@ -514,7 +500,6 @@ Resources:
         Rules:
           - Status: Enabled
             ExpirationInDays: !Ref KeepRecordings
-            # Removes the parts of interrupted uploads, which are not listed and never expire.
             AbortIncompleteMultipartUpload: { DaysAfterInitiation: 1 }
 
   # ---- IAM
@@ -526,7 +511,6 @@ Resources:
       PolicyDocument:
         Version: "2012-10-17"
         Statement:
-          # These actions cannot be limited to resources.
           - Effect: Allow
             Resource: "*"
             Action:
@@ -547,7 +531,6 @@ Resources:
       PolicyDocument:
         Version: "2012-10-17"
         Statement:
-          # These actions cannot be limited to resources.
           - Effect: Allow
             Resource: "*"
             Action:
@@ -580,7 +563,6 @@ Resources:
             Resource: !Sub ${Archive.Arn}/*
             Action:
               - s3:GetObject
-  # The role of ingestion nodes. Renaming it or its profile would revoke the permissions of running instances.
   Role:
     Type: AWS::IAM::Role
     Properties:
@@ -702,14 +684,12 @@ Resources:
       VpcId: !If [HasOwnNetwork, !Ref Network, !Ref Vpc]
       Protocol: TCP
       Port: 8554
-      # Check the RTSP port. The agent's /readyz fails during a drain, which would close every connection.
       HealthCheckProtocol: TCP
       HealthCheckIntervalSeconds: 10
       HealthyThresholdCount: 2
       UnhealthyThresholdCount: 2
       TargetGroupAttributes:
         - { Key: load_balancing.cross_zone.enabled, Value: !FindInMap [Ingestion, !Ref Cameras, CrossZone] }
-        # The termination hook starts after this delay and holds the instance until its drain ends.
         - { Key: deregistration_delay.timeout_seconds, Value: "30" }
         - { Key: target_health_state.unhealthy.connection_termination.enabled, Value: "false" }
   DistributionTargets:
@@ -718,14 +698,12 @@ Resources:
       VpcId: !If [HasOwnNetwork, !Ref Network, !Ref Vpc]
       Protocol: TCP
       Port: !If [HasReaderBalancers, 9554, 8554]
-      # Check the RTSP port. The agent's /readyz fails during a drain, which would close every connection.
       HealthCheckProtocol: TCP
       HealthCheckIntervalSeconds: 10
       HealthyThresholdCount: 2
       UnhealthyThresholdCount: 2
       TargetGroupAttributes:
         - { Key: load_balancing.cross_zone.enabled, Value: !If [HasReaderBalancers, "false", "true"] }
-        # The termination hook starts after this delay and holds the instance until its drain ends.
         - { Key: deregistration_delay.timeout_seconds, Value: "30" }
         - { Key: target_health_state.unhealthy.connection_termination.enabled, Value: "false" }
   IngestionListener:
@@ -775,8 +753,6 @@ Resources:
       HealthCheckIntervalSeconds: 10
       TargetGroupAttributes:
         - { Key: load_balancing.cross_zone.enabled, Value: "false" }
-        # If [access] uses addresses, MediaMTX ties an HLS session to its balancer's address.
-        # TLS listeners do not support stickiness. A player then stays with the one balancer of its zone.
         - { Key: stickiness.enabled, Value: !If [HasCertificate, "false", "true"] }
         - { Key: stickiness.type, Value: source_ip }
   WhepTargets:
@@ -810,7 +786,6 @@ Resources:
       SslPolicy: !If [HasCertificate, ELBSecurityPolicy-TLS13-1-2-2021-06, !Ref AWS::NoValue]
       DefaultActions: [{ Type: forward, TargetGroupArn: !Ref WhepTargets }]
 
-  # A stable name for the agents. Any agent can list all nodes.
   AgentBalancer:
     Type: AWS::ElasticLoadBalancingV2::LoadBalancer
     Condition: HasBalancers
@@ -821,7 +796,6 @@ Resources:
       Subnets: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
       LoadBalancerAttributes:
         - { Key: load_balancing.cross_zone.enabled, Value: "true" }
-  # The targets are ingestion nodes, because at least one always exists.
   AgentTargets:
     Type: AWS::ElasticLoadBalancingV2::TargetGroup
     Condition: HasBalancers
@@ -882,7 +856,6 @@ Resources:
       MinSize: !FindInMap [Ingestion, !Ref Cameras, Balancers]
       MaxSize: !FindInMap [Ingestion, !Ref Cameras, Balancers]
       VPCZoneIdentifier: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
-      # Never launch in a substitute zone. Rebalancing would later terminate that instance and disconnect its cameras.
       AvailabilityZoneDistribution: { CapacityDistributionStrategy: balanced-only }
       LaunchTemplate: { LaunchTemplateId: !Ref CameraBalancerMachine, Version: !GetAtt CameraBalancerMachine.LatestVersionNumber }
       HealthCheckType: EC2
@@ -922,7 +895,6 @@ Resources:
               - path: /etc/mtxfleet-lb/balancer.conf
                 content: |
                   OPTIONS=--name {{ v1.instance_id }}.{{ v1.availability_zone }} --agents http://${AgentBalancer.DNSName}:8780 --distribution-bind 0.0.0.0:9554 --hls-bind 0.0.0.0:9888 --whep-bind 0.0.0.0:9889
-  # One group per zone. A shared group would terminate instances to rebalance, and a template cannot disable that.
   ReaderBalancerInA:
     Type: AWS::AutoScaling::AutoScalingGroup
     Condition: HasReaderBalancers
@@ -949,7 +921,6 @@ Resources:
       TargetGroupARNs: [!Ref DistributionTargets, !Ref HlsTargets, !Ref WhepTargets]
       Tags:
         - { Key: Name, Value: !Sub "${AWS::StackName} reader balancer", PropagateAtLaunch: true }
-  # The load balancer removes a zone from DNS if one of its ports has no target there, which would idle its camera balancers too.
   ReaderBalancerInC:
     Type: AWS::AutoScaling::AutoScalingGroup
     Condition: HasThirdReaderBalancer
@@ -971,7 +942,6 @@ Resources:
     Properties:
       LaunchTemplateData:
         ImageId: !Ref Image
-        # Enough for several minutes of recordings.
         BlockDeviceMappings:
           - { DeviceName: /dev/xvda, Ebs: { VolumeSize: 40, VolumeType: gp3, Encrypted: true } }
         InstanceType: !Ref InstanceType
@@ -1004,7 +974,6 @@ Resources:
     Type: AWS::AutoScaling::AutoScalingGroup
     DependsOn: [NetworkIsThere, IngestionListener]
     Properties:
-      # DesiredCapacity is omitted, because the orchestrator sets it and a stack update would reset it.
       MinSize: !FindInMap [Ingestion, !Ref Cameras, Min]
       MaxSize: !FindInMap [Ingestion, !Ref Cameras, Most]
       VPCZoneIdentifier: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
@@ -1014,7 +983,6 @@ Resources:
       TargetGroupARNs:
         - !If [HasCameraBalancers, !Ref AWS::NoValue, !Ref IngestionTargets]
         - !If [HasBalancers, !Ref AgentTargets, !Ref AWS::NoValue]
-      # Declared inline, because a separate hook resource would miss the first instances.
       LifecycleHookSpecificationList:
         - LifecycleHookName: mtxfleet-launch
           LifecycleTransition: autoscaling:EC2_INSTANCE_LAUNCHING
@@ -1065,7 +1033,6 @@ Resources:
     Type: AWS::AutoScaling::AutoScalingGroup
     DependsOn: [NetworkIsThere, DistributionListener]
     Properties:
-      # DesiredCapacity is omitted, because the orchestrator sets it and a stack update would reset it.
       MinSize: "2"
       MaxSize: !FindInMap [Distribution, !Ref Readers, Most]
       VPCZoneIdentifier: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
@@ -1077,7 +1044,7 @@ Resources:
       MixedInstancesPolicy: !If
         - HasSpot
         - InstancesDistribution:
-            OnDemandBaseCapacity: !Ref OnDemand
+            OnDemandBaseCapacity: !GetAtt NoWarmPool.OnDemand
             OnDemandPercentageAboveBaseCapacity: 0
             SpotAllocationStrategy: price-capacity-optimized
           LaunchTemplate:
@@ -1091,9 +1058,7 @@ Resources:
         - !Ref AWS::NoValue
       NewInstancesProtectedFromScaleIn: true
       HealthCheckType: EC2
-      # Reader balancers discover the nodes themselves. Without them, readers connect directly.
       TargetGroupARNs: !If [HasReaderBalancers, !Ref AWS::NoValue, [!Ref DistributionTargets]]
-      # Declared inline, because a separate hook resource would miss the first instances.
       LifecycleHookSpecificationList:
         - LifecycleHookName: mtxfleet-launch
           LifecycleTransition: autoscaling:EC2_INSTANCE_LAUNCHING
@@ -1116,6 +1081,57 @@ Resources:
       MaxGroupPreparedCapacity: !Ref WarmMachines
       PoolState: Stopped
       InstanceReusePolicy: { ReuseOnScaleIn: false }
+  NoWarmPool:
+    Type: Custom::NoWarmPool
+    Condition: HasSpot
+    Properties: { ServiceToken: !GetAtt PoolRemover.Arn, Stack: !Ref AWS::StackName, OnDemand: !Ref OnDemand }
+  PoolRemover:
+    Type: AWS::Lambda::Function
+    Condition: HasSpot
+    Properties:
+      Runtime: python3.13
+      Handler: index.handle
+      Timeout: 900
+      Role: !GetAtt PoolRemoverRole.Arn
+      Code:
+        ZipFile: |
+          import time, boto3, cfnresponse
+          def remove(stack):
+            api = boto3.client("autoscaling")
+            ours = [{"Name": "tag:mtxfleet:cluster", "Values": [stack]}]
+            for _ in range(80):
+              groups = api.describe_auto_scaling_groups(Filters=ours)["AutoScalingGroups"]
+              groups = [g for g in groups if "WarmPoolConfiguration" in g]
+              if not groups:
+                return
+              if groups[0]["WarmPoolConfiguration"].get("Status") != "PendingDelete":
+                api.delete_warm_pool(AutoScalingGroupName=groups[0]["AutoScalingGroupName"], ForceDelete=True)
+              time.sleep(10)
+            raise TimeoutError("the warm pool still exists")
+          def handle(event, context):
+            given, status, why = event["ResourceProperties"], "SUCCESS", None
+            try:
+              if event["RequestType"] == "Create":
+                remove(given["Stack"])
+            except Exception as error:
+              status, why = "FAILED", str(error)
+            cfnresponse.send(event, context, status, given, "NoWarmPool", reason=why)
+  PoolRemoverRole:
+    Type: AWS::IAM::Role
+    Condition: HasSpot
+    Properties:
+      AssumeRolePolicyDocument:
+        Version: "2012-10-17"
+        Statement: [{ Effect: Allow, Principal: { Service: lambda.amazonaws.com }, Action: sts:AssumeRole }]
+      PermissionsBoundary: !If [HasBoundary, !Ref PermissionsBoundary, !Ref AWS::NoValue]
+      Policies:
+        - PolicyName: pool
+          PolicyDocument:
+            Version: "2012-10-17"
+            Statement:
+              - { Effect: Allow, Resource: "*", Action: autoscaling:DescribeAutoScalingGroups }
+              - { Effect: Allow, Resource: "*", Action: autoscaling:DeleteWarmPool,
+                Condition: { StringEquals: { aws:ResourceTag/mtxfleet:cluster: !Ref AWS::StackName } } }
 
   Names:
     Type: AWS::Route53::RecordSet

@@ -4,9 +4,13 @@ import math
 import os
 import re
 import subprocess
+import sys
 import tempfile
+import textwrap
 import unittest
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 ROOT = Path(__file__).parent.parent.parent
 TEMPLATE = (ROOT / "packaging/aws/fleet.yaml").read_text()
@@ -72,6 +76,37 @@ class WarmMachine:
         return sorted(path.name for path in self.etc.iterdir())
 
 
+class MockGroup:
+    """Simulates the Auto Scaling API for one group, whose warm pool disappears some time after it was deleted."""
+
+    def __init__(self, has_pool: bool, polls_until_deleted: int = 3) -> None:
+        self.pool: dict[str, str] | None = {} if has_pool else None
+        self.deletions, self._polls_until_deleted = 0, polls_until_deleted
+
+    def describe_auto_scaling_groups(self, **request: object) -> dict[str, object]:
+        assert request == {"Filters": [{"Name": f"tag:{constant('CLUSTER', 'groups.rs')}", "Values": ["berlin"]}]}
+        self._polls_until_deleted -= self.deletions
+        if self._polls_until_deleted <= 0:
+            self.pool = None
+        pool = {} if self.pool is None else {"WarmPoolConfiguration": self.pool}
+        return {"AutoScalingGroups": [{"AutoScalingGroupName": "i"}, {"AutoScalingGroupName": "d", **pool}]}
+
+    def delete_warm_pool(self, **request: object) -> None:
+        assert request == {"AutoScalingGroupName": "d", "ForceDelete": True}
+        self.pool, self.deletions = {"Status": "PendingDelete"}, self.deletions + 1
+
+    def run_pool_remover(self, request: str) -> tuple[str, str | None, dict[str, str]]:
+        """Runs the template's function against this group. Returns the status, reason and data that it reports."""
+        code, response = textwrap.dedent(resource("PoolRemover").split("ZipFile: |\n")[1]), mock.Mock()
+        modules = {"boto3": mock.Mock(client=lambda _: self), "cfnresponse": response, "time": mock.Mock()}
+        names: dict[str, Any] = {}
+        with mock.patch.dict(sys.modules, modules):
+            exec(code, names)  # noqa: S102, the code is the template's own
+        names["handle"]({"RequestType": request, "ResourceProperties": {"Stack": "berlin", "OnDemand": "2"}}, None)
+        call = response.send.call_args
+        return call.args[2], call.kwargs["reason"], call.args[3]
+
+
 class Template(unittest.TestCase):
     """Checks of the CloudFormation template."""
 
@@ -110,9 +145,18 @@ class Template(unittest.TestCase):
     def test_template_can_be_deployed_without_a_bucket(self) -> None:
         self.assertLessEqual(len(TEMPLATE.encode()), 51_200, "CloudFormation's limit for a template in the request")
 
-    def test_warm_pool_can_be_removed_before_spot_is_enabled(self) -> None:
+    def test_spot_is_enabled_only_after_the_warm_pool_is_gone(self) -> None:
         self.assertIn("HasWarmPool: !Not [!Or [!Condition HasSpot, !Equals [!Ref WarmMachines, 0]]]", TEMPLATE)
-        self.assertIn("Condition: HasWarmPool", resource("WarmPool"))
+        self.assertIn("OnDemandBaseCapacity: !GetAtt NoWarmPool.OnDemand", resource("DistributionNodes"))
+        for request, pool, deletions in (("Create", True, 1), ("Create", False, 0), ("Delete", True, 0)):
+            group = MockGroup(pool)
+            status, _, data = group.run_pool_remover(request)
+            self.assertEqual((status, data["OnDemand"], group.deletions), ("SUCCESS", "2", deletions))
+            self.assertEqual(group.pool is None, request == "Create")
+
+    def test_warm_pool_that_cannot_be_deleted_fails_the_update(self) -> None:
+        group = MockGroup(has_pool=True, polls_until_deleted=1000)
+        self.assertEqual(group.run_pool_remover("Create")[:2], ("FAILED", "the warm pool still exists"))
 
     def test_each_of_three_zones_has_a_reader_balancer(self) -> None:
         for index, zone in enumerate("ABC"):
@@ -175,7 +219,8 @@ class Template(unittest.TestCase):
     def test_every_role_has_the_permissions_boundary_and_allows_session_manager(self) -> None:
         for name, role in resources("AWS::IAM::Role").items():
             self.assertIn("PermissionsBoundary: !If [HasBoundary, !Ref PermissionsBoundary, !Ref AWS::NoValue]", role)
-            self.assertIn("ManagedPolicyArns: [!Ref RightsOfMachines", role, name)
+            if "ec2.amazonaws.com" in role:
+                self.assertIn("ManagedPolicyArns: [!Ref RightsOfMachines", role, name)
         self.assertIn("ssmmessages:OpenDataChannel", resource("RightsOfMachines"))
 
     def test_maximum_group_sizes_cover_the_cameras_and_readers(self) -> None:
