@@ -100,10 +100,6 @@ impl Import {
         };
         let mut planned = document(&current)?;
         let outcome = apply(&source, &current, &mut planned)?;
-        if fleet.is_some() {
-            user::require_regex_support(&api, source.users.iter().flat_map(|user| user.permissions.iter().flatten()))
-                .await?;
-        }
         let recordings = OldRecordings::find(&self, &mut source, node.as_ref(), &planned)?;
         let changes: Vec<Change> = outcome.changes.iter().cloned().chain(recordings.change()).collect();
         print_text(report(&changes, &source, &outcome.notes, self.dry_run))?;

@@ -18,7 +18,7 @@ use super::exit::{self, Exit};
 use super::input;
 use super::output::{print_json, print_text};
 use super::revoked::Ended;
-use super::settings_change::{author, wait_for_rollout};
+use super::settings_change::{self, author, wait_for_rollout};
 use super::table::Table;
 use crate::adapter::http::fleet_settings::MAX_TEXT_BYTES;
 use crate::adapter::settings::closed;
@@ -82,7 +82,6 @@ impl Settings {
 
 async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> anyhow::Result<()> {
     // The input is read first, because it may come from a slow pipe.
-
     let given = file.map(|file| input::text(&file, MAX_TEXT_BYTES as u64)).transpose()?;
     let current = api.settings(None).await?;
     let SettingsView { version, text, own } = current.clone();
@@ -97,7 +96,7 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         };
         let new = file.resolve(&current, base.as_deref(), force)?;
         note_kept_access(&text, &new);
-        return submit(api, new_request(from, new, why, Vec::new())).await;
+        return submit(api, &text, new_request(from, new, why, Vec::new())).await;
     }
     ensure!(
         std::io::stdin().is_terminal(),
@@ -112,7 +111,7 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         note_kept_access(&text, &new);
         let began = Instant::now();
         let request = new_request(from.clone(), new, why.clone(), Vec::new());
-        let error = match api.update_settings(&request).await {
+        let error = match settings_change::submit(api, &text, &request).await {
             Ok(Some(made)) => return report_rollout(api, &made.version, began).await,
             Ok(None) => {
                 return Err(Exit::Refused.with(format!("{CONFLICT_MESSAGE}; your edits are saved in {}", file.keep())));
@@ -133,6 +132,7 @@ fn note_kept_access(current: &str, new: &str) {
         );
     }
 }
+
 const CONFLICT_MESSAGE: &str = "the settings changed while you were editing, and saving would undo that change; start again from the \
  latest version";
 
@@ -146,9 +146,9 @@ fn new_request(from: Option<SettingsId>, text: String, why: String, settles: Vec
     SettingsCommand { from, text, by: author(), why, settles }
 }
 
-async fn submit(api: &Api, submit: SettingsCommand) -> anyhow::Result<()> {
+async fn submit(api: &Api, current: &str, request: SettingsCommand) -> anyhow::Result<()> {
     let began = Instant::now();
-    match api.update_settings(&submit).await? {
+    match settings_change::submit(api, current, &request).await? {
         Some(made) => report_rollout(api, &made.version, began).await,
         None => Err(Exit::Refused.with(CONFLICT_MESSAGE)),
     }
@@ -185,10 +185,10 @@ async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
     let old = api.settings(Some(name)).await?;
     let current = api.settings(None).await?;
     note_kept_access(&current.text, &old.text);
-    let current = current.version.map(|version| version.version);
+    let from = current.version.map(|version| version.version);
     let Some(SettingsVersion { version, lost, .. }) = old.version else { bail!("there is no version {name}") };
     let why = format!("restored version {version}");
-    submit(api, new_request(current, old.text, why, if lost { vec![version] } else { Vec::new() })).await
+    submit(api, &current.text, new_request(from, old.text, why, if lost { vec![version] } else { Vec::new() })).await
 }
 
 async fn discard_lost(api: &Api) -> anyhow::Result<()> {
@@ -200,7 +200,7 @@ async fn discard_lost(api: &Api) -> anyhow::Result<()> {
     let SettingsView { version, text, .. } = api.settings(None).await?;
     let named: Vec<&str> = lost.iter().map(SettingsId::as_str).collect();
     let why = format!("discarded {}", named.join(", "));
-    submit(api, new_request(version.map(|version| version.version), text, why, lost)).await
+    submit(api, &text, new_request(version.map(|version| version.version), text.clone(), why, lost)).await
 }
 
 /// A temporary file that only the current user can read. It is deleted on drop.

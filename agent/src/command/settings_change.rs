@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use mtxfleet_wire::{MemberView, SettingsCommand, SettingsId, SettingsView};
+use mtxfleet_fleet_settings::ignored_by_older_agents;
+use mtxfleet_wire::{MemberView, SettingsCommand, SettingsId, SettingsVersion, SettingsView};
 use tokio::time::Instant;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
@@ -39,7 +40,7 @@ pub async fn change<T>(
             why: why.to_owned(),
             settles: settles.clone(),
         };
-        let Some(made) = api.update_settings(&request).await? else { continue };
+        let Some(made) = submit(api, &current.text, &request).await? else { continue };
         match wait_for_rollout(api, &made.version).await? {
             Some(rollout) => return Ok((result, rollout)),
             // A simultaneous change on another node won. The next attempt marks this version as resolved.
@@ -47,6 +48,35 @@ pub async fn change<T>(
         }
     }
     bail!("another command keeps changing the fleet settings at the same time; try again")
+}
+
+/// Submits a version that replaces the text `current`, and warns if a node will ignore part of the change. Returns
+/// `None` if the request is not based on the current version.
+pub async fn submit(api: &Api, current: &str, request: &SettingsCommand) -> anyhow::Result<Option<SettingsVersion>> {
+    // Ask first, because the change may revoke the token that this command uses.
+    let warning = older_nodes_warning(api, current, &request.text).await;
+    let made = api.update_settings(request).await?;
+    if let Some(warning) = warning.filter(|_| made.is_some()) {
+        eprintln!("warning: {warning}");
+    }
+    Ok(made)
+}
+
+async fn older_nodes_warning(api: &Api, old: &str, new: &str) -> Option<String> {
+    if ignored_by_older_agents(new).is_subset(&ignored_by_older_agents(old)) {
+        return None;
+    }
+    // This route was added in the same release as those settings.
+    let answers = api.call_all(async |agent| agent.has_route("/v1/revocations").await).await.ok()?;
+    let older: Vec<&str> =
+        answers.iter().filter(|(_, answer)| matches!(answer, Ok(false))).map(|(node, _)| node.as_str()).collect();
+    (!older.is_empty()).then(|| {
+        format!(
+            "upgrade mtxfleet on {}. The older release there ignores the retention in [recording], and permissions that \
+             are regular expressions.",
+            older.join(", ")
+        )
+    })
 }
 
 /// Waits for all nodes to apply `version`, and describes the outcome. Returns `None` if the version lost to a
@@ -165,7 +195,7 @@ pub(super) mod tests {
     use axum::http::StatusCode;
     use axum::routing::get;
     use axum::{Json, Router};
-    use mtxfleet_wire::{SettingsReport, SettingsVersion, UnixMillis};
+    use mtxfleet_wire::{SettingsReport, UnixMillis};
 
     use super::*;
     use crate::adapter::http::example;
@@ -224,6 +254,17 @@ pub(super) mod tests {
             .route("/v1/fleet", get(async move || Json(fleet)))
             .route("/v1/settings/history", get(async move || (history_status, Json(history))));
         wait_for_rollout(&Api::new(&serve(routes).await).expect("made"), &id("2-a")).await.expect("the agent responds")
+    }
+
+    #[tokio::test]
+    async fn older_node_is_named_when_a_change_adds_something_that_it_ignores() {
+        // The mock lacks the routes of this release.
+        let api = Api::new(&agent("").await.0).expect("made");
+        let (plain, regex) = ("[[access.user]]\nwatch = ['a*']\n", "[[access.user]]\nwatch = ['~a+']\n");
+        let week = "recording.retention = '7d'\n";
+        for (old, new, warns) in [(plain, regex, true), ("", week, true), ("", plain, false), (regex, regex, false)] {
+            assert_eq!(older_nodes_warning(&api, old, new).await.is_some(), warns, "{new}");
+        }
     }
 
     #[tokio::test]

@@ -93,7 +93,6 @@ async fn add(
         "user {name} needs at least one permission; pass for example --publish '{name}/*' or --watch '*'"
     );
     let api = Api::new(access)?;
-    require_regex_support(&api, permissions.iter().flatten()).await?;
     let secret = given.clone().map_or_else(new_password, Ok)?;
     let hash = match password::is_hash(&secret) {
         true => password::check(&secret).map_err(|_| anyhow!("the password hash is incomplete or malformed"))?,
@@ -239,22 +238,6 @@ pub fn is_waiting(fleet: &FleetView, current: &SettingsView) -> bool {
     let report =
         fleet.members.iter().find(|member| member.node == fleet.seen_by).and_then(|member| member.settings.as_ref());
     current.version.is_none() && report.is_none_or(|report| report.waits)
-}
-
-/// Fails if one of `patterns` is a regular expression and a node runs an earlier release. That node would reject the
-/// settings, and with them every later change.
-pub async fn require_regex_support(api: &Api, mut patterns: impl Iterator<Item = &String>) -> anyhow::Result<()> {
-    let Some(regex) = patterns.find(|pattern| pattern.starts_with('~')) else { return Ok(()) };
-    // This route was added in the same release as regular expressions.
-    let answers = api.call_all(async |agent| agent.has_route("/v1/revocations").await).await?;
-    let old: Vec<&str> =
-        answers.iter().filter(|(_, answer)| matches!(answer, Ok(false))).map(|(node, _)| node.as_str()).collect();
-    ensure!(
-        old.is_empty(),
-        "{regex:?} is a regular expression, which needs a newer mtxfleet on {}; upgrade first",
-        old.join(", ")
-    );
-    Ok(())
 }
 
 pub fn entry(name: &str, hash: &str, permissions: &[Vec<String>; 3]) -> Table {

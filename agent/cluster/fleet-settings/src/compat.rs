@@ -7,8 +7,13 @@
 //! ```
 //! The comments go at the end of the text. Anywhere else, an older `mtxfleet camera remove` would delete them together
 //! with the table that follows.
+//!
+//! An older agent also rejects a permission that is a regular expression. Such a permission is therefore stored as
+//! `"/regex/HEX"`, which that agent accepts as a stream name. No stream's name starts with a slash, so it grants nothing.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::ops::Range;
 
 use serde::{Deserialize as _, Deserializer, Serializer};
 
@@ -18,28 +23,47 @@ pub const NEWER_SECTIONS: &[&str] = &["recording"];
 
 const MARK: &str = "#@";
 
-/// Turns the newer sections into comments at the end of the text.
+/// Starts a string that holds a regular expression. The TOML literal follows in hexadecimal.
+const ENCODED_REGEX: &str = "\"/regex/";
+
+/// Turns the newer sections into comments at the end of the text, and encodes regular expressions.
 pub(crate) fn hide(text: &str) -> Cow<'_, str> {
-    if !NEWER_SECTIONS.iter().any(|section| text.contains(section)) {
+    if !text.contains('~') && !NEWER_SECTIONS.iter().any(|section| text.contains(section)) {
         return text.into();
     }
-    let (mut kept, mut hidden, mut table) = (String::new(), String::new(), None);
-    for Statement { text, code } in statements(text) {
-        if code.starts_with('[') {
-            table = Some(first_key(code));
-        }
-        let section = table.unwrap_or_else(|| first_key(code));
+    let (mut kept, mut hidden) = (String::new(), String::new());
+    for (section, Statement { text, code }) in by_section(text) {
         if NEWER_SECTIONS.contains(&section) && !code.is_empty() {
             hidden.extend(text.lines().map(|line| format!("{MARK}{section} {line}\n")));
-        } else {
-            kept.push_str(text);
+            continue;
         }
+        let mut copied = 0;
+        for regex in regexes(section, text) {
+            let hex: String = text[regex.clone()].bytes().map(|byte| format!("{byte:02x}")).collect();
+            kept.extend([&text[copied..regex.start], ENCODED_REGEX, hex.as_str(), "\""]);
+            copied = regex.end;
+        }
+        kept.push_str(&text[copied..]);
     }
     append(kept, &hidden).into()
 }
 
-/// Turns the comments that [`hide`] wrote back into TOML.
-pub(crate) fn reveal(text: String) -> String {
+/// Returns the statements and regular expressions in the settings that have no effect on older agents.
+pub fn ignored_by_older_agents(text: &str) -> BTreeSet<&str> {
+    let mut ignored = BTreeSet::new();
+    for (section, Statement { code, .. }) in by_section(text) {
+        if NEWER_SECTIONS.contains(&section) && !code.is_empty() {
+            ignored.insert(code.trim_end());
+        }
+        ignored.extend(regexes(section, code).into_iter().map(|regex| &code[regex]));
+    }
+    ignored
+}
+
+/// Returns the settings as the operator wrote them, given a text in the form in which it is stored and replicated. Any
+/// other text is returned unchanged.
+pub fn reveal(text: String) -> String {
+    let text = decode_regexes(text);
     if !text.contains(MARK) {
         return text;
     }
@@ -56,6 +80,52 @@ pub(crate) fn reveal(text: String) -> String {
     let root_keys = statements(&hidden).take_while(|statement| !statement.code.starts_with('['));
     let (root_keys, tables) = hidden.split_at(root_keys.map(|statement| statement.text.len()).sum());
     append(append(root_keys.to_owned(), &kept), tables)
+}
+
+/// Returns the positions of the string literals in `statement` that are regular expressions in a list of permissions.
+fn regexes(section: &str, statement: &str) -> Vec<Range<usize>> {
+    let (bytes, mut found) = (statement.as_bytes(), Vec::new());
+    let (mut at, mut previous) = (0, b'=');
+    while let Some(&byte) = bytes.get(at).filter(|_| section == "access") {
+        let length = match byte {
+            b'#' => bytes[at..].iter().take_while(|byte| **byte != b'\n').count(),
+            b'"' | b'\'' => string_length(&bytes[at..]).min(bytes.len() - at),
+            _ => 1,
+        };
+        if matches!(previous, b'[' | b',') && is_regex_literal(&bytes[at..at + length]) {
+            found.push(at..at + length);
+        }
+        if byte != b'#' && !byte.is_ascii_whitespace() {
+            previous = byte;
+        }
+        at += length;
+    }
+    found
+}
+
+fn is_regex_literal(text: &[u8]) -> bool {
+    let quotes = text.iter().take_while(|byte| matches!(byte, b'"' | b'\'')).count();
+    quotes > 0 && text.get(quotes) == Some(&b'~') && string_length(text) == text.len()
+}
+
+fn decode_regexes(text: String) -> String {
+    if !text.contains(ENCODED_REGEX) {
+        return text;
+    }
+    let decode = |hex: &str| {
+        let byte = |at: usize| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
+        let literal: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect::<Option<_>>()?;
+        String::from_utf8(literal).ok().filter(|literal| is_regex_literal(literal.as_bytes()))
+    };
+    let mut parts = text.split(ENCODED_REGEX);
+    let mut decoded = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match part.split_once('"').and_then(|(hex, rest)| Some((decode(hex)?, rest))) {
+            Some((literal, rest)) => decoded.extend([literal.as_str(), rest]),
+            None => decoded.extend([ENCODED_REGEX, part]),
+        }
+    }
+    decoded
 }
 
 pub(crate) fn serialize<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
@@ -79,6 +149,17 @@ struct Statement<'a> {
     text: &'a str,
     /// The text from the first character of the header or key. It is empty for comments at the end of the text.
     code: &'a str,
+}
+
+/// Returns each statement with the top-level section that it belongs to.
+fn by_section(text: &str) -> impl Iterator<Item = (&str, Statement<'_>)> {
+    let mut table = None;
+    statements(text).map(move |statement| {
+        if statement.code.starts_with('[') {
+            table = Some(first_key(statement.code));
+        }
+        (table.unwrap_or_else(|| first_key(statement.code)), statement)
+    })
 }
 
 /// Splits TOML into statements. A parser is not needed for that, and would slow down every save of the history.
@@ -170,5 +251,29 @@ mod tests {
     fn table_added_after_the_comments_keeps_its_own_keys() {
         let edited = format!("{}{CAMERA}", hide(RECORDING));
         assert_eq!(reveal(edited), format!("{CAMERA}{RECORDING}"));
+    }
+
+    #[test]
+    fn regular_expressions_in_permissions_become_stream_names_and_come_back() {
+        let camera = "[[camera]]\npassword = \"~a\"\nnote = [\"~b\"]\n";
+        for access in [
+            "[[access.user]]\npassword = \"~c\"\nwatch = ['~^a\\d$', \"gate\", # [\"~d\"\n  \"~\\\"é\"]\n",
+            "access.user = [{ password = \"~c\", watch = ['~^a\\d$'], publish = [\"~\\\"é\"] }] # \"~d\"\n",
+        ] {
+            let text = format!("{access}{camera}");
+            let hidden = hide(&text).into_owned();
+            assert!(hidden.contains("\"/regex/277e5e615c642427\"") && !hidden.contains('é'), "{hidden}");
+            assert!(["~a", "~b", "~c", "~d"].iter().all(|other| hidden.contains(other)), "{hidden}");
+            assert_eq!(ignored_by_older_agents(&text), BTreeSet::from(["'~^a\\d$'", "\"~\\\"é\""]));
+            assert_eq!(reveal(hidden), text);
+        }
+    }
+
+    #[test]
+    fn only_a_single_regular_expression_is_decoded() {
+        // These are no hexadecimal text, `"a"`, and `"~", "*"`.
+        for text in ["a = \"/regex/xyz\"", "a = \"/regex/226122\"", "a = \"/regex/227e222c20222a22\"", "a = \"/regex/"] {
+            assert_eq!(reveal(text.to_owned()), text);
+        }
     }
 }

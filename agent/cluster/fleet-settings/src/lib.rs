@@ -22,7 +22,7 @@ use std::sync::Arc;
 use mtxfleet_wire::{SettingsId, SettingsReport, SettingsVersion, UnixMillis, fnv1a};
 use serde::{Deserialize, Serialize, Serializer};
 
-pub use compat::NEWER_SECTIONS;
+pub use compat::{NEWER_SECTIONS, ignored_by_older_agents, reveal};
 
 /// The number of versions that a history keeps.
 pub const MAX_VERSIONS: usize = 50;
@@ -45,7 +45,7 @@ pub struct Version {
     /// The lost versions that this version resolves, so that they are no longer reported.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settles: Vec<SettingsId>,
-    /// The settings as TOML. Sections that older agents would reject are serialized as comments.
+    /// The settings as TOML. Whatever older agents would reject is serialized in a form that they ignore.
     #[serde(with = "compat")]
     pub text: String,
 }

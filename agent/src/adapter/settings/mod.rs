@@ -204,6 +204,8 @@ impl SettingsReplicator {
         if text.len() > MAX_TEXT_BYTES {
             return Err(SettingsRefusal::Invalid(format!("the settings are larger than {} KiB", MAX_TEXT_BYTES >> 10)));
         }
+        // The text may come from an older agent, and must be validated in the form in which it takes effect.
+        let text = mtxfleet_fleet_settings::reveal(text);
         let has_settings =
             |member: &MemberView| member.settings.as_ref().is_some_and(|report| report.version.is_some());
         if self.is_waiting() && others(&self.snapshots.borrow()).any(has_settings) {
@@ -504,6 +506,14 @@ mod tests {
         node.change(&declared.apply("log.level = \"warn\"")).await;
         assert_eq!(node.keeper.saved.text(), Some("[log]\nlevel = \"warn\"\n"));
         assert!(node.keeper.text.borrow().as_ref().is_some_and(|text| text.contains("gate") && text.contains("warn")));
+    }
+
+    #[tokio::test]
+    async fn text_from_an_older_agent_is_validated_with_its_newer_sections() {
+        let mut node = TestNode::new(false);
+        node.keeper.check = Arc::new(|text| text.lines().filter(|line| *line == "wrong = 1").map(str::to_owned).collect());
+        let text = "#@recording [recording]\n#@recording wrong = 1\n".to_owned();
+        assert!(node.keeper.change(SettingsCommand { text, ..SettingsCommand::default() }).await.is_err());
     }
 
     #[tokio::test]
