@@ -14,11 +14,12 @@ use anyhow::{Context as _, bail, ensure};
 use mtxfleet_mp4::join::{Joiner, OVERLAP};
 use mtxfleet_mp4::progressive::FileWriter;
 use mtxfleet_wire::{StreamName, UnixMillis};
+use tokio::time::Instant;
 
 use super::api::{AgentAccess, Api};
 use super::local_time::{self, LocalTime, length};
 use super::output::print_text;
-use super::recordings;
+use super::recordings::{self, file_size};
 use crate::adapter::clock::Clock;
 use crate::adapter::http::timeline::{START_HEADER, Timeline};
 use crate::adapter::mediamtx::rfc3339;
@@ -28,6 +29,10 @@ const REQUEST_LENGTH: Duration = Duration::from_secs(1_800);
 
 /// A clip that ends this much earlier than the listed recordings is incomplete. The sources' clocks explain less.
 const MAX_SHORTFALL: Duration = OVERLAP;
+
+const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+const LOG_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const CLEAR_LINE: &str = "\r\x1b[K";
 
 #[derive(Debug, clap::Args)]
 pub struct Clip {
@@ -77,20 +82,20 @@ impl Clip {
         let cannot_write = || format!("cannot write {output}");
         let file = File::create(&partial.0).and_then(|file| FileWriter::new(BufWriter::new(file)));
         let mut download =
-            Download { joiner: Joiner::default(), file: file.with_context(cannot_write)?, recorded, percent: None };
+            Download { joiner: Joiner::default(), file: file.with_context(cannot_write)?, recorded, shown: Instant::now() };
         let outcome = tokio::select! {
             outcome = download.run(&api, stream, &timeline) => outcome,
             _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
         };
-        let Download { joiner, file, recorded, percent } = download;
-        if percent.is_some() && std::io::stderr().is_terminal() {
-            eprint!("\r\x1b[K");
+        let Download { joiner, file, recorded, .. } = download;
+        if std::io::stderr().is_terminal() {
+            eprint!("{CLEAR_LINE}");
         }
         // Keep what has arrived, because part of a clip is better than none.
         let Some((init, end)) = joiner.init().zip(joiner.position()) else {
             return outcome.and_then(|()| bail!("the recording has no frames in this period"));
         };
-        let size = megabytes(file.length());
+        let size = file_size(file.length());
         let (_, frames) = file.finish(init).with_context(cannot_write)?;
         std::fs::rename(&partial.0, &self.output).with_context(cannot_write)?;
         let incomplete = || format!("{output} is incomplete and ends at {}", local.format(end));
@@ -128,8 +133,8 @@ struct Download {
     file: FileWriter<BufWriter<File>>,
     /// From the first to the last recorded moment of the requested range.
     recorded: Range<UnixMillis>,
-    /// The progress that was last shown.
-    percent: Option<u64>,
+    /// When the progress was last shown.
+    shown: Instant,
 }
 
 impl Download {
@@ -155,17 +160,16 @@ impl Download {
         Ok(())
     }
 
-    /// Updates one line on a terminal, and prints a line for every 10 % otherwise.
+    /// Updates one line on a terminal. Elsewhere it prints a new line, less often. A quick download shows nothing.
     fn show_progress(&mut self) {
-        let Some(position) = self.joiner.position() else { return };
-        let (done, total) = (position.since(self.recorded.start), self.recorded.end.since(self.recorded.start));
         let is_terminal = std::io::stderr().is_terminal();
-        let step = if is_terminal { 1 } else { 10 };
-        let percent = (done.div_duration_f64(total).min(1.0) * 100.0) as u64 / step * step;
-        if self.percent.replace(percent) != Some(percent) {
-            let (before, after) = if is_terminal { ("\r\x1b[K", "") } else { ("", "\n") };
-            eprint!("{before}{percent:3} % of {}, {}{after}", length(total), megabytes(self.file.length()));
-        }
+        let interval = if is_terminal { TERMINAL_PROGRESS_INTERVAL } else { LOG_PROGRESS_INTERVAL };
+        let Some(position) = self.joiner.position().filter(|_| self.shown.elapsed() >= interval) else { return };
+        self.shown = Instant::now();
+        let (done, total) = (position.since(self.recorded.start), self.recorded.end.since(self.recorded.start));
+        let percent = (done.div_duration_f64(total).min(1.0) * 100.0) as u64;
+        let (before, after) = if is_terminal { (CLEAR_LINE, "") } else { ("", "\n") };
+        eprint!("{before}{percent:3} % of {}, {}{after}", length(total), file_size(self.file.length()));
     }
 }
 
@@ -186,8 +190,4 @@ impl Drop for PartialFile {
 
 fn later(time: UnixMillis, by: Duration) -> UnixMillis {
     UnixMillis(time.0.saturating_add(by.as_millis() as u64))
-}
-
-fn megabytes(bytes: u64) -> String {
-    format!("{:.1} MB", bytes as f64 / 1e6)
 }

@@ -56,6 +56,14 @@ pub(super) fn unanswered(view: &RecordingsView) -> String {
     view.unanswered.iter().map(|node| format!("Recordings on {} may be missing: {}.\n", node.node, node.why)).collect()
 }
 
+pub(super) fn file_size(bytes: u64) -> String {
+    match bytes {
+        ..1_000_000 => format!("{} kB", bytes.div_ceil(1_000)),
+        1_000_000..1_000_000_000 => format!("{:.1} MB", bytes as f64 / 1e6),
+        _ => format!("{:.1} GB", bytes as f64 / 1e9),
+    }
+}
+
 fn describe(view: &RecordingsView, start: Option<UnixMillis>, end: Option<UnixMillis>, local: &LocalTime) -> String {
     let first = view.spans.iter().map(|span| span.start).min().unwrap_or(local.now);
     let last = view.spans.iter().map(|span| span.end()).max().unwrap_or(first);

@@ -61,6 +61,8 @@ struct Piece {
     demuxer: Demuxer,
     /// The time that the piece was requested from, in nanoseconds since the Unix epoch.
     requested: i128,
+    /// The time from which the piece's samples are dropped, in nanoseconds since the Unix epoch.
+    end: Option<i128>,
     /// For each track of the piece, the output's track. Empty until the piece has a sample.
     tracks: Vec<Option<usize>>,
     /// The samples that were read before the join was found. Their `track` is already the output's.
@@ -74,6 +76,14 @@ impl Joiner {
     /// playback starts.
     pub fn begin(&mut self, start: UnixMillis) {
         self.piece = Piece { requested: i128::from(start.0) * 1_000_000, ..Piece::default() };
+    }
+
+    /// Cuts the current piece where both the output and the piece's own clock have reached `end`.
+    ///
+    /// A node that takes over a camera first receives the frames since the last keyframe, so it records every frame
+    /// with a later time than the previous node. Request its piece up to [`OVERLAP`] past `end`, or the clip ends early.
+    pub fn end_at(&mut self, end: UnixMillis) {
+        self.piece.end = Some(i128::from(end.0) * 1_000_000);
     }
 
     /// Returns the output's tracks, once it has a sample.
@@ -167,9 +177,13 @@ impl Joiner {
                 *self.piece.shift.insert(shift)
             }
         };
+        let limit = self.piece.end.map(|end| end - self.origin + (shift - self.shift_by_clock()).max(0));
         samples.retain_mut(|sample| {
             let track = &init.tracks[sample.track];
             sample.dts = sample.dts.saturating_add(track.ticks(shift));
+            if limit.is_some_and(|limit| track.nanos(sample.dts) >= limit) {
+                return false;
+            }
             let end = &mut self.ends[sample.track];
             if sample.track == init.main {
                 // The archive starts with the whole fragment that contains the keyframe.

@@ -229,7 +229,7 @@ mod tests {
         let decoded = |track: &str, seek: &str| {
             let mut ffmpeg = Command::new("ffmpeg");
             ffmpeg.args(["-v", "warning", "-ss", seek, "-i"]).arg(clip.path());
-            let output = ffmpeg.args(["-map", track, "-vsync", "passthrough", "-f", "framecrc", "-"]).output();
+            let output = ffmpeg.args(["-map", track, "-fps_mode", "passthrough", "-f", "framecrc", "-"]).output();
             let output = output.expect("ffmpeg is installed");
             assert_eq!(String::from_utf8_lossy(&output.stderr), "");
             String::from_utf8_lossy(&output.stdout).lines().filter(|line| !line.starts_with('#')).count()

@@ -44,6 +44,21 @@ fn overlapping_pieces_give_every_frame_once_whatever_the_clocks_say() {
 }
 
 #[test]
+fn last_piece_is_cut_when_both_clocks_have_reached_the_end() {
+    for (clock_error, count) in [(2_000, 600), (0, 600), (-2_000, 650)] {
+        let (mut joiner, mut output) = (Joiner::default(), Vec::new());
+        for (range, start) in [(0..313, 0), (200..900, 8_000 + clock_error)] {
+            joiner.begin(UnixMillis(u64::try_from(1_000_000 + start).expect("positive")));
+            joiner.end_at(UnixMillis(1_024_000));
+            output.extend(joiner.push(&numbered_frames(&frames(range))).expect("a valid piece"));
+            output.extend(joiner.finish());
+        }
+        assert_eq!(numbers(&output), frames(0..count), "{clock_error} ms");
+        assert_eq!(times(&output, 1).len(), count as usize, "audio");
+    }
+}
+
+#[test]
 fn gap_keeps_its_length_and_ends_at_a_keyframe() {
     let output = joined(&[(frames(0..60), 0), (frames(490..550), 490 * 40)]);
     assert_eq!(numbers(&output), [frames(0..60), frames(500..550)].concat());

@@ -19,6 +19,7 @@ use mtxfleet_mp4::join::{Joiner, OVERLAP};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{RecordingsView, StreamName, UnixMillis};
 
+use super::query::MAX_DURATION_SECONDS;
 use super::sources::source;
 use super::timeline::{GAPS_HEADER, Piece, START_HEADER, Timeline, UNANSWERED_HEADER};
 use super::{ListQuery, PlaybackRange, Recordings, mp4, recording_not_found};
@@ -87,17 +88,17 @@ impl Recordings {
 }
 
 impl Sources {
-    /// Requests a piece from up to `overlap` before its start. Returns the response and the requested start.
+    /// Requests a piece, with up to `overlap` before its start and after the end of the clip. Returns the response and
+    /// the requested start.
     async fn open(&self, piece: &Piece, overlap: Duration) -> Result<(Response, UnixMillis), ApiError> {
         let Self { recordings, snapshot, stream, end } = self;
+        let Range { start, end } = with_overlap(piece, *end, overlap);
         if piece.source.as_str() == Archive::NAME {
-            let range = PlaybackRange::between(piece.time.start..*end);
-            let response = recordings.archived(stream, &range, overlap).await?;
+            let response = recordings.archived(stream, &PlaybackRange::between(piece.time.start..end), overlap).await?;
             return Ok((response.ok_or_else(|| recording_not_found(stream))?, piece.time.start));
         }
-        let start = UnixMillis(piece.time.start.0.saturating_sub(overlap.as_millis() as u64)).max(piece.available_from);
         let node = source(snapshot, piece.source.as_str())?;
-        Ok((recordings.serve_from_node(node, stream, &PlaybackRange::between(start..*end)).await?, start))
+        Ok((recordings.serve_from_node(node, stream, &PlaybackRange::between(start..end)).await?, start))
     }
 }
 
@@ -121,6 +122,7 @@ impl Joining {
                 match self.sources.open(&piece, OVERLAP).await {
                     Ok((response, start)) => {
                         self.joiner.begin(start);
+                        self.joiner.end_at(self.sources.end);
                         self.body = Some(response.into_body().into_data_stream());
                     }
                     Err(error) if is_empty_remainder(&piece, &error) => {}
@@ -140,6 +142,14 @@ impl Joining {
             }
         }
     }
+}
+
+/// Returns the range to request for a piece of a clip that ends at `end`. Other agents reject a range that is longer than
+/// [`MAX_DURATION_SECONDS`], so the longest clips get less overlap.
+fn with_overlap(piece: &Piece, end: UnixMillis, overlap: Duration) -> Range<UnixMillis> {
+    let (overlap, longest) = (overlap.as_millis() as u64, MAX_DURATION_SECONDS as u64 * 1_000);
+    let start = piece.time.start.0.saturating_sub(overlap).max(piece.available_from.0).max(end.0.saturating_sub(longest));
+    UnixMillis(start)..UnixMillis((end.0 + overlap).min(start + longest))
 }
 
 /// A span can extend slightly past its last frame, and its source has nothing to send for that remainder.
@@ -164,5 +174,24 @@ fn set_header(response: &mut Response, name: &'static str, items: impl IntoItera
     }
     if let Some(value) = HeaderValue::from_str(&items.join(", ")).ok().filter(|value| !value.is_empty()) {
         response.headers_mut().insert(name, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_wire::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn piece_is_requested_with_overlap_at_both_ends_but_never_for_more_than_an_hour() {
+        let at = |seconds: u64| UnixMillis(seconds * 1_000);
+        let requested = |start: u64, end: u64| {
+            let piece = Piece { source: NodeId::new("i2").expect("valid"), time: at(start)..at(end), available_from: at(50) };
+            with_overlap(&piece, at(end), OVERLAP)
+        };
+        assert_eq!(requested(105, 124), at(95)..at(134));
+        assert_eq!(requested(52, 124), at(50)..at(134));
+        assert_eq!(requested(105, 3_700), at(100)..at(3_700));
     }
 }

@@ -13,7 +13,7 @@ use super::{RESPONSE_TIMEOUT, WORKER_LIST_TIMEOUT, rfc3339};
 use crate::error::ApiError;
 
 /// The maximum duration of one playback request, in seconds.
-const MAX_DURATION_SECONDS: f64 = 3600.0;
+pub(super) const MAX_DURATION_SECONDS: f64 = 3600.0;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 pub(crate) struct ListQuery {
