@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::client::Client;
 use super::listing::{self, PROTOCOLS};
-use super::{MediaMtx, security};
+use super::{MediaMtx, disabled, security};
 
 /// When many clients connect together, they share one reading of MediaMTX's configuration.
 const USERS_TTL: Duration = Duration::from_secs(1);
@@ -59,10 +59,14 @@ impl MediaMtx {
     /// As [`Self::sample`].
     pub async fn clients(&self) -> Result<Vec<ClientSession>, ServerProblem> {
         let list = async |client: &mut Client| {
-            let mut all = Vec::new();
+            let (mut all, mut unlisted) = (Vec::new(), Vec::new());
             for protocol in PROTOCOLS {
-                all.extend(listing::clients(client, protocol).await?.into_iter().flatten());
+                match listing::clients(client, protocol).await? {
+                    Some(sessions) => all.extend(sessions),
+                    None => unlisted.push(protocol),
+                }
             }
+            disabled::confirm(client, &unlisted).await?;
             all.retain(|session: &ClientSession| !session.stream.is_empty());
             Ok(all)
         };

@@ -407,7 +407,8 @@ async fn credentials_are_sent_with_every_request_and_never_logged() {
     assert!(!format!("{mediamtx:?}").contains(&credentials().basic()));
     mediamtx.sample(&Clock::start()).await.unwrap();
     let requests = server.requests();
-    assert_eq!(requests.len(), 4 + PROTOCOLS.len());
+    // One of the other requests confirms that the unlisted protocols are disabled.
+    assert_eq!(requests.len(), 5 + PROTOCOLS.len());
     // printf fleet:secret | base64
     assert!(requests.iter().all(|head| head.to_lowercase().contains("authorization: basic zmxlzxq6c2vjcmv0")));
 }
@@ -455,4 +456,12 @@ async fn missing_session_list_is_an_error_unless_the_protocol_is_disabled() {
         assert!(error.contains(list), "{error}");
         mediamtx.sample(&clock).await.expect("the list is back");
     }
+}
+
+#[tokio::test]
+async fn clients_are_unknown_while_their_list_is_missing() {
+    let server = MockServer::start([not_found()]).await;
+    let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
+    assert!(mediamtx.clients().await.is_err(), "a revocation would report that no session is left");
+    assert!(mediamtx.clients().await.is_ok_and(|clients| clients.is_empty()));
 }

@@ -51,6 +51,24 @@ async fn publishers_and_readers_are_listed_and_disconnected() {
 }
 
 #[tokio::test]
+async fn disabled_protocols_do_not_fail_a_poll() {
+    let what = "disabled protocols on the real MediaMTX";
+    let ensure_polled = async |server: &RealServer, case: &str| {
+        let mediamtx = MediaMtx::new(settings(server.api)).unwrap();
+        mediamtx.sample(&Clock::start()).await.expect(case);
+        assert!(mediamtx.clients().await.is_ok(), "{case}");
+    };
+    let rtmp = format!("rtmp: yes\nrtmpAddress: {}\n", free_address());
+    // The second case disables a protocol with its deprecated key.
+    for more in [rtmp.as_str(), "hls: yes\nhlsDisable: yes\n"] {
+        let Some(server) = RealServer::start(what, &format!("{more}{ANY_PATH}")).await else { return };
+        ensure_polled(&server, more).await;
+    }
+    let Some(server) = RealServer::with_tls_only(what, ANY_PATH).await else { return };
+    ensure_polled(&server, "only RTSPS").await;
+}
+
+#[tokio::test]
 async fn hls_and_webrtc_sessions_are_listed_when_enabled() {
     let (hls, webrtc) = (free_address(), free_address());
     let more = format!(
