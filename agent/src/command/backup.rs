@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use mtxfleet_wire::{FleetView, decode_text};
+use mtxfleet_wire::{FleetView, SettingsView, decode_text};
 use toml_edit::{DocumentMut, Item, Table, value};
 
 use self::format::{Backup, Node};
@@ -41,6 +41,8 @@ impl BackupArgs {
             "node {} has no fleet settings, so no backup was written; if they were lost, run `mtxfleet restore FILE`",
             fleet.seen_by
         );
+        // An agent of an older release returns newer settings in their stored form.
+        let current = SettingsView { text: mtxfleet_fleet_settings::reveal(current.text), ..current };
         let (mut settings, mut notes) = (document(&current)?, Vec::new());
         let node = read_node(self.config.as_deref(), &fleet, &mut settings, &mut notes)?;
         if node.is_none() {

@@ -102,39 +102,39 @@ fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
     }
     if !keys.is_empty() {
         skipped.push(format!(
-            "Protocols other than RTSP. If clients use them, add to [mediamtx] in agent.toml: {}. HLS and WebRTC are \
+            "Protocols other than RTSP are not enabled. If clients use them, add to [mediamtx] in agent.toml: {}. HLS and WebRTC are \
              served by distribution nodes.",
             keys.join(", ")
         ));
     }
     let rtsp = address("rtspAddress", ":8554");
     if let Some((_, port)) = rtsp.rsplit_once(':').filter(|(_, port)| *port != "8554") {
-        skipped.push(format!("RTSP port {port}. To keep it, set mediamtx.rtsp = \"127.0.0.1:{port}\" in agent.toml."));
+        skipped.push(format!("The node does not listen on RTSP port {port}. To keep that port, set mediamtx.rtsp = \"127.0.0.1:{port}\" in agent.toml."));
     }
     let encrypted = ["rtspEncryption", "encryption", "rtmpEncryption", "hlsEncryption", "webrtcEncryption"];
     if encrypted.into_iter().any(is_on) {
         skipped.push(
-            "TLS certificates. For RTSPS, set mediamtx.rtsps, certificate and certificate_key in agent.toml."
+            "TLS certificates are not imported. For RTSPS, set mediamtx.rtsps, certificate and certificate_key in agent.toml."
                 .to_owned(),
         );
     }
     if is_on("playback") {
         skipped
-            .push("MediaMTX's playback port. Users play recordings at /v1/playback of any agent instead.".to_owned());
+            .push("MediaMTX's playback port is not open to users. Users play recordings at /v1/playback of any agent instead.".to_owned());
     }
     if is_on("api") || is_on("metrics") {
         skipped.push(
-            "Access to MediaMTX's API and metrics, which only the agent uses. The agent has its own on port 8780."
+            "Only the agent can use MediaMTX's API and metrics. Use the agent's API and metrics on port 8780 instead."
                 .to_owned(),
         );
     }
     let methods = list(root.get("rtspAuthMethods").or(root.get("authMethods")), "").unwrap_or_default();
     if methods.iter().any(|method| text(Some(method)) == Some("digest")) {
-        skipped.push("Digest authentication. Clients must use Basic authentication.".to_owned());
+        skipped.push("Digest authentication is not supported. Clients must use Basic authentication.".to_owned());
     }
     let hooks: Vec<&str> = ["runOnConnect", "runOnDisconnect"].into_iter().filter(|key| is_on(key)).collect();
     let examples = hooks.into_iter().chain(["logging", "timeouts"]).collect::<Vec<_>>().join(", ");
     skipped.push(format!(
-        "Other server settings ({examples}). Put those that you need in the file that mediamtx.overrides names."
+        "Other server settings ({examples}) are not imported. Put those that you need in the file that mediamtx.overrides names."
     ));
 }

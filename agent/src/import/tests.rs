@@ -138,7 +138,7 @@ fn spreadsheet_is_read_however_it_was_saved() {
         table(r#"camera = [{ name = "gate", url = "rtsp://10.0.0.9/1", user = "admin", password = "ä,b;c" }]"#);
     let plain = "name,url,user,password\ngate,rtsp://10.0.0.9/1,admin,\"ä,b;c\"\n";
     let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
-    let files: [Vec<u8>; 9] = [
+    let files: [Vec<u8>; 10] = [
         plain.into(),
         format!("\u{feff}{}", plain.replace('\n', "\r\n")).into(),
         plain.replace('\n', "\r").into(),
@@ -147,6 +147,7 @@ fn spreadsheet_is_read_however_it_was_saved() {
         b"sep=;\nKameras, Werk 1;;;\n;;;\nNr;Name;Adresse;Benutzer;Kennwort\nHalle 1\n1;gate;rtsp://10.0.0.9/1;admin;\"\xe4,b;c\"\nSumme;1\n".into(),
         "Address | Stream | Name (unique)\nMain St 1 | rtsp://admin:ä,b;c@10.0.0.9/1 | gate\n".into(),
         "gate, rtsp://admin:%C3%A4%2Cb%3Bc@10.0.0.9/1\n".into(),
+        "Cam No.,Camera Name,RTSP Stream,Cam User,Device Password\n1,gate,rtsp://10.0.0.9/1,admin,\"ä,b;c\"\n".into(),
         "id,name,url,password\n7,gate,rtsp://admin@10.0.0.9/1,\"ä,b;c\"\n".into(),
     ];
     for file in files {

@@ -52,7 +52,15 @@ struct Unknown {}
 
 /// Whether the text is a backup, even a damaged one.
 pub fn is_backup(text: &str) -> bool {
-    text.trim_start().starts_with('{') && text.contains(&format!("\"{FORMAT}\""))
+    json_in(text).contains(&format!("\"{FORMAT}\""))
+}
+
+/// Returns the JSON object without the text around it, such as the login banner in `ssh HOST mtxfleet backup - > FILE`.
+fn json_in(text: &str) -> &str {
+    let is_before = |line: &&str| !line.trim_start_matches(['\u{feff}', ' ', '\t']).starts_with('{');
+    let before: usize = text.split_inclusive('\n').take_while(is_before).map(str::len).sum();
+    let json = text[before..].trim_start_matches('\u{feff}');
+    json.rfind('}').map_or(json, |end| &json[..=end])
 }
 
 impl Backup {
@@ -65,14 +73,13 @@ impl Backup {
     /// Fails if the text is not a backup, is damaged, or has a newer format.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
         const DAMAGED: &str = "the backup is incomplete or damaged; use another copy";
-        // DOS programs end a file with Ctrl-Z, and some transfers pad it with zeros.
-        let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\u{1a}', '\0']);
         ensure!(!text.trim().is_empty(), "the file is empty");
         ensure!(
             is_backup(text),
             "this is not a file from `mtxfleet backup`; use `mtxfleet import` for a mediamtx.yml or a CSV file, and \
              `mtxfleet settings edit --from` for fleet settings"
         );
+        let text = json_in(text);
         let Versioned { version, .. } = serde_json::from_str::<Versioned<Unknown>>(text).context(DAMAGED)?;
         ensure!(
             version <= VERSION,
@@ -99,6 +106,14 @@ mod tests {
         let backup = Backup::parse(&released().replace('\n', "\r\n")).expect("readable");
         assert!(backup.settings.contains("name = \"site/gate\"\n") && backup.node.is_some(), "{backup:?}");
         assert_eq!(Backup::parse(&backup.to_json().expect("written")).expect("readable"), backup);
+    }
+
+    #[test]
+    fn text_around_a_backup_is_ignored() {
+        let backup = Backup::parse(&released()).expect("readable");
+        for (before, after) in [("Welcome to m1\r\n\r\n", "Connection closed.\r\n"), ("\u{feff}", "\u{1a}\0\0")] {
+            assert_eq!(Backup::parse(&format!("{before}{}{after}", released())).expect(before), backup);
+        }
     }
 
     #[test]

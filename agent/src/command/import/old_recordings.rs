@@ -11,6 +11,7 @@ use super::Import;
 use crate::adapter::clock::Clock;
 use crate::command::local_time::LocalTime;
 use crate::command::output::counted;
+use crate::command::recordings::file_size;
 use crate::config::Config;
 use crate::import::Source;
 use crate::import::plan::Change;
@@ -41,11 +42,11 @@ impl OldRecordings {
             let (directory, pattern) = recordings::split(record_path);
             // A relative path starts at the old server's working directory, which usually holds its configuration too.
             let directory = import.recordings.clone().unwrap_or_else(|| import.file.with_file_name("").join(directory));
-            let shown = directory.display().to_string();
+            let shown = std::path::absolute(&directory).unwrap_or_else(|_| directory.clone()).display().to_string();
             ensure!(import.recordings.is_none() || directory.is_dir(), "--recordings: {shown} is not a directory");
             if !directory.is_dir() {
                 source.skipped.push(format!(
-                    "Old recordings, because {shown} does not exist here. Run this command on the machine that has them, with \
+                    "Old recordings are not linked, because {shown} does not exist here. Run this command on the machine that has them, with \
                      --recordings DIRECTORY if they are elsewhere."
                 ));
             } else if recording_dir.is_none() {
@@ -77,12 +78,8 @@ impl OldRecordings {
     }
 
     pub(super) fn change(&self) -> Option<Change> {
-        let gigabytes = self.segments.iter().map(|segment| segment.bytes).sum::<u64>() as f64 / 1e9;
-        let details = format!(
-            "{} ({gigabytes:.1} GB) into {}",
-            counted(self.segments.len(), "file"),
-            self.recording_dir.display()
-        );
+        let size = file_size(self.segments.iter().map(|segment| segment.bytes).sum());
+        let details = format!("{} ({size}) into {}", counted(self.segments.len(), "file"), self.recording_dir.display());
         (!self.segments.is_empty()).then(|| Change {
             verb: "link",
             kind: "recordings",

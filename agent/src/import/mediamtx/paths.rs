@@ -107,7 +107,7 @@ pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) 
     }
     source.skipped.extend(names(&|path| !path.is_camera() && !path.is_published()).map(|names| {
         format!(
-            "Paths whose source is not a fixed RTSP URL: {names}. To keep them on one node, put them in the file that \
+            "These paths are not imported, because their source is not a fixed RTSP URL: {names}. To keep them on one node, put them in the file that \
              mediamtx.overrides names."
         )
     }));
@@ -158,7 +158,7 @@ fn report_unsupported(paths: &[Path<'_>], skipped: &mut Vec<String>) {
     }
     skipped.extend(users_of.iter().map(|(key, names)| {
         format!(
-            "{key} of {}. The file that mediamtx.overrides names can set it, in pathDefaults for pulled cameras.",
+            "The setting {key} of {} is not imported. The file that mediamtx.overrides names can set it, in pathDefaults for pulled cameras.",
             abbreviate(names)
         )
     }));

@@ -44,7 +44,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
         if root.get(key).is_some_and(is_set) {
             source
                 .skipped
-                .push(format!("{key}. The fleet authenticates every client and verifies the server's certificate."));
+                .push(format!("The setting {key} is not imported. The fleet authenticates every client and verifies the server's certificate."));
         }
     }
 }
@@ -132,7 +132,7 @@ fn convert(account: &Account<'_>, options: Options, skipped: &mut Vec<String>) -
         match (ACTIONS.iter().position(|known| known == action), pattern(path)) {
             (Some(index), Some(pattern)) => permissions[index].push(pattern),
             (Some(_), None) => skipped.push(format!(
-                "The permission of {user} for {path:?}, which is not a stream name or a supported regular expression."
+                "The permission of {user} for {path:?} is not imported, because that is not a stream name or a supported regular expression."
             )),
             (None, _) if ["api", "metrics", "pprof"].contains(action) => {}
             (None, _) => return Err(format!("{action:?} is not an action; use publish, read or playback")),
@@ -153,22 +153,22 @@ fn convert(account: &Account<'_>, options: Options, skipped: &mut Vec<String>) -
     let credentials = match pass {
         _ if permissions.iter().all(Vec::is_empty) && user == "any" => return Ok(None),
         _ if permissions.iter().all(Vec::is_empty) => {
-            return skip(format!("User {user}, who has no access to streams."));
+            return skip(format!("User {user} is not imported, because the user has no access to streams."));
         }
         Some(_) if user == "any" => {
             return Err("this name stands for every client, so it cannot have a password".to_owned());
         }
         None if user == "any" && is_everywhere && !options.allow_anonymous => {
-            return skip("Access without credentials from any address. To keep it, pass --allow-anonymous.".to_owned());
+            return skip("Access without credentials from any address is not imported. To keep it, pass --allow-anonymous.".to_owned());
         }
         None if user == "any" => None,
         _ if password::is_hash(user) => {
-            return skip("A user whose name is hashed. Add it with `mtxfleet user add --password-stdin`.".to_owned());
+            return skip("A user with a hashed name is not imported. Add that user with `mtxfleet user add --password-stdin`.".to_owned());
         }
         _ if check_user_name(user).is_err() => {
-            return skip(format!("User {user:?}, because the fleet does not allow that name."));
+            return skip(format!("User {user:?} is not imported, because the fleet does not allow that name."));
         }
-        None => return skip(format!("User {user}, who has no password. Add it with `mtxfleet user add`.")),
+        None => return skip(format!("User {user} has no password and is not imported. Add the user with `mtxfleet user add`.")),
         Some(pass) if password::is_hash(pass) && password::check(pass).is_err() => {
             return Err("the password hash is incomplete or malformed".to_owned());
         }

@@ -18,12 +18,12 @@ const HEADINGS: [(&str, &[&str]); 11] = [
         "source", "rtsp", "uri", "rtspuri", "streamuri", "rtspaddress", "rtsplink", "link", "address", "adresse",
     ]),
     ("user", &[
-        "user", "username", "login", "loginname", "userid", "rtspuser", "rtspusername", "camerauser", "camerausername",
+        "user", "username", "login", "loginname", "userid", "adminuser",
         "account", "benutzer", "benutzername", "utilisateur", "identifiant", "usuario", "utente", "gebruiker",
         "gebruikersnaam",
     ]),
     ("password", &[
-        "password", "pass", "pwd", "passwd", "pw", "rtsppassword", "camerapassword", "passwort", "kennwort",
+        "password", "pass", "pwd", "passwd", "pw", "loginpassword", "adminpassword", "passwort", "kennwort",
         "motdepasse", "contrasena", "clave", "senha", "wachtwoord", "haslo",
     ]),
     ("transport", &["transport", "rtsptransport"]),
@@ -34,6 +34,9 @@ const HEADINGS: [(&str, &[&str]); 11] = [
     ("absolute_timestamp", &["absolutetimestamp", "useabsolutetimestamp"]),
     ("fingerprint", &["fingerprint", "sourcefingerprint"]),
 ];
+
+/// Words that may precede any heading, as in `Cam Pass` and `RTSP Login`.
+const QUALIFIERS: [&str; 7] = ["camera", "kamera", "cam", "device", "stream", "rtsp", "onvif"];
 
 /// The camera keys, in the order in which they are exported.
 pub(super) fn keys() -> impl Iterator<Item = &'static str> + Clone {
@@ -62,13 +65,14 @@ fn normalize(heading: &str) -> String {
     heading.chars().map(letter).collect()
 }
 
-/// Returns the position of the heading in `spellings`. A remark in brackets, as in `Name (unique)`, is ignored.
+/// Returns the position of the heading in `spellings`. A remark in brackets, as in `Name (unique)`, is ignored. A heading
+/// that matches only without one of the [`QUALIFIERS`] ranks after all that match exactly.
 fn rank(heading: &str, spellings: &[&str]) -> Option<usize> {
     let without_remark = heading.split(['(', '[']).next().unwrap_or_default();
-    [heading, without_remark]
-        .map(normalize)
-        .iter()
-        .find_map(|heading| spellings.iter().position(|known| known == heading))
+    let position = |heading: &str| spellings.iter().position(|known| *known == heading);
+    let [whole, short] = [heading, without_remark].map(normalize);
+    let qualified = || QUALIFIERS.iter().find_map(|qualifier| position(short.strip_prefix(qualifier)?));
+    position(&whole).or_else(|| position(&short)).or_else(|| Some(spellings.len() + qualified()?))
 }
 
 impl Header {
