@@ -64,7 +64,7 @@ fn main() -> Result<()> {
         "planning" => planning::run(),
         "python" => python::run(rest),
         "relay" => relay::run(),
-        "settings" => settings::run(),
+        "settings" => settings::run(rest),
         "starved" => starved::run(),
         "stitch" => stitch::run(),
         "tls" => tls::run(),

@@ -1,6 +1,7 @@
 //! Measures how quickly a change of fleet settings with 500 cameras and 200 users takes effect on 30 nodes. It also
 //! compares idle gossip traffic with and without those settings. The agents are real and use TLS, the servers are
-//! mocks, and the cameras are unreachable. [`many_cameras`] measures a large import on the real MediaMTX.
+//! mocks, and the cameras are unreachable. [`many_cameras`] measures a large import on the real MediaMTX, and the
+//! argument `cameras` runs only that part.
 
 mod many_cameras;
 
@@ -20,8 +21,13 @@ const CHANGES: usize = 10;
 const AT_REST: Duration = Duration::from_secs(20);
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-pub async fn run() -> Result<()> {
+pub async fn run(arguments: &[String]) -> Result<()> {
+    let only_cameras = arguments == ["cameras"];
+    ensure!(only_cameras || arguments.is_empty(), "usage: mtxfleet-bench settings [cameras]");
     many_cameras::run().await?;
+    if only_cameras {
+        return Ok(());
+    }
     let settings = Settings { tls: Some("on"), ..Settings::default() };
     let lab = TestCluster::builder().ingestion(0).distribution(NODES).redis(None).settings(settings);
     let lab = lab.server(server_binary::find_mock()?).start().await?;

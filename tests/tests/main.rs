@@ -25,6 +25,7 @@ mod soak {
     pub mod balancers;
     pub mod camera_moves;
     pub mod cameras;
+    pub mod clips;
     pub mod cloud;
     pub mod cloud_faults;
     pub mod documented;
@@ -36,6 +37,7 @@ mod soak {
     pub mod http_api;
     pub mod ingestion_drain;
     pub mod last_hop;
+    pub mod migration;
     pub mod missing_dependencies;
     pub mod orchestrators;
     pub mod players;

@@ -81,8 +81,12 @@ impl Clip {
         let partial = PartialFile::beside(&self.output);
         let cannot_write = || format!("cannot write {output}");
         let file = File::create(&partial.0).and_then(|file| FileWriter::new(BufWriter::new(file)));
-        let mut download =
-            Download { joiner: Joiner::default(), file: file.with_context(cannot_write)?, recorded, shown: Instant::now() };
+        let mut download = Download {
+            joiner: Joiner::default(),
+            file: file.with_context(cannot_write)?,
+            recorded,
+            shown: Instant::now(),
+        };
         let outcome = tokio::select! {
             outcome = download.run(&api, stream, &timeline) => outcome,
             _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),

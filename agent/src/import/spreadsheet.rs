@@ -24,7 +24,9 @@ pub(super) fn read(text: &str) -> Result<Source, String> {
     let mut source = Source::default();
     let ignored = header.ignored();
     if !ignored.is_empty() {
-        source.skipped.push(format!("These columns are ignored, because they are not camera settings: {}.", ignored.join(", ")));
+        source
+            .skipped
+            .push(format!("These columns are ignored, because they are not camera settings: {}.", ignored.join(", ")));
     }
     let header_line = header.row.as_ref().map_or(0, |row| row.line);
     for row in rows.iter().filter(|row| row.line > header_line) {
@@ -35,7 +37,9 @@ pub(super) fn read(text: &str) -> Result<Source, String> {
         }
         let is_comment = cell("name").starts_with('#') || row.cell(0).starts_with('#') && !is_url(cell("url"));
         if is_comment || is_caption(row, cell("name"), cell("url")) {
-            source.skipped.push(format!("Line {} is ignored, because it is a comment, a caption or a total.", row.line));
+            source
+                .skipped
+                .push(format!("Line {} is ignored, because it is a comment, a caption or a total.", row.line));
             continue;
         }
         match camera(row, &header, &mut source.notes) {

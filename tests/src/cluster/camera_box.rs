@@ -21,7 +21,8 @@ pub const PASSWORD: &str = "s3cret-0f-the-cameras";
 /// The server and its source. Dropping this stops both.
 #[derive(Debug)]
 pub struct CameraBox {
-    at: SocketAddr,
+    /// The RTSP address. The stream's path is `picture`.
+    pub at: SocketAddr,
     /// The ffmpeg process that produces the stream. The server only forwards it.
     pub sender: Camera,
     pub server: Process,

@@ -272,7 +272,8 @@ mod tests {
     #[test]
     fn only_a_single_regular_expression_is_decoded() {
         // These are no hexadecimal text, `"a"`, and `"~", "*"`.
-        for text in ["a = \"/regex/xyz\"", "a = \"/regex/226122\"", "a = \"/regex/227e222c20222a22\"", "a = \"/regex/"] {
+        for text in ["a = \"/regex/xyz\"", "a = \"/regex/226122\"", "a = \"/regex/227e222c20222a22\"", "a = \"/regex/"]
+        {
             assert_eq!(reveal(text.to_owned()), text);
         }
     }

@@ -511,7 +511,8 @@ mod tests {
     #[tokio::test]
     async fn text_from_an_older_agent_is_validated_with_its_newer_sections() {
         let mut node = TestNode::new(false);
-        node.keeper.check = Arc::new(|text| text.lines().filter(|line| *line == "wrong = 1").map(str::to_owned).collect());
+        node.keeper.check =
+            Arc::new(|text| text.lines().filter(|line| *line == "wrong = 1").map(str::to_owned).collect());
         let text = "#@recording [recording]\n#@recording wrong = 1\n".to_owned();
         assert!(node.keeper.change(SettingsCommand { text, ..SettingsCommand::default() }).await.is_err());
     }

@@ -79,7 +79,8 @@ impl OldRecordings {
 
     pub(super) fn change(&self) -> Option<Change> {
         let size = file_size(self.segments.iter().map(|segment| segment.bytes).sum());
-        let details = format!("{} ({size}) into {}", counted(self.segments.len(), "file"), self.recording_dir.display());
+        let details =
+            format!("{} ({size}) into {}", counted(self.segments.len(), "file"), self.recording_dir.display());
         (!self.segments.is_empty()).then(|| Change {
             verb: "link",
             kind: "recordings",

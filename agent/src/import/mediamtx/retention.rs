@@ -105,7 +105,8 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
     }
     if recorded.iter().any(|(path, _)| path.text("recordFormat") == Some("mpegts")) {
         source.skipped.push(
-            "Recordings in MPEG-TS format are not linked. The files stay where they are, and new recordings are fMP4.".to_owned(),
+            "Recordings in MPEG-TS format are not linked. The files stay where they are, and new recordings are fMP4."
+                .to_owned(),
         );
     }
 }

@@ -159,16 +159,26 @@ fn convert(account: &Account<'_>, options: Options, skipped: &mut Vec<String>) -
             return Err("this name stands for every client, so it cannot have a password".to_owned());
         }
         None if user == "any" && is_everywhere && !options.allow_anonymous => {
-            return skip("Access without credentials from any address is not imported. To keep it, pass --allow-anonymous.".to_owned());
+            return skip(
+                "Access without credentials from any address is not imported. To keep it, pass --allow-anonymous."
+                    .to_owned(),
+            );
         }
         None if user == "any" => None,
         _ if password::is_hash(user) => {
-            return skip("A user with a hashed name is not imported. Add that user with `mtxfleet user add --password-stdin`.".to_owned());
+            return skip(
+                "A user with a hashed name is not imported. Add that user with `mtxfleet user add --password-stdin`."
+                    .to_owned(),
+            );
         }
         _ if check_user_name(user).is_err() => {
             return skip(format!("User {user:?} is not imported, because the fleet does not allow that name."));
         }
-        None => return skip(format!("User {user} has no password and is not imported. Add the user with `mtxfleet user add`.")),
+        None => {
+            return skip(format!(
+                "User {user} has no password and is not imported. Add the user with `mtxfleet user add`."
+            ));
+        }
         Some(pass) if password::is_hash(pass) && password::check(pass).is_err() => {
             return Err("the password hash is incomplete or malformed".to_owned());
         }

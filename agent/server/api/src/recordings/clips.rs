@@ -148,7 +148,8 @@ impl Joining {
 /// [`MAX_DURATION_SECONDS`], so the longest clips get less overlap.
 fn with_overlap(piece: &Piece, end: UnixMillis, overlap: Duration) -> Range<UnixMillis> {
     let (overlap, longest) = (overlap.as_millis() as u64, MAX_DURATION_SECONDS as u64 * 1_000);
-    let start = piece.time.start.0.saturating_sub(overlap).max(piece.available_from.0).max(end.0.saturating_sub(longest));
+    let start =
+        piece.time.start.0.saturating_sub(overlap).max(piece.available_from.0).max(end.0.saturating_sub(longest));
     UnixMillis(start)..UnixMillis((end.0 + overlap).min(start + longest))
 }
 
@@ -187,7 +188,8 @@ mod tests {
     fn piece_is_requested_with_overlap_at_both_ends_but_never_for_more_than_an_hour() {
         let at = |seconds: u64| UnixMillis(seconds * 1_000);
         let requested = |start: u64, end: u64| {
-            let piece = Piece { source: NodeId::new("i2").expect("valid"), time: at(start)..at(end), available_from: at(50) };
+            let piece =
+                Piece { source: NodeId::new("i2").expect("valid"), time: at(start)..at(end), available_from: at(50) };
             with_overlap(&piece, at(end), OVERLAP)
         };
         assert_eq!(requested(105, 124), at(95)..at(134));

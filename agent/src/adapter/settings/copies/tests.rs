@@ -63,7 +63,9 @@ async fn newest_settings_survive_in_redis() {
 async fn newest_settings_survive_in_the_archive() {
     let bucket = mtxfleet_test_support::storage::Store::default();
     let url = format!("http://{}/recordings", bucket.start().await);
-    let config = config(&format!("[archive]\nurl = {url:?}\nregion = \"eu-central-1\"\naccess_key = \"AKIDEXAMPLE\"\nsecret_key = \"b\"\n"));
+    let config = config(&format!(
+        "[archive]\nurl = {url:?}\nregion = \"eu-central-1\"\naccess_key = \"AKIDEXAMPLE\"\nsecret_key = \"b\"\n"
+    ));
     let archive = Archive::new(config.archive.as_ref().expect("configured"), None).expect("valid");
     let scratch = tempfile::tempdir().expect("a directory");
     newest_settings_survive(|| Store::Archive { archive: archive.clone(), scratch: Some(scratch.path().to_owned()) })
