@@ -37,6 +37,10 @@ const MAX_HELD_FRAMES: usize = 4096;
 /// come from the camera, so the recording has them too, and asking for it would only delay the viewers.
 const MIN_REPAIRED_GAP: Duration = Duration::from_millis(500);
 
+/// A gap of at most this many packets within one leg also comes from the camera, however long it lasts. A low frame rate
+/// or B-frames can make a single lost packet span more than [`MIN_REPAIRED_GAP`].
+const MAX_CAMERA_GAP_PACKETS: u64 = 16;
+
 /// The number of closed legs whose parameter sets are kept.
 const LEGS_REMEMBERED: usize = 4;
 
@@ -51,7 +55,7 @@ pub(crate) struct Assembly {
     rtp_packets: bool,
     transparent: bool,
     stitch: Stitch,
-    /// The leg that delivered the latest frame of the watched track, and the stitch time at which it did.
+    /// The leg that delivered or covers the latest frame of the watched track, and the stitch time of that frame.
     latest: Option<(LegKey, Duration)>,
     /// The total time for which reading was paused. It is subtracted from the stitch's clock, because the stitch treats
     /// silence as meaningful.
@@ -314,16 +318,26 @@ impl Assembly {
     }
 
     fn collect(&mut self) {
+        // The stitch emits a gap directly before the unit that follows it.
+        let mut pending = None;
         while let Some(output) = self.stitch.poll() {
             match output {
-                Output::Unit(unit) => self.unit(&unit),
-                Output::Discontinuity(gap) if self.is_camera_gap(&gap) => {}
-                Output::Discontinuity(gap) if self.is_spliced && gap.track.0 == self.watched => {
-                    self.splice.gap(gap.into())
+                Output::Discontinuity(gap) => pending = Some(gap),
+                Output::Unit(unit) => {
+                    let mut unreported_gap = 0;
+                    match pending.take() {
+                        Some(gap) if self.is_camera_gap(&gap, unit.leg) => {
+                            unreported_gap = gap.lost_packets.unwrap_or(0);
+                        }
+                        Some(gap) if self.is_spliced && gap.track.0 == self.watched => self.splice.gap(gap.into()),
+                        Some(gap) => self.out.push_back(Item::Discontinuity(gap.into())),
+                        None => {}
+                    }
+                    self.unit(&unit, unreported_gap);
                 }
-                Output::Discontinuity(gap) => self.out.push_back(Item::Discontinuity(gap.into())),
                 Output::Covered { leg, lossless } => {
                     tracing::debug!(?leg, lossless, "a leg has taken over");
+                    self.latest = self.latest.map(|(_, at)| (leg, at));
                     self.covered.push(leg);
                 }
             }
@@ -331,20 +345,24 @@ impl Assembly {
         self.drain_splice();
     }
 
-    /// Whether this gap in a transparent stream is best passed on as it is. See [`MIN_REPAIRED_GAP`].
-    fn is_camera_gap(&self, gap: &mtxfleet_stitch::Discontinuity) -> bool {
+    /// Whether this gap in a transparent stream is best passed on as it is. See [`MIN_REPAIRED_GAP`]. The unit after the
+    /// gap comes from `next_leg`.
+    fn is_camera_gap(&self, gap: &mtxfleet_stitch::Discontinuity, next_leg: LegKey) -> bool {
+        let Some((leg, at)) = self.latest else { return false };
+        if !self.transparent || gap.track.0 != self.watched || gap.kind != DiscontinuityKind::Lost {
+            return false;
+        }
+        if leg == next_leg && gap.lost_packets.is_some_and(|lost| lost <= MAX_CAMERA_GAP_PACKETS) {
+            return true;
+        }
         let is_short = |lasted: Duration| lasted < MIN_REPAIRED_GAP || lasted < 3 * self.interval();
         // If the leg has been closed or has stalled, another leg is taking over, and any gap is worth repairing.
-        let is_within_leg =
-            || self.latest.is_some_and(|(leg, at)| !self.closed.contains(&leg) && is_short(self.stitch_now - at));
-        self.transparent
-            && gap.track.0 == self.watched
-            && gap.kind == DiscontinuityKind::Lost
-            && is_within_leg()
+        !self.closed.contains(&leg)
+            && is_short(self.stitch_now - at)
             && frame::Discontinuity::from(*gap).lasted(self.watched_rate()).is_none_or(is_short)
     }
 
-    fn unit(&mut self, unit: &AccessUnit) {
+    fn unit(&mut self, unit: &AccessUnit, unreported_gap: u64) {
         let index = unit.track.0;
         let (Some(track), Some(clock)) = (self.tracks.get(index), self.clocks.get_mut(index)) else { return };
         let mut none = Bytes::new();
@@ -361,6 +379,7 @@ impl Assembly {
             packets: self.rtp_packets.then(|| unit.packets.clone()),
             leg: Some(unit.leg),
             later,
+            unreported_gap,
             ..Frame::new(index, track.codec, unit.rtp_time, unit.keyframe, data)
         };
         frame.received = frame.received.min(self.started + unit.received + self.unread);

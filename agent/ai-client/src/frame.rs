@@ -88,6 +88,8 @@ pub struct Frame {
     pub(crate) leg: Option<LegKey>,
     /// Provides the capture time if it becomes known after the frame was delivered.
     pub(crate) later: Option<Box<DeferredTime>>,
+    /// See [`Frame::unreported_gap`].
+    pub(crate) unreported_gap: u64,
 }
 
 /// One RTP packet of a frame, as the server sent it.
@@ -119,6 +121,7 @@ impl Frame {
             packets: None,
             leg: None,
             later: None,
+            unreported_gap: 0,
         }
     }
 
@@ -154,6 +157,14 @@ impl Frame {
     #[must_use]
     pub fn raw_packets(&self) -> (&[RtpPacket], Option<LegKey>) {
         (self.packets.as_deref().map(Vec::as_slice).unwrap_or_default(), self.leg)
+    }
+
+    /// The number of sequence numbers that the camera skipped before this frame. A transparent stream reports such gaps
+    /// here instead of with a [`Discontinuity`].
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn unreported_gap(&self) -> u64 {
+        self.unreported_gap
     }
 }
 

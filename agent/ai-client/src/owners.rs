@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mtxfleet_wire::{FleetView, Liveness, StreamName, StreamView};
+use tokio::time::Instant;
 
 use crate::agent::{first_of, get};
 use crate::config::CheckedConfig;
@@ -14,28 +15,47 @@ use crate::target::Target;
 /// How long an answer is reused.
 const MAX_AGE: Duration = Duration::from_millis(200);
 
-/// The agent that is asked may be on the node that has just frozen.
+/// The agent that is asked may be on the node that has just frozen. It may also just be busy, so the timeout doubles
+/// after each failure, up to `MAX_DOUBLINGS` times.
 const TIMEOUT: Duration = Duration::from_millis(600);
+const MAX_DOUBLINGS: u32 = 3;
 
-type Cache = tokio::sync::Mutex<Option<(Instant, HashMap<StreamName, Target>)>>;
+#[derive(Default)]
+struct Cache {
+    /// The last answer. It is kept when a request fails, because most streams still have the same owner.
+    owners: HashMap<StreamName, Target>,
+    /// When the last request ended.
+    asked: Option<Instant>,
+    doublings: u32,
+}
+
+impl Cache {
+    async fn refresh(&mut self, fetch: impl Future<Output = Option<HashMap<StreamName, Target>>>) {
+        if self.asked.is_some_and(|asked| asked.elapsed() < MAX_AGE) {
+            return;
+        }
+        match tokio::time::timeout(TIMEOUT * (1 << self.doublings), fetch).await {
+            Ok(Some(owners)) => (self.owners, self.doublings) = (owners, 0),
+            Ok(None) | Err(_) => self.doublings = (self.doublings + 1).min(MAX_DOUBLINGS),
+        }
+        self.asked = Some(Instant::now());
+    }
+}
 
 /// One cache per fleet, keyed by [`CheckedConfig::connection_key`].
-static CACHES: Mutex<BTreeMap<u64, Arc<Cache>>> = Mutex::new(BTreeMap::new());
+static CACHES: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Cache>>>> = Mutex::new(BTreeMap::new());
 
-/// Returns `None` if no agent answers in time or the stream has no owner.
+/// Returns `None` if no owner of the stream is known.
 pub(crate) async fn find(settings: CheckedConfig, http: reqwest::Client) -> Option<Target> {
     let cache = Arc::clone(crate::lock(&CACHES).entry(settings.connection_key).or_default());
     let mut cache = cache.lock().await;
-    if cache.as_ref().is_none_or(|(fetched, _)| fetched.elapsed() >= MAX_AGE) {
-        let http = &http;
-        let fetch = |agent| async move {
-            let (fleet, streams) = tokio::try_join!(get(http, agent, "fleet"), get(http, agent, "streams"))?;
-            Ok(owners(&fleet, streams))
-        };
-        let fetched = tokio::time::timeout(TIMEOUT, first_of(&settings.agents, fetch)).await;
-        *cache = Some((Instant::now(), fetched.ok().and_then(Result::ok).unwrap_or_default()));
-    }
-    cache.as_ref()?.1.get(&settings.stream).cloned()
+    let http = &http;
+    let fetch = |agent| async move {
+        let (fleet, streams) = tokio::try_join!(get(http, agent, "fleet"), get(http, agent, "streams"))?;
+        Ok(owners(&fleet, streams))
+    };
+    cache.refresh(async { first_of(&settings.agents, fetch).await.ok() }).await;
+    cache.owners.get(&settings.stream).cloned()
 }
 
 /// If two nodes claim a stream, the one that receives data wins, and then the newer claim.
@@ -50,4 +70,25 @@ fn owners(fleet: &FleetView, mut streams: Vec<StreamView>) -> HashMap<StreamName
         Some((stream.name, Target::Node { node, rtsp }))
     };
     streams.into_iter().filter_map(target).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn busy_agent_gets_more_time_and_its_last_answer_is_kept() {
+        let (mut cache, stream) = (Cache::default(), StreamName::new("cam1").expect("a name"));
+        let mut known = Vec::new();
+        for _ in 0..4 {
+            let answer = async {
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                Some(HashMap::from([(stream.clone(), Target::StableUrl)]))
+            };
+            cache.refresh(answer).await;
+            known.push(cache.owners.contains_key(&stream));
+            tokio::time::advance(MAX_AGE).await;
+        }
+        assert_eq!(known, [false, false, true, true]);
+    }
 }

@@ -65,6 +65,28 @@ fn long_outage_counts_as_missed_unless_the_camera_may_be_off() {
 }
 
 #[test]
+fn few_packets_lost_by_the_camera_do_not_delay_viewers_and_stay_visible_on_the_next_leg() {
+    let (two, _) = two_legs();
+    let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), true, true, None);
+    assembly.make_transparent();
+    let old = assembly.open_leg(ms(0), &[]);
+    push_frames(&mut assembly, old, (0..25).chain(40..50));
+    let new = assembly.open_leg(ms(2_000), &[]);
+    for frame in 50..55 {
+        [old, new].into_iter().for_each(|leg| push_frames(&mut assembly, leg, [frame]));
+    }
+    assert_eq!(assembly.covered, [new]);
+    assembly.close_leg(ms(2_200), old);
+    push_frames(&mut assembly, new, 57..60);
+    assert!(!assembly.splice.is_filling());
+    let gaps = std::iter::from_fn(|| assembly.take()).map(|item| match item {
+        Item::Frame(frame) => frame.unreported_gap(),
+        Item::Discontinuity(gap) => panic!("{gap:?}"),
+    });
+    assert_eq!(gaps.filter(|gap| *gap > 0).collect::<Vec<_>>(), [15, 2]);
+}
+
+#[test]
 fn gap_is_not_lost_while_a_recording_may_fill_it() {
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);

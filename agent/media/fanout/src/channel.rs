@@ -217,11 +217,15 @@ impl Channel {
     /// Records that frames are missing before the next frame of `track`. Forwarding continues, as in MediaMTX, but new
     /// viewers no longer start from the damaged group of pictures.
     pub(crate) fn gap(&self, track: usize, lost_packets: u64) {
-        let state = &mut *self.lock();
         if self.main_track == Some(track) {
-            state.cache = Cache::default();
+            self.lock().cache = Cache::default();
         }
-        state.tracks.get_mut(track).into_iter().for_each(|track| track.numbering.skip(lost_packets));
+        self.skip_sequence_numbers(track, lost_packets);
+    }
+
+    /// Keeps a gap in the sequence numbers of `track` visible, even if the next frame comes from another leg.
+    pub(crate) fn skip_sequence_numbers(&self, track: usize, count: u64) {
+        self.lock().tracks.get_mut(track).into_iter().for_each(|track| track.numbering.skip(count));
     }
 
     /// Keeps viewers connected while no frames arrive. They are sent RTCP packets only if `send_rtcp` is set.

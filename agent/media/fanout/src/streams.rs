@@ -365,6 +365,9 @@ pub(crate) async fn forward(name: &StreamName, upstream: &mut Stream, channel: &
                 if frame.recorded || frame.received.elapsed() >= BURST_AGE {
                     wait_for_room(channel).await;
                 }
+                if let gap @ 1.. = frame.unreported_gap() {
+                    channel.skip_sequence_numbers(frame.track, gap);
+                }
                 let ((packets, leg), track, is_keyframe) = (frame.raw_packets(), frame.track, frame.keyframe);
                 // RTP timestamps wrap at 32 bits.
                 let input =

@@ -53,6 +53,12 @@ impl History {
         self.entries.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
+    /// Returns whether the unit at `index` has the same timestamp as the unit before it.
+    pub(crate) fn repeats_time(&self, index: u64) -> bool {
+        let previous = index.checked_sub(1).and_then(|index| self.get(index));
+        previous.zip(self.get(index)).is_some_and(|(previous, unit)| previous.time == unit.time)
+    }
+
     pub(crate) fn push(&mut self, emitted: UnitSummary, packets: Arc<Vec<RtpPacket>>) {
         self.entries.push_back(emitted);
         self.packets.push_back(packets);

@@ -187,13 +187,17 @@ impl LegTrack {
         if unit.time + offsets.time != emitted.time {
             return false;
         }
+        let is_comparable = self.seq_is_comparable(history) && history.renumbered().is_none_or(|last| last <= index);
+        // Overlapping ranges are enough, because a relay may split packets.
+        let numbers_fit = !is_comparable
+            || unit.first_seq + offsets.seq <= emitted.last_seq && emitted.first_seq <= unit.last_seq + offsets.seq;
         match (unit.hash, emitted.hash) {
-            (Some(ours), Some(theirs)) => ours == theirs,
-            // Overlapping ranges are enough, because a relay may split packets.
-            _ if self.seq_is_comparable(history) && history.renumbered().is_none_or(|last| last <= index) => {
-                unit.first_seq + offsets.seq <= emitted.last_seq && emitted.first_seq <= unit.last_seq + offsets.seq
+            // A metadata track can repeat both its timestamp and its content.
+            (Some(ours), Some(theirs)) if self.assembler.codec() == Codec::Other && history.repeats_time(index) => {
+                ours == theirs && numbers_fit
             }
-            _ => true,
+            (Some(ours), Some(theirs)) => ours == theirs,
+            _ => numbers_fit,
         }
     }
 

@@ -20,6 +20,10 @@ use crate::unevenness::unevenness;
 /// The maximum time that the packets of one access unit take to arrive.
 const MAX_UNIT_ARRIVAL_TIME: Duration = Duration::from_secs(1);
 
+/// A leg on a cold path stays silent until the next keyframe. In transparent mode, a track that has had packets must
+/// therefore be idle this many times longer before such a leg covers it. The camera may only have paused.
+const COLD_LEG_FACTOR: u32 = 3;
+
 #[derive(Debug)]
 pub(crate) struct Track {
     id: TrackId,
@@ -114,7 +118,9 @@ impl Track {
             return true;
         }
         // An idle track counts as covered: this leg has nothing queued, and no leg is receiving packets.
-        let silent = |leg: &LegTrack| now.saturating_sub(leg.last_active) >= self.limits.silent_track;
+        let may_be_cold = self.limits.transparent && leg.assembler.last().is_none() && self.history.last().is_some();
+        let limit = self.limits.silent_track * if may_be_cold { COLD_LEG_FACTOR } else { 1 };
+        let silent = |leg: &LegTrack| now.saturating_sub(leg.last_active) >= limit;
         leg.queue.is_empty() && self.legs.iter().filter(|leg| !leg.closed).all(silent)
     }
 

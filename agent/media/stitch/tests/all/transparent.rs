@@ -106,6 +106,31 @@ fn metadata_with_a_constant_timestamp_reaches_viewers_and_workers() {
 }
 
 #[test]
+fn identical_metadata_documents_with_a_constant_timestamp_are_forwarded() {
+    for phase in 0..3 {
+        assert_forwarded(Codec::Other, true, |frame| {
+            // The gaps in the sequence numbers make the stitch look for each document in its history.
+            let sequence = frame + (frame + phase) / 3;
+            vec![RtpPacket::new(sequence as u16, 7, true, "<heartbeat/>".into())]
+        });
+    }
+}
+
+#[test]
+fn short_pause_of_the_camera_does_not_hand_over_to_a_leg_that_has_delivered_nothing() {
+    let config = StitchConfig { transparent: true, ..StitchConfig::default() };
+    let mut stitch = Stitch::new(vec![TrackConfig { codec: Codec::H264, clock_rate: 90_000 }], config);
+    let [warm, _cold] = [(); 2].map(|()| stitch.open_leg(Duration::ZERO));
+    fragments(0).into_iter().for_each(|packet| stitch.push(Duration::ZERO, warm, TrackId(0), packet));
+    let mut is_covered_at = |seconds| {
+        stitch.tick(Duration::from_secs(seconds));
+        std::iter::from_fn(|| stitch.poll()).any(|output| matches!(output, Output::Covered { .. }))
+    };
+    assert!(!is_covered_at(4));
+    assert!(is_covered_at(7), "a camera that has stopped must not block a drain");
+}
+
+#[test]
 fn complete_frame_from_another_leg_replaces_an_incomplete_one() {
     let config = StitchConfig { transparent: true, ..StitchConfig::default() };
     let mut stitch = Stitch::new(vec![TrackConfig { codec: Codec::H264, clock_rate: 90_000 }], config);
