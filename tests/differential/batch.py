@@ -47,6 +47,8 @@ class Trial:
     def __init__(self, pair: Pair, servers: Servers, timeline: compare.Timeline) -> None:
         self.pair, self.servers, self.timeline = pair, servers, timeline
         self.camera = Camera(pair)
+        self.address = servers.free_address()
+        self.url = f"rtsp://{self.address}/live"
         self.plain = Client(pair.client, f"rtsp://{servers.plain}/{pair.path}")
         self.fleet = Client(pair.client, f"rtsp://{servers.fleet_output}/{pair.path}")
         self.plain_failures: list[str] = []
@@ -63,17 +65,16 @@ class Trial:
 
         self.tasks.append(asyncio.create_task(record_failure()))
 
-    async def connect_camera(self, settings_lock: asyncio.Lock) -> None:
+    async def connect_camera(self) -> None:
         servers, path = self.servers, self.pair.path
         if self.pair.camera.pulled:
-            address = servers.free_address()
-            self.listener = await asyncio.start_server(self.camera.serve, *address.split(":"))
-            async with settings_lock:
-                await servers.pull_into_fleet(path, f"rtsp://{address}/live")
-                await servers.pull_into_plain(path, f"rtsp://{address}/live")
+            self.listener = await asyncio.start_server(self.camera.serve, *self.address.split(":"))
+            await servers.pull_into_plain(path, self.url)
         else:
             self.start("camera", self.camera.publish(f"rtsp://{servers.plain}/{path}"), self.plain_failures)
             self.start("camera", self.camera.publish(f"rtsp://{servers.fleet_input}/{path}"), self.fleet_failures)
+
+    async def start_streaming(self) -> None:
         # Both servers must get the first keyframe, because MediaMTX discards video until it has seen one.
         await wait_until(lambda: len(self.camera.sinks) >= 2 or self.failed(), CONNECT_TIMEOUT)
         self.tasks.append(asyncio.create_task(self.camera.stream()))
@@ -120,8 +121,10 @@ async def run(servers: Servers, pairs: list[Pair]) -> list[Result]:
 
     try:
         begin("the cameras connected")
-        settings_lock = asyncio.Lock()
-        await asyncio.gather(*(trial.connect_camera(settings_lock) for trial in trials))
+        for trial in trials:
+            await trial.connect_camera()
+        servers.pull_into_fleet({trial.pair.path: trial.url for trial in trials if trial.pair.camera.pulled})
+        await asyncio.gather(*(trial.start_streaming() for trial in trials))
         await asyncio.sleep(ANNOUNCE_SECONDS)
         begin("the clients connected")
         await asyncio.gather(*(trial.connect_clients() for trial in trials))
@@ -138,7 +141,8 @@ async def run(servers: Servers, pairs: list[Pair]) -> list[Result]:
     finally:
         await asyncio.gather(*(trial.stop() for trial in trials))
     servers.check_running()
+    servers.pull_into_fleet({})
     for pair in pairs:
         if pair.camera.pulled:
-            await servers.stop_pulling(pair.path)
+            await servers.stop_pulling_into_plain(pair.path)
     return [trial.result() for trial in trials]

@@ -125,7 +125,10 @@ def generate_camera(rng: random.Random) -> CameraSpec:
         camera = replace(camera, keyframe_bytes=size, keyframe_interval=8 * FRAME_RATE, max_payload=1400)
     if video == "mjpeg":
         camera = replace(camera, keyframe_bytes=min(camera.keyframe_bytes, 4000))
-    return vary_nal_units(rng, camera) if video in NAL_CODECS else camera
+    if video in NAL_CODECS:
+        camera = vary_nal_units(rng, camera)
+    # MediaMTX refuses a publisher that announces packetization mode 0, but it pulls such a camera.
+    return replace(camera, pulled=True) if camera.packetization == "mode-0" else camera
 
 
 def vary_nal_units(rng: random.Random, camera: CameraSpec) -> CameraSpec:

@@ -58,6 +58,7 @@ class Servers:
         }
         self.plain, self.plain_api = self.free_address(), self.free_address()
         self.fleet_input, self.fleet_output = self.free_address(), self.free_address()
+        self.inventory = directory / "cameras.toml"
         self.agents = {node: self.free_address() for node in NODES}
         self.agent_url = f"http://{self.agents[NODES[0]]}"
         # One node of each role is in service between drains, so each drain moves every camera or viewer.
@@ -131,6 +132,7 @@ class Servers:
         settings = {**PLAIN_SETTINGS, "rtspAddress": self.plain, "apiAddress": self.plain_api}
         (self.directory / "plain.yml").write_text(json.dumps(settings))
         self.spawn("plain", self.mediamtx, "plain.yml")
+        self.pull_into_fleet({})
         first = self.directory / NODES[0]
         await self.start_node(NODES[0], "--open")
         invitation = self.directory / "invitation.toml"
@@ -169,6 +171,7 @@ class Servers:
         (directory / "state").mkdir(parents=True)
         if role == "ingestion":
             keys["mediamtx.recording_dir"] = directory / "recordings"
+            keys["cameras.file"] = self.inventory
             (directory / "recordings").mkdir()
         flags = [f"--set={key}={value}" for key, value in keys.items()]
         await self.run(
@@ -199,18 +202,23 @@ class Servers:
         await self.wait_in_service(*NODES)
 
     async def drain_active(self, role: str) -> str:
-        """Drains the node that has all connections of a role, and makes it the spare. Returns the drain's summary."""
-        output = await self.drain(self.active[role])
+        """Drains the node that has all connections of a role, and makes it the spare. Returns a line for the log."""
+        began = time.monotonic()
+        await self.drain(self.active[role])
         self.active[role], self.spare[role] = self.spare[role], self.active[role]
-        return output.strip().splitlines()[-1]
+        return f"Drained {self.spare[role]} in {time.monotonic() - began:.0f} s"
 
-    async def pull_into_fleet(self, path: str, url: str) -> None:
-        await self.operate("camera", "add", path, url)
+    def pull_into_fleet(self, urls: dict[str, str]) -> None:
+        """Replaces the fleet's camera inventory. `urls` has the camera's URL for each path."""
+        entries = "".join(f'[[camera]]\nname = "{path}"\nurl = "{url}"\n' for path, url in urls.items())
+        staged = self.inventory.with_suffix(".new")
+        # The agents reject an empty file.
+        staged.write_text(f"# Generated cameras\n{entries}")
+        staged.replace(self.inventory)
 
     async def pull_into_plain(self, path: str, url: str) -> None:
         settings = {"source": url, "rtspTransport": "tcp"}
         await asyncio.to_thread(call_api, f"http://{self.plain_api}/v3/config/paths/add/{path}", settings, "POST")
 
-    async def stop_pulling(self, path: str) -> None:
-        await self.operate("camera", "remove", path)
+    async def stop_pulling_into_plain(self, path: str) -> None:
         await asyncio.to_thread(call_api, f"http://{self.plain_api}/v3/config/paths/delete/{path}", None, "DELETE")
