@@ -37,9 +37,12 @@ const MAX_HELD_FRAMES: usize = 4096;
 /// come from the camera, so the recording has them too, and asking for it would only delay the viewers.
 const MIN_REPAIRED_GAP: Duration = Duration::from_millis(500);
 
-/// A gap of at most this many packets within one leg also comes from the camera, however long it lasts. A low frame rate
-/// or B-frames can make a single lost packet span more than [`MIN_REPAIRED_GAP`].
+/// At a low frame rate, a few lost packets can span more than [`MIN_REPAIRED_GAP`]. A gap of at most this many packets
+/// within one leg is also left as it is, if it lasts no longer than that many frames plus [`REORDERED_FRAMES`].
 const MAX_CAMERA_GAP_PACKETS: u64 = 16;
+
+/// With B-frames, the timestamps of consecutive frames can be this many frame intervals apart.
+const REORDERED_FRAMES: u32 = 5;
 
 /// The number of closed legs whose parameter sets are kept.
 const LEGS_REMEMBERED: usize = 4;
@@ -352,14 +355,16 @@ impl Assembly {
         if !self.transparent || gap.track.0 != self.watched || gap.kind != DiscontinuityKind::Lost {
             return false;
         }
-        if leg == next_leg && gap.lost_packets.is_some_and(|lost| lost <= MAX_CAMERA_GAP_PACKETS) {
+        let lasted = frame::Discontinuity::from(*gap).lasted(self.watched_rate()).unwrap_or_default();
+        if let Some(lost @ ..=MAX_CAMERA_GAP_PACKETS) = gap.lost_packets
+            && leg == next_leg
+            && (self.interval().is_zero() || lasted <= self.interval() * (lost as u32 + REORDERED_FRAMES))
+        {
             return true;
         }
         let is_short = |lasted: Duration| lasted < MIN_REPAIRED_GAP || lasted < 3 * self.interval();
         // If the leg has been closed or has stalled, another leg is taking over, and any gap is worth repairing.
-        !self.closed.contains(&leg)
-            && is_short(self.stitch_now - at)
-            && frame::Discontinuity::from(*gap).lasted(self.watched_rate()).is_none_or(is_short)
+        !self.closed.contains(&leg) && is_short(self.stitch_now - at) && is_short(lasted)
     }
 
     fn unit(&mut self, unit: &AccessUnit, unreported_gap: u64) {

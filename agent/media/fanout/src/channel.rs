@@ -216,11 +216,13 @@ impl Channel {
 
     /// Records that frames are missing before the next frame of `track`. Forwarding continues, as in MediaMTX, but new
     /// viewers no longer start from the damaged group of pictures.
-    pub(crate) fn gap(&self, track: usize, lost_packets: u64) {
+    ///
+    /// If the size of the gap is unknown, a MediaMTX is shown one lost packet, so that its workers notice the gap.
+    pub(crate) fn gap(&self, track: usize, lost_packets: Option<u64>) {
         if self.main_track == Some(track) {
             self.lock().cache = Cache::default();
         }
-        self.skip_sequence_numbers(track, lost_packets);
+        self.skip_sequence_numbers(track, lost_packets.unwrap_or(u64::from(self.audience == Audience::MediaMtx)));
     }
 
     /// Keeps a gap in the sequence numbers of `track` visible, even if the next frame comes from another leg.

@@ -381,7 +381,7 @@ pub(crate) async fn forward(name: &StreamName, upstream: &mut Stream, channel: &
                     tracing::warn!(stream = %name, track = gap.track, lost_packets = gap.lost_packets,
                         after = gap.after, before = gap.before, kind = ?gap.kind, "frames are missing here");
                 }
-                channel.gap(gap.track, gap.lost_packets.unwrap_or(0));
+                channel.gap(gap.track, gap.lost_packets);
             }
             Some(Err(error)) => return error.to_string(),
             None => return "the upstream ended".to_owned(),

@@ -97,6 +97,18 @@ impl TestViewer {
 }
 
 #[test]
+fn gap_of_unknown_size_is_visible_to_a_mediamtx_but_not_to_viewers() {
+    for (audience, next_sequence) in [(Audience::Viewers, 2), (Audience::MediaMtx, 3)] {
+        let channel = Channel::new(Description::parse(AUDIO.as_bytes()), audience);
+        channel.push_test_unit(0, true, 0, 100);
+        channel.gap(0, None);
+        channel.push_test_unit(0, true, 1, 100);
+        let start = TestViewer::join(&channel, 64).starts[0];
+        assert_eq!(start.map(|start| start.sequence), Some(next_sequence));
+    }
+}
+
+#[test]
 fn new_viewer_starts_at_the_latest_keyframe() {
     let channel = channel(&[VIDEO, AUDIO]);
     for (track, keyframe, number) in
@@ -128,7 +140,7 @@ fn forwarding_continues_after_a_gap_but_the_damaged_cache_is_dropped() {
     let channel = channel(&[VIDEO]);
     let mut playing = TestViewer::join(&channel, 64);
     channel.push_test_unit(0, true, 1, 100);
-    channel.gap(0, 5);
+    channel.gap(0, Some(5));
     channel.push_test_unit(0, false, 2, 100);
     let mut joining = TestViewer::join(&channel, 64);
     channel.push_test_unit(0, false, 3, 100);
