@@ -6,6 +6,7 @@
 mod merge {
     pub mod child_processes;
     pub mod clock_change;
+    pub mod differential;
     pub mod every_merge;
     pub mod player_script;
     pub mod purity;
@@ -28,6 +29,7 @@ mod soak {
     pub mod clips;
     pub mod cloud;
     pub mod cloud_faults;
+    pub mod differential_random;
     pub mod documented;
     pub mod drain;
     pub mod election;

@@ -1,191 +1,116 @@
-//! Tests that unmodified OpenCV, PyAV and GStreamer clients read from `mtxfleet relay` through a drain and a crash
-//! without losing frames.
+//! Tests that unmodified client programs lose no frames while nodes are drained. They read from `mtxfleet relay` and
+//! from `mtxfleet balancer`.
 
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+mod clients;
 
-use mtxfleet_tests::cluster::camera::CameraKind;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use clients::Programs;
+use mtxfleet_tests::cluster::address::Loopback;
+use mtxfleet_tests::cluster::camera::{Camera, CameraKind};
+use mtxfleet_tests::cluster::last_hop::{Event, Scenario};
 use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
-use mtxfleet_tests::cluster::python::Python;
-use mtxfleet_tests::cluster::relay::{FfmpegReader, Relay};
+use mtxfleet_tests::cluster::relay::Relay;
 use mtxfleet_tests::cluster::wait::{TIMEOUT, wait_for};
-use mtxfleet_tests::cluster::{self, TestCluster, drain, programs};
-use mtxfleet_tests::compare::{Arrival, compare, vcl_hashes_annex_b};
+use mtxfleet_tests::cluster::{self, TestCluster, drain};
 use mtxfleet_tests::notes;
-use mtxfleet_tests::plain_reader::VideoCodec;
+use mtxfleet_tests::plain_reader::PlainReader;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
-use mtxfleet_wire::{DrainOutcome, LegEnd};
+use mtxfleet_wire::{DrainOutcome, LegEnd, Role};
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Frames that each reader must write before and after the drain (more than two seconds).
-const SETTLE_FRAMES: u64 = 60;
-
-/// A client program and its output file.
-struct Reader {
-    process: Process,
-    file: PathBuf,
-    /// The approximate number of bytes per frame in [`Reader::file`].
-    per_frame: u64,
-}
-
-impl Reader {
-    fn start(spec: ProcessSpec, cluster: &TestCluster, file: PathBuf, per_frame: u64) -> Self {
-        Self { process: spec.start(&cluster.logs()).expect("it runs"), file, per_frame }
-    }
-
-    fn written(&self) -> u64 {
-        std::fs::metadata(&self.file).map_or(0, |file| file.len())
-    }
-
-    /// Waits until the program has written this many more frames.
-    async fn wait_for_more(&mut self, frames: u64) {
-        let wanted = self.written() + frames * self.per_frame;
-        let (name, file, process) = (self.process.name().to_owned(), &self.file, &mut self.process);
-        wait_for(&format!("{name} to write"), TIMEOUT, async || {
-            process.check_alive()?;
-            let written = std::fs::metadata(file).map_or(0, |file| file.len());
-            anyhow::ensure!(written >= wanted, "{written} bytes of {wanted}");
-            Ok(())
-        })
-        .await
-        .expect("it reads");
-    }
-
-    /// Stops the program and returns its output.
-    fn stop(mut self) -> (Vec<u8>, Instant) {
-        let ended = Instant::now();
-        self.process.check_alive().expect("it was never disconnected");
-        self.process.stop();
-        (std::fs::read(&self.file).expect("written"), ended)
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opencv_pyav_and_gstreamer_lose_no_frames_on_mediamtx() {
+async fn real_server() -> Option<ServerBinary> {
     let found = tokio::task::spawn_blocking(server_binary::find_real).await.expect("it ends");
-    match found.expect("MEDIAMTX_BIN works, when it is set") {
-        Ok(server) => programs_miss_no_frame(server).await,
-        Err(reasons) => notes::skipped("OpenCV, PyAV and GStreamer on MediaMTX itself", &reasons.join("; ")),
-    }
+    let skip = |reasons: Vec<String>| notes::skipped("client programs on MediaMTX itself", &reasons.join("; "));
+    found.expect("MEDIAMTX_BIN works, when it is set").map_err(skip).ok()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opencv_pyav_and_gstreamer_lose_no_frames_on_the_mock() {
-    programs_miss_no_frame(server_binary::find_mock().expect("built")).await;
+async fn clients_of_the_relay_lose_no_frames_on_mediamtx() {
+    let Some(server) = real_server().await else { return };
+    read_from_the_relay(server).await.expect("no frame is lost");
 }
 
-async fn programs_miss_no_frame(server: ServerBinary) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_of_the_relay_lose_no_frames_on_the_mock() {
+    read_from_the_relay(server_binary::find_mock().expect("built")).await.expect("no frame is lost");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_of_the_balancer_lose_no_frames_of_a_forwarding_mediamtx() {
+    let Some(server) = real_server().await else { return };
+    read_from_the_balancer(server).await.expect("no frame is lost");
+}
+
+async fn read_from_the_relay(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn().await;
-    let kind = server.kind.to_string();
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let python = match Python::install(&["av", "numpy", "opencv-python-headless"], directory.path()).await {
-        Ok(python) => python,
-        Err(error) => return notes::skipped("OpenCV, PyAV and GStreamer at the relay", &format!("{error:#}")),
-    };
-    let mut cluster =
-        TestCluster::builder().cameras([CameraKind::H264]).server(server).start().await.expect("the fleet starts");
-    let reference = cluster.record_camera("cam1").await.expect("owned");
-    let owner = cluster.url_at_owner("cam1").await.expect("owned");
-    let mut kept =
-        FfmpegReader::start("truth", &owner, VideoCodec::H264, cluster.directory(), &cluster.logs()).expect("it runs");
-    wait_for("the recordings to begin", TIMEOUT, async || {
-        anyhow::ensure!(reference.receives(), "not yet");
-        kept.check_written()
-    })
-    .await
-    .expect("recorded");
+    let (kind, programs) = (server.kind.to_string(), Programs::install().await?);
+    let mut cluster = TestCluster::builder().cameras([CameraKind::H264]).server(server).start().await?;
+    let mut relay = Relay::start(&cluster, "relay-1").await?;
+    let source = cluster.url_at_owner("cam1").await?;
+    let mut clients = programs.start(&source, &relay.url("cam1"), &cluster.logs()).await?;
+    clients.wait_for_more().await?;
 
-    let mut relay = Relay::start(&cluster, "relay-1").await.expect("it listens");
-    let url = relay.url("cam1");
-    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/relay_clients");
-    let file = |name: &str| directory.path().join(name);
-    let reading = |name: &str, source: &str, out: &Path| {
-        python.spec(name, &scripts.join(name).with_extension("py"), &[source, &out.display().to_string()])
-    };
-    let (pyav, opencv, gst) = (file("pyav.h264"), file("opencv.txt"), file("gstreamer.h264"));
-    let mut readers = vec![
-        Reader::start(reading("pyav", &url, &pyav), &cluster, pyav, 1_000),
-        Reader::start(reading("opencv", &url, &opencv), &cluster, opencv, 17),
-    ];
-    match programs::find("gst-launch-1.0") {
-        Ok(program) => {
-            let pipeline = format!(
-                "rtspsrc location={url} protocols=tcp ! rtph264depay ! video/x-h264,stream-format=byte-stream,alignment=au \
-                 ! filesink sync=false location={}",
-                gst.display()
-            );
-            let spec = ProcessSpec::new("gstreamer", program).args(pipeline.split_whitespace());
-            readers.push(Reader::start(spec, &cluster, gst, 1_000));
-        }
-        Err(error) => notes::skipped("GStreamer at the relay", &format!("{error:#}")),
-    }
-    for reader in &mut readers {
-        reader.wait_for_more(SETTLE_FRAMES).await;
-    }
+    let legs = cluster.legs_of("cam1").await?;
+    let record = drain::run(&cluster.node(&legs[0].0)?.agent, "test", DRAIN_TIMEOUT, |_| {}).await?;
+    let has_moved = record.legs.iter().any(|leg| matches!(leg.how, LegEnd::Moved(_)));
+    ensure!(record.outcome == DrainOutcome::Completed && has_moved, "{record:#?}");
+    clients.wait_for_more().await?;
 
-    let legs = cluster.legs_of("cam1").await.expect("the request succeeds");
-    let node = legs[0].0.clone();
-    let record = drain::run(&cluster.node(&node).expect("it exists").agent, "test", DRAIN_TIMEOUT, |_| {})
-        .await
-        .expect("it ends");
-    assert_eq!(record.outcome, DrainOutcome::Completed);
-    assert!(record.legs.iter().any(|leg| matches!(leg.how, LegEnd::Moved(_))), "{record:#?}");
-    for reader in &mut readers {
-        reader.wait_for_more(SETTLE_FRAMES).await;
-    }
-
-    let legs = cluster.legs_of("cam1").await.expect("the request succeeds");
-    let node = cluster.node_mut(&legs[0].0).expect("it exists");
+    let legs = cluster.legs_of("cam1").await?;
+    let node = cluster.node_mut(&legs[0].0)?;
     node.server.process.kill();
     node.agent.process.kill();
-    for reader in &mut readers {
-        reader.wait_for_more(SETTLE_FRAMES).await;
-    }
+    clients.wait_for_more().await?;
 
-    relay.process.check_alive().expect("the relay runs");
-    let names: Vec<String> = readers.iter().map(|reader| reader.process.name().to_owned()).collect();
-    let read: Vec<(Vec<u8>, Instant)> = readers.into_iter().map(Reader::stop).collect();
-    let recording = reference.stop().await;
-    assert_eq!(recording.ends, Vec::<String>::new(), "the reference recording was disconnected");
-    // Decode the reference recording with the same decoder, to get the expected hash of each frame.
-    let sent = kept.stop_with_file().expect("it ran to the end");
-    let frames_sent = file("sent.txt");
-    let mut decoding =
-        reading("opencv", &sent.display().to_string(), &frames_sent).start(&cluster.logs()).expect("it runs");
-    wait_for("the recording to be decoded", TIMEOUT, async || {
-        anyhow::ensure!(decoding.ended().is_some_and(|status| status.success()), "not yet");
-        Ok(())
-    })
-    .await
-    .expect("decoded");
-    let frames_sent = std::fs::read_to_string(frames_sent).expect("written");
-    for (name, (data, ended)) in names.iter().zip(read) {
-        let frames = if name == "opencv" {
-            assert_part_of(&frames_sent, std::str::from_utf8(&data).expect("hashes"))
-        } else {
-            let hashes = vcl_hashes_annex_b(VideoCodec::H264, &data);
-            let frames: Vec<Arrival> = hashes.into_iter().map(|hash| Arrival { hash, at: ended }).collect();
-            let found = compare(&recording.arrivals, &frames, ended).expect("the frames can be compared");
-            assert!(found.is_perfect(), "{name}: {found:#?}");
-            found.received as usize
-        };
-        notes::ran(&format!("{name} from the relay through a drain and a crash, on {kind}: {frames} frames, 0 lost"));
-    }
+    relay.process.check_alive()?;
+    clients.finish(&format!("from the relay through a drain and a crash, on {kind}")).await
 }
 
-/// Asserts that, from the first shared frame on, the reader has exactly the frames that were sent. A reader that joins
-/// between keyframes may output other frames before that.
-fn assert_part_of(sent: &str, read: &str) -> usize {
-    let sent: Vec<&str> = sent.lines().collect();
-    let mut read: Vec<&str> = read.lines().collect();
-    // The last line may be incomplete, because the program was stopped while writing.
-    read.pop_if(|last| last.len() < 16);
-    let first = read.iter().position(|frame| sent.contains(frame)).expect("something in common");
-    let read = &read[first..];
-    let start = sent.iter().position(|frame| *frame == read[0]).expect("it is one of them");
-    let differs = read.iter().zip(&sent[start..]).position(|(read, sent)| read != sent);
-    assert_eq!(differs, None, "of {} frames, after skipping {first} at the start", read.len());
-    assert!(read.len() as u64 > SETTLE_FRAMES, "only {} frames", read.len());
-    read.len().min(sent.len() - start)
+/// One MediaMTX forwards a camera to the balancer, and another one pulls the stream from the balancer.
+async fn read_from_the_balancer(server: ServerBinary) -> Result<()> {
+    let _turn = cluster::turn().await;
+    let programs = Programs::install().await?;
+    let mut scenario = Scenario::start(server, &[]).await?;
+    let (ingest, live, logs) = (scenario.balancer.ingest, scenario.balancer.live, scenario.cluster.logs());
+    let url = format!("rtsp://{live}/cam1");
+    let forward = format!("{{forward: [{{dest: 'rtsp://{ingest}/cam1'}}]}}");
+    let (_forwarder, site) = start_mediamtx(&scenario.cluster, "forwarder", &forward).await?;
+    let _camera = Camera::start("cam1", CameraKind::H264, &site.to_string(), &logs)?;
+    wait_for_video(&url).await?;
+    let mut clients = programs.start(&format!("rtsp://{site}/cam1"), &url, &logs).await?;
+    let source = format!("{{source: '{url}', rtspTransport: tcp}}");
+    let (_puller, puller) = start_mediamtx(&scenario.cluster, "puller", &source).await?;
+    let pulled = format!("rtsp://{puller}/cam1");
+    wait_for_video(&pulled).await?;
+    // MediaMTX disconnects this reader if it loses its source.
+    clients.add_ffmpeg("mediamtx", &pulled)?;
+    clients.wait_for_more().await?;
+    for role in [Role::Distribution, Role::Ingestion] {
+        scenario.disrupt(Event::Drain, role, "cam1").await?;
+        clients.wait_for_more().await?;
+    }
+    clients.finish("from the balancer through a drain of each role").await
+}
+
+/// Starts a MediaMTX that is not part of the fleet. `path` is the configuration of `cam1` in YAML.
+async fn start_mediamtx(cluster: &TestCluster, name: &str, path: &str) -> Result<(Process, SocketAddr)> {
+    let (address, file) = (Loopback::next().port()?, cluster.directory().join(format!("{name}.yml")));
+    let protocols = "rtspTransports: [tcp]\nrtmp: no\nhls: no\nwebrtc: no\nsrt: no\nmoq: no";
+    std::fs::write(&file, format!("{protocols}\nrtspAddress: {address}\npaths:\n  cam1: {path}\n"))?;
+    let process =
+        ProcessSpec::new(name, &cluster.server.path).args([file.display().to_string()]).start(&cluster.logs())?;
+    wait_for(format!("the {name} to listen"), TIMEOUT, async || tokio::net::TcpStream::connect(address).await).await?;
+    Ok((process, address))
+}
+
+async fn wait_for_video(url: &str) -> Result<()> {
+    wait_for(format!("video at {url}"), TIMEOUT, async || {
+        let reader = PlainReader::start(url);
+        if reader.wait_for(1, TIMEOUT).await { Ok(()) } else { Err(reader.ended().unwrap_or_default()) }
+    })
+    .await
 }

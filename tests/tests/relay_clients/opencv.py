@@ -1,4 +1,4 @@
-"""Reads a URL or a file with OpenCV, as anybody would, and writes a hash of each picture: opencv.py SOURCE OUT."""
+"""Reads a URL or a file with OpenCV, and writes a hash of each decoded frame: opencv.py SOURCE OUT."""
 
 import hashlib
 import os

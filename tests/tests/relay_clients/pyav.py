@@ -1,4 +1,4 @@
-"""Reads a URL with PyAV, as anybody would, and writes the video as it is: pyav.py URL OUT."""
+"""Reads a URL with PyAV, and writes the video without decoding it: pyav.py URL OUT."""
 
 import sys
 

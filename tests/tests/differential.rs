@@ -1,0 +1,43 @@
+//! Runs `tests/differential`, which checks that a fleet delivers whatever a plain MediaMTX delivers.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use mtxfleet_tests::cluster::process::ProcessSpec;
+use mtxfleet_tests::cluster::wait::wait_for;
+use mtxfleet_tests::cluster::{self, programs};
+use mtxfleet_tests::{notes, server_binary};
+
+/// Together these have both kinds of camera, each video codec, packet loss, intra refresh, a metadata track with a
+/// constant timestamp, an HTTP tunnel, PAUSE, and SETUP on a new connection.
+const FIXED_SEEDS: [&str; 6] = ["5", "8", "11", "19", "20", "22"];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fleet_delivers_what_mediamtx_delivers_for_fixed_seeds() {
+    let _turn = cluster::turn().await;
+    run(&[&["--seeds"], &FIXED_SEEDS[..]].concat(), Duration::from_secs(300)).await.expect("no pair differs");
+}
+
+pub async fn run(arguments: &[&str], timeout: Duration) -> Result<()> {
+    let server = match tokio::task::spawn_blocking(server_binary::find_real).await?? {
+        Ok(server) => server,
+        Err(reasons) => {
+            notes::skipped("the differential test", &format!("needs MediaMTX itself: {}", reasons.join("; ")));
+            return Ok(());
+        }
+    };
+    let (mtxfleet, logs) = (programs::of_workspace("mtxfleet")?, tempfile::tempdir()?);
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("differential");
+    let paths = [&*script, mtxfleet.parent().context("the binary is in a directory")?];
+    let mut process = ProcessSpec::new("differential", programs::find("python3")?)
+        .args(["-B"])
+        .args(paths.map(|path| path.display().to_string()))
+        .args(arguments.iter().copied())
+        .env("MEDIAMTX_BIN", server.path.display().to_string())
+        .start(logs.path())?;
+    let status = wait_for("the differential test", timeout, async || process.ended().ok_or("it is running")).await;
+    let output = std::fs::read_to_string(process.log_path())?;
+    ensure!(status.is_ok_and(|status| status.success()), "{output}");
+    Ok(())
+}
