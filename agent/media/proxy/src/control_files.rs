@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 const DRAIN_FILE: &str = "drain.json";
+const ANNOUNCEMENT_FILE: &str = "drain-announced";
 
 /// The balancer is out of service for as long as this file exists, also across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +46,17 @@ impl DrainFile {
             _ => Ok(()),
         }
     }
+}
+
+/// Whether the drain was in its first step, in which the ports are still open, when a proxy process last recorded it.
+pub(crate) fn is_announcing(dir: &Path) -> bool {
+    dir.join(ANNOUNCEMENT_FILE).exists()
+}
+
+/// Errors are ignored, because they only affect the step in which a new process resumes the drain.
+pub(crate) fn set_announcing(dir: &Path, is_announcing: bool) {
+    let path = dir.join(ANNOUNCEMENT_FILE);
+    _ = if is_announcing { std::fs::write(path, []) } else { std::fs::remove_file(path) };
 }
 
 /// A kind of process that announces itself with a shared file lock. The kernel releases the lock however the process

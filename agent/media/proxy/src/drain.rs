@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::control_files::{DrainFile, Presence};
+use crate::control_files::{DrainFile, Presence, is_announcing, set_announcing};
 
 /// How often the drain file and the other processes are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -66,7 +66,13 @@ pub(crate) struct Drain {
 
 impl Drain {
     pub(crate) fn new(dir: &Path, settings: DrainSettings) -> Self {
-        let stage = watch::Sender::new(if DrainFile::read(dir).is_some() { Stage::Closed } else { Stage::Serving });
+        // A new process resumes the step that was interrupted. The load balancer in front may not have noticed the drain
+        // yet, and ports that the drain has closed must stay closed.
+        let stage = watch::Sender::new(match DrainFile::read(dir) {
+            None => Stage::Serving,
+            Some(_) if is_announcing(dir) => Stage::Announced,
+            Some(_) => Stage::Closed,
+        });
         let (is_retired, disconnected, haproxy_sessions) = Default::default();
         Self { dir: dir.to_owned(), settings, stage, is_retired, disconnected, haproxy_sessions }
     }
@@ -89,14 +95,14 @@ impl Drain {
 
     /// Follows the drain file. Never returns.
     pub(crate) async fn run(&self, clients: &impl Clients) {
-        // A process that starts out of service never opens its ports.
-        let mut closes = (*self.stage.borrow() != Stage::Serving).then(Instant::now);
+        let mut closes = (!self.stage.borrow().accepts_connections()).then(Instant::now);
         let mut deadline: Option<Instant> = None;
         loop {
             let Some(file) = DrainFile::read(&self.dir) else {
                 if self.stage.send_replace(Stage::Serving) != Stage::Serving {
                     tracing::info!("the balancer is back in service");
                 }
+                set_announcing(&self.dir, false);
                 (closes, deadline) = (None, None);
                 [&self.disconnected, &self.haproxy_sessions].iter().for_each(|count| count.store(0, Relaxed));
                 self.wait_for_change(None).await;
@@ -123,9 +129,11 @@ impl Drain {
     /// Never returns, because the supervisor may have started HAProxy just before the drain began.
     async fn drain(&self, clients: &impl Clients, closes: Instant, deadline: Option<Instant>) {
         if Instant::now() < closes {
+            set_announcing(&self.dir, true);
             self.stage.send_replace(Stage::Announced);
             sleep_until(closes).await;
         }
+        set_announcing(&self.dir, false);
         self.stage.send_replace(Stage::Closed);
         loop {
             let has_haproxy = !self.is_retired.load(Relaxed) && haproxy::stop_gracefully(&self.dir).await;

@@ -136,6 +136,23 @@ async fn undrain_keeps_the_remaining_clients() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_process_keeps_the_ports_open_only_if_the_drain_had_not_closed_them() {
+    let (dir, clients) = (tempfile::tempdir().unwrap(), MockClients::default());
+    with_drain(dir.path(), &clients, async |drain| {
+        DrainFile::default().write(dir.path()).unwrap();
+        reach(drain, Stage::Announced).await;
+    })
+    .await;
+    let restarted = Instant::now();
+    with_drain(dir.path(), &clients, async |drain| {
+        assert_eq!(*drain.stage.borrow(), Stage::Announced);
+        assert!(reach(drain, Stage::Drained).await - restarted >= SETTINGS.delay);
+    })
+    .await;
+    assert_eq!(*Drain::new(dir.path(), SETTINGS).stage.borrow(), Stage::Closed);
+}
+
+#[tokio::test(start_paused = true)]
 async fn restarted_balancer_stays_closed_and_exits_after_its_other_processes() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("drain.json"), "{damaged").unwrap();
