@@ -3,7 +3,7 @@
 //! behind HAProxy.
 //!
 //! `MTXFLEET_BENCH_CRASHES` sets the number of drains and of crashes per role (default 50). Half of the crashes are
-//! freezes.
+//! freezes. `mtxfleet-bench last_hop freeze` does nothing but freeze nodes.
 
 use std::time::Duration;
 
@@ -18,10 +18,13 @@ use crate::measurement::{Measurement, number};
 const GOPS: [u64; 3] = [25, 100, 250];
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-pub async fn run() -> Result<()> {
+pub async fn run(arguments: &[String]) -> Result<()> {
+    let only_freezes = arguments == ["freeze"];
+    ensure!(only_freezes || arguments.is_empty(), "usage: mtxfleet-bench last_hop [freeze]");
     let count = number("MTXFLEET_BENCH_CRASHES", 50)?;
     let server = tokio::task::spawn_blocking(server_binary::find).await??;
-    let of = format!("{count} drains and {count} crashes of nodes of each role, {}", server.kind);
+    let events = if only_freezes { format!("{count} freezes") } else { format!("{count} drains and {count} crashes") };
+    let of = format!("{events} of nodes of each role, {}", server.kind);
     let mut stage = Scenario::start(server, &GOPS).await?;
     let haproxy = [stage.cluster.balancer.ingest, stage.cluster.balancer.live];
     let start = async |stream| Chain::start(&stage.cluster, haproxy, stream, GOPS[0]).await;
@@ -30,9 +33,8 @@ pub async fn run() -> Result<()> {
     for round in 0..count {
         let stream = format!("cam{}", 1 + round % GOPS.len());
         let crash = if round % 2 == 0 { Event::Kill } else { Event::Freeze };
-        for (event, role) in
-            [Event::Drain, crash].into_iter().flat_map(|event| [(event, Role::Ingestion), (event, Role::Distribution)])
-        {
+        let events = if only_freezes { vec![Event::Freeze] } else { vec![Event::Drain, crash] };
+        for (event, role) in events.into_iter().flat_map(|event| [(event, Role::Ingestion), (event, Role::Distribution)]) {
             tokio::time::sleep(Duration::from_millis(random.next() % 1_000)).await;
             let node = stage.disrupt(event, role, &stream).await?;
             eprintln!("round {} of {count}: {event:?} of {node}, which had {stream}", round + 1);
@@ -52,8 +54,11 @@ pub async fn run() -> Result<()> {
     both("frames that viewers lack", "frames", |fate| fate.viewer.lost);
     let sent = held.iter().map(|fate| fate.viewer.sent).sum::<u64>() as f64;
     Measurement::new(format!("frames sent to viewers, {of}"), sent, "frames", "none").print();
-    let pause = held.iter().map(|fate| fate.viewer.longest_pause_ms).max().unwrap_or_default() as f64;
-    Measurement::new(format!("longest pause of a viewer, {of}"), pause, "ms", "at most 3000").print();
+    let pause = |fates: &[ChainResult]| fates.iter().map(|fate| fate.viewer.longest_pause_ms).max().unwrap_or_default() as f64;
+    // A frozen node is restarted once the balancer's clients have recovered, which also ends the baseline's pause.
+    Measurement::new(format!("longest pause of a viewer, {of}"), pause(&held), "ms", "at most 3000")
+        .with_baseline("through HAProxy, until the node is restarted", pause(&controls))
+        .print();
     ensure!(held.iter().all(ChainResult::noticed_nothing), "{held:#?}");
     ensure!(
         !controls.iter().all(ChainResult::noticed_nothing),

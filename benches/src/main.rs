@@ -53,7 +53,7 @@ fn main() -> Result<()> {
         "frontier" => frontier::run(),
         "handovers" => handovers::run(),
         "ingestion" => ingestion::run(),
-        "last_hop" => last_hop::run(),
+        "last_hop" => last_hop::run(rest),
         "load_step" => load_step::run(),
         "odd_cameras" => odd_cameras::run(rest),
         "outage" => outage::run(),

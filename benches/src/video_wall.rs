@@ -1,5 +1,6 @@
 //! Measures what happens when many clients with passwords connect at once: a video wall, cameras that return after an
-//! outage, and a flood of wrong passwords. The peer is one plain MediaMTX with the same Argon2 hash.
+//! outage, and a flood of wrong passwords. The fleet has TLS between its machines, as by default. The
+//! peer is one plain MediaMTX with the same Argon2 hash.
 //!
 //! `MTXFLEET_BENCH_TILES` sets the size of the wall (default 64), `MTXFLEET_BENCH_CAMERAS` the number of returning
 //! cameras (200), `MTXFLEET_BENCH_GUESSES` the wrong passwords per second (200), and `MTXFLEET_BENCH_SECONDS` the
@@ -29,6 +30,7 @@ const KEYFRAME_INTERVAL: Duration = Duration::from_secs(4);
 /// In seconds, except for the delay.
 struct Results {
     cold_wall: f64,
+    cold_wall_slowest: f64,
     warm_wall: f64,
     added_delay_ms: f64,
     reconnect: f64,
@@ -48,7 +50,7 @@ pub async fn run() -> Result<()> {
         sizes.map(|(name, default)| number(&format!("MTXFLEET_BENCH_{name}"), default));
     let sizes @ [tiles, cameras, guesses, _] = [tiles?, cameras?, guesses?, seconds?];
 
-    let settings = Settings { server_files: true, relaying: vec!["dist-1", "dist-2"], ..Settings::default() };
+    let settings = Settings { server_files: true, tls: Some("on"), ..Settings::default() };
     let cluster = TestCluster::builder().server(server.clone()).ingestion(2).distribution(2).redis(None);
     let cluster = cluster.settings(settings).start().await?;
     let run = async |command: &[&str]| {
@@ -88,10 +90,11 @@ pub async fn run() -> Result<()> {
     print(format!("first keyframe, wall of {tiles} cold streams, median"), "s", "at most the peer's", |of| {
         of.cold_wall
     });
+    print(format!("first keyframe, wall of {tiles} cold streams, slowest"), "s", "none", |of| of.cold_wall_slowest);
     print(format!("first keyframe, wall of {tiles} watched streams, median"), "s", "0.2 of the peer's", |of| {
         of.warm_wall
     });
-    print(format!("until {cameras} reconnecting cameras are all accepted"), "s", "at most the peer's", |of| {
+    print(format!("until {cameras} reconnecting cameras all send video"), "s", "at most the peer's", |of| {
         of.reconnect
     });
     let flood = format!("added delay with {guesses} wrong passwords per second, 99th percentile");
@@ -116,11 +119,13 @@ async fn measure(
     sleep(KEYFRAME_INTERVAL).await;
     let wall = async || {
         let viewers: Vec<_> = (0..tiles).map(|number| Viewer::start(live, &format!("tile{number}"))).collect();
-        (first_keyframes(&viewers).await[tiles / 2].as_secs_f64(), viewers)
+        let times = first_keyframes(&viewers).await;
+        (times[tiles / 2].as_secs_f64(), times[tiles - 1].as_secs_f64(), viewers)
     };
-    let (cold_wall, viewers) = wall().await;
-    let (warm_wall, _) = wall().await;
+    let (cold_wall, cold_wall_slowest, viewers) = wall().await;
+    let (warm_wall, ..) = wall().await;
 
+    // A camera sends its first keyframe as soon as a server has accepted it.
     let began = Instant::now();
     let returned = try_join_all((0..returning).map(|number| publish(format!("cam{number}")))).await?;
     let reconnect = began.elapsed().as_secs_f64();
@@ -133,7 +138,7 @@ async fn measure(
     let mut flood = JoinSet::new();
     flood.spawn(guess_passwords(live.clone(), guesses as u32));
     let added_delay_ms = delay_percentile_ms(&viewers, duration).await - quiet;
-    Ok(Results { cold_wall, warm_wall, added_delay_ms, reconnect })
+    Ok(Results { cold_wall, cold_wall_slowest, warm_wall, added_delay_ms, reconnect })
 }
 
 /// Returns the 99th percentile of the frame delay over the next `duration`.
