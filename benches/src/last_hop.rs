@@ -34,7 +34,9 @@ pub async fn run(arguments: &[String]) -> Result<()> {
         let stream = format!("cam{}", 1 + round % GOPS.len());
         let crash = if round % 2 == 0 { Event::Kill } else { Event::Freeze };
         let events = if only_freezes { vec![Event::Freeze] } else { vec![Event::Drain, crash] };
-        for (event, role) in events.into_iter().flat_map(|event| [(event, Role::Ingestion), (event, Role::Distribution)]) {
+        for (event, role) in
+            events.into_iter().flat_map(|event| [(event, Role::Ingestion), (event, Role::Distribution)])
+        {
             tokio::time::sleep(Duration::from_millis(random.next() % 1_000)).await;
             let node = stage.disrupt(event, role, &stream).await?;
             eprintln!("round {} of {count}: {event:?} of {node}, which had {stream}", round + 1);
@@ -54,7 +56,8 @@ pub async fn run(arguments: &[String]) -> Result<()> {
     both("frames that viewers lack", "frames", |fate| fate.viewer.lost);
     let sent = held.iter().map(|fate| fate.viewer.sent).sum::<u64>() as f64;
     Measurement::new(format!("frames sent to viewers, {of}"), sent, "frames", "none").print();
-    let pause = |fates: &[ChainResult]| fates.iter().map(|fate| fate.viewer.longest_pause_ms).max().unwrap_or_default() as f64;
+    let pause =
+        |fates: &[ChainResult]| fates.iter().map(|fate| fate.viewer.longest_pause_ms).max().unwrap_or_default() as f64;
     // A frozen node is restarted once the balancer's clients have recovered, which also ends the baseline's pause.
     Measurement::new(format!("longest pause of a viewer, {of}"), pause(&held), "ms", "at most 3000")
         .with_baseline("through HAProxy, until the node is restarted", pause(&controls))

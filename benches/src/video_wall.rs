@@ -94,9 +94,7 @@ pub async fn run() -> Result<()> {
     print(format!("first keyframe, wall of {tiles} watched streams, median"), "s", "0.2 of the peer's", |of| {
         of.warm_wall
     });
-    print(format!("until {cameras} reconnecting cameras all send video"), "s", "at most the peer's", |of| {
-        of.reconnect
-    });
+    print(format!("until {cameras} reconnecting cameras all send video"), "s", "at most the peer's", |of| of.reconnect);
     let flood = format!("added delay with {guesses} wrong passwords per second, 99th percentile");
     print(flood, "ms", "at most 20", |of| of.added_delay_ms);
     Ok(())

@@ -67,7 +67,9 @@ impl Revoker {
     }
 
     async fn end_revoked_sessions(&self, ledger: &Ledger) -> Result<(), ServerProblem> {
-        let sessions = self.mediamtx.clients().await?;
+        let mut sessions = self.mediamtx.clients().await?;
+        // Viewers go first, because disconnecting a publisher takes two changes of MediaMTX's configuration.
+        sessions.sort_by_key(|session| session.state == SessionState::Publish);
         let now = Clock::wall();
         let mut result = Ok(());
         for session in sessions.iter().filter(|session| is_revoked(ledger, session, now)) {

@@ -95,7 +95,8 @@ impl Balancer {
             if !json && printed.is_none_or(is_due) {
                 printed = Some((accepts_connections, Instant::now()));
                 print_text(if accepts_connections {
-                    "  the readiness check fails; the ports stay open until the load balancer in front has noticed\n".to_owned()
+                    "  the readiness check fails; the ports stay open until the load balancer in front has noticed\n"
+                        .to_owned()
                 } else {
                     format!("  the ports are closed; {} left\n", counted(connections, "connection"))
                 })?;
