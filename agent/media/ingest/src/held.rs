@@ -303,7 +303,7 @@ impl Held {
         let is_stuck = |id| self.legs.iter().any(|leg| leg.id == id && leg.is_stuck(now));
         for command in self.plan.step(now, &nodes, ranked, is_stuck) {
             match command {
-                Command::Open(id, node) => self.open(id, node),
+                Command::Open(id, node) => self.open(id, *node),
                 Command::Close(id) => self.legs.retain(|leg| leg.id != id),
                 Command::End(why) => return Some(why),
             }

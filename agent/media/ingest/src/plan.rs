@@ -37,7 +37,7 @@ pub type LegId = u64;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
-    Open(LegId, Node),
+    Open(LegId, Box<Node>),
     Close(LegId),
     End(EndReason),
 }
@@ -214,7 +214,7 @@ impl Plan {
             let id = self.next;
             self.next += 1;
             self.legs.push(PlannedLeg { id, node: node.id.clone(), since: now, is_recording: false });
-            commands.push(Command::Open(id, node));
+            commands.push(Command::Open(id, Box::new(node)));
         }
         commands
     }

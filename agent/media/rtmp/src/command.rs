@@ -11,8 +11,8 @@ use crate::message::{COMMAND, Message};
 pub struct Request {
     pub publishes: bool,
     pub path: String,
-    /// The `user` parameter of the query, or an empty string.
-    pub user: String,
+    /// The `user` and `pass` parameters of the query. A missing one is an empty string.
+    pub credentials: (String, String),
 }
 
 /// The state of a client's commands before it publishes or plays.
@@ -38,8 +38,8 @@ impl Commands {
         if !key.is_empty() && !key.starts_with('?') {
             url = format!("{url}/{key}");
         }
-        let (path, user) = path_and_user(&url);
-        Some(Request { publishes: name == b"publish", path, user })
+        let (path, credentials) = path_and_credentials(&url);
+        Some(Request { publishes: name == b"publish", path, credentials })
     }
 }
 
@@ -71,13 +71,15 @@ fn command(message: &Message) -> Option<(&[u8], impl Iterator<Item = Value<'_>>)
 }
 
 /// The URL is split by hand, because MediaMTX neither requires a valid host nor normalises the path.
-fn path_and_user(url: &str) -> (String, String) {
+fn path_and_credentials(url: &str) -> (String, (String, String)) {
     let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let url = url.split_once('#').map_or(url, |(before, _)| before);
     let (location, query) = url.split_once('?').unwrap_or((url, ""));
     let path = location.split_once("://").map_or(location, |(_, rest)| rest.find('/').map_or("", |at| &rest[at..]));
-    let user = query.split('&').find_map(|pair| pair.strip_prefix("user=")).unwrap_or_default();
-    (decode(path).trim_start_matches('/').to_owned(), decode(&user.replace('+', " ")))
+    let parameter = |prefix: &str| {
+        decode(&query.split('&').find_map(|pair| pair.strip_prefix(prefix)).unwrap_or_default().replace('+', " "))
+    };
+    (decode(path).trim_start_matches('/').to_owned(), (parameter("user="), parameter("pass=")))
 }
 
 #[cfg(test)]
@@ -108,17 +110,19 @@ mod tests {
     }
 
     #[test]
-    fn path_and_user_are_found_however_the_client_splits_the_url() {
-        for (url, key, path, user) in [
-            ("rtmp://lb:1935/cam1?user=ann&pass=x", "", "cam1", "ann"),
-            ("rtmp://lb/site", "cam1?pass=x&user=a%40b+c", "site/cam1", "a@b c"),
+    fn path_and_credentials_are_found_however_the_client_splits_the_url() {
+        for (url, key, path, login) in [
+            ("rtmp://lb:1935/cam1?user=ann&pass=x", "", "cam1", "ann:x"),
+            ("rtmp://lb/site", "cam1?pass=x&user=a%40b+c", "site/cam1", "a@b c:x"),
             ("rtmp://lb", "cam1", "cam1", ""),
             ("rtmp://lb/", "cam1", "cam1", ""),
             ("'rtmp://[::1]/a/b'", "c", "a/b/c", ""),
             ("rtmp://lb/cam%31?user=ann", "?user=ignored", "cam1", "ann"),
-            ("rtmp://lb/live?user=ann&pass=x", "key", "live", "ann"),
+            ("rtmp://lb/live?user=ann&pass=x", "key", "live", "ann:x/key"),
         ] {
-            let expected = Request { publishes: true, path: path.to_owned(), user: user.to_owned() };
+            let (user, password) = login.split_once(':').unwrap_or((login, ""));
+            let credentials = (user.to_owned(), password.to_owned());
+            let expected = Request { publishes: true, path: path.to_owned(), credentials };
             assert_eq!(request(url, "publish", key), Some(expected), "{url} {key}");
         }
         assert_eq!(request("rtmp://lb/cam1", "play", "").map(|request| request.publishes), Some(false));

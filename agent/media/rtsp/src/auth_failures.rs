@@ -31,11 +31,14 @@ impl AuthFailures {
     pub fn allows(&self, client: SocketAddr, request: &Request<Vec<u8>>) -> bool {
         let needs_password = matches!(request.method(), Method::Announce | Method::Describe | Method::Setup);
         let header = request.header(&headers::AUTHORIZATION).filter(|_| needs_password);
-        header.and_then(|header| parse_basic_auth(header.as_str())).is_none_or(|credentials| {
-            let mut guesses = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
-            let login = guesses.login(client.ip(), &credentials);
-            guesses.allows(login)
-        })
+        header.and_then(|header| parse_basic_auth(header.as_str())).is_none_or(|login| self.allows_login(client, &login))
+    }
+
+    /// Like [`Self::allows`], for a user name and password from any protocol.
+    pub fn allows_login(&self, client: SocketAddr, credentials: &(String, String)) -> bool {
+        let mut guesses = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
+        let login = guesses.login(client.ip(), credentials);
+        guesses.allows(login)
     }
 
     pub fn record_response(&self, client: SocketAddr, request: &Request<Vec<u8>>, status: StatusCode) {
@@ -44,10 +47,16 @@ impl AuthFailures {
             Method::Describe => false,
             _ => return,
         };
-        let address = client.ip().to_canonical().to_string();
-        let stream = crate::path(request);
         let credentials = request.header(&headers::AUTHORIZATION).map(|encoded| parse_basic_auth(encoded.as_str()));
-        if let Some(Some(credentials)) = &credentials {
+        let user =
+            credentials.as_ref().map_or("", |credentials| credentials.as_ref().map_or("somebody", |(user, _)| user));
+        let (stream, login) = (crate::path(request), credentials.as_ref().and_then(Option::as_ref));
+        self.record(client, publishes, stream, user, login, status);
+    }
+
+    /// Like [`Self::record_response`], for any protocol. `status` is the equivalent RTSP status.
+    pub fn record(&self, client: SocketAddr, publishes: bool, stream: &str, user: &str, credentials: Option<&(String, String)>, status: StatusCode) {
+        if let Some(credentials) = credentials {
             let mut guesses = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
             let login = guesses.login(client.ip(), credentials);
             match status {
@@ -56,8 +65,7 @@ impl AuthFailures {
                 _ => {}
             }
         }
-        let user =
-            credentials.as_ref().map_or("", |credentials| credentials.as_ref().map_or("somebody", |(user, _)| user));
+        let address = client.ip().to_canonical().to_string();
         let wrong = (status == StatusCode::Unauthorized).then_some("whose password is wrong or who lacks permission");
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         refusals.record(Mono(self.began.elapsed()), Attempt { address: &address, publishes, stream, user }, wrong);

@@ -166,7 +166,7 @@ fn draining_node_keeps_its_leg_until_it_closes_it() {
     };
     assert_eq!(step(&mut plan, 100, &nodes), []);
     nodes[0].is_open = false;
-    assert_eq!(step(&mut plan, 200, &nodes), [Command::Open(1, nodes[1].clone())]);
+    assert_eq!(step(&mut plan, 200, &nodes), [Command::Open(1, Box::new(nodes[1].clone()))]);
     assert_eq!(step(&mut plan, 300, &nodes), [], "only one leg is opened at a time");
     plan.opened(1, at(400));
     assert_eq!((plan.owner(), plan.nodes().count()), (Some(1), 2));

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use mtxfleet_rtmp::{Commands, HELLO_BYTES, Request, Status, VERSION_ENCRYPTED, VERSION_PLAIN};
 use mtxfleet_rtsp::{HANDSHAKE_TIMEOUT, Slot, Socket, Splice};
+use rtsp_types::StatusCode;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -54,14 +55,23 @@ pub(crate) async fn serve(
     }
     client.read_exact(&mut hello[1..]).await?;
     let Some(mut node) = connect_to_best(publishing, address, &hello).await else {
-        tracing::warn!(client = %address, "no ingestion node accepts RTMP; check `mediamtx.rtmp` and --rtmp-port");
+        tracing::warn!(client = %address, "no ingestion node is reachable by RTMP; if any is in service, check `mediamtx.rtmp` and --rtmp-port");
         return Ok(());
     };
     let (from_client, from_node) = (Transcript::new(hello, HELLO_BYTES), Transcript::new(node.read.split(), 0));
     let mut relay = Relay { client, node, from_client, from_node };
-    let request = match relay.run().await? {
-        Outcome::Closed | Outcome::Answered(_, Status::Rejected(_)) => return Ok(()),
-        Outcome::Answered(request, Status::Accepted) => request,
+    let logins = &publishing.settings.logins;
+    let request = match relay.run(|request| logins.allows_login(address, &request.credentials)).await? {
+        Outcome::Closed => return Ok(()),
+        Outcome::Answered(request, status) => {
+            let Request { publishes, path, credentials } = &request;
+            let code = if status == Status::Accepted { StatusCode::Ok } else { StatusCode::Unauthorized };
+            logins.record(address, *publishes, path, &credentials.0, Some(credentials), code);
+            if status != Status::Accepted {
+                return Ok(());
+            }
+            request
+        }
         Outcome::Unreadable(why) => {
             let reporting = async {
                 sleep(REPORT_DELAY).await;
@@ -89,7 +99,7 @@ pub(crate) async fn serve(
     let Relay { client, mut node, mut from_client, from_node } = relay;
     start_publishing(&mut node, from_node).await?;
     let read = from_client.take_rest();
-    let (Request { path, user, .. }, requests) = (request, Requests::Rtmp(from_client.bytes.to_vec()));
+    let (Request { path, credentials: (user, _), .. }, requests) = (request, Requests::Rtmp(from_client.bytes.to_vec()));
     let handshake = Handshake { client: address, user, authenticated: began, path, requests };
     let input = Input::Rtmp(RtmpInput::new(from_client.chunks, Vec::new()));
     Held::new(publishing, client, read, input, handshake, node).run().await;
@@ -112,8 +122,8 @@ async fn connect_to_best(publishing: &Publishing, client: SocketAddr, hello: &[u
 
 impl Relay {
     /// Relays both directions until the node responds to `publish` or `play`. Nothing that the client sent after that
-    /// command is forwarded.
-    async fn run(&mut self) -> io::Result<Outcome> {
+    /// command is forwarded. The command itself is forwarded only if `is_allowed` returns true.
+    async fn run(&mut self, is_allowed: impl Fn(&Request) -> bool) -> io::Result<Outcome> {
         const UNPARSED: Outcome = Outcome::Unreadable("the balancer cannot parse its RTMP messages");
         let Self { client, node, from_client, from_node } = self;
         if from_client.bytes[0] == VERSION_ENCRYPTED {
@@ -123,6 +133,9 @@ impl Relay {
         while from_client.bytes.len().max(from_node.bytes.len()) <= MAX_SETUP_BYTES {
             if request.is_none() {
                 let Ok(found) = from_client.find(|message| commands.observe(message)) else { break };
+                if found.as_ref().is_some_and(|request| !is_allowed(request)) {
+                    return Ok(Outcome::Closed);
+                }
                 request = found;
             }
             from_client.forward(&mut node.socket).await?;

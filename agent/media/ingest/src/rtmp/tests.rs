@@ -64,7 +64,7 @@ impl MockNode {
         while socket.read_buf(&mut read).await? > 0 {
             while let Some(message) = chunks.read(&mut read)? {
                 if let Some(request) = commands.observe(&message) {
-                    socket.write_all(&status(if request.user == "ann" { "status" } else { "error" }).encode()).await?;
+                    socket.write_all(&status(if request.credentials.0 == "ann" { "status" } else { "error" }).encode()).await?;
                 } else if let Some(response) = message.ping_response() {
                     socket.write_all(&response.encode()).await?;
                 } else if message.body == UNSUPPORTED {
@@ -154,9 +154,13 @@ async fn publisher_moves_when_its_node_drains_or_dies() {
 }
 
 #[tokio::test]
-async fn rejected_publisher_gets_the_status_and_is_disconnected() {
+async fn rejected_publisher_gets_the_status_and_is_reported() {
     let (_mock, _nodes, publishing) = with_one_node().await;
-    expect_closed(start(&publishing, "publish", "bob").await).await;
+    for _ in 0..5 {
+        expect_closed(start(&publishing, "publish", "bob").await).await;
+    }
+    let refusal = publishing.settings.logins.repeated_failures().remove(0);
+    assert!(refusal.stream == "site" && refusal.why.contains("as bob"), "{refusal:?}");
     assert_eq!(publishing.status(), crate::Status::default());
 }
 
