@@ -31,7 +31,9 @@ impl AuthFailures {
     pub fn allows(&self, client: SocketAddr, request: &Request<Vec<u8>>) -> bool {
         let needs_password = matches!(request.method(), Method::Announce | Method::Describe | Method::Setup);
         let header = request.header(&headers::AUTHORIZATION).filter(|_| needs_password);
-        header.and_then(|header| parse_basic_auth(header.as_str())).is_none_or(|login| self.allows_login(client, &login))
+        header
+            .and_then(|header| parse_basic_auth(header.as_str()))
+            .is_none_or(|login| self.allows_login(client, &login))
     }
 
     /// Like [`Self::allows`], for a user name and password from any protocol.
@@ -55,7 +57,15 @@ impl AuthFailures {
     }
 
     /// Like [`Self::record_response`], for any protocol. `status` is the equivalent RTSP status.
-    pub fn record(&self, client: SocketAddr, publishes: bool, stream: &str, user: &str, credentials: Option<&(String, String)>, status: StatusCode) {
+    pub fn record(
+        &self,
+        client: SocketAddr,
+        publishes: bool,
+        stream: &str,
+        user: &str,
+        credentials: Option<&(String, String)>,
+        status: StatusCode,
+    ) {
         if let Some(credentials) = credentials {
             let mut guesses = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
             let login = guesses.login(client.ip(), credentials);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mediamtx_config::Tls;
 use mtxfleet_haproxy::{Balancer, Config, Frontends};
-use mtxfleet_rtsp::tls::{Tls, Trust};
+use mtxfleet_rtsp::tls::{self, Trust};
 use mtxfleet_wire::{
     FleetView, Liveness, LoadReport, MemberView, NodeFacts, NodeId, NodeState, Role, ServerHealth, StreamName,
     StreamReport, StreamView, UnixMillis,
@@ -449,7 +449,7 @@ impl<T> Front<T> {
     /// Connects an RTSP reader over TLS. Returns `None` if the connection fails or the certificate has a different
     /// fingerprint.
     pub async fn reader(&self, fingerprint: &str) -> Option<Reader> {
-        let tls = Tls::new(&Trust::Certificate(fingerprint.to_owned()), "live.example").unwrap();
+        let tls = tls::Tls::new(&Trust::Certificate(fingerprint.to_owned()), "live.example").unwrap();
         let stream = tls.wrap(TcpStream::connect(self.tls?).await.ok()?).await.ok()?;
         let mut reader = Reader(BufReader::new(Box::new(stream) as Box<dyn Connection>).lines());
         reader.node().await.map(|_| reader)

@@ -99,7 +99,8 @@ pub(crate) async fn serve(
     let Relay { client, mut node, mut from_client, from_node } = relay;
     start_publishing(&mut node, from_node).await?;
     let read = from_client.take_rest();
-    let (Request { path, credentials: (user, _), .. }, requests) = (request, Requests::Rtmp(from_client.bytes.to_vec()));
+    let (Request { path, credentials: (user, _), .. }, requests) =
+        (request, Requests::Rtmp(from_client.bytes.to_vec()));
     let handshake = Handshake { client: address, user, authenticated: began, path, requests };
     let input = Input::Rtmp(RtmpInput::new(from_client.chunks, Vec::new()));
     Held::new(publishing, client, read, input, handshake, node).run().await;

@@ -64,7 +64,9 @@ impl MockNode {
         while socket.read_buf(&mut read).await? > 0 {
             while let Some(message) = chunks.read(&mut read)? {
                 if let Some(request) = commands.observe(&message) {
-                    socket.write_all(&status(if request.credentials.0 == "ann" { "status" } else { "error" }).encode()).await?;
+                    socket
+                        .write_all(&status(if request.credentials.0 == "ann" { "status" } else { "error" }).encode())
+                        .await?;
                 } else if let Some(response) = message.ping_response() {
                     socket.write_all(&response.encode()).await?;
                 } else if message.body == UNSUPPORTED {
