@@ -304,8 +304,9 @@ impl Auth {
     fn authorize(&self, group: EndpointGroup, principal: Principal) -> Result<(), ApiError> {
         let allowed = group.allows(principal);
         self.count(group, principal, allowed);
+        // Operators fetch recordings with their own token, for example with `mtxfleet clip`.
         if allowed
-            && group != EndpointGroup::Commands
+            && group == EndpointGroup::Reports
             && principal == Principal::Operator
             && !self.warned.swap(true, Ordering::Relaxed)
         {

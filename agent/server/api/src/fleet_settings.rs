@@ -118,7 +118,7 @@ async fn show(
         query.map_err(|_| ApiError::bad("invalid query: the only parameter is `version`, a number or a name"))?;
     let history = history(&app);
     let unknown = |name| {
-        ApiError::not_found(format!("version {name} does not exist: GET /v1/settings/history lists all versions"))
+        ApiError::not_found(format!("version {name} does not exist; `mtxfleet settings history` lists all versions"))
     };
     let found = match &version {
         Some(name) => Some(history.find(name).ok_or_else(|| unknown(name))?),

@@ -99,7 +99,7 @@ function scaled(figure, units) {
   const [unit, size] = units.find(([, size]) => figure >= size) ?? units.at(-1);
   return `${(figure / size).toFixed(figure < 10 * size ? 1 : 0)}\u00a0${unit}`;
 }
-const bits = (figure) => scaled(figure, [["Gbit/s", 1e9], ["Mbit/s", 1e6], ["kbit/s", 1e3]]);
+const bits = (figure) => figure === 0 ? "0\u00a0bit/s" : scaled(figure, [["Gbit/s", 1e9], ["Mbit/s", 1e6], ["kbit/s", 1e3]]);
 const bytes = (figure) => scaled(figure, [["TB", 1e12], ["GB", 1e9], ["MB", 1e6]]);
 
 function span(ms) {
@@ -166,8 +166,8 @@ function help(text) {
     .exec(text) ?? [];
   if (!command) return make("p", "next", make("b", null, "Next step: "), text);
   return make("p", "next", make("b", null, "Run"), place ? [" on ", strong(place)] : "", ": ", make("code", null, command),
-    rest ?? "", " ", make("button", { type: "button", class: "copy", "aria-label": `Copy: ${command}` },
-      copied.command === command && Date.now() < copied.until ? "Copied" : "Copy"));
+    " ", make("button", { type: "button", class: "copy", "aria-label": `Copy: ${command}` },
+      copied.command === command && Date.now() < copied.until ? "Copied" : "Copy"), rest?.slice(1));
 }
 
 function problem({ problem, severity, concerns, more = 0, means, helps, since }) {
@@ -395,7 +395,7 @@ function drains(members) {
     make("li", { key: `${node}/${at}` }, make("small", null, `${span(now - at)} ago: `),
       completed ? [strong(node), " was drained"] : ["The drain of ", strong(node), " was cancelled"],
       details ? ` ${completed ? "in" : "after"} ${span(details.duration_ms)}. ${details.clients}` : ".",
-      details?.reason && make("small", null, ` Reason: ${details.reason}`))]);
+      details?.reason && details.reason !== "requested by an operator" && make("small", null, ` Reason: ${details.reason}`))]);
   const past = [...ended, ...moved].sort(([one], [other]) => other - one).map(([, item]) => item);
   at("draining").hidden = draining.length === 0;
   at("drains").hidden = moving.length + past.length === 0;
@@ -464,13 +464,13 @@ function picture(name) {
 
 function streams() {
   if (!lines.has("streams")) return;
-  longTable("streams", "camera", ["Camera", "State", "Owner", "Uptime", "#Bitrate", "#Viewers", "#Workers", "Served by", "Load balancers"],
+  longTable("streams", "camera", ["Camera", "State", "Received by", "Uptime", "#Bitrate", "#Viewers", "#Workers", "Served by", "Load balancers"],
     of("stream").map(([name, stream]) => {
       const { owner, since, flowing, ready, why, bitrate, workers, readers, at: places, more, through = "" } = stream;
       const [state, how] = flowing ? ["streaming", "good"] : !owner ? ["offline", "bad"] : ready ? ["stalled", "bad"] : ["no data", "bad"];
       const age = () => (since > 0 ? span(now - since) : "–");
       const cells = () => [picture(name), [badge(how, state), why && ` ${silence(why)}`],
-        owner ? [owner, stream.pushed && " (pushed)"] : "–", age(), bits(bitrate), String(readers), String(workers), some(places, more) || "–",
+        owner ? [owner, stream.pushed && " (camera publishes)"] : "–", age(), ready ? bits(bitrate) : "–", String(readers), String(workers), some(places, more) || "–",
         through || "–"];
       return [flowing ? 1 : 0, `${name} ${owner} ${places.join(" ")} ${through} ${state}`, () => ({ key: name, madeOf: [stream, age(), lines.get("fleet").watch], cells })];
     }));

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_node::drain::summary;
-use mtxfleet_wire::{BalancerRecord, DrainRecord, DrainView, Liveness, MemberView, NodeId, NodeState, UnixMillis};
+use mtxfleet_wire::{BalancerRecord, DrainOutcome, DrainRecord, DrainView, Liveness, MemberView, NodeId, NodeState, UnixMillis};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -36,13 +36,15 @@ struct Details {
     clients: String,
 }
 
-impl Details {
-    fn of(record: &DrainRecord, balancers: &[BalancerRecord]) -> Self {
-        Self {
+impl FinishedDrain {
+    fn describe(&mut self, record: &DrainRecord, balancers: &[BalancerRecord]) {
+        // In gossip, a completed drain looks cancelled if the node was undrained within one round.
+        self.completed = record.outcome == DrainOutcome::Completed;
+        self.details = Some(Details {
             duration_ms: record.ended.since(record.started).as_millis() as u64,
             reason: record.reason.clone(),
             clients: summary::clients(record, balancers),
-        }
+        });
     }
 }
 
@@ -73,8 +75,7 @@ impl FinishedDrains {
                         None => fetch_record(request?).await?,
                     };
                     let found = workers.read().await.unwrap_or_default();
-                    let details = Details::of(&record, &found.balancers);
-                    drains.lock().iter_mut().find(|known| **known == drain)?.details = Some(details);
+                    drains.lock().iter_mut().find(|known| **known == drain)?.describe(&record, &found.balancers);
                     Some(())
                 });
             }
@@ -125,6 +126,19 @@ fn detect<'a>(states: &mut BTreeMap<NodeId, NodeState>, now: &'a Snapshot) -> Ve
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn drain_that_was_undrained_immediately_is_listed_as_completed() {
+        let record = serde_json::json!({
+            "schema": 1, "drain": "d1.1", "node": "d1", "reason": "", "forced": false, "outcome": "completed",
+            "started": 1, "ended": 2, "phases": [], "legs": [], "readers_disconnected": 0, "viewers_left": 0,
+            "viewers_disconnected": 0,
+        });
+        let record: DrainRecord = serde_json::from_value(record).expect("valid");
+        let mut drain = FinishedDrain { node: record.node.clone(), at: record.ended, completed: false, details: None };
+        drain.describe(&record, &[]);
+        assert!(drain.completed);
+    }
 
     #[test]
     fn completed_and_cancelled_drains_are_detected_but_a_crash_is_not() {
