@@ -184,7 +184,7 @@ impl Api {
     pub fn for_member(&self, fleet: &FleetView, node: &NodeId) -> anyhow::Result<Self> {
         let Some(member) = fleet.members.iter().find(|member| member.node == *node) else {
             let known: Vec<&str> = fleet.members.iter().map(|member| member.node.as_str()).collect();
-            bail!("there is no node {node} in fleet {}; known nodes: {}", fleet.cluster, known.join(", "));
+            bail!("there is no node {node} in this fleet; its nodes are {}", known.join(", "));
         };
         // Keep the address that already works. The agent's advertised address may be reachable from other nodes only.
         if *node == fleet.seen_by {
@@ -284,7 +284,7 @@ impl Api {
         if response.status() == StatusCode::UNAUTHORIZED {
             let what =
                 if self.token.is_some() { "the agent rejected the token" } else { "this command requires a token" };
-            bail!("{what}; pass the value of http.token with --token-file or in MTXFLEET_TOKEN");
+            bail!("{what}; pass a copy of a node's /etc/mtxfleet/http.token with --token-file, or set MTXFLEET_TOKEN");
         }
         Ok(response)
     }
@@ -299,9 +299,13 @@ impl Api {
     }
 
     async fn send(&self, request: reqwest::RequestBuilder) -> anyhow::Result<Response> {
-        let hint =
-            || format!("cannot reach an agent at {}; set its address with --agent or MTXFLEET_AGENT", self.agent);
-        request.send().await.with_context(hint)
+        request.send().await.map_err(|error| {
+            let cause = anyhow::Error::new(error).root_cause().to_string();
+            anyhow::anyhow!(
+                "cannot reach an agent at {}: {cause}; check that it is running, or name another agent with --agent",
+                self.agent
+            )
+        })
     }
 
     fn url(&self, path: &str) -> String {
@@ -365,7 +369,7 @@ async fn successful(response: Response) -> anyhow::Result<Response> {
         Some(refusal) if status == StatusCode::CONFLICT => Err(Exit::Refused.with(refusal)),
         Some(busy) if is_temporary => Err(Exit::Busy.with(busy)),
         Some(error) => bail!("the agent returned {status}: {error}"),
-        None => bail!("the agent returned {status}"),
+        None => bail!("the agent returned {status}; check that the address is an agent's HTTP port, which is 8780 by default"),
     }
 }
 

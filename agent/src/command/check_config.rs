@@ -51,7 +51,7 @@ impl CheckConfig {
 
 /// Returns the overall result, which is printed as the last line.
 fn conclusion(config: &Config) -> String {
-    let node = format!("{} node {} of fleet {}", config.node.role, config.node.id, config.cluster.name);
+    let node = format!("{} node {} in the fleet \"{}\"", config.node.role, config.node.id, config.cluster.name);
     if !config.mixed_families(None).is_empty() {
         return format!("parses, but {node} and its peers cannot reach each other; correct the addresses noted above");
     }
@@ -79,7 +79,7 @@ mod tests {
         };
         assert_eq!(
             conclusion("10.0.0.7"),
-            "is valid: ingestion node a of fleet a, which does not take part in autoscaling"
+            "is valid: ingestion node a in the fleet \"a\", which does not take part in autoscaling"
         );
         assert!(conclusion("2001:db8::7").starts_with("parses, but ingestion node a"));
     }

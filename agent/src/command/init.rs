@@ -128,7 +128,8 @@ impl Init {
         let agent_toml = dir.join(AGENT_TOML);
         if agent_toml.exists() {
             bail!(
-                "{} already exists, so nothing was written; move it or choose another --directory",
+                "{} already exists, so nothing was written; to add another node to this machine, pass --second-node \
+                 with the other role, or choose another --directory",
                 agent_toml.display()
             );
         }

@@ -98,7 +98,7 @@ impl Reloader {
         self.own.send_replace(new.own.keys.clone());
         let (restarts, needs_restart) = changes.pending_restart.into_iter().partition::<Vec<_>, _>(|_| restarts);
         self.refused.send_replace(config_problems(&self.running.node.id, &new.own.differing, &needs_restart));
-        tracing::info!(taken = changes.applied.join(", "), "configuration reloaded");
+        tracing::info!(applied = changes.applied.join(", "), "configuration reloaded");
         restarts.iter().for_each(|key| tracing::info!("{key} changed; restarting the agent"));
         needs_restart.iter().for_each(|key| tracing::warn!("{key} changed and requires an agent restart"));
         Ok(ReloadView {

@@ -10,7 +10,7 @@ pub enum Blocker {
     #[error("{} has not acknowledged", .worker.describe())]
     Unacknowledged { worker: WorkerId },
     /// The load balancer has not polled again since it received the `drain` state.
-    #[error("load balancer {poller} has not polled again")]
+    #[error("load balancer {poller} has not confirmed the drain")]
     NotPolled { poller: String },
     /// A new session started too recently to conclude that the load balancers have stopped routing here.
     #[error("the last new session started only {session_ago_ms} ms ago")]
@@ -23,14 +23,14 @@ pub enum Blocker {
     #[error("{}", not_warm(.stream, .first_choice.as_ref()))]
     NotWarm { stream: StreamName, first_choice: Option<NodeId> },
     /// The leg is waiting for the previous batch to finish moving.
-    #[error("{} on {stream} is waiting for the previous batch", reader(.worker))]
+    #[error("{} is waiting for the previous batch", connection(.worker, .stream))]
     InNextBatch { worker: WorkerId, stream: StreamName },
     /// The leg was told to move and is still connected here.
-    #[error("{} on {stream} is moving", reader(.worker))]
+    #[error("{} is moving", connection(.worker, .stream))]
     Moving { worker: WorkerId, stream: StreamName },
     /// The worker reported that it cannot move. The drain retries and disconnects the leg at the deadline. `why` comes
     /// from the worker and can have any length.
-    #[error("{} on {stream} cannot move: {why:.200}", reader(.worker))]
+    #[error("{} cannot move: {why:.200}", connection(.worker, .stream))]
     CannotMove { worker: WorkerId, stream: StreamName, why: String },
     /// Readers without a leg ID are being disconnected.
     #[error("disconnecting {} that cannot be moved", counted(.left, "RTSP reader"))]
@@ -54,13 +54,13 @@ pub enum Blocker {
     #[error("{owner} has only just taken over {stream}")]
     OwnerIsNew { stream: StreamName, owner: NodeId },
     /// The worker was told to open a leg directly to the camera's next owner.
-    #[error("{} on {stream} is moving to {owner}", reader(.worker))]
+    #[error("{} is moving to {owner}", connection(.worker, .stream))]
     Bridging { worker: WorkerId, stream: StreamName, owner: NodeId },
     /// The worker reads from the next owner until its distribution node pulls the stream from that owner.
-    #[error("{} on {stream} is temporarily reading from the next owner", reader(.worker))]
+    #[error("{} is temporarily reading from the next owner", connection(.worker, .stream))]
     Bridged { worker: WorkerId, stream: StreamName },
     /// The worker was told to return to a distribution node.
-    #[error("{} on {stream} is returning to a distribution node", reader(.worker))]
+    #[error("{} is returning to a distribution node", connection(.worker, .stream))]
     Returning { worker: WorkerId, stream: StreamName },
     /// Another node still pulls the stream from this node.
     #[error("{node} still pulls {stream} from here")]
@@ -122,6 +122,13 @@ impl Blocker {
 /// A worker's own name needs no explanation, but the ID under which a load balancer reads does.
 fn reader(worker: &WorkerId) -> String {
     if worker.balancer().is_some() { worker.describe() } else { worker.to_string() }
+}
+
+fn connection(worker: &WorkerId, stream: &StreamName) -> String {
+    match worker.balancer() {
+        Some(balancer) => format!("the stream {stream} of load balancer {balancer}"),
+        None => format!("{worker} on {stream}"),
+    }
 }
 
 fn seconds(ms: u64) -> f64 {
