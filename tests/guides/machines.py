@@ -94,6 +94,7 @@ class Machine:
             "SDL_VIDEODRIVER": "dummy",
             "SDL_AUDIODRIVER": "dummy",
             "AWS_EC2_METADATA_DISABLED": "true",
+            "MTXFLEET_ASKS_THIS_MACHINE_ONLY": "true",
         }
         link = f"ip link add name v-{name} type veth peer name eth0 netns {self.init.pid}"
         subprocess.run(f"{link} && ip link set dev v-{name} master br0 up", shell=True, check=True)

@@ -28,22 +28,24 @@ from pathlib import Path
 import machines
 from machines import ROOT, Machine
 
+FLEET_WITH_CLIENTS = ["start/production.md", "connect/cameras.md", "connect/rtsp.md"]
 # Each scenario starts with new machines, and runs its pages in order.
 SCENARIOS = {
     "quick-start": ["start/quick-start.md"],
-    "fleet": [
-        "start/production.md",
-        "connect/cameras.md",
-        "connect/rtsp.md",
-        "connect/workers.md",
-        "connect/recordings.md",
-        "operate/users.md",
-        "operate/settings.md",
+    "drains": [
+        *FLEET_WITH_CLIENTS,
         "operate/monitoring.md",
         "../README.md",
         "operate/drain.md",
         "operate/troubleshooting.md",
         "operate/upgrade.md",
+    ],
+    "settings": [
+        *FLEET_WITH_CLIENTS,
+        "connect/workers.md",
+        "connect/recordings.md",
+        "operate/users.md",
+        "operate/settings.md",
         "operate/balancers.md",
         "operate/tls.md",
         "operate/backup.md",
@@ -53,6 +55,8 @@ SCENARIOS = {
     "local-cloud": ["operate/local-cloud.md"],
     "simulate": ["ref/simulate.md"],
 }
+# The camera, the viewer and the relay that these pages start stay connected for the pages that follow.
+KEEP_RUNNING = {"production.md", "rtsp.md"}
 STEP = re.compile(
     r"^(?P<indent> *)<!-- (?P<verb>run|start|save|output|check|screenshot)"
     r"(?: on (?P<machines>[\w -]+?))?(?:(?: as|:) (?P<argument>.+))? -->$"
@@ -60,6 +64,11 @@ STEP = re.compile(
     re.MULTILINE,
 )
 CREDENTIALS = re.compile(r"rtsps?://([\w.-]+):([^@\s]+)@")
+# Every simulated machine runs its commands as root, for whom Chromium's sandbox does not work.
+CHROMIUM_OPTIONS = (
+    "--headless --no-sandbox --disable-gpu --no-first-run --disable-background-networking --disable-component-update "
+    "--hide-scrollbars --window-size=1280,860 --timeout=10000"
+)
 # An IP camera at rtsp://admin:secret@10.1.1.20/stream1, which also serves stream2 to stream12.
 CAMERA = r"""
 cat >camera.yml <<END
@@ -117,8 +126,7 @@ class Scenario:
         for process, block, log in started:
             if process.poll() is not None:
                 raise RuntimeError(f"this command has exited:\n{block}{log.read_text(errors='replace')[-2000:]}")
-        if page.name != "production.md":
-            # The camera and the viewer of the production guide stay connected for the pages that follow it.
+        if page.name not in KEEP_RUNNING:
             for process, *_ in started:
                 os.killpg(process.pid, signal.SIGTERM)
         if self.write:
@@ -127,8 +135,7 @@ class Scenario:
             page.write_text(text)
 
     def screenshot(self, machine, url):
-        options = "--headless --no-sandbox --disable-gpu --hide-scrollbars --window-size=1280,860 --timeout=8000"
-        machine.run(f"chromium {options} --screenshot=status-page.png {url}")
+        machine.run(f"chromium {CHROMIUM_OPTIONS} --screenshot=status-page.png {url}")
         shutil.copy(machine.home / "status-page.png", ROOT / "docs/status-page.png")
 
 
