@@ -122,7 +122,10 @@ pub(crate) enum Command {
     /// Reload an agent's configuration.
     Reload(NodeArgs),
     /// Print a shell completion script.
-    Completions { shell: clap_complete::Shell },
+    Completions {
+        /// The shell for which to print the script.
+        shell: clap_complete::Shell,
+    },
     /// Generate manual pages for all commands.
     Man(man::Man),
     /// Print the OpenAPI document of the agent's HTTP API.

@@ -369,7 +369,9 @@ async fn successful(response: Response) -> anyhow::Result<Response> {
         Some(refusal) if status == StatusCode::CONFLICT => Err(Exit::Refused.with(refusal)),
         Some(busy) if is_temporary => Err(Exit::Busy.with(busy)),
         Some(error) => bail!("the agent returned {status}: {error}"),
-        None => bail!("the agent returned {status}; check that the address is an agent's HTTP port, which is 8780 by default"),
+        None => bail!(
+            "the agent returned {status}; check that the address is an agent's HTTP port, which is 8780 by default"
+        ),
     }
 }
 

@@ -43,7 +43,7 @@ fn split_shell(line: &str) -> Vec<Vec<String>> {
             _ if inner > 0 => {}
             _ if quote == Some(character) => quote = None,
             '\'' | '"' if quote.is_none() => quote = Some(character),
-            '|' | '&' | ';' | '>' if quote.is_none() => all.push(vec![String::new()]),
+            '|' | '&' | ';' | '>' | '\n' if quote.is_none() => all.push(vec![String::new()]),
             _ if quote.is_none() && character.is_whitespace() => command.push(String::new()),
             _ => mode.push(character),
         }
@@ -58,7 +58,8 @@ fn refused(line: &str, mentioned: bool) -> Vec<String> {
     let may_lack = mentioned || line.contains("$(");
     let mut refused = Vec::new();
     for command in split_shell(line) {
-        let args: Vec<&str> = command.iter().map(String::as_str).collect();
+        // The manual's loops use this variable for a node's name.
+        let args: Vec<&str> = command.iter().map(|word| if word == "$node" { "m1" } else { word.as_str() }).collect();
         let args = match &args[..] {
             ["ssh", _, rest @ ..] | ["sudo", rest @ ..] => rest,
             all => all,

@@ -32,7 +32,7 @@ fn row(argument: &Arg) -> String {
     let mut description = text(argument.get_long_help().or(argument.get_help()));
     let takes_value = argument.get_action().takes_values();
     let values: Vec<_> = argument.get_possible_values().iter().map(|value| format!("`{}`", value.get_name())).collect();
-    if takes_value && !values.is_empty() {
+    if takes_value && !values.is_empty() && !argument.is_hide_possible_values_set() {
         _ = write!(description, " [values: {}]", values.join(", "));
     }
     if let Some(default) = argument.get_default_values().first().filter(|default| takes_value && !default.is_empty()) {
@@ -45,5 +45,5 @@ fn row(argument: &Arg) -> String {
 }
 
 fn text(help: Option<&StyledStr>) -> String {
-    help.map(|help| help.to_string().replace('\n', " ")).unwrap_or_default()
+    help.map(|help| help.to_string().split_whitespace().collect::<Vec<_>>().join(" ")).unwrap_or_default()
 }

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_node::drain::summary;
-use mtxfleet_wire::{BalancerRecord, DrainOutcome, DrainRecord, DrainView, Liveness, MemberView, NodeId, NodeState, UnixMillis};
+use mtxfleet_wire::{
+    BalancerRecord, DrainOutcome, DrainRecord, DrainView, Liveness, MemberView, NodeId, NodeState, UnixMillis,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
