@@ -13,6 +13,7 @@ use mtxfleet_fleet_settings::{History, Version};
 use mtxfleet_wire::{NodeId, ProblemReport};
 use tokio::sync::{mpsc, watch};
 
+use crate::adapter::diagnostics::Finder;
 use crate::node::problems::kinds;
 
 /// The key of the Secret.
@@ -68,6 +69,20 @@ impl SecretStore {
     }
 }
 
+/// Corrects the reason for `settings_missing` while the Secret is unreadable. The settings may be safe in the Secret, so
+/// the operator must not be advised to create new ones.
+pub fn explain_missing(missing: Finder, problems: watch::Receiver<Vec<ProblemReport>>) -> Finder {
+    Box::new(move || {
+        let mut reports = missing();
+        if !problems.borrow().is_empty() {
+            for report in &mut reports {
+                report.subject.why = "cannot read them from the Kubernetes Secret; fix kubernetes_api first".to_owned();
+            }
+        }
+        reports
+    })
+}
+
 /// Returns the new contents of the Secret, or `None` if it is up to date.
 fn update(stored: &History, local: &History) -> serde_json::Result<Option<Vec<u8>>> {
     let mut merged = stored.clone();
@@ -103,6 +118,16 @@ mod tests {
         for local in [&empty, &first, &second] {
             assert_eq!(written(&second, local), None);
         }
+    }
+
+    #[test]
+    fn unreadable_secret_is_the_reason_for_missing_settings() {
+        let problems = watch::Sender::default();
+        let missing: Finder = Box::new(|| vec![kinds::SETTINGS_MISSING.found("a", "a new fleet")]);
+        let finder = explain_missing(missing, problems.subscribe());
+        assert_eq!(finder()[0].subject.why, "a new fleet");
+        problems.send_replace(vec![kinds::KUBERNETES_API.found("a", "403")]);
+        assert!(finder()[0].subject.why.contains("Kubernetes Secret"));
     }
 
     #[test]

@@ -103,14 +103,16 @@ impl Configuration {
             tokio::spawn(file.watch(config.node.id.clone(), check(wiring), self.history.subscribe(), problems));
         }
         let (restored_sender, restored) = mpsc::channel(1);
+        let marker = wiring.path.with_file_name(missing::MARKER);
+        let mut missing = missing::finder(self.history.subscribe(), wiring.snapshot.subscribe(), &marker);
         if let Some(secret) = self.secret.clone() {
             let (node, history, problems) =
                 (config.node.id.clone(), self.history.subscribe(), watch::Sender::default());
             wiring.add_problem_source(problems.subscribe());
+            missing = secret_store::explain_missing(missing, problems.subscribe());
             tokio::spawn(SecretStore { secret, node, history, restored: restored_sender, problems }.run());
         }
-        let marker = wiring.path.with_file_name(missing::MARKER);
-        wiring.finders.push(missing::finder(self.history.subscribe(), wiring.snapshot.subscribe(), &marker));
+        wiring.finders.push(missing);
         let scratch = (config.node.role == Role::Ingestion).then(|| config.node.state_dir.clone());
         let redis = fleet.registry.as_ref().map(|registry| Store::Redis(registry.settings_copy()));
         let (found, copies) = mpsc::channel(1);
