@@ -20,7 +20,7 @@ services:
     network_mode: host
     restart: always
     # `docker compose stop` and `down` drain the node. MediaMTX stops afterwards, because the agent depends on it.
-    command: mtxfleet agent --drain-on-sigterm 110s
+    command: tini -- mtxfleet agent --drain-on-sigterm 110s
     stop_grace_period: 2m
     depends_on:
       - mediamtx

@@ -38,7 +38,7 @@ ingestion:
   replicas: 2
   # Requests and limits of the agent and MediaMTX containers. CPU usage is measured against the CPU limit.
   agentResources:
-    requests: {cpu: 25m, memory: 64Mi}
+    requests: {cpu: 50m, memory: 64Mi}
   mediamtxResources:
     requests: {cpu: 100m, memory: 128Mi}
   # The volume source for the rolling recording, for example a generic ephemeral volume. Defaults to an emptyDir.
@@ -51,7 +51,7 @@ ingestion:
 distribution:
   replicas: 2
   agentResources:
-    requests: {cpu: 25m, memory: 64Mi}
+    requests: {cpu: 50m, memory: 64Mi}
   mediamtxResources:
     requests: {cpu: 100m, memory: 128Mi}
   podAnnotations: {}
@@ -84,8 +84,9 @@ balancer:
   # HLS and WHEP over TLS only.
   tlsSecret: ""
   extraArgs: []
+  # All RTSP and HLS traffic passes through the balancers.
   resources:
-    requests: {cpu: 100m, memory: 128Mi}
+    requests: {cpu: 200m, memory: 128Mi}
   podAnnotations: {}
   nodeSelector: {}
   tolerations: []

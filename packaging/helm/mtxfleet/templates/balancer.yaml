@@ -74,10 +74,12 @@ spec:
             httpGet: {path: /readyz, port: health}
             periodSeconds: 2
             timeoutSeconds: 5
+          # A restart disconnects every client, so a balancer that is only overloaded gets a minute to recover.
           livenessProbe:
             httpGet: {path: /livez, port: health}
             periodSeconds: 10
             timeoutSeconds: 5
+            failureThreshold: 6
           volumeMounts:
             - {name: credentials, mountPath: /run/secrets/mtxfleet, readOnly: true}
             {{- if $values.tlsSecret }}

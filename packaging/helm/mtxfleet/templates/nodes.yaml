@@ -82,8 +82,9 @@ spec:
         - name: agent
           image: {{ $image | quote }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
-          # The rest of the grace period is for leaving the member list and stopping MediaMTX.
-          command: [mtxfleet, agent, --drain-on-sigterm={{ sub $nodes.terminationGracePeriodSeconds 8 }}s]
+          # The rest of the grace period is for leaving the member list and stopping MediaMTX. tini reaps the relay
+          # processes that outlive a restart of the agent.
+          command: [tini, --, mtxfleet, agent, --drain-on-sigterm={{ sub $nodes.terminationGracePeriodSeconds 8 }}s]
           env:
             - name: MTXFLEET_NODE_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -117,7 +118,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
           volumeMounts:
-            - {name: config, mountPath: /etc/mtxfleet, readOnly: true}
+            # The kubelet does not update a subPath. Otherwise, the old pods of a rollout would reload the new pods' file.
+            - {name: config, mountPath: /etc/mtxfleet/agent.toml, subPath: agent.toml, readOnly: true}
             - {name: credentials, mountPath: /run/secrets/mtxfleet, readOnly: true}
             - {name: settings, mountPath: /run/secrets/settings, readOnly: true}
             - {name: api-access, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
