@@ -63,8 +63,9 @@ class Cluster:
         wait_for("the default service account", lambda: "default" in self.kubectl("get", "serviceaccounts"))
 
     def helm(self, command, values):
-        reuse = ["--reuse-values"] if command == "upgrade" else []
-        return self.run("helm", command, RELEASE, str(CHART), "--values=-", *reuse, stdin=json.dumps(values))
+        own = [f"--values={self.options.values}"] if self.options.values else []
+        earlier = ["--reuse-values"] if command == "upgrade" else own
+        return self.run("helm", command, RELEASE, str(CHART), *earlier, "--values=-", stdin=json.dumps(values))
 
     def mtxfleet(self, *arguments, check=True):
         pod = self.pods("ingestion")[0]["metadata"]["name"]
@@ -122,8 +123,11 @@ class Load:
             command = ["mtxfleet", "relay", f"--cluster={RELEASE}", agents, "--metrics=0.0.0.0:9101"]
             env = environment(MTXFLEET_UPSTREAM=viewer_url, MTXFLEET_WORKER_TOKEN=cluster.credential("worker.token"))
             containers.append({"name": "relay", "image": options.image, "command": command, "env": env})
+        # Without a CPU request, the clients would be the first to stall on a busy node.
+        resources = {"requests": {"cpu": "100m"}}
+        common = {"imagePullPolicy": "IfNotPresent", "securityContext": RESTRICTED, "resources": resources}
         spec = {
-            "containers": [{**c, "imagePullPolicy": "IfNotPresent", "securityContext": RESTRICTED} for c in containers],
+            "containers": [{**container, **common} for container in containers],
             "volumes": [{"name": "load", "configMap": {"name": "load"}}],
             "terminationGracePeriodSeconds": 1,
         }

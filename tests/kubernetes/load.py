@@ -6,7 +6,9 @@ Clients reconnect immediately, as a typical retry loop does. The test controls t
     /stats             the counters since the previous request
     /extra?count=N     run N additional cameras that have no readers
     /api?open=0|1      block or allow the TCP proxy on port 6443, which leads to the Kubernetes API server
-    /objects           the names and sizes of the objects in the mock bucket on port 9000
+    /frame             the number of the cameras' current frame
+    /unarchived?first=A&last=B
+                       how many of the cameras' frames from A until B are missing from the mock bucket on port 9000
 """
 
 import asyncio
@@ -185,16 +187,23 @@ class Storage:
 
     def __init__(self):
         self.sizes = {}
+        # The numbers of the intact frames in each stream's segments.
+        self.frames = collections.defaultdict(set)
 
     async def handle(self, reader, writer):
         with contextlib.closing(writer), contextlib.suppress(*FAILURES):
             head = (await reader.readuntil(b"\r\n\r\n")).decode()
             length = re.search(r"(?im)^content-length: *(\d+)", head)
-            size = len(await reader.readexactly(int(length[1]) if length else 0))
-            status, body = self.respond(head, size)
+            status, body = self.respond(head, await reader.readexactly(int(length[1]) if length else 0))
             writer.write(f"HTTP/1.0 {status}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
 
-    def respond(self, head, size):
+    def store(self, key, content):
+        self.sizes[key], stream = len(content), key.split("/")[0]
+        for match in re.finditer(rb"[\x41\x65]\x88([0-9a-f]{16})", content):
+            if content.startswith(frame(stream, number := int(match[1], 16)), match.start()):
+                self.frames[stream].add(number)
+
+    def respond(self, head, content):
         method, target = head.split()[:2]
         url = urllib.parse.urlsplit(target)
         if url.path == "/credentials":
@@ -203,7 +212,7 @@ class Storage:
         if "Credential=POD/" not in head:
             return "403 Forbidden", "<Error><Code>AccessDenied</Code></Error>"
         if method == "PUT":
-            self.sizes[url.path.removeprefix("/bucket/")] = size
+            self.store(url.path.removeprefix("/bucket/"), content)
             return "200 OK", ""
         query = dict(urllib.parse.parse_qsl(url.query))
         if "list-type" not in query:
@@ -238,8 +247,11 @@ class Control:
             self.api_is_open = query["open"] == "1"
             for connection in self.api_connections:
                 connection.close()
-        elif path == "/objects":
-            return self.storage.sizes
+        elif path == "/frame":
+            return current_frame()
+        elif path == "/unarchived":
+            numbers = set(range(int(query["first"]), int(query["last"])))
+            return sum(len(numbers - self.storage.frames[f"cam{n}"]) for n in range(int(os.environ["CAMERAS"])))
         elif path == "/stats":
             behind = sum(number is None or current_frame() - number > 2 * FPS for number in positions.values())
             stats = {"behind": behind, "counters": dict(counters)}

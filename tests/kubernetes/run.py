@@ -16,6 +16,8 @@ from cluster import RELEASE, RESTRICTED, TIMEOUT, Cluster, Load, environment, wa
 
 ROLES = ("ingestion", "distribution")
 FIRST_FRAME_GOAL = 60
+# The pods must never use the identity of a cloud machine that runs the test.
+NO_METADATA = environment(AWS_EC2_METADATA_DISABLED="true")
 
 
 class Test:
@@ -26,7 +28,7 @@ class Test:
 
     def report(self, event, passed, details):
         self.results.append({"event": event, "passed": passed, "details": details})
-        print(f"{'ok  ' if passed else 'FAIL'} {event}: {details}", flush=True)
+        print(f"{time.strftime('%T')} {'ok  ' if passed else 'FAIL'} {event}: {details}", flush=True)
 
     def report_frames(self, event, lossless=("viewer", "worker"), connected=("camera", "viewer", "worker"), load=None):
         """Reports the clients' counters since the previous report, and checks those of the given kinds of client."""
@@ -56,6 +58,7 @@ class Test:
             "image": {"repository": repository, "tag": tag},
             "redis": {"image": self.options.redis_image},
             "nodes": {
+                "extraEnv": NO_METADATA,
                 "hostAliases": [{"ip": proxy, "hostnames": ["kubernetes.default.svc"]}],
                 "config": {"kubernetes": {"api_url": "https://kubernetes.default.svc:6443"}},
             },
@@ -112,7 +115,9 @@ class Test:
     def force(self):
         def reported_loss():
             metrics = self.load.get("/metrics", port=9101) if self.options.workers else ""
-            return sum(map(float, re.findall(r"(?m)^mtxfleet_worker_missed_frames_total\S* (\S+)", metrics)))
+            # A gap is reported in packets if their sequence numbers are known, and otherwise in frames.
+            counts = re.findall(r"(?m)^mtxfleet_worker_(?:missed_frames|lost_packets)_total\S* (\S+)", metrics)
+            return sum(map(float, counts))
 
         before = reported_loss()
         kill = ("delete", "pod", "--force", "--grace-period=0")
@@ -121,8 +126,8 @@ class Test:
         lost, reported = totals["worker"]["lost"], reported_loss() - before
         self.report(
             "workers in forced deletions",
-            not lost or reported > 0,
-            f"{lost} frames lost, {reported:.0f} reported as missed",
+            reported >= lost,
+            f"{lost} frames lost, {reported:.0f} frames or packets reported as missing",
         )
 
     def settings(self):
@@ -160,19 +165,23 @@ class Test:
 
     def archive(self):
         token = "/var/run/secrets/kubernetes.io/serviceaccount/token"
-        identity = environment(
+        identity = NO_METADATA + environment(
             AWS_CONTAINER_CREDENTIALS_FULL_URI="http://load:9000/credentials",
             AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=token,
         )
         self.cluster.helm("upgrade", {"archive": {"url": "http://load:9000/bucket"}, "nodes": {"extraEnv": identity}})
         self.cluster.wait_until_stable(*ROLES)
+        first = self.load.get("/frame")
+        time.sleep(5)
+        last = self.load.get("/frame")
         for pod in self.cluster.pod_names("ingestion"):
             self.cluster.kubectl("delete", "pod", pod)
             self.cluster.wait_until_stable("ingestion")
-        objects = [name for name in json.loads(self.load.get("/objects")) if name.endswith(".mp4")]
-        streams = {name.split("/")[0] for name in objects}
-        details = f"{len(objects)} segments of {len(streams)} cameras, signed with the pod's identity"
-        self.report("archive of deleted ingestion pods", len(streams) == self.options.cameras, details)
+        missing = json.loads(self.load.get(f"/unarchived?first={first}&last={last}"))
+        frames = (int(last) - int(first)) * self.options.cameras
+        self.report(
+            "archive of deleted ingestion pods", missing == 0, f"{missing} of their last {frames} frames missing"
+        )
         self.report_frames("helm upgrade that enables the archive, and 2 deletions")
 
     def balancers(self):
@@ -301,6 +310,7 @@ def parse_options():
     parser.add_argument("--image", required=True, help="the mtxfleet image, as NAME:TAG")
     parser.add_argument("--client-image", default="docker.io/library/python:3.12-slim", help="an image with python3")
     parser.add_argument("--redis-image", default="docker.io/library/redis:7.4-alpine", help="an image with Redis")
+    parser.add_argument("--values", help="a file with additional Helm values, such as imagePullSecrets")
     parser.add_argument("--cameras", type=int, default=10, help="publishing cameras")
     parser.add_argument("--viewers", type=int, default=20, help="RTSP viewers")
     parser.add_argument("--workers", type=int, default=4, help="workers, at most one for each camera")
