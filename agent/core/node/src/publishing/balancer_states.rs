@@ -20,6 +20,9 @@ const MIN_AGE_DIFFERENCE: Duration = Duration::from_secs(60);
 /// An operator who replaces a balancer runs both for a few minutes. If they overlap for longer, both are needed.
 const MAX_OVERLAP: Duration = Duration::from_secs(600);
 
+/// A balancer that fails soon after another was added looks like one that was replaced. It is reported for this long.
+const UNCERTAIN_REPORT_DURATION: Duration = Duration::from_secs(600);
+
 /// Pollers choose their own names, so their number must be bounded.
 const MAX_BALANCERS: usize = 64;
 
@@ -35,8 +38,10 @@ impl Reported {
         now.since(self.last) < DOWN_AFTER
     }
 
-    fn replaces(&self, old: &Self) -> bool {
-        self.first > old.last || self.first >= old.first + MIN_AGE_DIFFERENCE && self.first + MAX_OVERLAP >= old.last
+    fn replaces(&self, old: &Self, now: Mono) -> bool {
+        let overlapped = self.first >= old.first + MIN_AGE_DIFFERENCE && self.first + MAX_OVERLAP >= old.last;
+        let may_have_failed = old.state == BalancerState::Serving && now.since(old.last) < UNCERTAIN_REPORT_DURATION;
+        self.first > old.last || overlapped && !may_have_failed
     }
 }
 
@@ -80,7 +85,7 @@ impl BalancerStates {
             if known.is_polling(now) {
                 found.extend((known.state == BalancerState::Stopped).then(|| kinds::BALANCER_STOPPED.found(name, "")));
             } else if known.state != BalancerState::Drained && now.since(known.last) < REMEMBERED_FOR {
-                match replacements.iter().position(|new| new.replaces(known)) {
+                match replacements.iter().position(|new| new.replaces(known, now)) {
                     Some(index) => _ = replacements.swap_remove(index),
                     None => found.push(kinds::BALANCER_DOWN.found(name, "")),
                 }
@@ -130,6 +135,19 @@ mod tests {
         states.record(at(0), "b", Serving);
         states.record(at(30), "c", Serving);
         assert_eq!(problems(&states, 30), ["balancer_down b"]);
+    }
+
+    #[test]
+    fn balancer_that_dies_soon_after_another_was_added_is_reported_for_a_while() {
+        for (state, expected) in [(Serving, &["balancer_down old"][..]), (Stopped, &[])] {
+            let mut states = BalancerStates::default();
+            for (seconds, name, state) in [(0, "old", Serving), (90, "new", Serving), (120, "old", state), (130, "new", Serving)] {
+                states.record(at(seconds), name, state);
+            }
+            assert_eq!(problems(&states, 130), expected);
+            states.record(at(720), "new", Serving);
+            assert!(problems(&states, 720).is_empty());
+        }
     }
 
     #[test]
