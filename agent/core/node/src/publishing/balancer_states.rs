@@ -141,7 +141,9 @@ mod tests {
     fn balancer_that_dies_soon_after_another_was_added_is_reported_for_a_while() {
         for (state, expected) in [(Serving, &["balancer_down old"][..]), (Stopped, &[])] {
             let mut states = BalancerStates::default();
-            for (seconds, name, state) in [(0, "old", Serving), (90, "new", Serving), (120, "old", state), (130, "new", Serving)] {
+            for (seconds, name, state) in
+                [(0, "old", Serving), (90, "new", Serving), (120, "old", state), (130, "new", Serving)]
+            {
                 states.record(at(seconds), name, state);
             }
             assert_eq!(problems(&states, 130), expected);

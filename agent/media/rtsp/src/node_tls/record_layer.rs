@@ -71,7 +71,7 @@ impl std::fmt::Debug for TlsSnapshot {
     }
 }
 
-/// A protocol error, with the alert that tells the node about it. An alert from the node gets no reply.
+/// A protocol error, with the alert to send to the node. An alert from the node gets no reply.
 struct Violation(Option<u8>, String);
 
 impl Violation {
