@@ -40,21 +40,27 @@ struct Handover {
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Protocol {
-    Rtsp {
-        announce: Vec<u8>,
-        setups: Vec<(Vec<u8>, u8)>,
-        record: Vec<u8>,
-        /// The session ID that the camera uses.
-        session: Option<String>,
-        node_session: Option<String>,
-    },
-    Rtmp {
-        path: String,
-        setup: Vec<u8>,
-        headers: Vec<mtxfleet_rtmp::Message>,
-        chunks: ChunkReader,
-        node_chunks: Option<ChunkReader>,
-    },
+    Rtsp(RtspState),
+    Rtmp(RtmpState),
+}
+
+#[derive(Serialize, Deserialize)]
+struct RtspState {
+    announce: Vec<u8>,
+    setups: Vec<(Vec<u8>, u8)>,
+    record: Vec<u8>,
+    /// The session ID that the camera uses.
+    session: Option<String>,
+    node_session: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct RtmpState {
+    path: String,
+    setup: Vec<u8>,
+    headers: Vec<mtxfleet_rtmp::Message>,
+    chunks: ChunkReader,
+    node_chunks: Option<ChunkReader>,
 }
 
 /// The unparsed bytes from the node. A process of an earlier release accepts only the plain form, so it never takes over
@@ -87,20 +93,20 @@ impl Held {
         let (now, handshake) = (self.now, &self.handshake);
         let Buffers { ring, answers, .. } = &self.buffers;
         let protocol = match (&handshake.requests, &self.input) {
-            (Requests::Rtsp(requests), Input::Rtsp(input)) => Protocol::Rtsp {
+            (Requests::Rtsp(requests), Input::Rtsp(input)) => Protocol::Rtsp(RtspState {
                 announce: request_bytes(&requests.announce),
                 setups: requests.setups.iter().map(|(setup, channel)| (request_bytes(setup), *channel)).collect(),
                 record: request_bytes(&requests.record),
                 session: input.session.clone(),
                 node_session: leg.connection.session.clone(),
-            },
-            (Requests::Rtmp(setup), Input::Rtmp(input)) => Protocol::Rtmp {
+            }),
+            (Requests::Rtmp(setup), Input::Rtmp(input)) => Protocol::Rtmp(RtmpState {
                 path: handshake.path.clone(),
                 setup: setup.clone(),
                 headers: input.kept_messages(ring.end()).cloned().collect(),
                 chunks: input.chunks.clone(),
                 node_chunks: leg.connection.chunks.clone(),
-            },
+            }),
             _ => return Err(io::Error::other("the handshake and the input use different protocols")),
         };
         let handover = Handover {
@@ -136,7 +142,7 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: HandoverCo
     connection.read = node_read[..].into();
     let mut user = handover.user;
     let (path, input, requests) = match handover.protocol {
-        Protocol::Rtsp { announce, setups, record, session, node_session } => {
+        Protocol::Rtsp(RtspState { announce, setups, record, session, node_session }) => {
             let setups = setups.iter().map(|(setup, channel)| Ok((request(setup)?, *channel)));
             let requests = Box::new(RtspRequests {
                 announce: request(&announce)?,
@@ -153,7 +159,7 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: HandoverCo
                 Requests::Rtsp(requests),
             )
         }
-        Protocol::Rtmp { path, setup, headers, chunks, node_chunks } => {
+        Protocol::Rtmp(RtmpState { path, setup, headers, chunks, node_chunks }) => {
             connection.chunks = node_chunks;
             (path, Input::Rtmp(RtmpInput::new(chunks, headers)), Requests::Rtmp(setup))
         }
