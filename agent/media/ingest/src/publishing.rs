@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::BytesMut;
 use mtxfleet_rtsp::node::{self, Node};
 use mtxfleet_rtsp::{
-    AuthFailures, ConnectionGuard, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Socket, Successor, Tickets,
+    AuthFailures, Fallback, HandoverConnection, KeyframeClock, Load, Sessions, Slot, Socket, Successor, Tickets,
     Unprotected,
 };
 use mtxfleet_wire::{Mono, NodeId};
@@ -142,11 +142,11 @@ impl Publishing {
         lock(&self.cameras).get(path).map(|state| state.keyframes.clone())
     }
 
-    /// Counts a camera that cannot be held, and lists it until the result is dropped.
-    pub(crate) fn report_unprotected(&self, client: SocketAddr, path: &str, why: &'static str) -> ConnectionGuard {
+    /// Counts a camera that cannot be held, and returns its entry for the list of unprotected clients.
+    pub(crate) fn report_unprotected(&self, client: SocketAddr, path: &str, why: &'static str) -> Fallback {
         self.counters().passed_on += 1;
         tracing::info!(%client, path, why, "cannot hold this camera, so it will be disconnected when its node drains or fails");
-        self.unprotected.add(path, true, why)
+        Fallback::new(path, true, why)
     }
 
     pub(crate) fn counters(&self) -> MutexGuard<'_, Status> {

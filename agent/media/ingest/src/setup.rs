@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::BytesMut;
 use mtxfleet_rtsp::message::{Headers as _, interleaved, read_raw};
 use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::{ConnectionGuard, Slot, Socket, Splice, path, request_bytes, unavailable, user_of};
+use mtxfleet_rtsp::target::Target;
+use mtxfleet_rtsp::{ConnectionGuard, Fallback, Slot, Socket, Splice, path, request_bytes, unavailable, user_of};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout};
@@ -40,9 +41,10 @@ pub(crate) async fn serve(
     address: SocketAddr,
     slot: &Slot,
 ) -> io::Result<()> {
-    let splice = async |client: Socket, node: Connection, read: &[&[u8]]| {
+    let splice = async |client: Socket, node: Connection, read: &[&[u8]], fallback: Option<Fallback>| {
         let splice = Splice { client, node: node.socket, for_node: read.concat()[..].into(), for_client: node.read };
-        splice.run_in(slot, &publishing.settings.successor).await
+        let listed = fallback.map(|fallback| (&publishing.unprotected, fallback));
+        splice.run_in(slot, &publishing.settings.successor, listed).await
     };
     let mut read = BytesMut::new();
     // Data that does not parse as RTSP may be RTSP over HTTP, so let a node handle it.
@@ -64,12 +66,19 @@ pub(crate) async fn serve(
         let (request, bytes) = match message {
             Ok(Some((Message::Request(request), bytes))) => (request, bytes),
             Ok(None) => return Ok(()),
-            Ok(Some((_, bytes))) => return splice(client, node, &[&bytes, &read]).await,
+            Ok(Some((_, bytes))) => {
+                let fallback = Fallback::new(&path, true, "it sent packets before RECORD");
+                return splice(client, node, &[&bytes, &read], Some(fallback)).await;
+            }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 // RTSP over HTTP uses two connections that must reach the same node. They are not counted, because the
                 // first could push the node over its load limit and divert the second.
                 node._counted = ConnectionGuard::default();
-                return splice(client, node, &[&read]).await;
+                let reason = "it tunnels RTSP to the port for cameras, or the balancer cannot parse its requests";
+                // The POST connection of a tunnel belongs to the same client as its GET connection.
+                let fallback = (!read.starts_with(b"POST "))
+                    .then(|| Fallback::new(&Target::of_first_line(&read).path, true, reason));
+                return splice(client, node, &[&read], fallback).await;
             }
             Err(error) => return Err(error),
         };
@@ -83,10 +92,10 @@ pub(crate) async fn serve(
             Some(setup) => (setup.for_node.clone(), request_bytes(&setup.for_node)[..].into()),
             None => (request, bytes),
         };
-        match request.method() {
-            Method::Describe | Method::Play => return splice(client, node, &[&bytes, &read]).await,
-            Method::Setup if !is_announced => return splice(client, node, &[&bytes, &read]).await,
-            _ => {}
+        let method = request.method();
+        if matches!(method, Method::Describe | Method::Play) || method == Method::Setup && !is_announced {
+            let fallback = Fallback::new(&Target::of(&request).path, false, "it reads from the port for cameras");
+            return splice(client, node, &[&bytes, &read], Some(fallback)).await;
         }
         // MediaMTX authenticates a publisher only at ANNOUNCE.
         let is_announce = *request.method() == Method::Announce;
@@ -119,8 +128,8 @@ pub(crate) async fn serve(
                 }
                 let (Some(announce), None) = (accepted.announce, accepted.cannot_be_held) else {
                     let why = accepted.cannot_be_held.unwrap_or("the camera sent no ANNOUNCE");
-                    let _reported = publishing.report_unprotected(address, self::path(&request), why);
-                    return splice(client, node, &[&read]).await;
+                    let fallback = publishing.report_unprotected(address, self::path(&request), why);
+                    return splice(client, node, &[&read], Some(fallback)).await;
                 };
                 let path = self::path(&announce).to_owned();
                 let requests = Box::new(RtspRequests { announce, setups: accepted.setups, record: request, is_srtp });

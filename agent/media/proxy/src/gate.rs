@@ -19,7 +19,7 @@ use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::sdp::Description;
 use mtxfleet_rtsp::target::Target;
 use mtxfleet_rtsp::{
-    AuthFailures, ConnectionGuard, HANDSHAKE_TIMEOUT, HandoverConnection, HandoverKind, SessionInfo, Sessions, Slot,
+    AuthFailures, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT, HandoverConnection, HandoverKind, SessionInfo, Sessions, Slot,
     Socket, Splice, Successor, Unprotected, request_bytes, unavailable, user_of,
 };
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
@@ -90,16 +90,9 @@ enum Route {
     },
 }
 
-/// Describes a client that has no protection from a drain.
-struct Fallback {
-    path: String,
-    publishes: bool,
-    reason: &'static str,
-}
-
 impl Route {
     fn direct(node: NodeLink, target: &Target, publishes: bool, reason: &'static str) -> Self {
-        let fallback = is_viewer(target).then(|| Fallback { path: target.path.clone(), publishes, reason });
+        let fallback = is_viewer(target).then(|| Fallback::new(&target.path, publishes, reason));
         Self::Node { node: Box::new(node), fallback }
     }
 }
@@ -155,7 +148,7 @@ impl Gate {
                 Ok(None) => return Ok(None),
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     let reason = unparsed_reason(&client.read).ok_or(error)?;
-                    let target = target_of_first_line(&client.read);
+                    let target = Target::of_first_line(&client.read);
                     let node = self.connect(connected, &target, client, &[]).await?;
                     return Ok(node.map(|node| Route::direct(node, &target, false, reason)));
                 }
@@ -271,17 +264,7 @@ impl Gate {
     async fn forward(&self, client: Client, node: NodeLink, fallback: Option<Fallback>) -> io::Result<()> {
         self.totals.passed.fetch_add(1, Relaxed);
         let splice = Splice { client: client.socket, node: node.link, for_node: client.read, for_client: node.read };
-        let reporting = async {
-            client.slot.until_authenticated().await;
-            let _counted =
-                fallback.map(|Fallback { path, publishes, reason }| self.unprotected.add(&path, publishes, reason));
-            std::future::pending().await
-        };
-        tokio::select! {
-            biased;
-            result = reporting => result,
-            result = splice.run_in(&client.slot, &self.successor) => result,
-        }
+        splice.run_in(&client.slot, &self.successor, fallback.map(|fallback| (&self.unprotected, fallback))).await
     }
 }
 
@@ -348,13 +331,6 @@ fn unparsed_reason(bytes: &[u8]) -> Option<&'static str> {
         return Some("it tunnels RTSP through a WebSocket");
     }
     bytes.windows(9).any(|part| part == b" RTSP/1.0").then_some("the balancer cannot parse its requests")
-}
-
-fn target_of_first_line(bytes: &[u8]) -> Target {
-    let url = String::from_utf8_lossy(bytes.split(|byte| *byte == b' ').nth(1).unwrap_or_default());
-    // The authority may hold a password, and the query a token.
-    let path = url.split_once("://").map_or(&*url, |(_, rest)| rest.split_once('/').map_or("", |(_, path)| path));
-    Target { path: path.split('?').next().unwrap_or_default().trim_matches('/').to_owned(), ..Target::default() }
 }
 
 #[cfg(test)]

@@ -283,10 +283,10 @@ impl Server {
     }
 
     async fn take_over_splice(&self, call: HandoverConnection) -> io::Result<()> {
-        let mut splice = Splice::take_over(call).await?;
+        let (mut splice, fallback) = Splice::take_over(call).await?;
         let peer = transfer::tcp_mut(&mut splice.node).and_then(|node| node.peer_addr().ok());
         let _counted = peer.and_then(|peer| self.gate.nodes.count_connection_to(peer));
-        splice.run(&self.gate.successor).await
+        splice.run(&self.gate.successor, fallback.map(|fallback| (&self.gate.unprotected, fallback))).await
     }
 }
 

@@ -62,7 +62,7 @@ pub use tickets::Tickets;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
-pub use unprotected::Unprotected;
+pub use unprotected::{Fallback, Unprotected};
 
 /// Returns the 503 response for a client that gets no node or no connection slot. `request` is what the client has sent.
 pub fn unavailable(request: &[u8]) -> Vec<u8> {

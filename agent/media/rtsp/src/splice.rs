@@ -9,13 +9,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::threads::{self, MediaThread};
-use crate::{HandoverConnection, HandoverKind, Slot, Socket, Successor, TlsSnapshot, header_value, transfer};
+use crate::{Fallback, HandoverConnection, HandoverKind, Slot, Socket, Successor, TlsSnapshot, Unprotected, header_value, transfer};
 
 const READ_SIZE: usize = 32 * 1024;
 
@@ -29,10 +29,11 @@ const ACCEPTANCE_HEADERS: [&[u8]; 2] = [b"\r\nTransport: ", b"\r\nRTP-Info: "];
 /// How much of the start of each direction is searched for those headers and for the cookie of an HTTP tunnel.
 const MAX_INSPECTED_BYTES: usize = 64 * 1024;
 
-/// The pending bytes for the node and for the client, and the TLS state of the connection to the node. A process of an
-/// earlier release rejects a third element, so it never takes over a connection that it cannot decrypt.
-#[derive(Serialize, Deserialize)]
-struct Handover(Vec<u8>, Vec<u8>, #[serde(default, skip_serializing_if = "Option::is_none")] Option<TlsSnapshot>);
+/// The pending bytes for the node and for the client, the TLS state of the connection to the node, and why the client is
+/// unprotected. A process of an earlier release rejects more than two elements, so it never takes over a connection that
+/// it cannot decrypt. The last two elements are therefore sent only if one of them is set.
+#[derive(Deserialize)]
+struct Handover(Vec<u8>, Vec<u8>, #[serde(default)] Option<TlsSnapshot>, #[serde(default)] Option<Fallback>);
 
 #[derive(Debug)]
 pub struct Splice {
@@ -48,16 +49,23 @@ impl Splice {
     ///
     /// # Errors
     /// Fails if either connection breaks.
-    pub async fn run_in(mut self, slot: &Slot, successor: &Successor) -> io::Result<()> {
-        tokio::select! {
+    pub async fn run_in(
+        mut self,
+        slot: &Slot,
+        successor: &Successor,
+        listed: Option<(&Unprotected, Fallback)>,
+    ) -> io::Result<()> {
+        let is_accepted = tokio::select! {
             biased;
-            () = slot.until_authenticated() => {}
+            () = slot.until_authenticated() => true,
             result = self.relay_handshake(slot) => result?,
-        }
-        self.run(successor).await
+        };
+        self.run(successor, listed.filter(|_| is_accepted)).await
     }
-    /// Relays until the node accepts the client or either side closes. No byte is lost if this future is dropped.
-    async fn relay_handshake(&mut self, slot: &Slot) -> io::Result<()> {
+
+    /// Relays until the node accepts the client or either side closes, and returns whether it was accepted. No byte is
+    /// lost if this future is dropped.
+    async fn relay_handshake(&mut self, slot: &Slot) -> io::Result<bool> {
         let (mut requests, mut responses) = (Vec::new(), Vec::new());
         loop {
             for (seen, new) in [(&mut requests, &self.for_node), (&mut responses, &self.for_client)] {
@@ -69,7 +77,7 @@ impl Splice {
             let has = |header: &&[u8]| responses.windows(header.len()).any(|part| part == *header);
             if !self.for_client.is_empty() && ACCEPTANCE_HEADERS.iter().any(has) {
                 slot.authenticated();
-                return Ok(());
+                return Ok(true);
             }
             for (socket, bytes) in [(&mut self.node, &mut self.for_node), (&mut self.client, &mut self.for_client)] {
                 socket.write_all_buf(bytes).await?;
@@ -81,19 +89,24 @@ impl Splice {
                 read = self.node.read_buf(&mut self.for_client) => read?,
             };
             if read == 0 {
-                return Ok(());
+                return Ok(false);
             }
         }
     }
     /// Forwards data until both directions have closed or the connection has been handed to the successor process.
     ///
+    /// The client is `listed` as unprotected in the meantime, and the successor then lists it too. Only workers are not
+    /// listed, because they move between nodes by themselves.
+    ///
     /// # Errors
     /// Fails if reading from or writing to either socket fails.
-    pub async fn run(self, successor: &Successor) -> io::Result<()> {
-        MediaThread::least_busy().run(self.forward(successor.clone())).await
+    pub async fn run(self, successor: &Successor, listed: Option<(&Unprotected, Fallback)>) -> io::Result<()> {
+        let _counted = listed.as_ref().map(|(list, fallback)| list.add(fallback.clone()));
+        let fallback = listed.map(|(_, fallback)| fallback);
+        MediaThread::least_busy().run(self.forward(successor.clone(), fallback)).await
     }
 
-    async fn forward(mut self, successor: Successor) -> io::Result<()> {
+    async fn forward(mut self, successor: Successor, fallback: Option<Fallback>) -> io::Result<()> {
         [&mut self.client, &mut self.node].into_iter().for_each(threads::move_here);
         let can_hand_over = transfer::can_export(&self.client) && transfer::can_export(&self.node);
         for tries in 0.. {
@@ -112,7 +125,7 @@ impl Splice {
                 ended = passing => return ended,
                 handover = successor.connect(&HandoverKind::Splice, tries), if can_hand_over => handover,
             };
-            match self.hand_over(handover).await {
+            match self.hand_over(handover, fallback.as_ref()).await {
                 Ok(()) => break,
                 Err(error) => tracing::info!(%error, "connection handover failed, will retry"),
             }
@@ -120,23 +133,27 @@ impl Splice {
         Ok(())
     }
 
-    async fn hand_over(&mut self, mut handover: HandoverConnection) -> io::Result<()> {
+    async fn hand_over(&mut self, mut handover: HandoverConnection, fallback: Option<&Fallback>) -> io::Result<()> {
         let ((client, _), (node, tls)) = (transfer::export(&mut self.client)?, transfer::export(&mut self.node)?);
-        let state = Handover(self.for_node.to_vec(), self.for_client.to_vec(), tls);
+        let (for_node, for_client) = (&self.for_node[..], &self.for_client[..]);
+        let state = match (&tls, fallback) {
+            (None, None) => serde_json::json!([for_node, for_client]),
+            _ => serde_json::json!([for_node, for_client, tls, fallback]),
+        };
         handover.send_json(&state, &[client.as_fd(), node.as_fd()]).await?;
         handover.give().await
     }
 
-    /// Takes over a spliced connection from the previous process.
+    /// Takes over a spliced connection from the previous process, and returns how that process listed it.
     ///
     /// # Errors
     /// Fails if the handover does not complete. The previous process then keeps the connection.
-    pub async fn take_over(mut handover: HandoverConnection) -> io::Result<Self> {
-        let (Handover(for_node, for_client, tls), files) = handover.receive_json().await?;
+    pub async fn take_over(mut handover: HandoverConnection) -> io::Result<(Self, Option<Fallback>)> {
+        let (Handover(for_node, for_client, tls, fallback), files) = handover.receive_json().await?;
         let [client, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
         let (client, node) = (transfer::import(client, None)?, transfer::import(node, tls)?);
         let taken = Self { client, node, for_node: for_node[..].into(), for_client: for_client[..].into() };
-        handover.take().await.map(|()| taken)
+        handover.take().await.map(|()| (taken, fallback))
     }
 }
 
@@ -173,7 +190,7 @@ mod tests {
         let (client, node) = (Socket::Right(Box::new(client)), Socket::Right(Box::new(node)));
         let splice = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::new() };
         let (successor, minute) = (Successor::default(), Duration::from_secs(60));
-        let mut running = std::pin::pin!(splice.run(&successor));
+        let mut running = std::pin::pin!(splice.run(&successor, None));
         assert!(
             tokio::time::timeout(minute, &mut running).await.is_err(),
             "the splice should run while both sides are open"
@@ -183,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn retried_handover_loses_no_bytes() -> io::Result<()> {
+    async fn retried_handover_loses_no_bytes_and_keeps_the_client_listed() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("socket");
         let (listener, successor) = (UnixListener::bind(&path)?, Successor::at(path));
@@ -196,9 +213,10 @@ mod tests {
             server.write_all(&sent).await?;
             server.shutdown().await
         };
+        let fallback = Fallback::new("cam1", false, "it uses Digest authentication");
         let reads = async {
             let mut read = Vec::new();
-            old.run(&successor).await?;
+            old.run(&successor, Some((&Unprotected::default(), fallback.clone()))).await?;
             viewer.shutdown().await?;
             viewer.read_to_end(&mut read).await.map(|_| read)
         };
@@ -206,7 +224,9 @@ mod tests {
             drop(listener.accept().await?);
             let mut handover = HandoverConnection::from(listener.accept().await?.0);
             assert_eq!(handover.receive_json::<HandoverKind>().await?.0, HandoverKind::Splice);
-            Splice::take_over(handover).await?.run(&Successor::default()).await
+            let (splice, listed) = Splice::take_over(handover).await?;
+            assert_eq!(listed.as_ref(), Some(&fallback));
+            splice.run(&Successor::default(), None).await
         };
         let all = async { tokio::try_join!(sends, reads, new) };
         let ((), read, ()) = tokio::time::timeout(Duration::from_secs(60), all).await??;
@@ -222,7 +242,7 @@ mod tests {
             let splice = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::new() };
             server.write_all(format!("RTSP/1.0 {response}\r\n\r\n").as_bytes()).await.unwrap();
             let (slot, successor) = (Slot::default(), Successor::default());
-            let serving = slot.supervise(splice.run_in(&slot, &successor));
+            let serving = slot.supervise(splice.run_in(&slot, &successor, None));
             assert_eq!(
                 tokio::time::timeout(2 * crate::HANDSHAKE_TIMEOUT, serving).await.is_err(),
                 survives,

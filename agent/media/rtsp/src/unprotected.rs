@@ -2,6 +2,7 @@
 //! so `mtxfleet streams` lists them with the reason.
 
 use mtxfleet_wire::UnprotectedClients;
+use serde::{Deserialize, Serialize};
 
 use crate::{ConnectionGuard, Load};
 
@@ -9,20 +10,37 @@ use crate::{ConnectionGuard, Load};
 const MAX_PATH_CHARS: usize = 256;
 const MAX_ENTRIES: usize = 200;
 
+/// Describes a client that has no protection from a drain. It is sent to a new process in a handover, so the field names
+/// must not change.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Fallback {
+    path: String,
+    publishes: bool,
+    reason: String,
+}
+
+impl Fallback {
+    /// The client is a camera if `publishes` is true, and otherwise a viewer.
+    pub fn new(path: &str, publishes: bool, reason: &str) -> Self {
+        let path = path.chars().filter(|c| !c.is_control()).take(MAX_PATH_CHARS).collect();
+        Self { path, publishes, reason: reason.to_owned() }
+    }
+}
+
 #[derive(Debug, Default)]
-pub struct Unprotected(Load<(String, bool, &'static str)>);
+pub struct Unprotected(Load<Fallback>);
 
 impl Unprotected {
-    /// Counts a camera, or a viewer if `publishes` is false, until the result is dropped.
-    pub fn add(&self, path: &str, publishes: bool, reason: &'static str) -> ConnectionGuard {
-        self.0.add((path.chars().filter(|c| !c.is_control()).take(MAX_PATH_CHARS).collect(), publishes, reason))
+    /// Counts a client until the result is dropped.
+    pub fn add(&self, client: Fallback) -> ConnectionGuard {
+        self.0.add(client)
     }
 
     pub fn list(&self) -> Vec<UnprotectedClients> {
-        let entry = |((stream, publishes, reason), count): ((String, bool, &str), usize)| UnprotectedClients {
-            stream,
+        let entry = |(Fallback { path, publishes, reason }, count): (Fallback, usize)| UnprotectedClients {
+            stream: path,
             publishes,
-            reason: reason.to_owned(),
+            reason,
             count: count as u32,
         };
         self.0.counts().into_iter().take(MAX_ENTRIES).map(entry).collect()

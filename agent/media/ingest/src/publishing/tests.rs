@@ -149,6 +149,14 @@ async fn camera_can_pause_and_record_again() {
 }
 
 #[tokio::test]
+async fn viewer_on_the_port_for_cameras_is_listed_as_unprotected() {
+    let (publishing, mut viewer, _served) = connect(ACCEPTS).await;
+    ask(&mut viewer, "SETUP").await;
+    let [listed] = &publishing.unprotected.list()[..] else { panic!("the viewer must be listed") };
+    assert_eq!((listed.stream.as_str(), listed.publishes), ("cam1", false));
+}
+
+#[tokio::test]
 async fn http_tunnel_connection_does_not_change_node_ranking() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let nodes = (1..=3).map(|number| example_node(number, listener.local_addr().unwrap()));

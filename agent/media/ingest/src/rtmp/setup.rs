@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use mtxfleet_rtmp::{Commands, HELLO_BYTES, Request, Status, VERSION_ENCRYPTED, VERSION_PLAIN};
-use mtxfleet_rtsp::{HANDSHAKE_TIMEOUT, Slot, Socket, Splice};
+use mtxfleet_rtsp::{Fallback, HANDSHAKE_TIMEOUT, Slot, Socket, Splice};
 use rtsp_types::StatusCode;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -75,26 +75,26 @@ pub(crate) async fn serve(
         Outcome::Unreadable(why) => {
             let reporting = async {
                 sleep(REPORT_DELAY).await;
-                let _reported = publishing.report_unprotected(address, "", why);
+                let _reported = publishing.unprotected.add(publishing.report_unprotected(address, "", why));
                 sleep_until(began + HANDSHAKE_TIMEOUT - DEADLINE_MARGIN).await;
                 slot.authenticated();
                 std::future::pending().await
             };
             return tokio::select! {
-                result = relay.splice(publishing) => result,
+                result = relay.splice(publishing, None) => result,
                 result = reporting => result,
             };
         }
     };
     slot.authenticated();
     if !request.publishes {
-        let _reported = publishing.unprotected.add(&request.path, false, "it reads from the port for RTMP publishers");
-        return relay.splice(publishing).await;
+        let fallback = Fallback::new(&request.path, false, "it reads from the port for RTMP publishers");
+        return relay.splice(publishing, Some(fallback)).await;
     }
     if relay.from_client.chunks.has_incomplete_message() {
         let why = "the camera sent `publish` in the middle of another message";
-        let _reported = publishing.report_unprotected(address, &request.path, why);
-        return relay.splice(publishing).await;
+        let fallback = publishing.report_unprotected(address, &request.path, why);
+        return relay.splice(publishing, Some(fallback)).await;
     }
     let Relay { client, mut node, mut from_client, from_node } = relay;
     start_publishing(&mut node, from_node).await?;
@@ -158,10 +158,10 @@ impl Relay {
         Ok(UNPARSED)
     }
 
-    async fn splice(mut self, publishing: &Publishing) -> io::Result<()> {
+    async fn splice(mut self, publishing: &Publishing, fallback: Option<Fallback>) -> io::Result<()> {
         let (for_node, for_client) = (self.from_client.take_rest(), self.from_node.take_rest());
         Splice { client: self.client, node: self.node.socket, for_node, for_client }
-            .run(&publishing.settings.successor)
+            .run(&publishing.settings.successor, fallback.map(|fallback| (&publishing.unprotected, fallback)))
             .await
     }
 }
