@@ -4,6 +4,7 @@
 //! then wait for this worker until its deadline, so these mistakes are logged as warnings.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use mtxfleet_wire::{FleetView, StreamName, StreamView, with_causes};
@@ -21,6 +22,11 @@ const ASK_AFTER: Duration = Duration::from_secs(1);
 
 /// Logs a warning for each Redis or agent setting that does not work.
 pub(crate) async fn check(settings: CheckedConfig, http: reqwest::Client) {
+    // A balancer opens many streams with the same settings, often at the same moment.
+    static CHECKED: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
+    if settings.given.connector.is_some() && !crate::lock(&CHECKED).insert(settings.connection_key) {
+        return;
+    }
     let stream = settings.stream.as_str();
     if let Err(why) = check_redis(&settings).await {
         tracing::warn!(stream, why, "cannot receive drain notices through Redis");

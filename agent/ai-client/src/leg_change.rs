@@ -380,10 +380,15 @@ impl LegChange {
         let draining = self.memory.draining_nodes(now);
         let moves = self.moves_for(&drain);
         let mut left = targets::in_order(self.limits.via, &named, &draining, moves);
-        let Some(target) = left.pop_front() else {
+        // A detour ends by itself, but that can take minutes, and the drain must not wait for it.
+        let stays_on_detour = named.reason == MoveReason::OwnerChanged && self.is_on_detour();
+        let Some(target) = left.pop_front().filter(|_| !stays_on_detour) else {
             self.memory.forget(&drain, &named.leg, Kind::Move);
-            let why = "the camera's new owner cannot be reached through the stable URL".to_owned();
-            return self.actions.push(Action::Failed { drain, leg: named.leg, why });
+            let why = match stays_on_detour {
+                true => "no distribution node has delivered the stream's video yet",
+                false => "the camera's new owner cannot be reached through the stable URL",
+            };
+            return self.actions.push(Action::Failed { drain, leg: named.leg, why: why.to_owned() });
         };
         let command = MoveCommand { drain, leg: named.leg, reason: named.reason };
         self.open(now, target, Some(command), left, VecDeque::new());

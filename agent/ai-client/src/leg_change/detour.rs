@@ -94,6 +94,10 @@ impl LegChange {
         }
     }
 
+    pub(super) const fn is_on_detour(&self) -> bool {
+        self.detour.return_at.is_some()
+    }
+
     pub(super) fn return_if_due(&mut self, now: Duration) {
         if self.attempt.is_none() && self.detour.return_at.is_some_and(|due| due <= now) {
             self.open_home(now, VecDeque::new());
@@ -101,12 +105,13 @@ impl LegChange {
         }
     }
 
-    /// Closes a returning leg. It may wait for a minute, which must not delay a drain.
+    /// Closes a returning leg. It may wait for a minute, which must not delay a drain. The next one opens only after a
+    /// while, because the drain would wait for that leg too.
     pub(super) fn cancel_return(&mut self, now: Duration) {
         if let Some(Attempt { leg, .. }) = self.attempt.take_if(|attempt| attempt.purpose == Purpose::Return) {
             self.commands.retain(|(_, named)| named.leg != leg);
             self.actions.push(Action::Close { leg });
-            self.detour.return_at = Some(now + RETURN_DELAY);
+            self.detour.return_at = Some(now + RETURN_RETRY_INTERVAL);
         }
     }
 
@@ -199,8 +204,11 @@ mod tests {
     }
 
     fn command_to_move(change: &mut LegChange, leg: &str, to: &str) -> Vec<Action> {
+        command(change, leg, to, MoveReason::NodeLeaves)
+    }
+
+    fn command(change: &mut LegChange, leg: &str, to: &str, reason: MoveReason) -> Vec<Action> {
         let candidates = vec![Candidate { node: id(to), rtsp: format!("{to}:8554"), warm: true }];
-        let reason = MoveReason::NodeLeaves;
         let legs = vec![LegNotice { leg: id(leg), worker: id("w"), stream: id("cam1"), candidates, reason }];
         let what = EventKind::DrainMove(MoveCommand { drain: id("drain"), node: id("leaving"), legs });
         let event = FleetEvent { schema: SCHEMA, id: id("event"), at: UnixMillis(0), node: id("leaving"), what };
@@ -232,6 +240,15 @@ mod tests {
     fn returning_leg_does_not_delay_a_drain_of_either_node() {
         assert_eq!(command_to_move(&mut returning(), "3", "other"), [close("3")]);
         assert_eq!(command_to_move(&mut returning(), "2", "other"), [close("3"), open("4", node("other"))]);
+    }
+
+    #[test]
+    fn command_to_leave_the_owner_fails_immediately_during_a_detour() {
+        let mut change = returning();
+        let actions = command(&mut change, "2", "silent", MoveReason::OwnerChanged);
+        assert!(matches!(&actions[..], [Action::Close { .. }, Action::Failed { .. }]), "{actions:?}");
+        change.apply(3 * SECOND + RETURN_RETRY_INTERVAL, Input::Tick);
+        assert_eq!(change.actions(), [open("4", Target::StableUrl)], "the detour still tries to end");
     }
 
     #[test]

@@ -212,6 +212,9 @@ impl Drain {
                     *known = leg.moved_to.clone();
                 }
             }
+            // The leg already reads from the next owner, so this node need not wait for it. Some cameras deliver no video
+            // through a distribution node. The worker tries to return by itself when the drain ends.
+            WorkerReport::Failed { .. } if leg.bridge => leg.bridge = false,
             WorkerReport::Failed { why, .. } => leg.failed = Some(why),
         }
     }

@@ -246,9 +246,6 @@ impl MoveBatch {
             known.at.clone().filter(|_| same)
         });
         let Some(progress) = drain.legs.get_mut(&leg.leg) else { return Blocker::Bridged { worker, stream } };
-        if let Some(why) = progress.failed.clone() {
-            return Blocker::CannotMove { worker, stream, why };
-        }
         if !progress.asked {
             let mut nodes: Vec<&Successor> = rank(&stream, &side.distribution);
             // Prefer the worker's original node, which is where the load balancer sends this stream's readers.

@@ -384,6 +384,23 @@ fn failed_move_is_retried() {
 }
 
 #[test]
+fn worker_that_cannot_return_from_the_next_owner_does_not_delay_the_drain() {
+    let mut world =
+        World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), Some(2));
+    while !world.reasons().contains(&MoveReason::OwnerChanged) {
+        world.poll();
+        assert!(world.now < Duration::from_secs(60));
+    }
+    let worker = &mut world.workers[0];
+    (worker.ordered, worker.obeys_after) = (None, None);
+    let (worker, leg) = (id(&worker.name), worker.leg.clone());
+    world.drain.worker_reported(WorkerReport::Failed { drain: id("d1"), worker, leg, why: "no video".into() });
+    let record = world.run();
+    assert_eq!((record.outcome, world.disconnected.len()), (DrainOutcome::Completed, 0));
+    assert!(world.workers[0].at == Some(OWNER) && world.now < Duration::from_secs(60), "{:?}", world.now);
+}
+
+#[test]
 fn cancelled_drain_releases_no_more_cameras() {
     let mut world = World::new(DrainSettings::default())
         .camera("cam1", Pulled, Some(0))
