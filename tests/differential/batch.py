@@ -129,9 +129,9 @@ async def run(servers: Servers, pairs: list[Pair]) -> list[Result]:
         begin("the clients connected")
         await asyncio.gather(*(trial.connect_clients() for trial in trials))
         timeline.drains_start = time.monotonic()
-        begin("the spare nodes were enabled")
-        await servers.enable_spares()
         for role in reversed(ROLES):
+            begin(f"the spare {role} node was enabled")
+            await servers.enable_spare(role)
             begin(f"the {role} drain started")
             print(f"  {await servers.drain_active(role)}", flush=True)
             begin(f"the {role} drain ended")

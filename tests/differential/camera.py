@@ -108,8 +108,9 @@ class Camera:
                 request = await rtsp.read(reader)
                 if isinstance(request, rtsp.Message):
                     sink.write(self.answer(request, f"rtsp://{host}:{port}/live", sink))
-        except rtsp.PEER_ERRORS:
-            # Servers disconnect whenever the camera moves. Any resulting loss is detected at the viewer.
+        except (*rtsp.PEER_ERRORS, asyncio.CancelledError):
+            # Servers disconnect whenever the camera moves. Any resulting loss is detected at the viewer. Python 3.11
+            # prints a traceback if this task ends by cancellation.
             pass
         finally:
             self.sinks = [other for other in self.sinks if other is not sink]

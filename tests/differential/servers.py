@@ -196,10 +196,9 @@ class Servers:
     async def drain(self, node: str) -> str:
         return await self.operate("drain", node, "--force", "--keep", "--wait")
 
-    async def enable_spares(self) -> None:
-        for node in self.spare.values():
-            await self.operate("undrain", node)
-        await self.wait_in_service(*NODES)
+    async def enable_spare(self, role: str) -> None:
+        await self.operate("undrain", self.spare[role])
+        await self.wait_in_service(self.spare[role])
 
     async def drain_active(self, role: str) -> str:
         """Drains the node that has all connections of a role, and makes it the spare. Returns a line for the log."""
