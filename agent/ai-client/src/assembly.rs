@@ -58,8 +58,10 @@ pub(crate) struct Assembly {
     rtp_packets: bool,
     transparent: bool,
     stitch: Stitch,
-    /// The leg that delivered or covers the latest frame of the watched track, and the stitch time of that frame.
+    /// The leg that delivered the latest frame of the watched track, and the stitch time at which it did.
     latest: Option<(LegKey, Duration)>,
+    /// The leg that took over most recently. A gap before its first frame is not caused by the move.
+    last_covered: Option<LegKey>,
     /// The total time for which reading was paused. It is subtracted from the stitch's clock, because the stitch treats
     /// silence as meaningful.
     unread: Duration,
@@ -129,6 +131,7 @@ impl Assembly {
             transparent: false,
             stitch,
             latest: None,
+            last_covered: None,
             unread: Duration::ZERO,
             stitch_now: Duration::ZERO,
             clocks,
@@ -340,7 +343,7 @@ impl Assembly {
                 }
                 Output::Covered { leg, lossless } => {
                     tracing::debug!(?leg, lossless, "a leg has taken over");
-                    self.latest = self.latest.map(|(_, at)| (leg, at));
+                    self.last_covered = Some(leg);
                     self.covered.push(leg);
                 }
             }
@@ -357,7 +360,7 @@ impl Assembly {
         }
         let lasted = frame::Discontinuity::from(*gap).lasted(self.watched_rate()).unwrap_or_default();
         if let Some(lost @ ..=MAX_CAMERA_GAP_PACKETS) = gap.lost_packets
-            && leg == next_leg
+            && (leg == next_leg || self.last_covered == Some(next_leg))
             && (self.interval().is_zero() || lasted <= self.interval() * (lost as u32 + REORDERED_FRAMES))
         {
             return true;

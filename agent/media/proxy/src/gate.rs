@@ -19,8 +19,8 @@ use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::sdp::Description;
 use mtxfleet_rtsp::target::Target;
 use mtxfleet_rtsp::{
-    AuthFailures, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT, HandoverConnection, HandoverKind, SessionInfo, Sessions, Slot,
-    Socket, Splice, Successor, Unprotected, request_bytes, unavailable, user_of,
+    AuthFailures, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT, HandoverConnection, HandoverKind, SessionInfo,
+    Sessions, Slot, Socket, Splice, Successor, Unprotected, request_bytes, unavailable, user_of,
 };
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -15,7 +15,10 @@ use tokio::time::sleep;
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::threads::{self, MediaThread};
-use crate::{Fallback, HandoverConnection, HandoverKind, Slot, Socket, Successor, TlsSnapshot, Unprotected, header_value, transfer};
+use crate::{
+    Fallback, HandoverConnection, HandoverKind, Slot, Socket, Successor, TlsSnapshot, Unprotected, header_value,
+    transfer,
+};
 
 const READ_SIZE: usize = 32 * 1024;
 

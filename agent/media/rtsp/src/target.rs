@@ -37,11 +37,11 @@ impl Target {
 
     /// Finds the path in the first line of a request that cannot be parsed as RTSP, such as an HTTP request.
     pub fn of_first_line(bytes: &[u8]) -> Self {
-    let url = String::from_utf8_lossy(bytes.split(|byte| *byte == b' ').nth(1).unwrap_or_default());
-    // The authority may hold a password, and the query a token.
-    let path = url.split_once("://").map_or(&*url, |(_, rest)| rest.split_once('/').map_or("", |(_, path)| path));
-    Self { path: path.split('?').next().unwrap_or_default().trim_matches('/').to_owned(), ..Self::default() }
-}
+        let url = String::from_utf8_lossy(bytes.split(|byte| *byte == b' ').nth(1).unwrap_or_default());
+        // The authority may hold a password, and the query a token.
+        let path = url.split_once("://").map_or(&*url, |(_, rest)| rest.split_once('/').map_or("", |(_, path)| path));
+        Self { path: path.split('?').next().unwrap_or_default().trim_matches('/').to_owned(), ..Self::default() }
+    }
 }
 
 #[cfg(test)]
