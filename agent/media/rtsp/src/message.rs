@@ -188,6 +188,10 @@ fn parse_leniently(bytes: &[u8]) -> Result<(Message<Vec<u8>>, usize), ParseError
                     _ => repaired.extend(format!("%{byte:02X}").bytes()),
                 }
             }
+            // Some cameras leave out the reason phrase, and with it the space after the status code.
+            if index == 0 && line.len() == b"RTSP/1.0 200".len() {
+                repaired.push(b' ');
+            }
             repaired.extend(b"\r\n");
         }
     }

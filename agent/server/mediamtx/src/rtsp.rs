@@ -1,12 +1,12 @@
-//! A minimal RTSP 1.0 client (RFC 2326) for probes and warm readers. The response parser is lenient, because cameras
-//! send malformed headers.
+//! Sends single RTSP requests (RFC 2326) for probes and warm readers, which need the exact response to each. Framing and
+//! size limits are those of [`mtxfleet_rtsp::message`].
 
 use std::io;
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-
-/// The size limit for one response, including its SDP.
-const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+use bytes::BytesMut;
+use mtxfleet_rtsp::message::read_raw;
+use rtsp_types::Message;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 /// The `a=control` value that refers to the whole stream (RFC 2326, appendix C.1.1).
 pub(crate) const WHOLE_STREAM: &str = "*";
@@ -16,13 +16,15 @@ pub struct Connection<S> {
     pub stream: S,
     /// The `CSeq` of the last request.
     cseq: u32,
-    buffer: Vec<u8>,
+    buffer: BytesMut,
 }
 
 #[derive(Debug)]
 pub struct Response {
     pub status: u16,
-    headers: Vec<(String, String)>,
+    /// The status line and headers as received. The parser escapes bytes that are not UTF-8, and a digest computed from
+    /// an escaped realm would look like a wrong password.
+    head: String,
     pub body: Vec<u8>,
 }
 
@@ -36,7 +38,7 @@ pub enum RequestError {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub const fn new(stream: S) -> Self {
-        Self { stream, cseq: 0, buffer: Vec::new() }
+        Self { stream, cseq: 0, buffer: BytesMut::new() }
     }
 
     /// Sends a request. Every line in `headers` must end with CRLF.
@@ -54,40 +56,34 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub async fn request(&mut self, method: &str, url: &str, headers: &str) -> Result<Response, RequestError> {
         self.send(method, url, headers).await?;
         loop {
-            if let Some((response, length)) = Response::parse(&self.buffer)? {
-                self.buffer.drain(..length);
-                return Ok(response);
-            }
-            if self.stream.read_buf(&mut self.buffer).await? == 0 || self.buffer.len() > MAX_RESPONSE_BYTES {
-                let closed = RequestError::Broken(io::ErrorKind::UnexpectedEof.into());
-                return Err(if self.buffer.is_empty() { closed } else { RequestError::NotRtsp });
+            match read_raw(&mut self.stream, &mut self.buffer).await {
+                Ok(Some((message, bytes))) => {
+                    if let Some(response) = Response::of(message, &bytes) {
+                        return Ok(response);
+                    }
+                }
+                Ok(None) if self.buffer.is_empty() => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+                // TLS also reports its errors as invalid data, but then nothing has been buffered.
+                Err(error) if error.kind() != io::ErrorKind::InvalidData || self.buffer.is_empty() => {
+                    return Err(error.into());
+                }
+                Ok(None) | Err(_) => return Err(RequestError::NotRtsp),
             }
         }
     }
 }
 
 impl Response {
-    /// Parses the first response in the buffer and returns it with its length, or `None` if it is incomplete.
-    pub(crate) fn parse(buffer: &[u8]) -> Result<Option<(Self, usize)>, RequestError> {
-        if buffer.iter().zip(b"RTSP/").any(|(came, expected)| came != expected) {
-            return Err(RequestError::NotRtsp);
-        }
-        let Some(end) = buffer.windows(4).position(|four| four == b"\r\n\r\n") else { return Ok(None) };
-        let head = String::from_utf8_lossy(&buffer[..end]);
-        let mut lines = head.split("\r\n");
-        let status = lines.next().and_then(|line| line.split(' ').nth(1)?.parse().ok()).ok_or(RequestError::NotRtsp)?;
-        let pair =
-            |line: &str| line.split_once(':').map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()));
-        let mut response = Self { status, headers: lines.filter_map(pair).collect(), body: Vec::new() };
-        let length = response.header("Content-Length").and_then(|length| length.parse().ok()).unwrap_or(0_usize);
-        let begin = end + 4;
-        let Some(body) = buffer.get(begin..begin.saturating_add(length)) else { return Ok(None) };
-        response.body = body.to_vec();
-        Ok(Some((response, begin + length)))
+    /// Returns `None` if the message is not a response. `bytes` is the message as it was received.
+    pub(crate) fn of(message: Message<Vec<u8>>, bytes: &[u8]) -> Option<Self> {
+        let Message::Response(response) = message else { return None };
+        let head = String::from_utf8_lossy(&bytes[..bytes.len().saturating_sub(response.body().len())]).into_owned();
+        Some(Self { status: response.status().into(), head, body: response.into_body() })
     }
 
     pub(crate) fn headers(&self, name: &'static str) -> impl Iterator<Item = &str> {
-        self.headers.iter().filter(move |(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+        let headers = self.head.lines().filter_map(|line| line.split_once(':'));
+        headers.filter(move |(known, _)| known.trim().eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
     }
 
     pub(crate) fn header(&self, name: &'static str) -> Option<&str> {

@@ -141,8 +141,8 @@ fn with_unescaped_user(auth: String, user: &str) -> String {
 
 /// Parses a `DESCRIBE` response and returns the URL of the track that the probe would set up.
 pub(crate) fn track_of_response(answer: &[u8]) -> Option<String> {
-    let (answer, _) = Response::parse(answer).ok()??;
-    Some(track(&answer, "rtsp://camera/"))
+    let (message, length) = mtxfleet_rtsp::message::parse(answer).ok()??;
+    Some(track(&Response::of(message, &answer[..length])?, "rtsp://camera/"))
 }
 
 /// Returns the URL of the first video track, or of the first track if there is no video.

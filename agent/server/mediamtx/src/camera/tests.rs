@@ -64,6 +64,8 @@ async fn each_response_maps_to_a_fault() {
         (vec![described(), status("200 OK\r\nTransport: RTP/AVP;unicast;server_port=9-10")], Err(CameraFault::NoTcp)),
         (vec![described(), status("200 OK")], Ok(())),
         (vec![status("302 Found")], Ok(())),
+        (vec![status("404")], Err(CameraFault::NoSuchStream)),
+        (vec![status("404 Not Found\r\nno colon")], Err(CameraFault::NoSuchStream)),
     ];
     for (answers, expected) in cases {
         let (url, task) = mock_camera(answers.clone()).await;
