@@ -14,8 +14,8 @@ use crate::command::api::{Listing, NodeArgs};
 use crate::command::exit::{self, ExitError};
 use crate::command::{
     agent, apply, auth_fallback, availability, backup, balancer, camera, check_config, clip, close, control, decisions,
-    drain, forget, import, init, local_cloud, man, recordings, relay, reload, render, restore, settings, simulate,
-    status, streams, undrain, user, workers,
+    drain, forget, import, init, local_cloud, man, node_relay, recordings, relay, reload, render, restore, settings,
+    simulate, status, streams, undrain, user, workers,
 };
 use crate::config::ConfigErrors;
 use crate::terminal::output::{print_json, print_text};
@@ -42,6 +42,8 @@ pub(crate) enum Command {
     Agent(agent::Agent),
     /// Run MediaMTX in a container of its own, and restart it when the agent requests that.
     RunMediamtx(crate::command::run_mediamtx::RunMediamtx),
+    /// Run the relay of a distribution node in a container of its own.
+    NodeRelay(node_relay::NodeRelay),
     /// Move the clients of a node or balancer elsewhere and take it out of service.
     Drain(drain::Drain),
     /// Cancel a drain, or return a drained node or balancer to service.
@@ -155,6 +157,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Restore(restore) => restore.run().await,
         Command::Agent(agent) => agent.run().await,
         Command::RunMediamtx(mediamtx) => mediamtx.run().await,
+        Command::NodeRelay(relay) => relay.run().await,
         Command::Drain(drain) => drain.run().await,
         Command::Undrain(undrain) => undrain.run().await,
         Command::Apply(apply) => apply.run().await,

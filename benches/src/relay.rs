@@ -20,7 +20,7 @@ use mtxfleet_tests::cluster::TestCluster;
 use mtxfleet_tests::cluster::address::Loopback;
 use mtxfleet_tests::cluster::agent::client;
 use mtxfleet_tests::cluster::node::Settings;
-use mtxfleet_tests::cluster::process::{Process, ProcessSpec};
+use mtxfleet_tests::cluster::process::ProcessSpec;
 use mtxfleet_tests::cluster::programs;
 use mtxfleet_tests::cluster::wait::wait_for;
 use mtxfleet_tests::scripted_agent::{Agent, TOKEN};
@@ -88,17 +88,22 @@ async fn as_a_source(server: &ServerBinary, cameras: SocketAddr, measure_for: Du
         readers.push(Readers::start(node.server.at.rtsp, STREAMS).await?);
     }
     let [plain, relaying] = nodes;
-    let of = [&plain.agent.process, &plain.server.process, &relaying.agent.process, &relaying.server.process];
-    let [agent, server, relay, behind] = measure(of, &readers, measure_for).await?;
+    let [process] = relaying.relay_pids(lab.directory())?[..] else {
+        anyhow::bail!("dist-2 has no single relay process")
+    };
+    let [plain, relaying] = [plain, relaying].map(|node| (node.agent.process.pid(), node.server.process.pid()));
+    let of = [plain.0, plain.1, relaying.0, process, relaying.1];
+    let [agent, server, own, process, behind] = measure(of, &readers, measure_for).await?;
+    let relay = (own.0 + process.0, own.1 + process.1);
     let with = format!("a node with {STREAMS} streams of 2 Mbit/s, one reader each, that relays");
     let peer = "a node that redirects, same run";
-    Measurement::new(format!("CPU of agent and MediaMTX of {with}"), relay.0 + behind.0, "% of a core", "known")
+    Measurement::new(format!("CPU of agent, relay and MediaMTX of {with}"), relay.0 + behind.0, "% of a core", "known")
         .with_baseline(peer, agent.0 + server.0)
         .print();
-    Measurement::new(format!("of it, the agent of {with}"), relay.0, "% of a core", "known")
+    Measurement::new(format!("of it, the agent and relay of {with}"), relay.0, "% of a core", "known")
         .with_baseline(peer, agent.0)
         .print();
-    Ok(memory(format!("memory (RSS) of the agent of {with}"), relay.1, peer, agent.1))
+    Ok(memory(format!("memory (RSS) of the agent and relay of {with}"), relay.1, peer, agent.1))
 }
 
 /// Prints a memory result, and returns a message if it exceeds the limit.
@@ -133,7 +138,7 @@ async fn compare_with_mediamtx(
     listening(relay_at).await?;
     listening(peer_at).await?;
     let through = [Readers::start(relay_at, STREAMS).await?, Readers::start(peer_at, STREAMS).await?];
-    let [(cpu, mib), (peer_cpu, peer_mib)] = measure([&relay, &peer], &through, measure_for).await?;
+    let [(cpu, mib), (peer_cpu, peer_mib)] = measure([relay.pid(), peer.pid()], &through, measure_for).await?;
 
     let of = format!("{STREAMS} streams of 2 Mbit/s, one reader each");
     let peer_name = format!("{}, which pulls and serves the same, same run", server.kind);
@@ -154,28 +159,24 @@ async fn listening(at: SocketAddr) -> Result<()> {
 }
 
 /// Returns the CPU use (percent of a core) and peak memory (MiB) of each process.
-async fn measure<const N: usize>(
-    of: [&Process; N],
-    readers: &[Readers],
-    measure_for: Duration,
-) -> Result<[(f64, f64); N]> {
+async fn measure<const N: usize>(of: [u32; N], readers: &[Readers], measure_for: Duration) -> Result<[(f64, f64); N]> {
     // Wait for one-off startup work to finish.
     tokio::time::sleep(Duration::from_secs(3)).await;
     eprintln!("measuring for {} s ...", measure_for.as_secs());
     let before: Vec<Vec<u64>> = readers.iter().map(Readers::bytes).collect();
-    let cpu: Vec<f64> = of.iter().map(|process| cpu_seconds(process.pid())).collect::<Result<_>>()?;
+    let cpu: Vec<f64> = of.into_iter().map(cpu_seconds).collect::<Result<_>>()?;
     let (mut memory, began) = ([0; N], Instant::now());
     let mut second = tokio::time::interval(Duration::from_secs(1));
     while began.elapsed() < measure_for {
         second.tick().await;
-        for (most, process) in memory.iter_mut().zip(of) {
-            *most = resident_kib(process.pid())?.max(*most);
+        for (most, pid) in memory.iter_mut().zip(of) {
+            *most = resident_kib(pid)?.max(*most);
         }
     }
     let passed = began.elapsed();
     let mut measured = [(0.0, 0.0); N];
     for (at, measured) in measured.iter_mut().enumerate() {
-        let spent = cpu_seconds(of[at].pid())? - cpu[at];
+        let spent = cpu_seconds(of[at])? - cpu[at];
         *measured = (spent / passed.as_secs_f64() * 100.0, memory[at] as f64 / 1024.0);
     }
     for (readers, before) in readers.iter().zip(&before) {

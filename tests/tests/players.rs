@@ -99,11 +99,14 @@ async fn cross_origin_page_plays_over_tls_without_udp_on_mediamtx() {
     through_tls_without_udp(server).await.expect("the scenario passes");
 }
 
-/// The camera publishes directly, so draining its node disconnects it and all its viewers.
+/// The camera publishes directly, so draining its node disconnects it, and in redirect mode also all its viewers.
 async fn nodes_come_and_go(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn_alone().await;
-    let builder =
-        TestCluster::builder().ingestion(2).distribution(2).pulled([CameraKind::H264]).settings(Settings::demo());
+    let builder = TestCluster::builder()
+        .ingestion(2)
+        .distribution(2)
+        .pulled([CameraKind::H264])
+        .settings(Settings::demo().redirecting());
     let (mut cluster, balancer) = balanced(builder.server(server), &[]).await?;
     let late = NodeId::new("dist-2")?;
     let node = cluster.node_mut(&late)?;

@@ -1,5 +1,8 @@
-//! Tests `distribution.source = "relay"`. When a stream moves to another owner, viewers on a relaying node must not
-//! notice.
+//! Tests relay mode, which is the default of `distribution.source`. When a stream moves to another owner, viewers on a
+//! relaying node must not notice.
+
+mod protocols;
+mod restarts;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -137,7 +140,6 @@ async fn relaying_node_hides_an_ingestion_drain(server: ServerBinary, web: bool)
         ));
     }
     kill_owner(&mut cluster, web_viewers.as_ref()).await;
-    kill_relaying_agent(&mut cluster).await;
 }
 
 /// Returns the drained node to service, waits until it owns its cameras again, and then kills its MediaMTX.
@@ -179,23 +181,34 @@ async fn kill_owner(cluster: &mut TestCluster, web_viewers: Option<&WebViewers>)
     ));
 }
 
-/// Kills the relaying agent. Its MediaMTX loses the source, and requests it again when the reader reconnects.
-async fn kill_relaying_agent(cluster: &mut TestCluster) {
-    let reader = ReconnectingReader::start(&url(cluster, "dist-1", "cam1"));
-    let receives = async || if reader.receives() { Ok(()) } else { Err("nothing") };
-    wait_for("a reader", TIMEOUT, &receives).await.expect("read");
-    let node = cluster.node_mut(&id("dist-1")).expect("it exists");
-    node.agent.process.kill();
-    wait_for(
-        "the reader to be disconnected",
-        TIMEOUT,
-        async || if reader.disconnects() > 0 { Ok(()) } else { Err("none") },
-    )
+/// Starts a fleet with default settings, in which `ingest-1` pulls `cam1` and `dist-1` serves it.
+async fn default_fleet(server: ServerBinary) -> Result<TestCluster> {
+    let builder = TestCluster::builder().ingestion(2).distribution(1).redis(None).pulled([CameraKind::H264WithAudio]);
+    let cluster = builder
+        .settings(Settings { relaying: vec!["dist-1"], ..Settings::default() })
+        .server(server)
+        .web()
+        .start()
+        .await?;
+    cluster.pull(&id("ingest-1"), "cam1").await?;
+    cluster.wait_owned("cam1", &id("ingest-1"), TIMEOUT).await?;
+    Ok(cluster)
+}
+
+/// Drains the owner in a [`default_fleet`], and checks that the relay has proven its change of owner to be lossless.
+async fn drain_owner(cluster: &TestCluster) -> Result<()> {
+    let agent = &cluster.node(&id("ingest-1"))?.agent;
+    let view = drain::request(agent, "test").await?;
+    cluster.pull(&id("ingest-2"), "cam1").await?;
+    let record = drain::follow(agent, &view.drain, DRAIN_TIMEOUT, |_| {}).await?;
+    ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
+    wait_for("the relay's counters", TIMEOUT, async || -> Result<()> {
+        let counters = relay_counters(cluster).await?;
+        ensure!(matches!(counters, (1.., 0, 0)), "proven, unproven, lost: {counters:?}");
+        Ok(())
+    })
     .await
-    .expect("the reader is disconnected");
-    node.restart_agent().await.expect("it starts");
-    wait_for("the reader to reconnect", TIMEOUT, &receives).await.expect("read");
-    reader.stop().await;
+    .with_context(|| log(cluster, "dist-1"))
 }
 
 /// An HLS player and a browser that uses WebRTC, both watching on `dist-1`.

@@ -49,7 +49,10 @@ async fn fleet() -> TestCluster {
     let cameras = "redis = true\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
     let settings = Settings { cameras, mediamtx: RESTART.to_owned(), ..cycles::settings() };
     let builder = TestCluster::builder().pulled([CameraKind::H264WithBFrames, CameraKind::H265]);
-    builder.settings(settings).cloud(ingestion).cloud(cycles::cloud(STEADY)).start().await.expect("the fleet starts")
+    // In redirect mode, a viewer's disconnect shows that its camera's owner has failed.
+    let mut distribution = cycles::cloud(STEADY);
+    distribution.policy.insert_str(0, "source = \"redirect\"\n");
+    builder.settings(settings).cloud(ingestion).cloud(distribution).start().await.expect("the fleet starts")
 }
 
 /// Writes an inventory of `cameras` cameras, named from `cam1` upwards. Only two cameras exist, and the other entries

@@ -240,8 +240,11 @@ async fn drain_viewers_nodes(cluster: &TestCluster, viewers: &[(Kind, Viewer)]) 
 /// owner.
 async fn ingestion_node_leaves(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn_alone().await;
-    let builder =
-        TestCluster::builder().ingestion(2).distribution(1).pulled([CameraKind::H264]).settings(Settings::demo());
+    let builder = TestCluster::builder()
+        .ingestion(2)
+        .distribution(1)
+        .pulled([CameraKind::H264])
+        .settings(Settings::demo().redirecting());
     let mut cluster = builder.server(server).web().start().await?;
     let _camera = Publisher::start(&cluster.pulled[0], cluster.balancer.ingest, &cluster.logs())?;
     let first = wait_for_owner(&cluster, None).await?;
@@ -287,11 +290,11 @@ async fn ingestion_node_leaves(server: ServerBinary) -> Result<()> {
     Ok(())
 }
 
-/// Adds an ingestion node, which takes over a pulled camera.
+/// Adds an ingestion node, which takes over a pulled camera. The distribution node is in redirect mode.
 async fn ingestion_node_joins(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn_alone().await;
     let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
-    let settings = Settings { cameras, ..Settings::demo() };
+    let settings = Settings { cameras, ..Settings::demo() }.redirecting();
     let builder = TestCluster::builder().ingestion(2).distribution(1).pulled([CameraKind::H264]).settings(settings);
     let mut cluster = builder.server(server).web().start().await?;
     let (first, second) = (NodeId::new("ingest-1")?, NodeId::new("ingest-2")?);

@@ -48,6 +48,8 @@ metrics! {
         "Streams that are omitted from this node's gossip report, or listed without all of their workers, \
          because the report is full.";
     gauge HOLDING = "mtxfleet_resolver_pending_requests", "Stream requests from the local MediaMTX that are waiting for an ingestion node to have the stream.";
+    gauge RELAY_PROCESSES = "mtxfleet_relay_processes",
+        "Relay processes that respond to this agent. There is more than one while a replaced relay still has streams.";
     gauge RELAY_STREAMS = "mtxfleet_relay_streams",
         "Streams that are being relayed to this node's MediaMTX (`distribution.source = \"relay\"`).";
 }
@@ -102,10 +104,11 @@ fn resolver_collector(resolver: Arc<Resolver>) -> Collector {
             refused("oversize", seen.refused_oversize),
             refused("slow", seen.refused_slow),
         ];
-        if let Some(totals) = resolver.relayed() {
+        if let Some((processes, totals)) = resolver.relayed() {
             let proven = totals.handovers.saturating_sub(totals.unproven_handovers);
             let handovers = |proven: &str, count: u64| RELAY_HANDOVERS.labelled(&[("proven", proven)], count as f64);
             samples.extend([
+                RELAY_PROCESSES.sample(processes as f64),
                 RELAY_STREAMS.sample(totals.streams as f64),
                 RELAYED.sample(seen.relayed as f64),
                 RELAY_FULL.sample(seen.relay_full as f64),

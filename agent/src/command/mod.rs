@@ -28,6 +28,7 @@ mod input;
 pub mod local_cloud;
 mod local_time;
 pub mod man;
+pub mod node_relay;
 mod player_ports;
 mod process;
 pub mod recordings;

@@ -25,7 +25,10 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     ("Inspect", &["status", "streams", "workers", "recordings", "clip", "decisions", "availability"]),
     ("Configure", &["camera", "user", "settings", "require-auth", "reload"]),
-    ("Services", &["agent", "balancer", "relay", "auth-fallback", "run-mediamtx", "local-cloud", "send-logs"]),
+    (
+        "Services",
+        &["agent", "balancer", "relay", "auth-fallback", "run-mediamtx", "node-relay", "local-cloud", "send-logs"],
+    ),
     ("Tools", &["render", "simulate", "hash-password", "completions", "man", "openapi", "user-data", "secret"]),
 ];
 

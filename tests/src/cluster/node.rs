@@ -34,7 +34,8 @@ pub struct Settings {
     pub mediamtx: String,
     /// Whether the agents manage MediaMTX's configuration file.
     pub server_files: bool,
-    /// The distribution nodes that relay streams instead of redirecting their server to the owner.
+    /// If not empty, only these distribution nodes relay streams, and the others redirect their server to the owner. By
+    /// default all of them relay.
     pub relaying: Vec<&'static str>,
     /// If set, this is the value of `cluster.tls`, and `cluster.strict` is enabled. If unset, the fleet is configured
     /// like an earlier release. Nodes launched by a cloud ignore this.
@@ -49,6 +50,12 @@ impl Settings {
     pub fn demo() -> Self {
         let drain = "viewer_window = \"6s\"\nviewer_cut = \"4s\"\n".to_owned();
         Self { drain, plain_readers_are_viewers: true, ..Self::default() }
+    }
+
+    /// Puts all distribution nodes into redirect mode, in which a change of owner disconnects their viewers.
+    #[must_use]
+    pub fn redirecting(self) -> Self {
+        Self { more: format!("{}\n[distribution]\nsource = \"redirect\"\n", self.more), ..self }
     }
 }
 
@@ -172,6 +179,19 @@ impl Node {
     pub async fn restart_agent(&mut self) -> Result<()> {
         self.agent.process.restart()?;
         self.wait_agent().await
+    }
+
+    /// Returns the PIDs of the node's relay processes, which are not children of the test. `directory` is that of the test
+    /// cluster.
+    ///
+    /// # Errors
+    /// Fails if `/proc` cannot be read.
+    pub fn relay_pids(&self, directory: &Path) -> Result<Vec<u32>> {
+        let state = format!("\0--state-dir\0{}\0", directory.join(self.id.as_str()).join("state").display());
+        let is_relay =
+            |pid: &u32| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.contains(&state));
+        let pids = std::fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        Ok(pids.filter(is_relay).collect())
     }
 
     async fn wait_agent(&mut self) -> Result<()> {
@@ -301,9 +321,10 @@ level = "{log}"
             Role::Ingestion if !shared.settings.cameras.is_empty() => format!("[cameras]\n{}", shared.settings.cameras),
             _ => String::new(),
         },
-        source = match shared.settings.relaying.contains(&fields.id.as_str()) {
-            true => "[distribution]\nsource = \"relay\"",
-            false => "",
+        source = match &shared.settings.relaying {
+            relaying if relaying.is_empty() => "",
+            relaying if relaying.contains(&fields.id.as_str()) => "[distribution]\nsource = \"relay\"",
+            _ => "[distribution]\nsource = \"redirect\"",
         },
         more = shared.settings.more,
         log = std::env::var("MTXFLEET_LAB_LOG").unwrap_or_else(|_| "info".to_owned()),

@@ -34,5 +34,5 @@ mod writer;
 pub use metrics::example as metrics;
 pub use relay::{Error, Relay, RelayConfig, worker};
 pub use shared::{Joined, Shared, SharedConfig, Viewer};
-pub use source::{Find, ReaderPermit, Source, SourceConfig};
+pub use source::{Find, Source, SourceConfig};
 pub use streams::{JoinError, StreamStatus, Totals, Upstream};

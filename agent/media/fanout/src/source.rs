@@ -1,18 +1,21 @@
-//! The front end for a relaying distribution node. The agent's resolver passes MediaMTX's source connections here. Each
-//! stream is read directly from its owner, and moves without a gap when the owner changes.
+//! The front end for a relaying distribution node. The node's relay process passes MediaMTX's source connections here.
+//! Each stream is read directly from its owner, and moves without a gap when the owner changes.
 
+use std::io;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_ai_client::{Connector, Credentials, Follow, Owner, StreamConfig};
+use mtxfleet_ai_client::{Connector, Follow, Owner, StreamConfig};
+use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Socket, Successor};
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 
 use crate::channel::Audience;
-use crate::session;
-use crate::streams::{StreamStatus, Streams, StreamsSettings, Totals};
+use crate::session::{self, Connection, Movable};
+use crate::streams::{Streams, StreamsSettings, Totals};
 
 /// MediaMTX already keeps a stream open after its last viewer, so this only needs to cover a restart of the source.
 const LINGER: Duration = Duration::from_secs(5);
@@ -30,33 +33,25 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 pub struct SourceConfig {
     /// The node that the streams are pulled for.
     pub node: NodeId,
-    /// The credentials for the owners' MediaMTX.
-    pub credentials: Option<Credentials>,
-    /// Opens the connections to owners. Without it, plain TCP is used.
+    /// Opens the connections to owners. Without it, plain TCP is used, without credentials.
     pub connector: Option<Arc<dyn Connector>>,
-    /// The maximum number of connections. Each carries one stream.
+    /// The maximum number of streams that MediaMTX reads.
     pub max_streams: usize,
 }
 
 /// Returns a receiver that tracks a stream's owner, or `None` if no usable owner is known.
 pub type Find = dyn Fn(&StreamName) -> Option<watch::Receiver<Option<Owner>>> + Send + Sync;
 
-/// The streams that an agent relays to its MediaMTX. Dropping it closes all of them.
+/// The streams that a node relays to its MediaMTX. Dropping it closes all of them.
 #[derive(Debug)]
 pub struct Source {
     streams: Arc<Streams>,
-    permits: Arc<Semaphore>,
 }
 
-/// Reserves a slot for one connection.
-#[derive(Debug)]
-pub struct ReaderPermit(OwnedSemaphorePermit);
-
 impl Source {
-    /// Opens nothing and needs no Tokio runtime until the first connection is adopted.
+    /// Opens nothing and needs no Tokio runtime until the first connection is served.
     pub fn new(config: SourceConfig, find: Box<Find>) -> Self {
-        let permits = Arc::new(Semaphore::new(config.max_streams.min(Semaphore::MAX_PERMITS)));
-        let SourceConfig { node, credentials, connector, max_streams } = config;
+        let SourceConfig { node, connector, max_streams } = config;
         let upstream = move |stream: &StreamName| {
             let follow = Follow { owner: find(stream)?, node: node.clone() };
             Some(StreamConfig {
@@ -64,7 +59,7 @@ impl Source {
                 leg_timeout: LEG_TIMEOUT,
                 give_up_after: Some(GIVE_UP_AFTER),
                 connector: connector.clone(),
-                ..StreamConfig::following(stream.as_str(), follow, credentials.clone())
+                ..StreamConfig::following(stream.as_str(), follow, None)
             })
         };
         // Lingering streams have no connection, so there can be more streams than connections.
@@ -78,32 +73,43 @@ impl Source {
             audience: Audience::MediaMtx,
             waits_for_camera: false,
         };
-        Self { streams: Streams::new(settings), permits }
+        Self { streams: Streams::new(settings) }
     }
 
-    /// Returns `None` if the connection limit is reached.
-    pub fn permit(&self) -> Option<ReaderPermit> {
-        Arc::clone(&self.permits).try_acquire_owned().ok().map(ReaderPermit)
+    /// Serves a connection until it ends, or until `successor` has taken it over with the message `kind`. `read` holds the
+    /// bytes that were already read from it.
+    pub async fn serve(&self, socket: TcpStream, read: &[u8], successor: Successor, kind: HandoverKind) {
+        session::prepare(&socket);
+        run(Connection::new(Arc::clone(&self.streams), None), socket, read.into(), successor, kind).await;
     }
 
-    /// Serves a connection in a new task. `read` holds the bytes that were already read from it.
-    pub fn adopt(&self, permit: ReaderPermit, socket: TcpStream, read: &[u8]) {
-        session::spawn(&self.streams, permit.0, socket, BytesMut::from(read));
-    }
-
-    /// Whether any connection or upstream is open.
-    pub fn is_in_use(&self) -> bool {
-        !self.streams.tasks.is_empty()
-    }
-
-    /// The open streams, sorted by name.
-    pub fn status(&self) -> Vec<StreamStatus> {
-        self.streams.status()
+    /// Like [`Self::serve`], for a connection that the previous process hands over.
+    ///
+    /// # Errors
+    /// Fails if the handover fails. The connection then stays with the previous process.
+    pub async fn take_over(
+        &self,
+        stream: &StreamName,
+        previous: HandoverConnection,
+        successor: Successor,
+        kind: HandoverKind,
+    ) -> io::Result<()> {
+        let lease = self.streams.join(stream).await.map_err(io::Error::other)?;
+        let mut connection = Connection::new(Arc::clone(&self.streams), Some(lease));
+        let (socket, read) = connection.take_over(previous).await?;
+        run(connection, socket, read, successor, kind).await;
+        Ok(())
     }
 
     pub fn totals(&self) -> Totals {
         self.streams.totals()
     }
+}
+
+async fn run(connection: Connection, socket: TcpStream, read: BytesMut, successor: Successor, kind: HandoverKind) {
+    let Ok(peer) = socket.peer_addr() else { return };
+    let movable = socket.as_fd().try_clone_to_owned().ok().map(|socket| Movable { successor, kind, socket });
+    connection.serve(Socket::Left(socket), read, peer, None, movable).await;
 }
 
 impl Drop for Source {

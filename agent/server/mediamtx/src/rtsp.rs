@@ -37,7 +37,7 @@ pub enum RequestError {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    pub const fn new(stream: S) -> Self {
+    pub fn new(stream: S) -> Self {
         Self { stream, cseq: 0, buffer: BytesMut::new() }
     }
 

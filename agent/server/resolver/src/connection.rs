@@ -6,22 +6,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use percent_encoding::percent_decode_str;
-use rtsp_types::{Message, Method, ParseError, headers};
+use rtsp_types::{Message, Method, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use mtxfleet_fanout::{ReaderPermit, Source};
 use mtxfleet_node::effect::StreamOwner;
+use mtxfleet_rtsp::message::{Headers as _, read_raw};
 use mtxfleet_wire::{Backoff, StreamName};
 
 use super::Shared;
 use super::owners::{Found, Owners};
 use super::pinned::PinnedServer;
 use super::presence::{self, Presence};
-use super::relaying::can_be_relayed;
+use super::relay::{Declined, can_be_relayed};
 
 /// The timeout for writing a response, which is only a few hundred bytes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,18 +36,31 @@ pub(super) struct Connection {
     stream: TcpStream,
     owners: watch::Receiver<Owners>,
     shared: Arc<Shared>,
-    /// Bytes that have been received but not yet answered.
-    buffer: Vec<u8>,
+    /// Bytes that have been received but not yet parsed.
+    buffer: BytesMut,
 }
 
 /// The parts of a request that the resolver needs.
-struct Request {
+pub(crate) struct Request {
     method: Method,
     cseq: Option<u32>,
     /// The percent-decoded URL path, without surrounding slashes.
     path: Option<String>,
-    /// The length of the request in the buffer.
-    length: usize,
+    authorization: Option<String>,
+    /// The request as it was received.
+    bytes: BytesMut,
+}
+
+impl Request {
+    /// Returns `None` if the message is not a request.
+    pub(crate) fn of(message: &Message<Vec<u8>>, bytes: BytesMut) -> Option<Self> {
+        let Message::Request(request) = message else { return None };
+        let cseq = request.text(&headers::CSEQ).and_then(|value| value.trim().parse().ok());
+        let path = percent_decode_str(mtxfleet_rtsp::path(request)).decode_utf8().ok();
+        let path = path.map(|path| path.trim_matches('/').to_owned());
+        let authorization = request.text(&headers::AUTHORIZATION).map(|value| value.trim().to_owned());
+        Some(Self { method: request.method().clone(), cseq, path, authorization, bytes })
+    }
 }
 
 /// The reason why the resolver stops serving a connection.
@@ -56,8 +70,8 @@ enum End {
     Slow,
     Garbage,
     Oversize,
-    /// The stream is relayed, so the connection and its pending request are passed to the relay.
-    Relayed(Arc<Source>, ReaderPermit),
+    /// The relay process has taken the connection and its pending request.
+    Relayed,
 }
 
 impl From<io::Error> for End {
@@ -68,7 +82,7 @@ impl From<io::Error> for End {
 
 impl Connection {
     pub(super) fn new(stream: TcpStream, owners: watch::Receiver<Owners>, shared: Arc<Shared>) -> Self {
-        Self { stream, owners, shared, buffer: Vec::new() }
+        Self { stream, owners, shared, buffer: BytesMut::new() }
     }
 
     pub(super) async fn serve(mut self) {
@@ -86,11 +100,9 @@ impl Connection {
             if let Err(end) = self.respond(&request).await {
                 break end;
             }
-            self.buffer.drain(..request.length);
         };
         match end {
-            End::Closed => return,
-            End::Relayed(source, permit) => return source.adopt(permit, self.stream, &self.buffer),
+            End::Closed | End::Relayed => return,
             End::Slow => {
                 self.shared.counters().refused_slow += 1;
                 return;
@@ -102,18 +114,19 @@ impl Connection {
     }
 
     async fn read_request(&mut self) -> Result<Request, End> {
-        loop {
-            if let Some(request) = parse(&self.buffer)? {
-                return Ok(request);
-            }
-            self.read_more().await?;
+        let free = self.shared.settings.limits.request.saturating_sub(self.buffer.len());
+        let mut limited = (&mut self.stream).take(free as u64);
+        match read_raw(&mut limited, &mut self.buffer).await {
+            Ok(Some((message, bytes))) => Request::of(&message, bytes).ok_or(End::Garbage),
+            Ok(None) if limited.limit() == 0 => Err(End::Oversize),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(End::Garbage),
+            Ok(None) | Err(_) => Err(End::Closed),
         }
     }
 
-    /// Reads more data into the buffer. This function is cancel safe.
+    /// Buffers what the client sends while its request is held, in order to notice a disconnect. Cancel-safe.
     async fn read_more(&mut self) -> Result<(), End> {
-        let limit = self.shared.settings.limits.request;
-        let free = limit.saturating_sub(self.buffer.len());
+        let free = self.shared.settings.limits.request.saturating_sub(self.buffer.len());
         if free == 0 {
             return Err(End::Oversize);
         }
@@ -126,6 +139,14 @@ impl Connection {
     async fn respond(&mut self, request: &Request) -> Result<(), End> {
         match request.method {
             Method::Options => self.write(request.cseq, "200 OK", "Public: OPTIONS, DESCRIBE\r\n").await,
+            // The relay reads with the fleet's credentials, so without this any local account could watch every stream.
+            Method::Describe
+                if request.authorization.is_none()
+                    && self.shared.relay().is_some()
+                    && !self.shared.admits_to_relay(None) =>
+            {
+                self.write(request.cseq, "401 Unauthorized", "WWW-Authenticate: Basic realm=\"mtxfleet\"\r\n").await
+            }
             Method::Describe => self.describe(request).await,
             _ => self.write(request.cseq, "405 Method Not Allowed", "Allow: OPTIONS, DESCRIBE\r\n").await,
         }
@@ -150,7 +171,7 @@ impl Connection {
         match found {
             // Do not redirect to a dead owner that lacks the stream, because MediaMTX would keep trying its address.
             Found::At(owner) if !owner.dead || presence != Presence::Lacks => {
-                return self.send_to(&owner, presence, &stream, request.cseq).await;
+                return self.send_to(&owner, presence, &stream, request).await;
             }
             Found::At(_) | Found::Nowhere => shared.counters().unknown += 1,
             Found::Own => shared.counters().own += 1,
@@ -164,17 +185,21 @@ impl Connection {
         owner: &StreamOwner,
         presence: Presence,
         stream: &StreamName,
-        cseq: Option<u32>,
+        request: &Request,
     ) -> Result<(), End> {
-        let shared = Arc::clone(&self.shared);
+        let (shared, cseq) = (Arc::clone(&self.shared), request.cseq);
         shared.sent.store(true, Ordering::Relaxed);
         let (pinned, is_tls) = (PinnedServer::of(owner), owner.tls || presence == Presence::HasThroughTls);
-        if let Some(source) = shared.source().filter(|_| pinned.is_some() || !is_tls) {
-            if let Some(permit) = source.permit() {
-                shared.counters().relayed += 1;
-                return Err(End::Relayed(source, permit));
+        let may_relay = (pinned.is_some() || !is_tls) && shared.admits_to_relay(request.authorization.as_deref());
+        if let Some(relay) = shared.relay().filter(|_| may_relay) {
+            match relay.pass(stream, &self.stream, &[&request.bytes[..], &self.buffer[..]].concat()).await {
+                Ok(()) => {
+                    shared.counters().relayed += 1;
+                    return Err(End::Relayed);
+                }
+                Err(Declined::Full) => shared.counters().relay_full += 1,
+                Err(Declined::Unavailable) => {}
             }
-            shared.counters().relay_full += 1;
         }
         let server = match pinned {
             Some(pinned) if owner.is_trusted => format!("rtsps://{}", pinned.address),
@@ -229,30 +254,11 @@ impl Shared {
     /// Checks whether the owner has the stream. Relayed streams need no probe, because the relay follows its owner.
     async fn presence(&self, found: &Found, stream: &StreamName) -> Presence {
         match found {
-            Found::At(owner) if self.source().is_some() && can_be_relayed(owner) && !owner.dead => Presence::Has,
+            Found::At(owner) if self.relay().is_some() && can_be_relayed(owner) && !owner.dead => Presence::Has,
             Found::At(owner) => presence::probe(owner, stream, &self.settings.node, &self.settings.credentials).await,
             Found::Own | Found::Nowhere => Presence::Lacks,
         }
     }
-}
-
-/// Whether `bytes` starts with a complete request.
-pub(crate) fn is_complete_request(bytes: &[u8]) -> bool {
-    matches!(parse(bytes), Ok(Some(_)))
-}
-
-/// Parses a request. Returns `None` if it is incomplete.
-fn parse(buffer: &[u8]) -> Result<Option<Request>, End> {
-    let (message, length) = match Message::<&[u8]>::parse(buffer) {
-        Ok(parsed) => parsed,
-        Err(ParseError::Incomplete(_)) => return Ok(None),
-        Err(ParseError::Error) => return Err(End::Garbage),
-    };
-    let Message::Request(request) = message else { return Err(End::Garbage) };
-    let cseq = request.header(&headers::CSEQ).and_then(|value| value.as_str().trim().parse().ok());
-    let path = request.request_uri().and_then(|url| percent_decode_str(url.path()).decode_utf8().ok());
-    let path = path.map(|path| path.trim_matches('/').to_owned());
-    Ok(Some(Request { method: request.method().clone(), cseq, path, length }))
 }
 
 #[cfg(test)]
@@ -260,6 +266,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    fn parse(bytes: &[u8]) -> Option<Request> {
+        let (message, length) = mtxfleet_rtsp::message::parse(bytes).ok()??;
+        Request::of(&message, bytes[..length].into())
+    }
 
     proptest! {
         #[test]
@@ -279,8 +290,8 @@ mod tests {
             let encoded: String = name.bytes().map(|b| if b == b'/' { "/".to_owned() } else { format!("%{b:02x}") }).collect();
             for path in [&name, &encoded] {
                 let request = format!("DESCRIBE rtsp://127.0.0.1:8700/{path} RTSP/1.0\r\nCSeq: 3\r\n\r\n");
-                let parsed = parse(request.as_bytes()).ok().flatten().expect("a whole request");
-                prop_assert_eq!((parsed.path.as_ref(), parsed.cseq, parsed.length), (Some(&name), Some(3), request.len()));
+                let parsed = parse(request.as_bytes()).expect("a whole request");
+                prop_assert_eq!((parsed.path.as_ref(), parsed.cseq, parsed.bytes.len()), (Some(&name), Some(3), request.len()));
             }
         }
     }

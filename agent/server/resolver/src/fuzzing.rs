@@ -1,8 +1,10 @@
 //! Entry points for the fuzz targets in `fuzz/`.
 
-use crate::connection::is_complete_request;
+use crate::connection::Request;
 
 /// Parses arbitrary bytes as a request. Any local user can connect to the resolver.
 pub fn resolver(bytes: &[u8]) {
-    is_complete_request(bytes);
+    if let Ok(Some((message, length))) = mtxfleet_rtsp::message::parse(bytes) {
+        Request::of(&message, bytes[..length].into());
+    }
 }

@@ -5,9 +5,9 @@
 //! request is **held**, because gossip announces new owners within a second. It gets a `404` if the hold times out. A
 //! request is also held while the owner has briefly lost the stream (`presence`).
 //!
-//! In relay mode, the resolver serves the stream itself. The connection is passed to [`mtxfleet_fanout::Source`], which
-//! reads from the owner and follows changes of owner (`relaying`). If an owner requires TLS with a certificate that is
-//! not pinned, MediaMTX is redirected instead.
+//! In relay mode, which is the default, the connection is instead passed to the [`relay`] process, which reads from the
+//! owner and follows changes of owner. MediaMTX is still redirected if the relay is full or not running, or if the owner
+//! requires TLS with a certificate that is not pinned.
 //!
 //! The resolver never redirects to its own node, because that creates a loop of about 1,650 requests per second. It
 //! limits the number of connections, the size and duration of a request, and the number of held requests.
@@ -19,13 +19,13 @@ pub mod fuzzing;
 mod owners;
 mod pinned;
 mod presence;
-mod relaying;
+pub mod relay;
 pub mod settings;
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use tokio::net::TcpListener;
@@ -34,7 +34,6 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::task::TaskTracker;
 
 use mtxfleet_config_reader::Credentials;
-use mtxfleet_fanout::{Source, Totals};
 use mtxfleet_node::effect::StreamOwner;
 use mtxfleet_wire::{NodeId, StreamName};
 
@@ -42,6 +41,7 @@ pub use counters::ResolverCounters;
 
 use self::connection::Connection;
 use self::owners::{HeldRequests, Own, Owners};
+use self::relay::{RelaySettings, RelayTotals, Supervisor};
 
 /// The delay after a failed `accept`, which usually means that the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -97,7 +97,7 @@ pub enum ResolverError {
     NotLoopback(SocketAddr),
 }
 
-/// A running resolver. Dropping it closes the listener and all connections.
+/// A running resolver. Dropping it closes the listener and all connections, except those that the relay serves.
 #[derive(Debug)]
 pub struct Resolver {
     owners: watch::Sender<Owners>,
@@ -115,17 +115,11 @@ struct Shared {
     counters: Mutex<ResolverCounters>,
     /// Whether a request has been redirected or relayed since the last call to `has_sent`.
     sent: AtomicBool,
-    relays: Mutex<Relays>,
+    relay: OnceLock<Supervisor>,
+    /// The `Authorization` values that admit a client to the relay. If there are none, every client is admitted.
+    accepted: Mutex<Vec<String>>,
     /// The TLS tunnels through which MediaMTX reads from owners whose certificate it does not trust.
     tunnels: TaskTracker,
-}
-
-#[derive(Debug, Default)]
-struct Relays {
-    /// The relay for new requests, with its stream limit.
-    now: Option<(usize, Arc<Source>)>,
-    /// Relays from earlier settings, which keep serving their existing streams.
-    earlier: Vec<Arc<Source>>,
 }
 
 impl Shared {
@@ -133,12 +127,17 @@ impl Shared {
         self.counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn relays(&self) -> MutexGuard<'_, Relays> {
-        self.relays.lock().unwrap_or_else(PoisonError::into_inner)
+    fn admits_to_relay(&self, authorization: Option<&str>) -> bool {
+        let (accepted, given) =
+            (self.accepted.lock().unwrap_or_else(PoisonError::into_inner), authorization.unwrap_or(""));
+        // The time that this takes does not depend on where the values differ.
+        let difference = |value: &str| value.bytes().zip(given.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
+        accepted.is_empty() || accepted.iter().any(|value| value.len() == given.len() && difference(value) == 0)
     }
 
-    fn source(&self) -> Option<Arc<Source>> {
-        self.relays().now.as_ref().map(|(_, source)| Arc::clone(source))
+    /// Returns the supervisor of the relay, unless the node is in redirect mode.
+    fn relay(&self) -> Option<&Supervisor> {
+        self.relay.get().filter(|relay| relay.is_enabled())
     }
 }
 
@@ -159,29 +158,38 @@ impl Resolver {
         let (owners, known) = watch::channel(Owners::default());
         let connections = settings.limits.connections;
         let held = HeldRequests::new(settings.limits.held_per_stream, connections - connections / 4);
-        let (counters, sent, relays, tunnels) = Default::default();
-        let shared = Arc::new(Shared { settings, own, held, counters, sent, relays, tunnels });
+        let (counters, sent, relay, accepted, tunnels) = Default::default();
+        let shared = Arc::new(Shared { settings, own, held, counters, sent, relay, accepted, tunnels });
         let task = tokio::spawn(serve(listener, known, Arc::clone(&shared))).abort_handle();
         Ok(Self { owners, shared, task })
+    }
+
+    /// Connects to the relay processes that are running, and allows [`Self::relay`] to start one.
+    #[must_use]
+    pub fn with_relay(self, settings: RelaySettings) -> Self {
+        let (own, credentials) = (self.shared.own.clone(), self.shared.settings.credentials.clone());
+        self.shared.relay.get_or_init(|| Supervisor::start(settings, own, credentials, self.owners.subscribe()));
+        self
     }
 
     /// Relays up to `max_streams` streams from now on, or none if it is `None`. Streams that are already being relayed
     /// continue.
     pub fn relay(&self, max_streams: Option<usize>) {
-        let Relays { now, earlier } = &mut *self.shared.relays();
-        if now.as_ref().map(|(limit, _)| *limit) != max_streams {
-            earlier.retain(|source| source.is_in_use());
-            earlier.extend(now.take().map(|(_, source)| source));
-            let source = |limit| relaying::source(limit, &self.shared, self.owners.subscribe());
-            *now = max_streams.map(|limit| (limit, Arc::new(source(limit))));
+        if let Some(relay) = self.shared.relay.get() {
+            relay.set_max_streams(max_streams);
         }
+    }
+
+    /// Relays streams only for clients with one of these credentials, or for every client if there are none. A client with
+    /// other credentials is redirected, so that the owner decides.
+    pub fn require_credentials(&self, credentials: impl IntoIterator<Item = Credentials>) {
+        let values = credentials.into_iter().map(|credentials| credentials.basic()).collect();
+        *self.shared.accepted.lock().unwrap_or_else(PoisonError::into_inner) = values;
     }
 
     /// Whether any stream passes through this process, and would therefore be interrupted if it stopped.
     pub fn carries_streams(&self) -> bool {
-        let Relays { now, earlier } = &*self.shared.relays();
         !self.shared.tunnels.is_empty()
-            || now.iter().map(|(_, source)| source).chain(earlier).any(|source| source.is_in_use())
     }
 
     pub fn local_addr(&self) -> SocketAddr {
@@ -194,9 +202,14 @@ impl Resolver {
         self.owners.send_if_modified(|known| std::mem::replace(known, owners.into()) != *known);
     }
 
-    /// Returns the totals of the current relay, or `None` in redirect mode.
-    pub fn relayed(&self) -> Option<Totals> {
-        self.shared.source().map(|source| source.totals())
+    /// Returns the number of relay processes and their totals, or `None` in redirect mode without a running relay.
+    pub fn relayed(&self) -> Option<(usize, RelayTotals)> {
+        self.shared.relay.get()?.totals()
+    }
+
+    /// Returns why new streams are redirected although the node is in relay mode.
+    pub fn relay_failure(&self) -> Option<String> {
+        self.shared.relay.get()?.failure()
     }
 
     /// Whether a request has been redirected or relayed since the previous call.

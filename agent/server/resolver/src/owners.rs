@@ -41,9 +41,9 @@ impl From<Vec<(StreamName, StreamOwner)>> for Owners {
 }
 
 impl Owners {
-    /// Returns the owner whose RTSP server is at this `host:port`.
-    pub(super) fn at(&self, rtsp: &str) -> Option<StreamOwner> {
-        self.0.values().find(|owner| owner.rtsp == rtsp).cloned()
+    /// Returns the streams that other nodes own.
+    pub(super) fn others<'a>(&'a self, own: &'a Own) -> impl Iterator<Item = (&'a StreamName, &'a StreamOwner)> {
+        self.0.iter().filter(|(_, owner)| !own.is(owner))
     }
 
     pub(super) fn find(&self, stream: &StreamName, own: &Own) -> Found {

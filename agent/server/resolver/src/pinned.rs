@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mtxfleet_ai_client::{Tls, Trust, open_tunnel};
 use mtxfleet_node::effect::StreamOwner;
+use mtxfleet_wire::Rtsps;
 use tokio::net::TcpStream;
 use tokio_util::io::InspectReader;
 
@@ -21,7 +22,12 @@ pub(super) struct PinnedServer {
 
 impl PinnedServer {
     pub(super) fn of(owner: &StreamOwner) -> Option<Self> {
-        let ((host, _), rtsps) = owner.rtsp.rsplit_once(':').zip(owner.rtsps.as_ref())?;
+        Self::at(&owner.rtsp, owner.rtsps.as_ref())
+    }
+
+    /// `rtsp` is the `host:port` of the owner's plain RTSP server.
+    pub(super) fn at(rtsp: &str, rtsps: Option<&Rtsps>) -> Option<Self> {
+        let ((host, _), rtsps) = rtsp.rsplit_once(':').zip(rtsps)?;
         Some(Self { address: format!("{host}:{}", rtsps.port), fingerprint: rtsps.fingerprint.clone() })
     }
 

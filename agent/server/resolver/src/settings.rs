@@ -7,6 +7,7 @@ use mtxfleet_config_reader::addresses::socket;
 use mtxfleet_config_reader::section::Section;
 use mtxfleet_wire::NodeId;
 
+use super::relay::MAX_STREAMS;
 use super::{Resolver, ResolverError, ResolverLimits, ResolverSettings};
 
 /// The parsed `[resolver]` section.
@@ -27,7 +28,7 @@ pub struct Distribution {
 pub enum Source {
     /// MediaMTX is redirected to the owner and pulls from it. A change of owner disconnects the readers.
     Redirect,
-    /// The agent pulls from the owner and serves MediaMTX. Readers do not notice a change of owner.
+    /// The relay process pulls from the owner and serves MediaMTX. Readers do not notice a change of owner.
     Relay,
 }
 
@@ -88,12 +89,12 @@ pub fn distribution(section: &Section<'_>) -> Distribution {
     let source = section
         .key(
             "source",
-            "Whether MediaMTX pulls each stream directly from its owner, or the agent relays it. See [which \
+            "Whether a relay process passes each stream to MediaMTX, or MediaMTX pulls it directly from its owner. See [which \
              to choose](../operate/drain.md#redirect-or-relay-mode). Nodes may use different values.",
         )
         .choice(&[("redirect", Source::Redirect), ("relay", Source::Relay)]);
     let relay_max_streams = section
         .key("relay_max_streams", "The maximum number of streams relayed at once. Further streams are redirected.")
-        .integer(500, 1..=10_000) as usize;
+        .integer(500, 1..=MAX_STREAMS as u64) as usize;
     Distribution { source, relay_max_streams }
 }

@@ -344,13 +344,12 @@ async fn held_requests_are_limited_per_stream_and_in_total() {
 #[tokio::test]
 async fn garbage_is_refused_and_counted() {
     let resolver = start(|_| {}).await;
-    let garbage: [&[u8]; 7] = [
+    let garbage: [&[u8]; 6] = [
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03 a TLS hello",
         b"$\x00\x00\x04abcd",
         b"RTSP/1.0 200 OK\r\nCSeq: 1\r\n\r\n",
         b"DESCRIBE rtsp://h/cam1 RTSP/1.0\r\nContent-Length: -5\r\n\r\n",
-        b"DESCRIBE rtsp://h/cam1 RTSP/1.0\r\nno colon\r\n\r\n",
         b"DESCRIBE not-a-url RTSP/1.0\r\nCSeq: 1\r\n\r\n",
     ];
     for bytes in garbage {
@@ -364,7 +363,10 @@ async fn garbage_is_refused_and_counted() {
         );
         assert!(is_closed(&mut client).await);
     }
-    assert_eq!(resolver.counters(), ResolverCounters { refused_garbage: 7, ..Default::default() });
+    assert_eq!(resolver.counters(), ResolverCounters { refused_garbage: 6, ..Default::default() });
+    // The shared parser drops a malformed header, as it does for the balancer's clients.
+    let response = ask(&mut connect(&resolver).await, "OPTIONS * RTSP/1.0\r\nno colon\r\nCSeq: 8\r\n\r\n").await;
+    assert!(response.starts_with("RTSP/1.0 200 OK\r\nCSeq: 8\r\n"), "{response}");
     // An unsupported method is still valid RTSP.
     let response = ask(&mut connect(&resolver).await, "PLAY rtsp://h/cam1 RTSP/1.0\r\nCSeq: 9\r\n\r\n").await;
     assert!(response.starts_with("RTSP/1.0 405 Method Not Allowed\r\nCSeq: 9\r\n"), "{response}");

@@ -15,8 +15,10 @@ use crate::adapter::diagnostics::{self, Diagnostics};
 use crate::adapter::load_balancer::{AgentCheck, AgentCheckSettings};
 use crate::adapter::stable_names::{self, NameMonitor};
 use crate::adapter::{collectors, state_file};
-use crate::config::InventorySource;
+use crate::command::node_relay;
+use crate::config::{Access, InventorySource};
 use crate::event_loop::adapters::Fleet;
+use crate::node::problems::kinds;
 
 impl Fleet {
     pub(super) async fn start(wiring: &mut Wiring, settings: SettingsReport) -> anyhow::Result<Self> {
@@ -49,15 +51,18 @@ impl Fleet {
         let mut resolver = None;
         if node.role == Role::Distribution {
             let started = config.resolver.start(node.id.clone(), facts.rtsp.clone(), cluster.key.fleet_credentials());
-            let started = Arc::clone(resolver.insert(Arc::new(started.await?)));
+            let started = started.await?.with_relay(node_relay::settings(&config));
+            let started = Arc::clone(resolver.insert(Arc::new(started)));
+            let (watched, id) = (Arc::clone(&started), node.id.clone());
+            let problem = move || watched.relay_failure().map(|why| kinds::RELAY_UNAVAILABLE.found(&id, why));
+            wiring.finders.push(Box::new(move || problem().into_iter().collect()));
             wiring.apply(move |config| {
-                let max_streams = config.distribution.relayed();
-                if max_streams.is_some()
-                    && let Err(error) = mtxfleet_rtsp::threads::start(None)
-                {
-                    tracing::warn!(%error, "cannot start the media threads, so the relay uses only one core");
-                }
-                started.relay(max_streams);
+                // In an open fleet, a hand-written mediamtx.yml may have a source without credentials.
+                let is_open =
+                    |access: &Access| Access::allow_all().users.iter().all(|user| access.users.contains(user));
+                let keys = config.cluster.accepted_keys().filter(|_| !config.access.as_ref().is_none_or(is_open));
+                started.require_credentials(keys.map(|key| key.fleet_credentials()));
+                started.relay(config.distribution.relayed());
             });
         }
 

@@ -569,12 +569,21 @@ kinds! {
     /// Impact: The agent uses the previous values of these settings until it restarts.
     /// Diagnosis: The status output lists the settings that are waiting for a restart.
     /// $ mtxfleet status
-    /// Fix: Restart the agent, which does not disconnect clients. If the node runs in [relay
-    /// mode](drain.md#redirect-or-relay-mode), drain it first, because its streams pass through the agent.
+    /// Fix: Restart the agent, which does not disconnect clients.
     /// $ systemctl restart mtxfleet
     RESTART_NEEDED = "restart_needed", Warning, 30,
         "An agent must be restarted to apply changed settings.",
         "on NAME: systemctl restart mtxfleet";
+    /// The node is in [relay mode](drain.md#redirect-or-relay-mode), but its relay process cannot start or is not
+    /// responding.
+    /// Impact: MediaMTX pulls new streams directly from their owners. Viewers of those streams on this node are
+    /// disconnected when an ingestion node is drained.
+    /// Diagnosis: The status output gives the reason. The relay writes to the agent's log.
+    /// $ journalctl --unit mtxfleet --since -10min
+    /// Fix: Remove the cause, such as a full or read-only `node.state_dir`. The agent keeps trying to start the relay.
+    RELAY_UNAVAILABLE = "relay_unavailable", Warning, 10,
+        "The relay of a distribution node is not running.",
+        "on NAME: journalctl --unit mtxfleet --since -10min";
     /// Impact: If only some camera entries are invalid, the valid entries are in effect. If the inventory cannot be
     /// read at all, the previous inventory stays in effect.
     /// Diagnosis: List the errors on the affected node.

@@ -181,12 +181,12 @@ enum Received {
 
 impl Client {
     /// Plays `cam1`. The DESCRIBE request is passed in as already read, as the resolver does.
-    async fn play(source: &Source) -> Self {
+    async fn play(source: &Arc<Source>) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let at = listener.local_addr().expect("bound");
         let (socket, accepted) = tokio::join!(TcpStream::connect(at), listener.accept());
         let request = format!("DESCRIBE rtsp://{at}/cam1?pull=d1 RTSP/1.0\r\nCSeq: 1\r\n\r\n");
-        source.adopt(source.permit().expect("room"), accepted.expect("accepted").0, request.as_bytes());
+        serve(source, accepted.expect("accepted").0, request);
         let (read, mut writer) = socket.expect("connected").into_split();
         let mut reader = MessageReader::new(read);
         let described = reader.next().await;
@@ -241,11 +241,17 @@ fn numbers(received: &[Received]) -> Vec<(u32, u64)> {
     received.iter().filter_map(frame).collect()
 }
 
-fn source(owner: &watch::Sender<Option<Owner>>, max_streams: usize) -> Source {
+fn source(owner: &watch::Sender<Option<Owner>>, max_streams: usize) -> Arc<Source> {
     let owner = owner.subscribe();
-    let config =
-        SourceConfig { node: NodeId::new("d1").expect("valid"), credentials: None, connector: None, max_streams };
-    Source::new(config, Box::new(move |_| Some(owner.clone())))
+    let config = SourceConfig { node: NodeId::new("d1").expect("valid"), connector: None, max_streams };
+    Arc::new(Source::new(config, Box::new(move |_| Some(owner.clone()))))
+}
+
+fn serve(source: &Arc<Source>, socket: TcpStream, request: String) {
+    let source = Arc::clone(source);
+    tokio::spawn(
+        async move { source.serve(socket, request.as_bytes(), Successor::default(), HandoverKind::Splice).await },
+    );
 }
 
 #[tokio::test]
@@ -255,7 +261,6 @@ async fn change_of_owner_loses_and_repeats_no_frame() {
     let owner = watch::Sender::new(Some(servers[0].owner("i1")));
     let source = source(&owner, 1);
     let mut client = Client::play(&source).await;
-    assert!(source.permit().is_none(), "one at a time");
     let mut received = client.more(60).await;
     owner.send_replace(Some(servers[1].owner("i2")));
     servers[1].wait_readers(1).await;
@@ -346,14 +351,13 @@ async fn frames_that_are_ready_together_are_queued_for_one_write() {
 
 #[tokio::test]
 async fn stream_without_a_usable_owner_gets_404() {
-    let config =
-        SourceConfig { node: NodeId::new("d1").expect("valid"), credentials: None, connector: None, max_streams: 1 };
-    let source = Source::new(config, Box::new(|_| None));
+    let config = SourceConfig { node: NodeId::new("d1").expect("valid"), connector: None, max_streams: 1 };
+    let source = Arc::new(Source::new(config, Box::new(|_| None)));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
     let at = listener.local_addr().expect("bound");
     let (socket, accepted) = tokio::join!(TcpStream::connect(at), listener.accept());
     let request = format!("DESCRIBE rtsp://{at}/cam1 RTSP/1.0\r\nCSeq: 1\r\n\r\n");
-    source.adopt(source.permit().expect("room"), accepted.expect("accepted").0, request.as_bytes());
+    serve(&source, accepted.expect("accepted").0, request);
     let (read, _writer) = socket.expect("connected").into_split();
     let answer = MessageReader::new(read).next().await;
     assert!(

@@ -64,7 +64,7 @@ fn fault(answer: &Response, transport: Transport) -> Result<(), CameraFault> {
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
-    pub(super) const fn new(stream: S, url: &'a Url, credentials: Option<&'a Credentials>) -> Self {
+    pub(super) fn new(stream: S, url: &'a Url, credentials: Option<&'a Credentials>) -> Self {
         Self { rtsp: Connection::new(stream), url, credentials, auth: None }
     }
 

@@ -154,7 +154,8 @@ async fn own_stream_does_not_cause_a_loop() {
 /// MediaMTX closes a source that sends nothing for 10 s.
 #[tokio::test]
 async fn relayed_reader_survives_a_long_wait_for_a_keyframe() {
-    let Some(site) = Site::with(relaying::relaying(10, |_| {}).await, "keyframes that are far apart").await else {
+    let machine = relaying::Machine::new();
+    let Some(site) = Site::with(machine.agent("v1", 10).await, "keyframes that are far apart").await else {
         return;
     };
     let _camera = site.ingestion.publish_with_keyframes_every("cam1", Duration::from_secs(14));
