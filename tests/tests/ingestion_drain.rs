@@ -35,11 +35,25 @@ async fn real(what: &str) -> Option<ServerBinary> {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workers_bridge_an_ingestion_drain_in_redirect_mode_on_mediamtx() {
+    let Some(server) = real("an ingestion drain in redirect mode").await else { return };
+    hand_over_pulled_cameras(server, true).await;
+}
+
 pub async fn pulled_cameras_are_handed_over(server: ServerBinary) {
+    hand_over_pulled_cameras(server, false).await;
+}
+
+async fn hand_over_pulled_cameras(server: ServerBinary, redirects: bool) {
+    let settings = if redirects {
+        Settings::demo().redirecting()
+    } else {
+        Settings { relaying: vec!["dist-1", "dist-2"], ..Settings::demo() }
+    };
     let _turn = cluster::turn().await;
     let kinds = [CameraKind::H264WithBFrames, CameraKind::H265, CameraKind::H264WithAudio];
-    let builder =
-        TestCluster::builder().ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo()).server(server);
+    let builder = TestCluster::builder().ingestion(2).distribution(2).pulled(kinds).settings(settings).server(server);
     let cluster = builder.start().await.expect("the fleet starts");
     let (old, new) = (id("ingest-1"), id("ingest-2"));
     let cameras: Vec<String> = cluster.pulled.iter().map(|camera| camera.name.clone()).collect();
@@ -68,7 +82,8 @@ pub async fn pulled_cameras_are_handed_over(server: ServerBinary) {
     let in_time = |phase: &PhaseTime| !phase.timed_out || phase.waiting_for == [SERVER_NOT_RESPONDING];
     assert!(record.phases.iter().all(in_time), "{:#?}", record.phases);
     let legs = record.legs.len();
-    assert_eq!(legs, 2 * 2 * cameras.len(), "each worker must move to a temporary leg and back: {:#?}", record.legs);
+    // In redirect mode, each worker moves to a temporary leg and back.
+    assert_eq!(legs, if redirects { 2 * 2 * cameras.len() } else { 0 }, "{:#?}", record.legs);
     assert!(record.legs.iter().all(|leg| matches!(leg.how, LegEnd::Moved(_))), "{:#?}", record.legs);
 
     wait_for_legs_on_distribution_nodes(&cluster, 2 * cameras.len()).await;
@@ -79,8 +94,8 @@ pub async fn pulled_cameras_are_handed_over(server: ServerBinary) {
         assert_eq!(worker.discontinuities, Vec::<String>::new());
     }
     assert!(
-        results.missed_by_control() > 0,
-        "the control lost nothing, so this proves nothing: {:#?}",
+        if redirects { results.missed_by_control() > 0 } else { results.lost_by_control() == 0 },
+        "a plain reader must miss frames in redirect mode only: {:#?}",
         results.control
     );
     notes::ran(&format!(
