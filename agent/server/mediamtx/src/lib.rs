@@ -24,6 +24,7 @@ mod paths_by_file;
 mod poller;
 mod pulls;
 pub mod recorded;
+mod reload;
 mod removed_paths;
 pub mod rtsp;
 mod security;

@@ -130,15 +130,17 @@ impl PathsByFile {
         let has_read = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let present = mediamtx.marks().await?;
-                if changes(desired, &present) == 0 {
-                    return Ok::<_, ServerProblem>(present);
+                // MediaMTX may not respond in time while it starts thousands of paths.
+                if let Ok(present) = mediamtx.marks().await
+                    && changes(desired, &present) == 0
+                {
+                    return present;
                 }
             }
         };
         let timeout = RELOAD_TIMEOUT + RELOAD_TIMEOUT_PER_CAMERA * desired.pull.len() as u32;
         let has_read = tokio::time::timeout(timeout, has_read).await;
-        Ok(has_read.with_context(|| format!("MediaMTX did not reload its configuration file within {timeout:?}"))??)
+        has_read.with_context(|| format!("MediaMTX did not reload its configuration file within {timeout:?}"))
     }
 }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mediamtx_config::Document;
-use mtxfleet_mediamtx::file::{RELOAD_COOLDOWN, back_up};
+use mtxfleet_mediamtx::file::back_up;
 use tokio::sync::watch;
 
 use compose::base_document;
@@ -251,13 +251,12 @@ impl ServerFileWriter {
     /// Writes the file and waits for MediaMTX to reload it.
     async fn write(&self, text: String) -> anyhow::Result<()> {
         let file = self.file.clone();
-        let _reload_guard = self.mediamtx.reload_cooldown.lock().await;
         let write = move || {
             let kept = back_up(&file).context("cannot back up the existing hand-written file")?;
             replace_and_reload(&file, &text).context("cannot write the file")?;
             anyhow::Ok(kept)
         };
-        if let Some(kept) = tokio::task::spawn_blocking(write).await?? {
+        if let Some(kept) = self.mediamtx.reload_with(write).await? {
             tracing::warn!(
                 kept = %kept.display(),
                 "replaced a hand-written mediamtx.yml and kept a backup; move any settings that you still \
@@ -265,7 +264,6 @@ impl ServerFileWriter {
             );
         }
         tracing::info!(file = %self.file.display(), "updated MediaMTX's configuration file");
-        tokio::time::sleep(RELOAD_COOLDOWN).await;
         self.mediamtx.invalidate_configuration().await;
         Ok(())
     }

@@ -21,7 +21,7 @@ pub fn is_closed(text: &str) -> bool {
 
 /// Returns `new`, with the `[access]` section of `current` if `new` has none and would therefore open the fleet.
 pub fn keep_closed(current: &str, new: String) -> String {
-    if is_closed(current) && !has_access(&new) { with_access_of(current, &new).unwrap_or(new) } else { new }
+    if !has_access(&new) && is_closed(current) { with_access_of(current, &new).unwrap_or(new) } else { new }
 }
 
 /// Returns `text` with the `[access]` section of `source`. Returns `None` if `source` has none or `text` is not TOML.

@@ -229,8 +229,12 @@ impl SettingsReplicator {
         let version = history.change(change, random(), Clock::wall()).map_err(SettingsRefusal::Outdated)?;
         let (check, before) = (Arc::clone(&self.check), self.saved.text().map(str::to_owned));
         let errors = tokio::task::spawn_blocking(move || {
-            let known = check(&declared.apply(&before.unwrap_or_default()));
-            check(&declared.apply(&text)).into_iter().filter(|error| !known.contains(error)).collect::<Vec<_>>()
+            let mut errors = check(&declared.apply(&text));
+            if !errors.is_empty() {
+                let known = check(&declared.apply(&before.unwrap_or_default()));
+                errors.retain(|error| !known.contains(error));
+            }
+            errors
         });
         let errors = errors.await.unwrap_or_else(|error| vec![error.to_string()]);
         if !errors.is_empty() {
