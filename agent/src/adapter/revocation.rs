@@ -121,3 +121,21 @@ fn is_revoked(ledger: &Ledger, client: &ClientSession, now: UnixMillis) -> bool 
         SessionState::Idle => is_revoked(true) || is_revoked(false),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::adapter::state_dir;
+
+    #[test]
+    fn released_ledger_still_revokes_the_removed_user() {
+        let state = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/data/released/machine-version-2/state");
+        let content = std::fs::read(format!("{state}/{FILE}")).expect("a sample");
+        let ledger: Ledger = state_dir::state(&content).expect("readable");
+        let is_revoked = |user: &str| {
+            let session = Session { user, address: None, publishes: false, stream: "site/gate", started: UnixMillis(0) };
+            ledger.is_revoked(&session, UnixMillis(1 << 50), Duration::ZERO)
+        };
+        assert!(is_revoked("anna") && !is_revoked("guard"));
+    }
+}

@@ -91,4 +91,18 @@ mod tests {
         let was = |open: bool| format!("[http]\ntoken = \"operator-operator\"\n\n[access]\nopen = {open}\n");
         assert_eq!((read("0f"), read("1e")), (vec![was(true), was(false)], Vec::new()));
     }
+
+    #[test]
+    fn released_settings_keep_their_retention_and_regular_expressions() {
+        let machine = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/released/machine-version-2");
+        let node = "node = { id = \"m1\", role = \"ingestion\", advertise = \"10.0.0.7\" }";
+        let own = format!("{node}\ncluster = {{ name = \"fleet\", key = \"{}\" }}", "0f".repeat(32));
+        let cluster = Config::parse(&own, "agent.toml").expect("valid").cluster;
+        let newest = texts(&machine.join("state"), &machine, &cluster).swap_remove(0);
+        assert!(newest.contains("\"~^site/dock[0-9]$\""), "{newest}");
+        let config = Config::parse_with_settings(&own, "agent.toml", &newest).expect("valid");
+        assert!(config.recording.has_retention());
+        assert!(may_have_been_closed(&machine.join("lost"), &machine), "the marker outlasts the state directory");
+        assert!(!may_have_been_closed(&machine.join("lost"), &machine.join("lost")));
+    }
 }

@@ -82,3 +82,16 @@ pub fn finder(
         Vec::from_iter(is_missing.then(|| kinds::SETTINGS_MISSING.found(&now.fleet.seen_by, why)))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_marker_keeps_the_tokens_of_lost_settings_valid() {
+        let machine = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/released/machine-version-2");
+        let settings: DocumentMut = with_saved_tokens(String::new(), &machine).parse().expect("TOML");
+        assert_eq!(tokens(&settings, "token"), ["operator-operator"]);
+        assert_eq!(tokens(&settings, "worker_token"), ["worker-worker-worker"]);
+    }
+}
