@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use mtxfleet_tests::cluster::agent::client;
 use mtxfleet_tests::cluster::camera::{CameraKind, FRAME_RATE};
 use mtxfleet_tests::cluster::fleet_balancer::FleetBalancer;
@@ -41,11 +41,13 @@ pub async fn frames_in(file: &Path) -> Result<Vec<u64>> {
     Ok(vcl_hashes_annex_b(VideoCodec::H264, &stream))
 }
 
+/// Waits until exactly one node has the stream.
 async fn owner(cluster: &TestCluster, stream: &str) -> Result<NodeId> {
-    wait_for(format!("an owner of {stream}"), TIMEOUT, async || -> Result<NodeId> {
-        let streams = cluster.nodes[0].agent.streams().await?;
-        let mut flowing = streams.into_iter().filter(|view| view.stream.owned && view.stream.flowing);
-        Ok(flowing.find(|view| view.stream.name.as_str() == stream).context("no node has it")?.node)
+    wait_for(format!("one owner of {stream}"), TIMEOUT, async || -> Result<NodeId> {
+        let mut views = cluster.nodes[0].agent.streams().await?;
+        views.retain(|view| view.stream.name.as_str() == stream && view.stream.ready && view.node != cluster.nodes[2].id);
+        ensure!(views.len() == 1 && views[0].stream.flowing, "{views:?}");
+        Ok(views.remove(0).node)
     })
     .await
 }
@@ -65,7 +67,10 @@ async fn clip_across_a_drain_has_every_frame_once() {
     }
     let balancer = FleetBalancer::start("lb-1", &cluster, &nodes).await.expect("it starts");
     let _publisher = Publisher::start(&cluster.pulled[0], balancer.ingest, &cluster.logs()).expect("it starts");
-    let old = owner(&cluster, "cam1").await.expect("the camera publishes");
+    owner(&cluster, "cam1").await.expect("the camera publishes");
+    // The balancer may first move a new camera to the node that placement prefers.
+    tokio::time::sleep(MARGIN).await;
+    let old = owner(&cluster, "cam1").await.expect("the camera has settled");
     let new = nodes.iter().find(|node| **node != old).expect("there are two");
     cluster.pull(&old, "cam2").await.expect("the path is added");
     cluster.wait_owned("cam2", &old, TIMEOUT).await.expect("it flows");

@@ -49,6 +49,7 @@ mod soak {
     pub mod renewal;
     pub mod replacement;
     pub mod resume;
+    pub mod retention;
     pub mod revocation;
     pub mod rtmp_publishers;
     pub mod source;

@@ -57,7 +57,7 @@ async fn fleet() -> TestCluster {
 
 /// Writes an inventory of `cameras` cameras, named from `cam1` upwards. Only two cameras exist, and the other entries
 /// are aliases for them.
-async fn inventory(cluster: &TestCluster, cameras: usize) -> Result<Vec<StreamName>> {
+pub async fn inventory(cluster: &TestCluster, cameras: usize) -> Result<Vec<StreamName>> {
     let names: Vec<StreamName> =
         (1..=cameras).map(|number| StreamName::new(format!("cam{number}"))).collect::<Result<_, _>>()?;
     let entry = |(at, name): (usize, &StreamName)| {
@@ -71,7 +71,7 @@ async fn inventory(cluster: &TestCluster, cameras: usize) -> Result<Vec<StreamNa
 }
 
 /// Waits until there are `nodes` ingestion nodes, and each camera streams on its assigned node and on no other.
-async fn wait_placed(cluster: &TestCluster, cameras: &[StreamName], nodes: usize) -> Result<Vec<(StreamName, NodeId)>> {
+pub async fn wait_placed(cluster: &TestCluster, cameras: &[StreamName], nodes: usize) -> Result<Vec<(StreamName, NodeId)>> {
     wait_for(
         format!("{} cameras to be on their assigned nodes, out of {nodes}", cameras.len()),
         TEST_TIMEOUT,
