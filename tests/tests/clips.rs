@@ -45,7 +45,9 @@ pub async fn frames_in(file: &Path) -> Result<Vec<u64>> {
 async fn owner(cluster: &TestCluster, stream: &str) -> Result<NodeId> {
     wait_for(format!("one owner of {stream}"), TIMEOUT, async || -> Result<NodeId> {
         let mut views = cluster.nodes[0].agent.streams().await?;
-        views.retain(|view| view.stream.name.as_str() == stream && view.stream.ready && view.node != cluster.nodes[2].id);
+        views.retain(|view| {
+            view.stream.name.as_str() == stream && view.stream.ready && view.node != cluster.nodes[2].id
+        });
         ensure!(views.len() == 1 && views[0].stream.flowing, "{views:?}");
         Ok(views.remove(0).node)
     })

@@ -71,7 +71,11 @@ pub async fn inventory(cluster: &TestCluster, cameras: usize) -> Result<Vec<Stre
 }
 
 /// Waits until there are `nodes` ingestion nodes, and each camera streams on its assigned node and on no other.
-pub async fn wait_placed(cluster: &TestCluster, cameras: &[StreamName], nodes: usize) -> Result<Vec<(StreamName, NodeId)>> {
+pub async fn wait_placed(
+    cluster: &TestCluster,
+    cameras: &[StreamName],
+    nodes: usize,
+) -> Result<Vec<(StreamName, NodeId)>> {
     wait_for(
         format!("{} cameras to be on their assigned nodes, out of {nodes}", cameras.len()),
         TEST_TIMEOUT,

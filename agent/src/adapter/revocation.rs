@@ -133,7 +133,8 @@ mod tests {
         let content = std::fs::read(format!("{state}/{FILE}")).expect("a sample");
         let ledger: Ledger = state_dir::state(&content).expect("readable");
         let is_revoked = |user: &str| {
-            let session = Session { user, address: None, publishes: false, stream: "site/gate", started: UnixMillis(0) };
+            let session =
+                Session { user, address: None, publishes: false, stream: "site/gate", started: UnixMillis(0) };
             ledger.is_revoked(&session, UnixMillis(1 << 50), Duration::ZERO)
         };
         assert!(is_revoked("anna") && !is_revoked("guard"));
