@@ -90,7 +90,7 @@ impl Declared {
 
     /// Returns the settings in effect, given the `replicated` ones.
     pub fn apply(&self, replicated: &str) -> String {
-        match parse(replicated).filter(|_| !self.is_empty()) {
+        match (!self.is_empty()).then(|| parse(replicated)).flatten() {
             Some(mut entries) => {
                 entries.extend(self.0.clone());
                 to_text(entries)
@@ -106,7 +106,7 @@ impl Declared {
     /// Fails with the names of the declared entries that `edited` changes, or removes without any other change.
     pub fn subtract(&self, edited: &str, replicated: &str) -> Result<String, Vec<String>> {
         // Validation reports syntax errors later.
-        let Some(mut entries) = parse(&renamed::to_former(edited)).filter(|_| !self.is_empty()) else {
+        let Some(mut entries) = (!self.is_empty()).then(|| parse(&renamed::to_former(edited))).flatten() else {
             return Ok(edited.to_owned());
         };
         let before = parse(replicated).unwrap_or_default();
