@@ -50,7 +50,7 @@ check --set autoscaling.enabled=true,podMonitor.enabled=true,keepSecrets=true,we
     --set-json 'settings.cameras=[{"name": "yard", "url": "rtsp://camera.example/1", "record": false}]' \
     --set-json 'nodes.config={"log": {"format": "json"}, "mediamtx": {"rtmp": "0.0.0.0:1935"}}'
 
-[[ $(balancer --set balancer.imageTag=a) == $(balancer --set balancer.imageTag=a,image.tag=b,autoscaling.enabled=true) ]] ||
+[[ $(balancer --set balancer.imageTag=a) == "$(balancer --set balancer.imageTag=a,image.tag=b,autoscaling.enabled=true)" ]] ||
     fail "an upgrade of the nodes would restart the balancers"
 if helm template mtxfleet "${version[@]}" "$chart" --set ingestion.replica=3 >/dev/null 2>&1; then
     fail "the schema accepts a misspelled value"
