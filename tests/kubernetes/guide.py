@@ -26,11 +26,12 @@ def commands(options):
     """Returns the guide's commands for the cluster under test. The test is given its image, so it does not build one."""
     repository, tag = options.image.rsplit(":", 1)
     text = "".join(blocks("sh"))
+    values = f" --values {Path(options.values).resolve()}" if options.values else ""
     for original, replacement in {
         "--namespace video": f"--namespace {options.namespace}",
         "packaging/helm/mtxfleet": str(CHART),
         "image.repository=registry.example/mtxfleet": (
-            f"image.repository={repository},image.tag={tag},redis.image={options.redis_image}"
+            f"image.repository={repository},image.tag={tag},redis.image={options.redis_image}{values}"
         ),
         "image.tag=0.2.0,balancer.imageTag=0.1.0": f"image.tag={tag},balancer.imageTag={tag}",
     }.items():
