@@ -25,7 +25,7 @@ use crate::input::{Buffers, Input};
 use crate::leg::{Leg, LegEvent};
 use crate::plan::{Command, EndReason, LegId, OPEN_TIMEOUT, OpenError, PathState, Plan};
 use crate::publishing::{Claim, Publishing};
-use crate::ring::{MAX_BYTES, Ring, StartPoint};
+use crate::ring::{Ring, StartPoint};
 use crate::video::Video;
 
 /// How often the plan is re-evaluated against the current node list.
@@ -50,10 +50,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const READ_SIZE: usize = 8 * 1024;
 /// The read buffer grows in blocks of this size, which consecutive packets share.
 const BLOCK_SIZE: usize = 64 * 1024;
-
-/// The camera is not read while a working node is this far behind. A publisher that sends faster than real time is
-/// then slowed down, as it would be by MediaMTX, instead of losing data.
-const MAX_UNSENT_BYTES: u64 = MAX_BYTES as u64 / 2;
 
 pub(crate) struct Held {
     publishing: Arc<Publishing>,
@@ -149,9 +145,8 @@ impl Held {
         self.process_input();
         let mut last_received = self.now;
         let why = loop {
-            let is_behind =
-                |leg: &Leg| leg.unsent_bytes(&self.buffers.ring) > MAX_UNSENT_BYTES && !leg.is_stuck(self.now);
-            let may_read = self.disconnected_at.is_none() && !self.owner().is_some_and(is_behind);
+            let must_wait = self.owner().is_some_and(|leg| leg.is_far_behind(&self.buffers.ring, self.now));
+            let may_read = self.disconnected_at.is_none() && !must_wait;
             let Self { camera, buffers: Buffers { read, answers, ring, .. }, legs, tasks, now, .. } = &mut self;
             let event = tokio::select! {
                 event = poll_fn(|cx| poll_camera(cx, camera, answers, may_read.then_some(read))) => event,
@@ -204,6 +199,7 @@ impl Held {
 
     /// Processes the data received from the camera.
     fn process_input(&mut self) {
+        self.buffers.ring.sent = self.legs.iter().map(Leg::sent).min().unwrap_or(self.buffers.ring.end());
         let is_over = self.input.process(&mut self.buffers, self.now);
         let read = &mut self.buffers.read;
         if read.capacity() - read.len() < READ_SIZE {

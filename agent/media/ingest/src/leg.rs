@@ -17,7 +17,7 @@ use tokio_util::io::poll_read_buf;
 
 use crate::handshake::Connection;
 use crate::plan::LegId;
-use crate::ring::{Ring, StartPoint};
+use crate::ring::{MAX_BYTES, Ring, StartPoint};
 
 /// How often the node is probed while packets are flowing.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
@@ -28,6 +28,10 @@ const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const READ_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Replaces `READ_TIMEOUT` while a new node catches up on several seconds of buffered packets.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The camera is not read while a working node is this far behind. A publisher that sends faster than real time is
+/// then slowed down, as it would be by MediaMTX, instead of losing data.
+const MAX_UNSENT_BYTES: u64 = MAX_BYTES as u64 / 2;
 
 /// An event on the connection to the node.
 #[derive(Debug)]
@@ -92,8 +96,14 @@ impl Leg {
         self.acknowledged
     }
 
-    pub(crate) const fn unsent_bytes(&self, ring: &Ring) -> u64 {
-        ring.end() - self.next
+    /// Returns the ring offset of the next byte to send.
+    pub(crate) const fn sent(&self) -> u64 {
+        self.next
+    }
+
+    /// Whether the camera must wait for this node. A stuck node does not count, because the camera is about to leave it.
+    pub(crate) fn is_far_behind(&self, ring: &Ring, now: Mono) -> bool {
+        ring.end() - self.next > MAX_UNSENT_BYTES && !self.is_stuck(now)
     }
 
     /// Whether the node has read everything in the ring.
@@ -244,11 +254,14 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn lagging_node_gets_each_packet_once_with_probes_between_packets() {
-        let at = |ms| Mono(Duration::from_millis(ms));
+    const fn at(ms: u64) -> Mono {
+        Mono(Duration::from_millis(ms))
+    }
+
+    /// Returns a leg at the start of `ring`, and the node's end of its connection.
+    fn leg(ring: &Ring) -> (Leg, tokio::io::DuplexStream) {
         // With this buffer size, no write ends on a packet boundary.
-        let (socket, mut node) = tokio::io::duplex(37);
+        let (socket, node) = tokio::io::duplex(37);
         let connection = Connection {
             node: NodeId::new("ingest-1").expect("valid"),
             socket: Socket::Right(Box::new(socket)),
@@ -257,15 +270,26 @@ mod tests {
             chunks: None,
             _counted: ConnectionGuard::default(),
         };
+        let probe = Bytes::from_static(b"GET_PARAMETER * RTSP/1.0\r\n\r\n");
+        (Leg::new(0, probe, connection, ring, StartPoint::default(), at(0)), node)
+    }
+
+    #[tokio::test]
+    async fn camera_waits_for_a_slow_node_before_the_ring_overflows_but_not_for_a_stuck_one() {
+        let mut ring = Ring::new(MAX_BYTES);
+        let (mut leg, _node) = leg(&ring);
+        while !leg.is_far_behind(&ring, at(0)) {
+            ring.push(at(0), vec![0; 1 << 20].into());
+            leg.send(&ring, at(0)).expect("open");
+            assert_eq!(ring.begin(), 0, "the ring has overflowed");
+        }
+        assert!(!leg.is_far_behind(&ring, at(0) + READ_TIMEOUT));
+    }
+
+    #[tokio::test]
+    async fn lagging_node_gets_each_packet_once_with_probes_between_packets() {
         let mut ring = Ring::new(1 << 20);
-        let mut leg = Leg::new(
-            0,
-            Bytes::from_static(b"GET_PARAMETER * RTSP/1.0\r\n\r\n"),
-            connection,
-            &ring,
-            StartPoint::default(),
-            at(0),
-        );
+        let (mut leg, mut node) = leg(&ring);
         let packets: Vec<_> = (0..10).map(|number| [&[b'$', 0, 0, 96][..], &[number; 96]].concat()).collect();
         packets.iter().for_each(|packet| ring.push(at(0), packet.clone().into()));
         let (wanted, mut read) =

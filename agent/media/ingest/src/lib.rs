@@ -2,8 +2,8 @@
 //! to ingestion nodes, so that a camera stays connected when its node drains or fails.
 //!
 //! ```text
-//!   camera ==RTSP==> Publishing::serve --> Ring (last 10 s) ==> leg: its node
-//!                                                           ==> leg: the next node, while the first one drains
+//!   camera ==RTSP==> Publishing::serve --> Ring (last 5 s) ==> leg: its node
+//!                                                          ==> leg: the next node, while the first one drains
 //! ```
 //! A camera's first requests are forwarded to the chosen node with the camera's own credentials, and optionally its own
 //! address, so the node decides whether to accept it. After a successful RECORD, the camera is *held*: its packets are

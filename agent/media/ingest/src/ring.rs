@@ -10,8 +10,12 @@ use mtxfleet_wire::Mono;
 
 use crate::keyframe_injector::KeyframeInjector;
 
-/// How long packets are kept.
+/// How long packets are kept for a node that lags behind.
 pub const RETENTION: Duration = Duration::from_secs(10);
+
+/// How long packets are kept once every node has been sent them. It covers `MAX_REPLAY` in `input`, and the frame
+/// before that.
+const SENT_RETENTION: Duration = Duration::from_secs(5);
 
 /// The buffer size limit per camera, regardless of bit rate.
 pub const MAX_BYTES: usize = 16 * 1024 * 1024;
@@ -67,6 +71,8 @@ pub struct Ring {
     pub bridge: KeyframeInjector,
     /// The offset of the keyframe that is still being received.
     keyframe_begun: Option<u64>,
+    /// No leg still has to send the bytes before this offset.
+    pub sent: u64,
     end: u64,
     max_bytes: usize,
 }
@@ -91,9 +97,11 @@ impl Ring {
         let at = self.end;
         self.end += bytes.len() as u64;
         self.chunks.push_back(Chunk { at, arrived: now, bytes });
+        let needed_from = self.sent.min(self.keyframe_begun.unwrap_or(u64::MAX));
+        let retention = |chunk: &Chunk| if chunk.at < needed_from { SENT_RETENTION } else { RETENTION };
         while let Some(oldest) = self.chunks.front()
             && oldest.at < at
-            && (now.since(oldest.arrived) > RETENTION || self.end - oldest.at > self.max_bytes as u64)
+            && (now.since(oldest.arrived) > retention(oldest) || self.end - oldest.at > self.max_bytes as u64)
         {
             self.chunks.pop_front();
         }
@@ -221,6 +229,16 @@ mod tests {
         assert_eq!(ring(300, usize::MAX).begin(), 100 * (299 - 100));
         assert_eq!(ring(300, 1000).begin(), 100 * 290);
         assert_eq!(ring(1, 10).begin(), 0, "the newest chunk is never evicted");
+    }
+
+    #[test]
+    fn packets_are_evicted_early_only_if_they_have_been_sent() {
+        for (sent, begin) in [(2000, 2000), (10_000, 5000)] {
+            let mut ring = ring(100, usize::MAX);
+            ring.sent = sent;
+            ring.push(at(10_000), Bytes::from_static(b"$"));
+            assert_eq!(ring.begin(), begin);
+        }
     }
 
     #[test]
