@@ -46,11 +46,7 @@ pub async fn pulled_cameras_are_handed_over(server: ServerBinary) {
 }
 
 async fn hand_over_pulled_cameras(server: ServerBinary, redirects: bool) {
-    let settings = if redirects {
-        Settings::demo().redirecting()
-    } else {
-        Settings { relaying: vec!["dist-1", "dist-2"], ..Settings::demo() }
-    };
+    let settings = if redirects { Settings::demo().redirecting() } else { Settings::demo() };
     let _turn = cluster::turn().await;
     let kinds = [CameraKind::H264WithBFrames, CameraKind::H265, CameraKind::H264WithAudio];
     let builder = TestCluster::builder().ingestion(2).distribution(2).pulled(kinds).settings(settings).server(server);

@@ -184,12 +184,7 @@ async fn kill_owner(cluster: &mut TestCluster, web_viewers: Option<&WebViewers>)
 /// Starts a fleet with default settings, in which `ingest-1` pulls `cam1` and `dist-1` serves it.
 async fn default_fleet(server: ServerBinary) -> Result<TestCluster> {
     let builder = TestCluster::builder().ingestion(2).distribution(1).redis(None).pulled([CameraKind::H264WithAudio]);
-    let cluster = builder
-        .settings(Settings { relaying: vec!["dist-1"], ..Settings::default() })
-        .server(server)
-        .web()
-        .start()
-        .await?;
+    let cluster = builder.server(server).web().start().await?;
     cluster.pull(&id("ingest-1"), "cam1").await?;
     cluster.wait_owned("cam1", &id("ingest-1"), TIMEOUT).await?;
     Ok(cluster)

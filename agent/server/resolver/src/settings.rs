@@ -92,7 +92,7 @@ pub fn distribution(section: &Section<'_>) -> Distribution {
             "Whether a relay process passes each stream to MediaMTX, or MediaMTX pulls it directly from its owner. See [which \
              to choose](../operate/drain.md#redirect-or-relay-mode). Nodes may use different values.",
         )
-        .choice(&[("redirect", Source::Redirect), ("relay", Source::Relay)]);
+        .choice(&[("relay", Source::Relay), ("redirect", Source::Redirect)]);
     let relay_max_streams = section
         .key("relay_max_streams", "The maximum number of streams relayed at once. Further streams are redirected.")
         .integer(500, 1..=MAX_STREAMS as u64) as usize;

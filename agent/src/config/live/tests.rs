@@ -22,7 +22,7 @@ fn live_keys_are_applied_and_others_are_listed() {
     let old = config("[log]\nlevel = \"info\"\n[http]\nlisten = \"127.0.0.1:1\"\n[drain]\nnotice = \"3s\"\n");
     let new = config(
         "min_ingestion = 3\n[http]\nlisten = \"127.0.0.1:2\"\ntoken = [\"0123456789abcdef\"]\n[drain]\nnotice = \"9s\"\n\
-         on_complete = \"exit\"\n[distribution]\nsource = \"relay\"\nmax = 9\n",
+         on_complete = \"exit\"\n[distribution]\nsource = \"redirect\"\nmax = 9\n",
     );
     let changes = old.change_to(&new);
     assert!(!changes.can_self_restart(), "a new listen address might fail to bind");
