@@ -55,6 +55,17 @@ async fn clients_survive_drains_kills_and_freezes_of_either_role() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn viewer_pauses_at_most_three_seconds_when_its_distribution_node_freezes_on_mediamtx() {
+    let Some(server) = crate::fleet::soak::access_control::real().await else { return };
+    let _turn = cluster::turn_alone().await;
+    let mut scenario = Scenario::start(server, &[25]).await.expect("the fleet starts");
+    scenario.disrupt(Event::Freeze, Role::Distribution, "cam1").await.expect("the node returns to service");
+    for result in scenario.finish().await.expect("the frames can be compared") {
+        assert!(result.noticed_nothing() && result.viewer.longest_pause_ms <= 3_000, "{result:#?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_survive_enabling_strict_mode_and_later_failures_on_mediamtx() {
     let Some(server) = crate::fleet::soak::access_control::real().await else { return };
     let _turn = cluster::turn().await;
