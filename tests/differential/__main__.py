@@ -30,6 +30,13 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, nargs="+", help="run these seeds instead of consecutive ones")
     parser.add_argument("--concurrency", type=int, default=50, help="the number of pairs per drain (default: 50)")
     parser.add_argument("--ordinary", action="store_true", help="generate only cameras and clients without quirks")
+    parser.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="a setting for every node, such as distribution.source=redirect",
+    )
     parser.add_argument("--previous", type=Path, help="a directory with an earlier mtxfleet, to test a mixed fleet")
     parser.add_argument(
         "--previous-runs",
@@ -101,7 +108,7 @@ def main() -> int:
     generated = [pairs.generate(seed, arguments.ordinary) for seed in dict.fromkeys(seeds)]
 
     directory = Path(tempfile.mkdtemp(prefix="mtxfleet-diff-"))
-    servers = Servers(directory, os.path.abspath(shutil.which(mediamtx)), programs)
+    servers = Servers(directory, os.path.abspath(shutil.which(mediamtx)), programs, arguments.set)
     try:
         passed = summarize(asyncio.run(run(servers, generated, arguments.concurrency)))
     except (ServerError, OSError, asyncio.CancelledError) as error:

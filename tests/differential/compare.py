@@ -57,6 +57,7 @@ def nal_units(packets: list[Packet], h264: bool) -> Iterator[Packet]:
     header_size = 1 if h264 else 2
     fragments: list[bytes] = []
     previous_sequence = 0
+    messages: set[tuple[int, bytes]] = set()
     for packet in packets:
         payload, units = packet.payload, []
         nal_type = payload[0] & 0x1F if h264 else payload[0] >> 1
@@ -81,6 +82,11 @@ def nal_units(packets: list[Packet], h264: bool) -> Iterator[Packet]:
             units = [payload]
         previous_sequence = packet.sequence
         for unit in (part for joined in units for part in joined.split(START_CODE) if part):
+            # A MediaMTX that starts to packetize in the middle of a frame sends that frame's SEI messages twice.
+            if (unit[0] & 0x1F == 6) if h264 else (unit[0] >> 1 == 39):
+                if (packet.timestamp, unit) in messages:
+                    continue
+                messages.add((packet.timestamp, unit))
             # MediaMTX removes delimiters and inserts parameter sets when it packetizes.
             if (unit[0] & 0x1F not in (7, 8, 9)) if h264 else (unit[0] >> 1 not in (32, 33, 34, 35)):
                 yield replace(packet, sequence=0, header=bytes([packet.header[1] & 0x7F]), payload=unit)

@@ -42,10 +42,12 @@ def call_api(url: str, body: dict | None = None, method: str = "GET") -> dict:
 
 
 class Servers:
-    """`programs` has the mtxfleet executable for each of `NODES` and for "balancer"."""
+    """`programs` has the mtxfleet executable for each of `NODES` and for "balancer". `settings` has
+    additional KEY=VALUE settings for every node.
+    """
 
-    def __init__(self, directory: Path, mediamtx: str, programs: dict[str, Path]) -> None:
-        self.directory, self.mediamtx, self.programs = directory, mediamtx, programs
+    def __init__(self, directory: Path, mediamtx: str, programs: dict[str, Path], settings: list[str]) -> None:
+        self.directory, self.mediamtx, self.programs, self.settings = directory, mediamtx, programs, settings
         self.processes: dict[str, subprocess.Popen] = {}
         # Outgoing connections use 127.0.0.1, so they cannot take a port that was chosen on this random address.
         self.host = f"127.{random.randint(128, 254)}.{random.randint(0, 255)}.{random.randint(1, 254)}"
@@ -82,17 +84,16 @@ class Servers:
                 stderr=log,
                 cwd=self.directory,
                 env=self.environment,
-                start_new_session=True,
+                process_group=0,
             )
 
     def stop(self) -> None:
-        # The balancer's children have their own process groups, but they stay in the session that `spawn` created.
-        sessions = {process.pid for process in self.processes.values()}
         for process in self.processes.values():
             process.kill()
+        # The balancer's and the agents' children outlive their parents. They inherit the directory that `spawn` chose.
         for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                if os.getsid(pid) in sessions:
+            with contextlib.suppress(OSError):
+                if self.directory.samefile(f"/proc/{pid}/cwd") and os.getsid(pid) == os.getsid(0):
                     os.kill(pid, signal.SIGKILL)
         for process in self.processes.values():
             process.wait(COMMAND_TIMEOUT)
@@ -173,7 +174,7 @@ class Servers:
             keys["mediamtx.recording_dir"] = directory / "recordings"
             keys["cameras.file"] = self.inventory
             (directory / "recordings").mkdir()
-        flags = [f"--set={key}={value}" for key, value in keys.items()]
+        flags = [f"--set={key}={value}" for key, value in keys.items()] + [f"--set={text}" for text in self.settings]
         await self.run(
             node, "init", "--role", role, "--advertise", self.host, "--directory", directory, *flags, *arguments
         )
