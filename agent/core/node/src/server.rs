@@ -52,6 +52,8 @@ pub struct Server {
     /// MediaMTX's configuration as last seen. It is kept while MediaMTX is down.
     pub own_file: Arc<OwnFile>,
     pub refused: refused::Refused,
+    /// When each stream with a long retention was last recorded here. Used only while `stored` is `None`.
+    last_recorded: BTreeMap<StreamName, Mono>,
     /// When each session was first seen.
     sessions: BTreeMap<String, Mono>,
     claims: Claims,
@@ -112,6 +114,7 @@ impl Server {
             self.notes.iter().for_each(|note| tracing::warn!(note, "MediaMTX's configuration needs attention"));
             self.own_file = sample.own_file;
         }
+        self.remember_recorded(now, settings);
         self.update_kept(settings);
         (self.sampled_at, self.paths) = (Some(sample.at), sample.paths);
         // MediaMTX normally lists paths in this order already.

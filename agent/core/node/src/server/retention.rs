@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mediamtx_config::Retention;
-use mtxfleet_wire::{KeptRecordings, RecordingReport, Role, StreamName, UnixMillis};
+use mtxfleet_wire::{KeptRecordings, Mono, RecordingReport, Role, StreamName, UnixMillis};
 
 use super::Server;
 use crate::NodeSettings;
@@ -51,6 +51,22 @@ impl Server {
         })
     }
 
+    /// Tracks the recordings while their directory is unknown or unreadable. Every stream that has been here is assumed
+    /// to have recordings until its retention has passed, also if its camera has left.
+    pub(crate) fn remember_recorded(&mut self, now: Mono, settings: &NodeSettings) {
+        if self.stored.is_some() || !settings.records || settings.facts.role != Role::Ingestion {
+            return;
+        }
+        let retentions = &self.own_file.retentions;
+        let is_long_term = |stream: &StreamName| retentions.of(stream).is_some_and(Retention::is_long_term);
+        let recording = self.streams.iter().filter(|report| report.ready && is_long_term(&report.name));
+        self.last_recorded.extend(recording.map(|report| (report.name.clone(), now)));
+        self.last_recorded.retain(|stream, last| match retentions.of(stream) {
+            Some(Retention::For(retention)) => now.since(*last) < retention,
+            Some(Retention::Forever) | None => true,
+        });
+    }
+
     /// Updates [`Server::kept`]. Call this when the recordings or MediaMTX's configuration may have changed.
     pub fn update_kept(&mut self, settings: &NodeSettings) {
         // Keep the last result while MediaMTX's configuration is unknown.
@@ -61,9 +77,7 @@ impl Server {
             |stream: &StreamName| self.own_file.retentions.of(stream).is_some_and(Retention::is_long_term);
         let mut streams: Vec<(&StreamName, Option<&StoredStream>)> = match &self.stored {
             Some(stored) => stored.iter().map(|(stream, stored)| (stream, Some(stored))).collect(),
-            // The directory is unknown or unreadable, so assume that every stream here has recordings.
-            None if settings.records => self.streams.iter().map(|report| (&report.name, None)).collect(),
-            None => Vec::new(),
+            None => self.last_recorded.keys().map(|stream| (stream, None)).collect(),
         };
         streams.retain(|(stream, _)| is_long_term(stream));
         let is_only_copy = settings.facts.role == Role::Ingestion && !settings.archives && !streams.is_empty();

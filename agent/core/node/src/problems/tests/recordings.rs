@@ -117,6 +117,21 @@ fn node_declines_plans_only_for_unarchived_long_term_recordings() {
 }
 
 #[test]
+fn recordings_in_an_unknown_directory_are_kept_after_their_camera_has_left() {
+    let mut world = recorder(WEEK, false);
+    world.apply(Event::Stored(None));
+    world.node.settings.records = true;
+    let (server, settings) = (&mut world.node.server, &world.node.settings);
+    server.streams = [StreamReport { ready: true, ..stream("gate", true, &[]) }].into();
+    for (second, is_kept) in [(0, true), (WEEK - 1, true), (WEEK, false)] {
+        server.remember_recorded(mtxfleet_wire::Mono(Duration::from_secs(second)), settings);
+        server.update_kept(settings);
+        assert_eq!(server.kept.is_some(), is_kept, "after {second} s");
+        server.streams = Arc::default();
+    }
+}
+
+#[test]
 fn manual_drain_keeps_an_instance_with_recordings_unless_forced() {
     for force in [false, true] {
         let mut world = recorder(WEEK, false);
