@@ -36,8 +36,9 @@ async fn ffmpeg(before: &[&str], file: &Path, after: &[&str]) -> Result<Vec<u8>>
 
 /// Returns the hash of each H.264 frame in an MP4 file.
 pub async fn frames_in(file: &Path) -> Result<Vec<u64>> {
-    // An edit list would hide the frames between the first keyframe and the requested start.
-    let stream = ffmpeg(&["-ignore_editlist", "1"], file, &["-map", "0:v", "-c", "copy", "-f", "h264"]).await?;
+    // The frames between the first keyframe and the requested start can share one timestamp, so renumber them.
+    let copy = ["-map", "0:v", "-c", "copy", "-bsf:v", "h264_mp4toannexb,setts=ts=N", "-f", "h264"];
+    let stream = ffmpeg(&["-ignore_editlist", "1"], file, &copy).await?;
     Ok(vcl_hashes_annex_b(VideoCodec::H264, &stream))
 }
 
@@ -107,6 +108,7 @@ async fn clip_across_a_drain_has_every_frame_once() {
             assert!(frames.len() as u64 + 3 >= seconds * u64::from(FRAME_RATE), "{file:?}: {} frames", frames.len());
             assert!(sent.windows(frames.len()).any(|part| part == frames), "{file:?} lacks or repeats frames");
         }
+        ffmpeg(&[], &indexed, &["-f", "null"]).await.expect("the clip plays with increasing timestamps");
         let decoded = ffmpeg(&["-sseof", "-2"], &indexed, &["-map", "0:v", "-f", "framecrc"]).await.expect("it seeks");
         let decoded = String::from_utf8_lossy(&decoded).lines().filter(|line| !line.starts_with('#')).count();
         assert!((40..=60).contains(&decoded), "{stream}: the last two seconds have {decoded} frames");

@@ -26,9 +26,11 @@ impl FragmentWriter {
         for (index, track) in init.tracks.iter().enumerate() {
             let of_track: Vec<&MediaSample> = samples.iter().filter(|sample| sample.track == index).collect();
             let Some(first) = of_track.first() else { continue };
+            // As in MediaMTX's playback, samples before time 0 get the time of the first later one and no duration.
+            let earliest = of_track.iter().map(|sample| sample.dts).find(|dts| *dts >= 0).unwrap_or_default();
             let ends = of_track.iter().skip(1).map(|next| next.dts).chain(of_track.last().map(|last| last.end()));
             let entry = |(sample, end): (&&MediaSample, i64)| TrunEntry {
-                duration: Some((end.max(0) - sample.dts.max(0)).clamp(0, u32::MAX.into()) as u32),
+                duration: Some((end.max(earliest) - sample.dts.max(earliest)).clamp(0, u32::MAX.into()) as u32),
                 size: Some(sample.data.len() as u32),
                 flags: Some(if sample.keyframe { 0 } else { NON_SYNC }),
                 cts: Some(sample.composition_offset),
@@ -36,7 +38,7 @@ impl FragmentWriter {
             let entries: Vec<TrunEntry> = of_track.iter().zip(ends).map(entry).collect();
             moof.traf.push(Traf {
                 tfhd: Tfhd { track_id: track.id, default_base_is_moof: true, ..Tfhd::default() },
-                tfdt: Some(Tfdt { base_media_decode_time: first.dts.max(0) as u64 }),
+                tfdt: Some(Tfdt { base_media_decode_time: first.dts.max(earliest) as u64 }),
                 trun: vec![Trun { data_offset: Some(0), samples: entries.into() }],
                 ..Traf::default()
             });

@@ -107,7 +107,8 @@ fn pre_roll_gets_its_times_back() {
     let mut demuxer = Demuxer::default();
     let mut samples = demuxer.push(&numbered_frames(&frames(0..25))).expect("valid");
     samples.retain(|sample| sample.track == 0);
-    samples.iter_mut().for_each(|sample| sample.dts -= 10 * 3_600);
+    // Time 0 lies between two frames.
+    samples.iter_mut().for_each(|sample| sample.dts -= 10 * 3_600 - 653);
     let file = FragmentWriter::default().write(demuxer.init().expect("described"), &samples).expect("written");
     assert_eq!(Demuxer::default().push(&file).expect("valid"), samples);
 }
