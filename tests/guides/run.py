@@ -67,7 +67,7 @@ CREDENTIALS = re.compile(r"rtsps?://([\w.-]+):([^@\s]+)@")
 # Every simulated machine runs its commands as root, for whom Chromium's sandbox does not work.
 CHROMIUM_OPTIONS = (
     "--headless --no-sandbox --disable-gpu --no-first-run --disable-background-networking --disable-component-update "
-    "--hide-scrollbars --window-size=1280,860 --timeout=10000"
+    "--hide-scrollbars --window-size=1280,720 --timeout=10000"
 )
 # An IP camera at rtsp://admin:secret@10.1.1.20/stream1, which also serves stream2 to stream12.
 CAMERA = r"""
