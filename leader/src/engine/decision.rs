@@ -49,7 +49,7 @@ impl fmt::Display for Rule {
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum Reason {
     /// The metric that requires the most nodes.
-    #[error("{load:.0} {metric}{} need {}", growing(*.growth_per_s), counted(.nodes, "node"))]
+    #[error("{} {}", load_needs(*.metric, *.load, *.growth_per_s), counted(.nodes, "node"))]
     LoadWants { metric: Metric, load: f64, growth_per_s: f64, nodes: u32 },
     #[error("below the minimum of {min}")]
     BelowMin { min: u32 },
@@ -105,8 +105,13 @@ pub enum Reason {
     Unknown,
 }
 
-fn growing(per_s: f64) -> String {
-    if per_s > 0.0 { format!(", growing by {per_s:.2} per second,") } else { String::new() }
+fn load_needs(metric: Metric, load: f64, per_s: f64) -> String {
+    let growing = if per_s > 0.0 { format!(", growing by {per_s:.2} per second,") } else { String::new() };
+    match (format!("{load:.0}").as_str(), metric) {
+        ("1", Metric::Cameras) => format!("1 camera{growing} needs"),
+        ("1", Metric::Readers) => format!("1 reader{growing} needs"),
+        (load, _) => format!("{load} {metric}{growing} need"),
+    }
 }
 
 fn down_window(remaining: &Duration, highest: &u32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
