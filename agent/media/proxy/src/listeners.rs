@@ -67,8 +67,9 @@ pub(crate) async fn accept_while_open(
     serve: impl Fn(TcpStream, SocketAddr),
 ) {
     loop {
-        if !stage.borrow().accepts_connections() {
-            // On Linux, this stops listening until `listen` is called again. It fails if the socket is already closed.
+        // On Linux, a shutdown stops listening until `listen` is called again. A socket that is not listening would keep
+        // the shutdown and pass it on to every later connection, whose reads would then report end of file.
+        if !stage.borrow().accepts_connections() && SockRef::from(&socket).is_listener().unwrap_or(true) {
             _ = SockRef::from(&socket).shutdown(Shutdown::Read);
         }
         if stage.wait_for(|stage| stage.accepts_connections()).await.is_err() {
@@ -94,5 +95,40 @@ pub(crate) async fn accept_while_open(
             () = accepting => {}
             _ = stage.wait_for(|stage| !stage.accepts_connections()) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn port_that_starts_closed_gives_working_connections_after_an_undrain() -> io::Result<()> {
+        let socket = bind(([127, 0, 0, 1], 0).into())?;
+        let (address, stage) = (socket.local_addr()?, watch::Sender::new(Stage::Closed));
+        let (sender, mut accepted) = mpsc::unbounded_channel();
+        let accepting = accept_while_open(socket, stage.subscribe(), |client, _| _ = sender.send(client));
+        let connecting = async {
+            assert!(TcpStream::connect(address).await.is_err());
+            stage.send_replace(Stage::Serving);
+            let _client = loop {
+                match TcpStream::connect(address).await {
+                    Ok(client) => break client,
+                    Err(_) => tokio::task::yield_now().await,
+                }
+            };
+            // The client has sent nothing, so a read must wait.
+            accepted.recv().await.expect("the sender is alive").into_std()?.peek(&mut [0])
+        };
+        tokio::select! {
+            biased;
+            () = accepting => panic!("it accepts until the stage is dropped"),
+            read = tokio::time::timeout(Duration::from_secs(10), connecting) => {
+                assert_eq!(read?.map_err(|error| error.kind()), Err(io::ErrorKind::WouldBlock));
+            }
+        }
+        Ok(())
     }
 }
