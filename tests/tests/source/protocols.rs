@@ -93,6 +93,8 @@ async fn webrtc_viewer_gets_every_frame_in_an_ingestion_drain_on_mediamtx() -> R
 async fn ffmpeg_gets_every_frame(cluster: &TestCluster, protocol: &str, url: &str) -> Result<()> {
     let mut camera = Checksums::start(cluster, "camera", &["-rtsp_transport", "tcp", "-i", &cluster.pulled[0].url()])?;
     let mut viewer = Checksums::start(cluster, "viewer", &["-i", url])?;
+    // Both start at a keyframe, but not necessarily at the same one.
+    viewer.wait_for_more().await?;
     camera.wait_for_more().await?;
     let first = camera.read().pop().context("no frames")?;
     // HLS is several seconds behind the camera.
@@ -122,7 +124,7 @@ impl Checksums {
         let file = cluster.directory().join(format!("{name}.md5"));
         let output = "-an -c copy -bsf:v h264_mp4toannexb,filter_units=pass_types=1|5 -flush_packets 1 -f framemd5";
         let spec = ProcessSpec::new(format!("checksums-{name}"), programs::find("ffmpeg")?)
-            .args(["-nostdin", "-v", "warning", "-analyzeduration", "500000"])
+            .args(["-nostdin", "-v", "warning"])
             .args(input.iter().copied().chain(output.split(' ')))
             .args([file.display().to_string()]);
         Ok(Self { process: spec.start(&cluster.logs())?, file })
