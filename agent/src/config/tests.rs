@@ -146,7 +146,7 @@ fn an_unknown_key_is_found_at_any_depth() {
     assert_eq!(
         messages,
         [
-            "agent.toml:9: balancer.haproxy.quite: unknown key; did you mean \"quiet\"?",
+            "agent.toml:9: balancer.haproxy.quite: unknown key; did you mean \"quiet_period\"?",
             "agent.toml:10: balancer.elb: unknown key; remove it, or see docs/ref/config.md for all keys",
             "agent.toml:12: webhooks: unknown key; did you mean \"webhook\"?",
         ]

@@ -38,6 +38,8 @@ pub const KEYS: &[RenamedKey] = &[
     key("mediamtx", "poll_interval", "sample_every"),
     key("registry", "ca_file", "authority"),
     key("resolver", "owner_timeout", "hold"),
+    // The policy file of `mtxfleet simulate`.
+    key("schedules", "duration", "lasts"),
 ];
 
 /// Returns the former name of the key `name` in `section`, if it has one.

@@ -278,7 +278,11 @@ impl Drop for Section<'_> {
                 let problem = format!("is the former name of {current}, which is also set; remove one of them");
                 self.record_error(name, Some(key.span()), problem);
             } else if !known.contains(&current) {
-                let near = known.iter().map(|known| (distance(name, known), known)).min();
+                let distance_to = |known: &str| {
+                    let former = renamed::former_name(&self.path, known).unwrap_or(known);
+                    distance(name, known).min(distance(name, former))
+                };
+                let near = known.iter().map(|known| (distance_to(known), known)).min();
                 // Require a closer match for short names, where two edits would match too many keys.
                 let near = near.filter(|(far, known)| *far <= 2 && far * 2 < name.len().max(known.len()));
                 let hint = near.map_or_else(
