@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_fleet_settings::{History, Version};
-use mtxfleet_wire::{NodeId, ProblemReport};
+use mtxfleet_wire::{Backoff, NodeId, ProblemReport};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -92,16 +92,17 @@ impl Copier {
     }
 
     async fn run(mut self, problems: watch::Sender<Vec<ProblemReport>>) {
-        let (mut written, mut delay) = (None, RETRY_DELAY);
+        let (mut written, mut backoff) = (None, Backoff::new(RETRY_DELAY, CHECK_INTERVAL));
         loop {
             let history = Arc::clone(&self.history.borrow_and_update());
             let synced = tokio::time::timeout(SYNC_TIMEOUT, self.sync(&history, &mut written)).await;
             let failure = synced.context("the request timed out").flatten().err();
             let failure = failure.map(|error| format!("{}: {error:#}", self.store.name()));
-            let pause = if failure.is_some() { delay } else { CHECK_INTERVAL };
+            let pause = if failure.is_some() { backoff.fail() } else { CHECK_INTERVAL };
             // A node without settings serves no clients, so it keeps retrying quickly.
-            let backs_off = failure.is_some() && history.newest().is_some();
-            delay = if backs_off { (delay * 2).min(CHECK_INTERVAL) } else { RETRY_DELAY };
+            if failure.is_none() || history.newest().is_none() {
+                backoff.reset();
+            }
             let problem = failure
                 .filter(|_| history.newest().is_some())
                 .map(|why| kinds::SETTINGS_COPY_FAILS.found(&self.node, why));
