@@ -55,13 +55,16 @@ class Trial:
         self.fleet_failures: list[str] = []
         self.tasks: list[asyncio.Task] = []
         self.listener: asyncio.Server | None = None
+        self.stopping = False
 
     def start(self, actor: str, work: Coroutine, failures: list[str]) -> None:
         async def record_failure() -> None:
             try:
                 await work
             except rtsp.PEER_ERRORS as error:
-                failures.append(f"{actor}: {str(error) or repr(error)}, {self.timeline.describe(time.monotonic())}")
+                # Stopping the camera disconnects its client, which may notice that before it is cancelled itself.
+                if not self.stopping:
+                    failures.append(f"{actor}: {str(error) or repr(error)}, {self.timeline.describe(time.monotonic())}")
 
         self.tasks.append(asyncio.create_task(record_failure()))
 
@@ -95,6 +98,7 @@ class Trial:
         return all(self.fleet.rtp(track) for track in self.fleet.channels if self.plain.rtp(track))
 
     async def stop(self) -> None:
+        self.stopping = True
         if self.listener:
             self.listener.close()
         for task in self.tasks:

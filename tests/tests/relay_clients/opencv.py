@@ -5,7 +5,8 @@ import os
 import sys
 
 os.environ["OPENCV_FFMPEG_CAPTURE_OPTIONS"] = "rtsp_transport;tcp"
-import cv2  # noqa: E402: it reads the variable when it is imported
+# OpenCV reads the variable when it is imported.
+import cv2
 
 source, out = sys.argv[1:]
 capture = cv2.VideoCapture(source, cv2.CAP_FFMPEG)
