@@ -28,7 +28,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--first-seed", type=int, default=1, help="the first of the consecutive seeds (default: 1)")
     parser.add_argument("--pairs", type=int, default=20, help="the number of consecutive seeds (default: 20)")
     parser.add_argument("--seeds", type=int, nargs="+", help="run these seeds instead of consecutive ones")
-    parser.add_argument("--concurrency", type=int, default=50, help="the number of pairs per drain (default: 50)")
+    parser.add_argument("--concurrency", type=int, default=20, help="the number of pairs per drain (default: 20)")
     parser.add_argument("--ordinary", action="store_true", help="generate only cameras and clients without quirks")
     parser.add_argument(
         "--set",

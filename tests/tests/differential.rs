@@ -9,7 +9,7 @@ use mtxfleet_tests::cluster::wait::wait_for;
 use mtxfleet_tests::cluster::{self, programs};
 use mtxfleet_tests::{notes, server_binary};
 
-/// Together these have both kinds of camera, each video codec, packet loss, intra refresh, a metadata track with a
+/// Together these have both kinds of camera, H.264, H.265, AV1, packet loss, intra refresh, a metadata track with a
 /// constant timestamp, an HTTP tunnel, PAUSE, and SETUP on a new connection.
 const FIXED_SEEDS: [&str; 6] = ["5", "8", "11", "19", "20", "22"];
 
