@@ -208,7 +208,8 @@ async fn publishers_move_one_at_a_time_and_losses_are_reported_on_the_mock() {
 async fn publishing_cameras_go_one_at_a_time(builder: Builder) {
     let _turn = cluster::turn().await;
     let kinds = [CameraKind::H264; 3];
-    let builder = builder.ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo());
+    // Workers report a camera's lost frames to the drain when their legs end, which happens only in redirect mode.
+    let builder = builder.ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo().redirecting());
     let cluster = builder.start().await.expect("the fleet starts");
     let publish = |camera| match cluster.balancer.ingest_rtmp {
         Some(to) => Publisher::by_rtmp(camera, to, &cluster.logs()).expect("ffmpeg"),
