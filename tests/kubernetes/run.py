@@ -15,6 +15,7 @@ import guide
 from cluster import RELEASE, RESTRICTED, TIMEOUT, Cluster, Load, environment, wait_for
 
 ROLES = ("ingestion", "distribution")
+POD_NAME = rf"{RELEASE}-(?:ingestion|distribution)-\w+-\w+"
 FIRST_FRAME_GOAL = 60
 # The pods must never use the identity of a cloud machine that runs the test.
 NO_METADATA = environment(AWS_EC2_METADATA_DISABLED="true")
@@ -74,7 +75,7 @@ class Test:
         cluster.wait_until_stable(*ROLES, "balancer")
         self.load.collect()
 
-    def disrupt(self, count, action):
+    def disrupt(self, count, action, check=lambda _: None):
         """Applies `action` to the oldest pod of alternating roles. That pod has had the most time to get clients."""
         for repetition in range(count):
             role = ROLES[repetition % 2]
@@ -82,6 +83,7 @@ class Test:
             action(role, pod)
             wait_for(f"{pod} to end", lambda role=role, pod=pod: pod not in self.cluster.pod_names(role))
             self.cluster.wait_until_stable(role)
+            check(role)
 
     def delete(self):
         self.disrupt(self.options.repeat, lambda _, pod: self.cluster.kubectl("delete", "pod", pod, "--wait=false"))
@@ -102,14 +104,17 @@ class Test:
             self.cluster.wait_until_stable(*ROLES)
         self.report_frames(f"{self.options.repeat} rollouts of both roles")
         members = json.loads(self.cluster.mtxfleet("status", "--json", check=False))
-        listed = set(re.findall(rf"{RELEASE}-(?:ingestion|distribution)-\w+-\w+", json.dumps(members)))
+        listed = set(re.findall(POD_NAME, json.dumps(members)))
         gone = listed - set(self.cluster.pod_names(*ROLES))
         self.report("member list after the rollouts", not gone, f"{len(gone)} deleted pods are listed")
 
     def scale(self):
         for replicas in (3, 1, 2):
             self.cluster.kubectl("scale", f"--replicas={replicas}", *(f"deployment/{RELEASE}-{r}" for r in ROLES))
+            self.cluster.helm("upgrade", {})
             self.cluster.wait_until_stable(*ROLES)
+            if (found := [self.cluster.replicas(role) for role in ROLES]) != [replicas] * len(ROLES):
+                raise RuntimeError(f"helm upgrade changed {replicas} replicas to {found}")
         self.report_frames("kubectl scale to 3, 1 and 2 replicas")
 
     def force(self):
@@ -119,9 +124,15 @@ class Test:
             counts = re.findall(r"(?m)^mtxfleet_worker_(?:missed_frames|lost_packets)_total\S* (\S+)", metrics)
             return sum(map(float, counts))
 
-        before = reported_loss()
+        def find_deleted_owners(role):
+            newest = self.cluster.pod_names(role)[-1]
+            streams = self.cluster.kubectl("exec", newest, "--container=agent", "--", "mtxfleet", "streams")
+            stale.update(set(re.findall(POD_NAME, streams)) - set(self.cluster.pod_names(*ROLES)))
+
+        before, stale = reported_loss(), set()
         kill = ("delete", "pod", "--force", "--grace-period=0")
-        self.disrupt(self.options.forced, lambda _, pod: self.cluster.kubectl(*kill, pod))
+        self.disrupt(self.options.forced, lambda _, pod: self.cluster.kubectl(*kill, pod), find_deleted_owners)
+        self.report("streams as new pods list them", not stale, f"{len(stale)} deleted pods are named")
         totals = self.report_frames(f"{self.options.forced} forced deletions", lossless=("viewer",))
         lost, reported = totals["worker"]["lost"], reported_loss() - before
         self.report(

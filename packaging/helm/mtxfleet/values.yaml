@@ -34,7 +34,8 @@ settings:
   existingSecret: ""
 
 ingestion:
-  # Set this to null if another autoscaler manages the Deployment. It is ignored if autoscaling.enabled is true.
+  # An upgrade keeps the current number of pods unless you change this value. It is ignored if autoscaling.enabled is
+  # true. With `helm template` or Argo CD, set it to null if another autoscaler manages the Deployment.
   replicas: 2
   # Requests and limits of the agent and MediaMTX containers. CPU usage is measured against the CPU limit.
   agentResources:

@@ -29,6 +29,25 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- if and .Values.autoscaling.enabled (not .Values.redis.url) }}true{{ end -}}
 {{- end -}}
 
+{{/*
+The replicas field of a Deployment. Takes root, component and autoscaled.
+
+An upgrade repeats the current number, which kubectl or an autoscaler may have set. Another number would undo that or fail
+with a conflict, and removing the field would reset it to 1. The value applies again only when it has changed, which
+the annotation mtxfleet.io/replicas shows.
+*/}}
+{{- define "mtxfleet.replicas" -}}
+{{- $wanted := (get .root.Values .component).replicas -}}
+{{- $name := printf "%s-%s" (include "mtxfleet.name" .root) .component -}}
+{{- $current := lookup "apps/v1" "Deployment" .root.Release.Namespace $name -}}
+{{- $changed := ne (dig "metadata" "annotations" "mtxfleet.io/replicas" "" $current) (toJson $wanted) -}}
+{{- if and $changed (not .autoscaled) (not (kindIs "invalid" $wanted)) -}}
+replicas: {{ $wanted }}
+{{- else if $current -}}
+replicas: {{ $current.spec.replicas }}
+{{- end -}}
+{{- end -}}
+
 {{/* Takes the user ID. The image has the users mediamtx (999) and mtxfleet (998). */}}
 {{- define "mtxfleet.containerSecurity" -}}
 securityContext:

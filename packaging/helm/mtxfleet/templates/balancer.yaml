@@ -8,10 +8,10 @@ metadata:
   labels:
     {{- include "mtxfleet.labels" . | nindent 4 }}
     app.kubernetes.io/component: balancer
+  annotations:
+    mtxfleet.io/replicas: {{ toJson $values.replicas | quote }}
 spec:
-  {{- if not (kindIs "invalid" $values.replicas) }}
-  replicas: {{ $values.replicas }}
-  {{- end }}
+  {{- include "mtxfleet.replicas" (dict "root" . "component" "balancer" "autoscaled" false) | nindent 2 }}
   minReadySeconds: 5
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}

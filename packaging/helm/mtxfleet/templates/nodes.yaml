@@ -22,15 +22,10 @@ metadata:
   labels:
     {{- include "mtxfleet.labels" $ | nindent 4 }}
     app.kubernetes.io/component: {{ $role }}
+  annotations:
+    mtxfleet.io/replicas: {{ toJson $values.replicas | quote }}
 spec:
-  {{- if and (not $.Values.autoscaling.enabled) (not (kindIs "invalid" $values.replicas)) }}
-  replicas: {{ $values.replicas }}
-  {{- else }}
-  {{- /* An autoscaler owns the number. Repeat its value, because removing the field would reset it to 1. */}}
-  {{- with lookup "apps/v1" "Deployment" $.Release.Namespace (printf "%s-%s" $name $role) }}
-  replicas: {{ .spec.replicas }}
-  {{- end }}
-  {{- end }}
+  {{- include "mtxfleet.replicas" (dict "root" $ "component" $role "autoscaled" $.Values.autoscaling.enabled) | nindent 2 }}
   minReadySeconds: {{ $nodes.minReadySeconds }}
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
