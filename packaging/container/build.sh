@@ -55,7 +55,7 @@ build_with_mmdebstrap() {
                 useradd --system --uid 999 --gid 999 mediamtx
                 groupadd --gid 998 mtxfleet
                 useradd --system --uid 998 --gid 998 --groups mediamtx mtxfleet
-                install -d -m 750 -o mtxfleet -g mediamtx /etc/mtxfleet
+                install -d -m 751 -o mtxfleet -g mediamtx /etc/mtxfleet
                 install -d -m 750 -o mtxfleet -g mtxfleet /var/lib/mtxfleet /var/lib/mtxfleet-balancer
                 install -d -m 770 -o mediamtx -g mediamtx /var/lib/mediamtx"' \
             --customize-hook='rm -f "$1"/etc/hostname "$1"/etc/resolv.conf' \

@@ -51,8 +51,9 @@ ingestion:
 
 distribution:
   replicas: 2
+  # The agent's container also runs the relay, through which each of the pod's streams passes once.
   agentResources:
-    requests: {cpu: 50m, memory: 64Mi}
+    requests: {cpu: 100m, memory: 128Mi}
   mediamtxResources:
     requests: {cpu: 100m, memory: 128Mi}
   podAnnotations: {}
