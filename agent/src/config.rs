@@ -149,7 +149,8 @@ impl Config {
             return read(&text, &file, machine, SavedSettings::unknown(&text, path));
         };
         read(&text, &file, machine.clone(), SavedSettings::Known(newest)).or_else(|errors| {
-            // An older version must not bring back removed users, or open a fleet that has been closed since.
+            // Falling back to an older version must not bring back removed users, or turn off authentication that a
+            // newer version requires.
             let with_newest_users = older.iter().filter_map(|older| closed::with_access_of(newest, older));
             let as_they_were =
                 older.iter().filter_map(|older| match closed::is_closed(newest) && !closed::is_closed(older) {
@@ -208,12 +209,13 @@ impl Config {
 enum SavedSettings<'a> {
     Known(&'a str),
     Unknown,
-    /// The node had settings that may have closed the fleet, but cannot read them.
+    /// The node had settings that may have required authentication, but it cannot read them.
     Lost,
 }
 
 impl SavedSettings<'_> {
-    /// For a node without usable settings. `text` is the content of its configuration file at `path`.
+    /// Chooses between `Unknown` and `Lost` for a node that has no usable fleet settings. `text` is the content of the
+    /// node's configuration file at `path`.
     fn unknown(text: &str, path: &Path) -> Self {
         let is_lost = with_state_dir(text, path, |state_dir, folder, _| disk::may_have_been_closed(state_dir, folder));
         if is_lost { Self::Lost } else { Self::Unknown }
@@ -276,7 +278,8 @@ fn read(
     let dir = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
     let padded = match fleet_settings {
         SavedSettings::Known(known) => overlay::pad_after(text, known),
-        // The operator needs a token to restore a backup.
+        // Without fleet settings, use the API tokens that were saved in files. The operator needs a token to restore a
+        // backup.
         SavedSettings::Unknown | SavedSettings::Lost => {
             overlay::pad_after(text, &missing::with_saved_tokens(String::new(), &dir))
         }
@@ -357,8 +360,9 @@ fn sections(
     let denies_all =
         access.is_none() && !has_fleet_settings && cluster.as_ref().is_some_and(|cluster| cluster.starts_closed);
     if denies_all {
-        // Record a pseudo-value. If the fleet turns out to have no `[access]`, no real key changes, but the reload must
-        // still open access.
+        // Record a pseudo-value while the node refuses all clients. If the fleet settings then arrive without an
+        // `[access]` section, no real key changes. The pseudo-value disappears, so the reload still detects a change
+        // and admits clients.
         root.note("access", "closed");
     }
     let release_after = cameras.as_ref().map_or(drain.settings.release_after, |cameras| cameras.settings.release_after);

@@ -168,8 +168,8 @@ impl EventLoop {
         self.pending_replies.drain(..).for_each(|answer| answer(&self.node));
     }
 
-    /// Publishes a snapshot of the node for the HTTP API. This does not happen on every event, because API requests are
-    /// usually seconds apart and in a large fleet the copy costs more than the event.
+    /// Publishes a snapshot of the node for the HTTP API. This is not done after every event. API requests are usually
+    /// seconds apart, and in a large fleet copying the state costs more than handling an event.
     fn publish_snapshot(&mut self) {
         let now = self.now();
         self.last_snapshot = Some(Instant::now());
@@ -309,7 +309,8 @@ impl EventLoop {
         if self.exit || self.node.is_offline() {
             tokio::time::sleep(EXIT_LINGER).await;
         }
-        // A drained node leaves permanently, unless the drain kept its machine. Any other node may return soon.
+        // A drained node leaves the gossip cluster permanently, unless the drain was told to keep its machine. A node
+        // that stops for any other reason may return soon.
         if self.node.is_leaving_permanently() {
             self.adapters.fleet.gossip.leave().await;
         } else {

@@ -38,7 +38,7 @@ pub struct Source {
     pub errors: Vec<String>,
 }
 
-/// One `[[access.user]]` table to be.
+/// An imported user, before it becomes an `[[access.user]]` table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserEntry {
     /// The name and the password, which is plain text or a hash. `None` for clients without credentials.

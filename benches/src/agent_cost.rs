@@ -112,8 +112,8 @@ fn number(name: &str, default: u64) -> Result<u64> {
     }
 }
 
-/// Makes the node pull the camera under `paths` names. It rewrites the configuration file, because adding paths one by
-/// one takes minutes.
+/// Makes the node pull the camera under `paths` different stream names. This rewrites MediaMTX's configuration file,
+/// because adding the paths one by one takes minutes.
 fn pull(settings: &Path, owner: &Node, paths: usize) -> Result<()> {
     let source = format!("{{source: rtsp://{}/cam1, rtspTransport: tcp, record: no}}", owner.server.at.rtsp);
     let copies: String = (1..=paths).map(|number| format!("  copy{number}: {source}\n")).collect();

@@ -27,7 +27,8 @@ use crate::measurement::{Measurement, number, resident_kib};
 const VIEWERS_PER_CAMERA: usize = 5;
 const VIDEO: Video = Video { bits_per_second: 4_000_000, frames_per_second: 25, keyframe_interval: 50 };
 
-/// Cameras buffer their last 10 s, so memory use is stable only after this time.
+/// The warm-up time before measuring. The balancer buffers the last 10 s of each camera, so its memory use is stable
+/// only after this time.
 const WARM_UP: Duration = Duration::from_secs(11);
 
 struct Sample {
@@ -35,7 +36,8 @@ struct Sample {
     memory_mib: f64,
     cores: f64,
     busiest_thread_percent: f64,
-    /// Below 100 if the machine cannot carry the load, because frames are then late rather than lost.
+    /// The percentage of the expected frames that were delivered. It is below 100 if the machine cannot carry the load,
+    /// and the remaining frames are then late rather than lost.
     delivered_percent: f64,
 }
 

@@ -54,7 +54,8 @@ pub async fn run() -> Result<()> {
         Box::new(move || reader.so_far())
     };
     let mut readers = vec![(String::new(), plain(bare.distribution, "cam"), &of_bare, RESTARTED_WITHIN)];
-    // A redirected node delivers nothing before the second keyframe. See `USE_ABSOLUTE_TIMESTAMP` in mediamtx-config.
+    // A node in redirect mode delivers nothing before the second keyframe. See `USE_ABSOLUTE_TIMESTAMP` in
+    // mediamtx-config.
     for (id, does, within) in
         [("dist-1", "is redirected", RESTARTED_WITHIN + KEYFRAMES), ("dist-2", "relays", RESTARTED_WITHIN)]
     {

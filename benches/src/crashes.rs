@@ -23,14 +23,14 @@ use mtxfleet_wire::{NodeId, Role};
 const CRASHES: usize = 50;
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Frames that arrive from `BEFORE` before a crash until `AFTER` after it count as affected.
+/// A frame counts as affected by a crash if it arrives between `BEFORE` ahead of the crash and `AFTER` past it.
 const BEFORE: Duration = Duration::from_millis(200);
 const AFTER: Duration = Duration::from_secs(3);
 
 /// The number of frames that every worker receives between two crashes.
 const AT_REST: usize = 50;
 
-/// The allowed pause beyond the frame interval, with one leg and a recording.
+/// The allowed pause beyond the frame interval, for a worker that has one leg and fills gaps from recordings.
 const ONE_LEG_PAUSE_MS: f64 = 2_000.0;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -180,7 +180,7 @@ async fn two_legs(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     }
     if found.longest_delay_ms > allowed {
         let pause = found.longest_delay_ms;
-        // If the machine was too busy, the plain reader was delayed too.
+        // Include the plain reader's delay in the message. If that reader was delayed too, the machine was too busy.
         missed.push(format!("two legs: {pause} ms, {goal}; a plain reader at the surviving node: {machine:.0} ms"));
     }
     Ok(missed)

@@ -1,6 +1,8 @@
 //! Compares the cost of the scaling policy with Kubernetes' HPA over thirty generated weeks that were not used for
-//! tuning. Cost is node-hours relative to a scaler with perfect foresight. The whole cost/overload frontier is
-//! compared, for nodes that take 90 s and 20 s to start.
+//! tuning.
+//!
+//! Cost is node-hours relative to a scaler with perfect foresight. The comparison covers each autoscaler's frontier,
+//! which is its lowest cost at each level of overload. It is made for nodes that take 90 s and 20 s to start.
 //!
 //! `MTXFLEET_BENCH_SEEDS` sets the number of seeds (default 10). `mtxfleet simulate --set lag=5s --frontier` prints and
 //! plots the points for one seed.
@@ -19,7 +21,7 @@ use mtxfleet_leader::simulation::{Trace, World};
 const SEEDS: u64 = 10;
 /// The number of readers at the evening peak of a busy day.
 const PEAK: f64 = 800.0;
-/// The fraction of viewer-seconds over capacity at which costs are compared.
+/// The overload level at which costs are compared, as the fraction of viewer-seconds over capacity.
 const OVER: f64 = 1e-4;
 /// The age of the metrics when a rule sees them, as in `mtxfleet simulate`.
 const LAG: Duration = Duration::from_secs(5);
@@ -34,7 +36,8 @@ pub fn run() -> Result<()> {
     for lead in [90, 20] {
         let each = (1..=seeds).map(|seed| -> Result<(Frontier, Frontier)> {
             let (own, hpa) = frontiers(&Trace::weeks(seed, 4..=6, PEAK), Duration::from_secs(lead))?;
-            // With one seed, a single spike decides the far end of the frontier, so this is only logged.
+            // The result for a single seed is only logged, not checked. With one seed, a single load spike decides the
+            // cost at the lowest overload levels.
             let compared = own.against(&hpa);
             let cheaper = compared.iter().filter(|point| point.cost < 1.0).count();
             eprintln!("lead {lead} s, seed {seed} alone: cheaper than HPA at {cheaper} of {} points", compared.len());

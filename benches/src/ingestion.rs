@@ -42,7 +42,8 @@ const WITHIN: Duration = Duration::from_secs(600);
 /// The number of frames that every reader receives before and after a fault.
 pub const FRAMES: usize = 25;
 
-/// Frames sent within this time after a fault do not count as recovery, because they may have been in flight.
+/// Frames that were sent within this time after a fault do not show that the stream has recovered, because they may
+/// already have been in flight.
 pub const MARGIN: Duration = Duration::from_millis(100);
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]

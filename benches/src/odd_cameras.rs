@@ -46,19 +46,19 @@ const B_FRAMES: &str = "B-frames";
 /// The number of frames that every worker receives between two crashes. It exceeds the size of a burst.
 const AT_REST: usize = 130;
 
-/// A frame that is this much later than usual does not count as live. After [`AT_REST`] consecutive timely frames,
-/// further delays are attributed to the machine.
+/// A frame that arrives this much later than usual does not count as live. Once [`AT_REST`] consecutive frames have
+/// arrived on time, further delays are attributed to load on the test machine.
 const LATE: Duration = Duration::from_millis(500);
 const LIVE_WITHIN: Duration = Duration::from_secs(5);
 
-/// MediaMTX's recorder pauses for this long after a bad timestamp. A worker learns that the frames were not recorded
-/// only when the next recording starts.
+/// How long MediaMTX's recorder pauses after a bad timestamp. A worker learns that those frames were not recorded only
+/// when the next recording starts.
 const RECORDER_PAUSES: Duration = Duration::from_secs(2);
 
 /// Frames sent within this time before reading ends may still be in flight.
 const IN_FLIGHT: Duration = Duration::from_secs(3);
 
-/// The ticks between two frames of a camera with a correct clock.
+/// The RTP clock ticks between two frames of a camera with a correct clock.
 const STEP: i64 = 3_600;
 
 /// Runs each time zone in its own process, because the zone applies to a process and all its children.
@@ -306,7 +306,7 @@ async fn crashes(mut lab: TestCluster, cameras: &Cameras, count: usize, zone: &s
     };
     at_rest().await;
     let (mut recorded, mut last_scan, mut met) = (Recorded::new(), UNIX_EPOCH, Vec::new());
-    // The extra first crash moves all workers to one node.
+    // The loop runs one more crash than `count`. That first crash moves all workers to one node.
     for number in 0..=count {
         let (busiest, legs): (NodeId, usize) = lab.legs().await?.swap_remove(0);
         eprintln!("{zone}: crash {number} of {count}, {busiest}: {legs} legs");
@@ -314,8 +314,8 @@ async fn crashes(mut lab: TestCluster, cameras: &Cameras, count: usize, zone: &s
         kill(&mut lab, &busiest)?;
         at_rest().await;
         met.push((killed, Instant::now()));
-        // Do this while the node is down. Otherwise the balancer could send this worker there alone, and the next crash
-        // would miss it.
+        // Damage the recording while the distribution node is down. If that node were up, the balancer could send the
+        // affected worker there alone, and the next crash would miss that worker.
         cameras.damage(&mut lab).await?;
         at_rest().await;
         bring_back(&mut lab, &busiest).await?;

@@ -54,7 +54,8 @@ fn measure(nodes: usize, per_node: usize) {
             had_unbounded += its(&unbounded, gone);
         }
     }
-    // Divide by the cameras that the removed nodes actually had. That is 1/N on average, but a sample varies.
+    // Divide by the number of cameras that the removed nodes actually had. That number is 1/N of all cameras on
+    // average, but it varies in a sample.
     let share = |moves: usize, had: usize| moves as f64 / had as f64;
     let mean = |most: usize| most as f64 / per_node as f64;
     let of = format!("{nodes} nodes of {per_node} cameras");

@@ -21,8 +21,8 @@ const PACKETS_PER_FRAME: usize = 18;
 const FRAMES: usize = 2_000;
 /// The number of alternating runs of each side.
 const PAIRS: usize = 101;
-/// The minimum throughput relative to plain forwarding. The same code reaches 0.94 on one processor and 0.76 to 0.89 on
-/// a shared one, where hashing every frame would give 0.55.
+/// The minimum throughput of the stitch relative to plain forwarding. The stitch reaches 0.94 on one processor, and
+/// 0.76 to 0.89 on a shared processor. For comparison, hashing every frame would give 0.55 on the shared processor.
 const MIN_RATIO: f64 = 0.7;
 
 pub fn run() -> Result<()> {

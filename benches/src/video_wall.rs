@@ -27,7 +27,7 @@ use crate::measurement::{Measurement, number};
 const VIDEO: Video = Video { bits_per_second: 200_000, frames_per_second: 10, keyframe_interval: 40 };
 const KEYFRAME_INTERVAL: Duration = Duration::from_secs(4);
 
-/// In seconds, except for the delay.
+/// The results of one run. All values are in seconds, except for the frame delay.
 struct Results {
     cold_wall: f64,
     cold_wall_slowest: f64,
@@ -129,7 +129,7 @@ async fn measure(
     let reconnect = began.elapsed().as_secs_f64();
     drop(returned);
 
-    // The flood comes last, because a server may need minutes to work through it.
+    // Run the flood of wrong passwords last, because a server may need minutes to work through it.
     sleep(KEYFRAME_INTERVAL).await;
     let duration = Duration::from_secs(seconds as u64);
     let quiet = delay_percentile_ms(&viewers, duration).await;

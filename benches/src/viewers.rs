@@ -24,7 +24,8 @@ use mtxfleet_wire::NodeId;
 use crate::measurement::{Measurement, cpu_seconds, number, resident_kib};
 use crate::relay::readers::{Access, Watching};
 
-/// Pairs of viewers per camera and the CPU goal as a multiple of HAProxy's.
+/// The test cases. Each pair holds the number of viewers per camera, and the CPU goal as a multiple of HAProxy's CPU
+/// use.
 const VIEWERS: [(usize, f64); 3] = [(1, 1.73), (10, 0.68), (30, 0.48)];
 
 const PEER: &str = "HAProxy, same run";

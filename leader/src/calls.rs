@@ -11,23 +11,24 @@ use mtxfleet_wire::{Mono, Role};
 
 use crate::cloud::{CloudCall, CloudRequest};
 
-/// A call is abandoned if it shows no progress for this long. This is longer than the normal limit for one call,
-/// `CALL_TIMEOUT`.
+/// A cloud call is abandoned if it shows no progress for this long. This is longer than `CALL_TIMEOUT`, the normal
+/// limit for one call.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The component that makes a cloud call. It determines how the call is authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
-    /// An orchestrator lists or grows its group. Its lease must outlast the call, and the registry must have confirmed
-    /// that its term is the latest. Without Redis, only the grow-only node may make this call.
+    /// An orchestrator lists or grows its cloud group. Its lease must outlast the call, and the registry must have
+    /// confirmed that its term is the latest. While Redis is unreachable, only the one node that is chosen to grow the
+    /// cluster (`GrowOnly`) may make this call.
     ScaleUp,
     /// An orchestrator terminates an instance in order to replace it. The rules of `ScaleUp` apply, but Redis is always
     /// required.
     Replacing,
     /// A drained node terminates its own instance. This needs neither a lease nor Redis.
     SelfTermination,
-    /// A node manages the instances of the other role, which has no nodes left. It must hold that role's lease with the
-    /// latest term.
+    /// A node manages the instances of the other role, because that role has no nodes left. The node must hold that
+    /// role's lease with the latest term.
     OtherRole,
 }
 

@@ -95,8 +95,8 @@ pub struct CloudRequest {
     pub number: u64,
     pub role: Role,
     pub call: CloudCall,
-    /// The expiry of the lease that authorizes the call, or `None` if it needs no lease. The driver does not start a
-    /// call that could run past this time.
+    /// The expiry of the lease that authorizes the call, or `None` if the call needs no lease. The cloud driver does
+    /// not start a call that could run past this time.
     pub not_after: Option<Mono>,
 }
 

@@ -31,7 +31,7 @@ use mtxfleet_wire::{LeaseHolder, Mono, NodeId, NodeState, Role, RunId, Terms, Te
 use grow_only::{GrowOnlyBlocker, Quorum};
 pub use requests::{LeaseOperation, LeaseRequest, LeaseResponse};
 
-/// A follower requests the lease this long after its expiry, so that it has also expired in Redis.
+/// A follower requests the lease this long after the lease is due to expire, so that it has also expired in Redis.
 const AFTER_EXPIRY: Duration = Duration::from_millis(20);
 
 /// After failing to save the terms to disk, the node waits this long before it retries or requests the lease.
@@ -39,15 +39,15 @@ const DISK_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ElectionSettings {
-    /// Whether this node may become the leader. A node that may not still tracks terms and follows plans.
+    /// Whether this node may become the leader. A node that is not a candidate still tracks terms and follows plans.
     pub candidate: bool,
     /// The lifetime of a lease in Redis. The default is 6 s.
     pub ttl: Duration,
 }
 
 impl ElectionSettings {
-    /// The allowance for the holder's clock running slower than the Redis clock. At 2 %, it is about a hundred times
-    /// the drift of a quartz clock.
+    /// The safety margin for the lease holder's clock running slower than the Redis clock. It is 2 % of the lease,
+    /// about a hundred times the drift of a quartz clock.
     fn margin(self) -> Duration {
         self.ttl / 50
     }
@@ -90,8 +90,8 @@ pub enum ElectionStatus {
         /// The time until the lease expires unless it is renewed. Cloud calls must finish within this time.
         valid_for: Duration,
     },
-    /// Redis is unreachable, and this node is the only one that may grow the cluster. It publishes no plan, so no node
-    /// is drained or replaced.
+    /// Redis is unreachable, and this node is the only one that may still grow the cluster. It publishes no plan, so no
+    /// node is drained or replaced.
     GrowOnly {
         token: Option<Token>,
     },
@@ -154,8 +154,8 @@ pub struct Election {
     settings: ElectionSettings,
     state: NodeState,
 
-    /// The highest tokens seen. `saving` holds the tokens being written to disk, and `persisted` holds those already
-    /// written.
+    /// The highest fencing tokens that this node has seen. `saving` holds the tokens that are being written to disk,
+    /// and `persisted` holds those already written.
     observed: Terms,
     saving: Terms,
     persisted: Terms,
@@ -234,8 +234,8 @@ impl Election {
         }
     }
 
-    /// Whether to execute a plan with this token. The token must have the highest known epoch, belong to the first run
-    /// seen with that epoch, and be saved on disk.
+    /// Whether to execute a plan with this token. The token must have the highest known epoch and be saved on disk. It
+    /// must also come from the first agent process (`RunId`) that this node saw with that epoch.
     pub fn accepts(&self, role: Role, token: Token) -> bool {
         self.observed.accepts(role, token) && self.persisted.accepts(role, token)
     }
@@ -324,8 +324,8 @@ impl Election {
             _ => self.quorum.reached(now),
         }
         let Some(request) = self.pending.take_if(|asked| asked.number == number) else {
-            // The request has been abandoned. If it granted a term, release that term unused and record its epoch, so
-            // that the next request gets a higher one.
+            // This response belongs to an abandoned request. If Redis granted a lease, release it unused. Also record
+            // its epoch, so that the next request gets a higher one.
             if let LeaseResponse::Granted { epoch, .. } = answer
                 && self.holding.as_ref().is_none_or(|holding| holding.token.epoch != epoch)
             {
@@ -358,7 +358,8 @@ impl Election {
                 self.holding = None;
                 self.next_request = now;
             }
-            // Never reuse this epoch, because a delayed release could then end a later lease.
+            // Never reuse this epoch. Otherwise the release below could arrive late and end a later lease with the same
+            // epoch.
             (LeaseOperation::Take { .. }, LeaseResponse::NotReplicated { epoch }) => {
                 self.observed.observe(self.role, self.token(epoch));
                 self.releases.push(epoch);
@@ -421,9 +422,11 @@ impl Election {
         }
     }
 
-    /// Returns when to send the next lease request. An isolated node would mistake itself for the whole cluster and
-    /// launch more nodes. If the registry lists other nodes and none of them is reachable, this node therefore waits
-    /// and only takes a lease that no other node wants.
+    /// Returns when to send the next lease request.
+    ///
+    /// An isolated node that became the leader would mistake itself for the whole cluster and launch more nodes. If the
+    /// registry lists other nodes and none of them is reachable, this node therefore waits an extra half TTL after the
+    /// lease expires. Any other node can take the lease first.
     fn next_request(&self) -> Mono {
         match &self.seen {
             Some((_, ends)) if self.holding.is_none() && self.quorum.is_alone() => {

@@ -29,8 +29,8 @@ pub struct EligibleNodes {
 }
 
 impl EligibleNodes {
-    /// Updates and returns the eligible nodes. `seen` lists every ingestion node including this one, and any node not
-    /// listed is removed. A node must be fit for `settle` before it gets cameras.
+    /// Updates and returns the eligible nodes. `seen` lists every ingestion node including this one, and any node that
+    /// is not listed is removed. A node must be `Fit` for the duration `settle` before it gets cameras.
     pub fn update(&mut self, now: Mono, settle: Duration, seen: &BTreeMap<NodeId, Fitness>) -> &BTreeSet<NodeId> {
         let known = |node: &NodeId| seen.get(node).is_some_and(|fitness| *fitness != Fitness::Out);
         self.in_use.retain(known);
@@ -44,8 +44,8 @@ impl EligibleNodes {
                 _ => {}
             }
         }
-        // A newly started agent sees itself slightly before it sees the other nodes. Add all fit nodes together, or it
-        // would briefly take every camera.
+        // A newly started agent sees itself slightly before it sees the other nodes. Add all fit nodes together, or
+        // this node would briefly be the only eligible one and take every camera.
         if was_empty && !self.in_use.is_empty() {
             let fit = seen.iter().filter(|(_, fitness)| **fitness == Fitness::Fit);
             self.in_use.extend(fit.map(|(node, _)| node.clone()));

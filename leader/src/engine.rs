@@ -31,14 +31,15 @@ pub use schedule::{EffectiveLimits, Schedule};
 pub use snapshot::{Condition, Load, NodeView, Snapshot};
 use trend::{Extremes, Trend};
 
-/// A longer gap between samples invalidates the windows. An orchestrator that was paused for this long restarts them.
+/// The longest allowed gap between two load samples. After a longer gap, such as when the orchestrator was paused, the
+/// scale-up and scale-down windows restart.
 const MAX_SAMPLE_GAP: Duration = Duration::from_secs(15);
 
 /// The smoothing period for CPU usage, so that a dip of a few seconds does not remove a node.
 const CPU_SMOOTHING: Duration = Duration::from_secs(60);
 
-/// The longest time for which a viewer that moves off a draining node is counted on both nodes. A web player keeps its
-/// old session until the new one shows a frame, which can take 30 s on a busy node.
+/// The longest time for which a viewer that moves off a draining node is counted on both its old and its new node. A
+/// web player keeps its old session until the new one shows a frame, which can take 30 s on a busy node.
 const MAX_MOVE_OVERLAP: Duration = Duration::from_secs(60);
 
 /// Prevents floating-point error from rounding up to an unneeded node.
@@ -48,7 +49,8 @@ const EPSILON: f64 = 1e-9;
 #[derive(Debug)]
 struct Need {
     nodes: f64,
-    /// The requirement including uncertain load. The cluster must not shrink below this.
+    /// The number of nodes required if uncertain load, such as that of unresponsive nodes, is included. The cluster
+    /// must not shrink below this.
     upper_bound: f64,
     reason: Option<Reason>,
 }
@@ -112,7 +114,8 @@ impl Engine {
         let missing = self.missing(seen);
         self.up.push(now, more);
         self.missing_since = if missing.is_empty() { None } else { self.missing_since.or(Some(now)) };
-        // A briefly missing metric prevents shrinking for that moment, but does not restart the window.
+        // A briefly missing metric prevents shrinking only while it is missing. The scale-down window restarts only if
+        // the metric has been missing for longer than `MAX_SAMPLE_GAP`.
         if self.missing_since.is_some_and(|since| now.since(since) > MAX_SAMPLE_GAP) {
             self.down.clear();
         } else {
@@ -309,8 +312,8 @@ impl Engine {
         if seen.launching > 0 {
             return nothing(Rule::Underway, Reason::Launching { nodes: seen.launching });
         }
-        // A recently unhealthy node will soon either recover or stop being counted. Shrinking now would drain a healthy
-        // node instead, and could take the cluster below its minimum.
+        // A node that became unhealthy only recently will soon either recover or stop counting towards the cluster's
+        // size. Shrinking now would drain a healthy node instead, and could take the cluster below its minimum.
         if seen.recently_unhealthy > 0 {
             return nothing(Rule::Underway, Reason::Doubted { nodes: seen.recently_unhealthy });
         }
@@ -331,8 +334,8 @@ impl Engine {
     }
 }
 
-/// Estimates the load that is counted twice. While nodes drain, load that has just appeared on other nodes is assumed
-/// to have moved from them.
+/// Estimates how much load is counted on two nodes at once. While nodes drain, load that has just appeared on the other
+/// nodes is assumed to have moved from the draining ones.
 fn counted_twice(now: Mono, settled: &mut Extremes<f64>, load: Load) -> f64 {
     if load.draining <= 0.0 {
         settled.clear();

@@ -87,14 +87,15 @@ pub struct Member {
     pub liveness: Liveness,
     /// Whether this node has ever seen the member alive.
     ever_seen: bool,
-    /// Whether this node has never seen the member alive, and a live node reports it as unresponsive. Its last report may
-    /// be many minutes old, because gossip passes the reports of dead nodes on to new nodes.
+    /// True if this node has never seen the member alive, and a live node reports the member as unresponsive. The
+    /// member's last report may then be many minutes old, because gossip passes the reports of dead nodes on to new
+    /// nodes.
     is_defunct: bool,
     silent_since: Option<Mono>,
     /// Whether this node gossips that it suspects the member, so that other nodes can confirm the member's death.
     report_as_suspect: bool,
-    /// When this node last saw a new load sample from the member. It uses this node's clock, so that clocks are never
-    /// compared.
+    /// When this node last saw a new load sample from the member. The time is from this node's own clock, so that the
+    /// clocks of different machines are never compared.
     pub sampled_at: Mono,
 }
 
@@ -218,23 +219,26 @@ pub enum Change {
     Died(NodeId),
 }
 
-/// The minimum time before a node known only through other nodes is declared dead. Either that node or this one may
-/// still be starting.
+/// The minimum time before this node declares a peer dead if it knows that peer only from other nodes' gossip. Either
+/// the peer or this node may still be starting.
 const NEVER_SEEN_GRACE: Duration = Duration::from_secs(30);
 
-/// An older report cannot confirm a death, because its sender or this node may be partitioned and the sender's view may
-/// have changed. Agents report every second.
+/// The maximum age of a peer's report that can confirm another node's death. If the report is older, the peer or this
+/// node may be partitioned, and the peer's view may have changed. Agents report every second.
 const MAX_CONFIRMATION_AGE: Duration = Duration::from_secs(3);
 
-/// The fleet is updated at least once a second. A gap this long means that this process was stalled (stopped, starved
-/// or suspended) and cannot know which members were unresponsive in the meantime.
+/// A gap of this length between two updates of the fleet view means that this process was stalled (stopped, starved or
+/// suspended). Updates normally come at least once a second. After a stall, the process cannot know which members were
+/// unresponsive in the meantime.
 const STALL_THRESHOLD: Duration = Duration::from_secs(2);
-/// After a stall, every member has this long to respond before it can be declared dead. This exceeds
-/// [`MAX_CONFIRMATION_AGE`], because old reports that were queued in the socket during the stall look new.
+/// After this process has been stalled, every member has this long to respond before it can be declared dead. This
+/// exceeds [`MAX_CONFIRMATION_AGE`], because old reports that were queued in the socket during the stall look new.
 const STALL_GRACE: Duration = Duration::from_millis(3_500);
 
-/// The rank of an ownership claim, where greater is better. The fields are: the stream is flowing and the node is
-/// alive, either of those is true, the claim's generation, and the node ID.
+/// The rank of a node's claim to own a stream, where greater is better.
+///
+/// The first field is true if the stream is flowing and the node is alive. The second is true if at least one of those
+/// two holds. The third is the claim's generation, and the fourth is the node ID.
 type Claim<'a> = (bool, bool, u64, &'a NodeId);
 
 #[derive(Debug, Clone)]
@@ -242,7 +246,7 @@ pub struct Fleet {
     others: BTreeMap<NodeId, Member>,
     me: Member,
     dead_after: Duration,
-    /// A role whose nodes are all missing according to the registry.
+    /// The role that has lost all of its nodes according to the registry, if there is one.
     missed: Option<Role>,
     passed: Mono,
     version: u64,
@@ -260,8 +264,8 @@ impl Fleet {
         &mut self.me
     }
 
-    /// Sets the role whose nodes are all missing. The registry has granted this node that role's lease, which counts as
-    /// a second confirmation that those nodes are dead.
+    /// Sets the role that has lost all of its nodes. The registry has granted that role's lease to this node, which
+    /// counts as the second confirmation that those nodes are dead.
     pub const fn set_missing_role(&mut self, role: Option<Role>) {
         self.missed = role;
     }
@@ -335,9 +339,11 @@ impl Fleet {
         changes
     }
 
-    /// Returns the nodes that this node reports as suspected. A node that was never seen is left out at first, because
-    /// it may still be starting. It must be reported eventually, or its death could never be confirmed after all nodes
-    /// that had seen it restart.
+    /// Returns the nodes that this node reports as suspected.
+    ///
+    /// A peer that this node has never seen alive is left out at first, because it may still be starting. It must be
+    /// reported eventually. Otherwise its death could never be confirmed once all nodes that had seen it have
+    /// restarted.
     pub fn suspects(&self) -> impl Iterator<Item = &NodeId> {
         self.others.values().filter(|member| member.report_as_suspect).map(|member| &member.peer.node)
     }
@@ -413,8 +419,9 @@ impl Fleet {
 
     /// Returns the owner of each stream, considering only other nodes.
     ///
-    /// A claim whose stream is flowing wins, and then the claim with the highest generation. Clocks are never compared.
-    /// A stream that was flowing on a suspected node ranks the same as one that has just become ready on a live node.
+    /// If several nodes claim a stream, a node on which the stream is flowing wins, and then the claim with the highest
+    /// generation. Clocks are never compared. A stream that was flowing on a suspected node ranks the same as one that
+    /// has just become ready on a live node.
     pub fn owners(&self) -> BTreeMap<&StreamName, &Member> {
         self.best_claims(|member| !member.is_presumed_dead())
     }

@@ -105,14 +105,14 @@ impl Lifecycle {
         self.termination_notice.as_ref()
     }
 
-    /// Returns the reason and the time limit if a drain must start, or if the current drain's deadline has moved
-    /// earlier. A time limit of `None` means that there is no deadline.
+    /// Returns the reason and the time limit for a drain, if the cloud's termination notice requires a new drain or an
+    /// earlier deadline for the current one. A time limit of `None` means that there is no deadline.
     pub fn drain_update(&mut self, wall: UnixMillis, state: NodeState) -> Option<(String, Option<Duration>)> {
         let termination_notice = self.termination_notice.as_ref()?;
         let is_sooner = termination_notice.by.is_some_and(|by| self.drain_deadline.is_none_or(|known| by < known));
         let changed = state == NodeState::Active || state == NodeState::Draining && is_sooner;
-        // Remember the deadline only while draining. An active node may have to wait for its drain to start, and a
-        // drained node may drain again.
+        // Remember the deadline only while the node is draining, so that it is passed on again otherwise. An active
+        // node may have to wait for its drain to start, and a drained node may drain again.
         self.drain_deadline = termination_notice.by.filter(|_| state == NodeState::Draining);
         changed.then(|| (termination_notice.why.clone(), termination_notice.by.map(|by| by.since(wall))))
     }

@@ -58,7 +58,8 @@ pub(crate) fn node(role: Role, seen: AssessedMember<'_>, metrics: &[MetricRule])
     }
     let condition = match load {
         Some(load) if load.state == NodeState::Draining => {
-            // An unresponsive node would not receive the cancellation.
+            // A drain can be cancelled only on a live node, because an unresponsive node would not receive the
+            // cancellation.
             let is_alive = seen.liveness == Liveness::Alive;
             let cancellable = is_alive && peer.drain.as_ref().is_none_or(|drain| drain.phase != Phase::Cleanup);
             Condition::Draining { cancellable }

@@ -34,7 +34,7 @@ pub enum Note {
     #[error("replacing {instance}: {why}")]
     Replaced { instance: InstanceId, why: ReplaceReason },
     /// A replacement is postponed. `name` is the instance ID, or the node ID if the instance is unknown. `leaderless`
-    /// is the role, if it has no nodes left.
+    /// names the role if that role has no nodes left.
     #[error("{}{name} is not replaced although {why}: {held}", without_leader(*.leaderless))]
     NotReplaced { leaderless: Option<Role>, name: String, why: ReplaceReason, held: Postponed },
     /// The node's instance is not in the cloud group, so it will never be terminated automatically.

@@ -49,8 +49,9 @@ pub struct Orchestrator {
     role: Role,
     engine: Engine,
     last: Option<Plan>,
-    /// Nodes whose drain was cancelled but that are not serving yet, with the time of the cancellation. They count as
-    /// launching. Entries expire, because a node keeps draining if an operator or the cloud has since asked it to.
+    /// The nodes whose drain was cancelled but that are not serving yet, each with the time of the cancellation. They
+    /// count as launching. Entries expire, because a node keeps draining if an operator or the cloud has requested a
+    /// drain in the meantime.
     returning: BTreeMap<NodeId, Mono>,
     /// The nodes that are unhealthy or unresponsive, with the time when each became so.
     unhealthy_since: BTreeMap<NodeId, Mono>,
@@ -155,8 +156,9 @@ impl Orchestrator {
         self.returning.retain(|node, since| still(node) && now.since(*since) < UNHEALTHY_GRACE);
         self.track_unhealthy(now, nodes);
         let mut drains = self.drains_left(nodes);
-        // Compute the load from the states that the nodes report. Readers leave a node only after it reports that it is
-        // draining, so load that appears before then is new.
+        // Compute the load from the states that the nodes report, not from their planned states. Readers leave a node
+        // only after it reports that it is draining. Load that appears on other nodes before then is therefore new, not
+        // moved.
         let loads = Snapshot::of(nodes, &self.policy().metrics).loads;
         let nodes: Vec<NodeView> = nodes.iter().map(|node| self.as_planned(node)).collect();
         let recently_unhealthy = nodes.iter().filter(|node| self.is_recently_unhealthy(node)).count() as u32;
@@ -201,8 +203,8 @@ impl Orchestrator {
                 seen.size() + cancel + launch
             }
             Outcome::Shrink { .. } => {
-                // A node that has been unhealthy for a long time was not part of the size, so draining it does not
-                // reduce the size.
+                // A node that has been unhealthy for a long time no longer counts towards the cluster's size, so
+                // draining it does not reduce the size.
                 let named = |node: &&NodeView| victims.iter().any(|(victim, _)| *victim == node.node);
                 let fewer = nodes.iter().filter(named).filter(|node| self.is_counted(node)).count() as u32;
                 drains.extend(victims.iter().cloned());
@@ -213,8 +215,8 @@ impl Orchestrator {
         Evaluation { decision, victims, no_eligible_victim, plan }
     }
 
-    /// Returns the next renewal step. It is called only when the size is not changing, and does nothing while a
-    /// schedule blocks scaling down.
+    /// Returns the next step of a rolling replacement of machines (a renewal). It is called only when the cluster's
+    /// size is not changing, and returns no step while a schedule blocks scaling down.
     fn renew(&self, wall: UnixMillis, nodes: &[NodeView], decision: &Decision, mode: PlanMode) -> Option<Step> {
         let rules = self.engine.effective_limits(wall);
         let may = mode == PlanMode::Act && rules.inhibited_by.is_none();

@@ -25,7 +25,8 @@ pub enum OwnReport {
     Moves(Option<DrainReport>),
     /// The plan that this node made as orchestrator.
     Plan(Box<Plan>),
-    /// The plan that requested this node's current drain. It is published under the same key as `Plan`.
+    /// The orchestrator's plan that requested this node's current drain. It is published under the same gossip key as
+    /// `Plan`.
     Obeyed(Option<Arc<Plan>>),
     /// This node's latest decisions as orchestrator.
     Decisions(Box<DecisionsReport>),

@@ -24,9 +24,11 @@ use mtxfleet_wire::{NodeId, StreamName, fnv1a, rendezvous_hash};
 /// The target limit on a node's cameras, as a multiple of the mean.
 pub const BALANCE: f64 = 1.25;
 
-/// Returns the maximum number of cameras per node. It is [`BALANCE`] times the mean, rounded up if the fraction is at
-/// least a quarter, and never less than the mean. With few cameras, rounding can add up to three quarters of a camera.
-/// For example, 8 cameras on 3 nodes have a mean of 2.67 and a bound of 4. `eligible` must be positive.
+/// Returns the maximum number of cameras per node. `eligible`, the number of nodes, must be positive.
+///
+/// The bound is [`BALANCE`] times the mean, and never less than the mean. It is rounded up if its fractional part is at
+/// least a quarter. With few cameras, rounding can add up to three quarters of a camera. For example, 8 cameras on 3
+/// nodes have a mean of 2.67 and a bound of 4.
 ///
 /// When the bound rises by one, all displaced cameras return to their preferred nodes at once. Rounding down small
 /// fractions keeps that from happening at inventory sizes of 4, 8 or 12 cameras per node.

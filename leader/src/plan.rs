@@ -15,7 +15,8 @@ use crate::engine::{Reason, Rule};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     pub id: PlanId,
-    /// The agent run that won the term. If two runs have the same epoch, a node follows only the run that it saw first.
+    /// The agent process that won the term. If two processes have the same epoch, a node follows only the one that it
+    /// saw first.
     pub run: RunId,
     /// The plan from which this plan was derived, or `None` for a fleet's first plan.
     pub parent: Option<PlanId>,
@@ -27,8 +28,8 @@ pub struct Plan {
     pub drains: BTreeMap<NodeId, VictimReason>,
     pub rule: Rule,
     pub reasons: Vec<Reason>,
-    /// The cluster's size before a renewal step. One extra node is launched so that an old machine can be drained (see
-    /// [`crate::renewal`]).
+    /// The cluster's size before the current step of a rolling replacement. Each step launches one extra node so that
+    /// an old machine can be drained (see [`crate::renewal`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renews: Option<u32>,
 }

@@ -124,12 +124,12 @@ fn counts(view: &NodeView, drains: impl Fn(&NodeId) -> bool) -> bool {
 fn size(plan: &Plan, inputs: PlanInputs<'_>, policy: &Policy, problems: &mut Vec<Violation>) {
     let already_planned = |node: &NodeId| inputs.parent.is_some_and(|parent| parent.drains.contains_key(node));
     let present = inputs.nodes.iter().filter(|view| counts(view, already_planned)).count() as u32;
-    // A paused orchestrator may stay below the minimum, but must not reduce the size further.
+    // While the orchestrator is paused, the plan's size may stay below the minimum, but it must not fall any further.
     let held = inputs.mode == PlanMode::Hold;
     let too_small = plan.size < policy.min && if held { plan.size < present } else { plan.size <= present };
     // Unhealthy nodes may count towards the size during their grace period.
     let unhealthy = |view: &&NodeView| view.condition == Condition::Unhealthy && !already_planned(&view.node);
-    // A renewal may exceed the maximum by one node until an old machine has drained.
+    // During a rolling replacement, the plan may exceed the maximum by one node until an old machine has drained.
     let max_size = policy.max + u32::from(plan.renews.is_some());
     let too_large = plan.size > max_size && plan.size > present + inputs.nodes.iter().filter(unhealthy).count() as u32;
     let node_count = inputs.nodes.len() as u32;

@@ -33,7 +33,8 @@ pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, m
     let is_sure =
         seen.draining + seen.unhealthy + seen.launching == 0 && seen.loads.values().all(|load| load.missing == 0);
     let is_there = is_sure && from.is_some_and(|from| seen.serving > from);
-    // If the load has grown in the meantime, the new node is needed for that load, so launch another one.
+    // If the load has grown since this step began, the new node is needed for that load and is not spare. Launch
+    // another extra node in that case.
     let Some(from) = from.filter(|from| !is_there || decision.wanted <= *from) else {
         // If the cluster is already above its maximum, the surplus node serves as the extra node.
         let from = seen.size().min(max);
@@ -49,8 +50,8 @@ pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, m
     Some(Step::Launch { from, size: seen.size().max(from + 1) })
 }
 
-/// Whether the extra node must be kept because old nodes remain but none can be drained yet. This applies only while
-/// the load still needs `from` nodes.
+/// Whether the renewal's extra node must be kept, because old nodes remain but none of them can be drained yet. This
+/// applies only while the load still needs `from` nodes, the cluster's size before the step.
 pub(crate) fn keeps_extra_node(nodes: &[NodeView], decision: &Decision, from: Option<u32>) -> bool {
     let mut old = nodes.iter().filter(|node| is_old(node)).peekable();
     let is_for_them = from.is_some_and(|from| decision.inputs.serving <= from + 1 && decision.wanted >= from);

@@ -28,18 +28,18 @@ pub use launches::LaunchTimes;
 use launches::Launches;
 use outgoing::Outgoing;
 
-/// The maximum age of a listing on which growth is based. An older listing is refreshed first, and the decision is made
-/// again.
+/// The maximum age of the cloud group's listing when it is used to launch instances. If the listing is older, it is
+/// refreshed first and the scaling decision is made again.
 const MAX_LISTING_AGE: Duration = Duration::from_secs(2);
 
-/// The group is listed this long before a scale-up window ends, so that a fresh listing is ready despite the cloud's
-/// latency.
+/// The cloud group is listed this long before a scale-up window ends, so that a fresh listing is ready when the window
+/// ends despite the cloud's latency.
 const PREFETCH_LEAD: Duration = Duration::from_secs(1);
 
-/// A goal expires after this long, in case the orchestrator has stopped making decisions.
+/// A [`Goal`] expires after this long, in case the orchestrator has stopped making decisions.
 const GOAL_TTL: Duration = Duration::from_secs(2);
 
-/// The last listing is no longer used once the next one is overdue by this long.
+/// The last listing of the cloud group is no longer used once the next listing is overdue by this long.
 const LISTING_GRACE: Duration = Duration::from_secs(5);
 
 /// The delay after the first failure. It doubles with each failure, up to `MAX_BACKOFF`. After a refusal, the delay is
@@ -65,8 +65,8 @@ pub enum Mandate {
     GrowOnly,
 }
 
-/// A member of the role at the time of the last decision. Every member known to gossip has one, including dead and
-/// drained members.
+/// The status of one member of the role at the time of the last decision. There is a `MemberStatus` for every member
+/// known to gossip, including dead and drained members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
     pub instance: Option<InstanceId>,
@@ -97,14 +97,15 @@ impl MemberStatus {
 pub struct Goal {
     /// The desired number of serving and launching nodes.
     pub size: u32,
-    /// The number of nodes that the load alone requires. `size` stays higher until the down window has passed.
+    /// The number of nodes that the load alone requires. When the load falls, `size` stays higher than this until the
+    /// scale-down window has passed.
     pub load_wants: u32,
     pub members: Vec<MemberStatus>,
     /// The time until the engine will request more nodes, if the load stays the same.
     pub grows_in: Option<Duration>,
     pub decided: Mono,
-    /// The value of [`GroupScaler::listing`] when the decision was made. The goal is invalid for any other listing,
-    /// because an instance may have joined in between and would be counted twice or not at all.
+    /// The value of [`GroupScaler::listing`] when the decision was made. The goal is invalid for any other listing of
+    /// the group. An instance may have joined between the two listings, and would then be counted twice or not at all.
     pub listing: Option<u64>,
 }
 
@@ -240,8 +241,8 @@ impl GroupScaler {
             (CloudCall::Describe, Err(error)) => return self.on_listing_error(now, error),
             (CloudCall::End { instance, .. }, answer) => {
                 self.outgoing.answered(now, instance, answer.err());
-                // If the cloud refused, the instance no longer reserves a slot for its replacement. Invalidate the
-                // goal, which assumed that it did.
+                // If the cloud refused to terminate the instance, no replacement will be launched for it. The goal
+                // counted on that replacement, so invalidate the goal.
                 self.goal.iter_mut().for_each(|goal| goal.listing = None);
             }
             (CloudCall::SetDesired { desired }, Ok(_)) => {
@@ -300,7 +301,8 @@ impl GroupScaler {
         if instance.protected {
             return Some("the instance is protected from termination".to_owned());
         }
-        // Each instance that is leaving will decrement the desired size, which the listing may not show yet.
+        // Every other instance that is leaving will lower the group's desired size by one. The listing may not show
+        // that yet, so subtract those instances here.
         let leaving = self.goal.iter().flat_map(|goal| &goal.members).filter(|seat| !seat.counted);
         let others = leaving.filter_map(|seat| seat.instance.as_ref()).filter(|leaving| **leaving != instance.id);
         let going = others.filter(|leaving| group.instance(leaving).is_some_and(Instance::counts)).count() as u32;
@@ -351,7 +353,8 @@ impl GroupScaler {
         self.mandate = mandate;
     }
 
-    /// Whether the engine is about to request more nodes and the listing would be too old by then.
+    /// Whether the engine is about to request more nodes, and the cloud group's listing would be too old to use by
+    /// then.
     fn would_be_stale(&self, now: Mono) -> bool {
         let (Some(goal), Some(listing)) = (&self.goal, &self.listed) else { return false };
         let left = goal.grows_in.map(|wait| wait.saturating_sub(now.since(goal.decided)));

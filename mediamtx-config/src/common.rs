@@ -22,7 +22,8 @@ pub struct FleetWide {
     /// The maximum UDP payload in bytes, from 512 to 1472. RTP payloads are limited to 12 bytes less, even over TCP.
     /// Default: 1452.
     pub udp_max_payload_size: u16,
-    /// Any value other than `No` reduces the maximum packet size by 10 bytes, so it must match on all nodes.
+    /// Whether RTSP over TLS is offered. Any value other than `No` reduces the maximum packet size by 10 bytes, so the
+    /// value must match on all nodes.
     pub rtsp_encryption: RtspEncryption,
     /// A PEM file with a certificate and key. If set, HLS, WHEP and RTMP accept only TLS. Default: none.
     pub players_pem: Option<String>,

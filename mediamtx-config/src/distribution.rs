@@ -18,13 +18,16 @@ const HEADING: &str = "# Distribution node of mtxfleet, for MediaMTX 1.20. Gener
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Keeps the wall-clock time that the ingestion node gave each frame, so that all nodes report the same time for the
-/// same frame. `players/mtxfleet.js` relies on this to switch between HLS sessions at the same frame, and workers rely
-/// on it to find their position in recordings. Otherwise both would be off by the nodes' clock skew.
+/// same frame.
 ///
-/// This delays a cold start. MediaMTX drops packets until the first sender report, and the owner sends that report just
-/// after the first packet of a keyframe (gortsplib's `rtpsender` trusts the time of no other packet). The first
-/// keyframe therefore loses 5 to 12 packets, and video starts at the second. Relay mode avoids this by sending the
-/// report first. Streams that already have a reader are not affected.
+/// `players/mtxfleet.js` relies on this to switch between HLS sessions at the same frame, and workers rely on it to
+/// find their position in recordings. Otherwise both would be off by the nodes' clock skew.
+///
+/// The setting delays the start of a stream that has no reader yet. MediaMTX drops packets until it receives the first
+/// RTCP sender report. The owner sends that report just after the first packet of a keyframe, because gortsplib's
+/// `rtpsender` trusts the time of no other packet. The first keyframe therefore loses 5 to 12 packets, and video starts
+/// at the second keyframe. Relay mode avoids this by sending the report first. Streams that already have a reader are
+/// not affected.
 const USE_ABSOLUTE_TIMESTAMP: bool = true;
 
 /// The settings of a distribution node. [`DistributionServer::new`] fills in the defaults.
@@ -42,8 +45,8 @@ pub struct DistributionServer {
     /// How long a reader waits for the owner to be found and to respond. Must exceed the resolver's hold time. Default:
     /// 10 s.
     pub start_timeout: Duration,
-    /// How long a stream stays open after its last reader leaves, so that a returning worker finds it warm. Default: 10
-    /// s.
+    /// How long a stream stays open after its last reader leaves, so that a returning worker does not have to wait for
+    /// it to be pulled again. Default: 10 s.
     pub close_after: Duration,
     /// The SHA-256 fingerprint of the only certificate accepted from owners over `rtsps://`. By default, the system's
     /// certificate authorities are used.
@@ -56,9 +59,10 @@ pub struct DistributionServer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hls {
     pub address: SocketAddr,
-    /// Whether to trust `X-Forwarded-For` from any address, not only `trusted_proxies`. MediaMTX ties a session to one
-    /// client address, so this lets it continue through another balancer. Access rules must then not depend on
-    /// addresses. Default: false.
+    /// Whether to trust `X-Forwarded-For` from any address, not only from `trusted_proxies`. Default: false.
+    ///
+    /// MediaMTX ties an HLS session to one client address, so this setting lets a session continue through another
+    /// balancer. Access rules must then not depend on client addresses.
     pub trusts_all_proxies: bool,
 }
 

@@ -35,8 +35,9 @@ const RESERVED_SETTINGS: [(&str, &str); 20] = [
     ("*recordFormat", "workers need this format to recover missed frames"),
 ];
 
-/// Suffixes of settings that cannot be overridden if they have a rendered value. Many operators start from MediaMTX's
-/// stock file, whose defaults would otherwise undo the agent's configuration.
+/// The operator cannot override a setting whose name ends with one of these suffixes if mtxfleet has generated a value
+/// for it. Many operators start from MediaMTX's stock file, whose defaults would otherwise undo the agent's
+/// configuration.
 const PROTECTED_SUFFIXES: [&str; 7] =
     ["Address", "AdditionalHosts", "AllowOrigins", "Encryption", "Fingerprint", "ServerKey", "ServerCert"];
 
@@ -159,9 +160,11 @@ impl Document {
         Some(Self { heading: new.heading, settings })
     }
 
-    /// Returns a copy that keeps the values from `old` wherever a change would make MediaMTX close connections,
-    /// together with the names of those deferred settings. Adding or removing a path closes only the stream of that
-    /// name, so it is deferred only if `is_live` returns true for the name.
+    /// Returns a copy of this document that keeps the values from `old` wherever a change would make MediaMTX close
+    /// connections. Also returns the names of those deferred settings.
+    ///
+    /// Adding or removing a path closes only the stream of that name, so such a change is deferred only if `is_live`
+    /// returns true for the name.
     pub fn without_disruptive_changes(&self, old: &Self, is_live: impl Fn(&str) -> bool) -> (Self, Vec<String>) {
         let mut spared = self.clone();
         let mut kept = Vec::new();
@@ -171,7 +174,8 @@ impl Document {
             let closes = |path: &str| {
                 let stays = is_there(before, path) && is_there(after, path);
                 let is_of_many = path.starts_with('~') || matches!(path, "all" | "all_others");
-                // Without a recording override, its stream uses the catch-all path.
+                // If a recording override is missing from one of the two documents, its stream uses the catch-all path
+                // there. Compare with that path instead.
                 let [old, new] = [before, after].map(|paths| {
                     let falls_back = !is_there(paths, path) && overridden_stream(path).is_some();
                     paths.map(if falls_back { recording::CATCH_ALL } else { path })
@@ -182,8 +186,8 @@ impl Document {
                 // Changing the users does not disconnect clients. Removing the list is deferred, because MediaMTX's
                 // default allows everyone.
                 "authInternalUsers" if self.settings.get(key).is_some() => continue,
-                // Apply this immediately, although it closes HLS sessions once. Until then, any client can forge its
-                // address.
+                // The old file trusts every proxy, so any client can forge its address. Apply the new value
+                // immediately, although that closes the HLS sessions once.
                 "hlsTrustedProxies"
                     if self.settings.get(key).is_some() && format!("{:?}", old.settings.get(key)).contains("::/0") =>
                 {

@@ -27,9 +27,11 @@ mod server;
 use server::Kind;
 pub use server::LiveServer;
 
-/// Tells the agent that this balancer's servers have weight 100, so it may respond with a percentage. With HAProxy's
-/// default weight of 1, any percentage would round down to 0 and take the server out of service. This text is the
-/// second line of `agent-send`, or the end of its only line for a server added at runtime.
+/// The marker with which a balancer tells the agent that its servers have weight 100, so that the agent may respond
+/// with a percentage.
+///
+/// With HAProxy's default weight of 1, any percentage below 100 would round down to 0 and take the server out of
+/// service. The marker is the second line of `agent-send`, or the end of its only line for a server added at runtime.
 pub const HAS_WEIGHTS: &str = "weight 100";
 
 /// The characters other than letters and digits that HAProxy allows in names.
@@ -71,8 +73,8 @@ pub struct Haproxy {
     /// Whether this HAProxy version hashes a server's ID to place it on the hash ring. That applies to 3.0 before
     /// 3.0.13, 3.1 before 3.1.10, and 3.2 before 3.2.7. Default: false.
     pub hashes_ids: bool,
-    /// The maximum number of connections. Each uses two file descriptors, and HAProxy does not start if that exceeds
-    /// its limit. By default, it is derived from that limit, up to half a million.
+    /// The maximum number of connections. Each connection uses two file descriptors, and HAProxy does not start if the
+    /// total exceeds its open file limit. By default, the maximum is derived from that limit, up to half a million.
     pub max_connections: Option<u32>,
     /// The interval between agent checks, which is also the longest time for a drain to reach the balancer. Default:
     /// 500 ms.
@@ -128,9 +130,10 @@ pub struct DistributionFrontends {
     pub rtsp: Frontend,
     pub hls: Option<Frontend>,
     pub whep: Option<Frontend>,
-    /// A server's maximum load as a percentage of the mean, beyond which its streams spill over to other servers. It
-    /// must exceed 100. Streams spill early at low load: with the default of 150 and three servers, two connections
-    /// land on different servers.
+    /// A server's maximum load as a percentage of the mean load. It must exceed 100.
+    ///
+    /// Above that load, new connections for the server's streams go to other servers. At low load this happens early:
+    /// with the default of 150 and three servers, two connections for one stream already land on different servers.
     pub balance_factor: u32,
 }
 

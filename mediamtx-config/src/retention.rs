@@ -7,8 +7,8 @@ use std::time::Duration;
 /// The retention if none is set. It is enough for workers to recover frames after a crash.
 pub const DEFAULT_RETENTION: Duration = Duration::from_secs(300);
 
-/// The retention if none is set and there is an archive, which is also the longest storage outage that loses nothing.
-/// It is deliberately not a round number, so that the agent can distinguish it from an operator's value.
+/// The default retention on a node that has an archive. It is also the longest storage outage that loses no recordings.
+/// The value is deliberately not a round number, so that the agent can distinguish it from an operator's value.
 pub const ARCHIVE_BUFFER: Duration = Duration::from_secs(24 * 3_600 + 300);
 
 /// The duration of one segment file if none is set.
@@ -53,8 +53,8 @@ impl Retention {
         self > Self::For(DEFAULT_RETENTION) && self != Self::For(ARCHIVE_BUFFER)
     }
 
-    /// Shortens a segment to half the retention. MediaMTX deletes a whole file once its *start* has expired, and
-    /// rejects a segment that is longer than the retention.
+    /// Limits a segment duration to half of this retention. MediaMTX deletes a whole file once the file's *start* has
+    /// expired, and rejects a segment duration that is longer than the retention.
     pub(crate) fn limit(self, segment: Duration) -> Duration {
         match self {
             Self::For(duration) => segment.min(duration / 2),
@@ -96,10 +96,11 @@ impl RecordingPolicy {
     }
 }
 
-/// Returns the name of the path in `mediamtx.yml` that holds a camera's override.
+/// Returns the name of the path in `mediamtx.yml` that holds a camera's recording override.
 ///
-/// Every ingestion node has this path, because a former owner must keep the camera's recordings for just as long. It is
-/// a regular expression, so that the camera's own name stays free for the path that pulls it.
+/// Every ingestion node has this path, because a former owner must keep the camera's recordings for as long as the
+/// current owner does. The name is a regular expression, so that the camera's own name stays free for the path that
+/// pulls the camera.
 pub fn override_path(stream: &str) -> String {
     format!("~^(?:{})$", stream.replace('.', "[.]"))
 }

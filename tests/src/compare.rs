@@ -130,7 +130,8 @@ pub enum CannotCompare {
     TooManyRepeats { repeated: usize, frames: usize },
 }
 
-/// The comparison is unreliable if more than one frame in this many is a repeat.
+/// A comparison is rejected as unreliable if more than one in this many of the camera's frames is identical to another
+/// frame.
 const MIN_FRAMES_PER_REPEAT: usize = 10;
 
 /// Frames sent within this time before reading stopped may still be in flight, so they count as lost only if a later
@@ -207,10 +208,11 @@ impl Positions {
         Ok(Self { by_hash })
     }
 
-    /// Returns the position of each received frame in the camera's sequence, or `None` if the camera never sent it.
+    /// Returns the position of each received frame in the camera's sequence, or `None` for a frame that the camera
+    /// never sent.
     ///
-    /// If the camera sent the same frame several times, the position that continues the neighbouring frames is chosen.
-    /// Failing that, the next unused position is chosen, and finally the last one.
+    /// If the camera sent identical frames several times, the position that fits the neighbouring frames is chosen. If
+    /// none fits, the next unused occurrence is chosen. If all occurrences are used, the last one is chosen.
     fn assign(&self, reader: &[Arrival]) -> Vec<Option<usize>> {
         let certain = |index: usize| -> Option<usize> {
             let positions = self.by_hash.get(&reader.get(index)?.hash)?;

@@ -40,8 +40,8 @@ const DELAYS_MS: [u64; 6] = [0, 450, 90, 360, 180, 270];
 /// The minimum number of frames that a worker receives between two moves. The actual number varies up to twice this.
 const FRAMES_BETWEEN_MOVES: usize = 5;
 
-/// Each camera starts its RTP sequence numbers a different multiple of this before the wrap-around, so that they wrap
-/// while workers move.
+/// Each camera's first RTP sequence number is a different multiple of this value below the wrap-around, so that the
+/// numbers wrap while workers move.
 const BEFORE_WRAP: u16 = 1_500;
 
 /// The size of a run.

@@ -21,15 +21,16 @@ use retina::{
 use tokio::{sync::watch, task::JoinHandle};
 use url::Url;
 
-/// Longer than the 10 s for which MediaMTX keeps a reader waiting for a source that does not start.
+/// The timeout for opening a stream. It is longer than the 10 s for which MediaMTX keeps a reader waiting for a source
+/// that does not start.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The maximum number of consecutive packets that may fail to form a frame. With `useAbsoluteTimestamp`, MediaMTX
 /// starts a pulled stream in the middle of an access unit, which has at most a few hundred packets.
 const MAX_DAMAGED_PACKETS: usize = 1_000;
 
-/// Reads the frames of the video track. An incomplete frame is skipped, and so is the next one, which may be its
-/// remainder.
+/// Reads the frames of the video track. An incomplete frame is skipped. The frame after it is skipped too, because it
+/// may be only the remainder of the incomplete frame.
 pub type PlainReader = Reader<SeenFrame>;
 
 /// Reads the packets of every track.
@@ -202,8 +203,8 @@ async fn read_frames(url: &str, sink: &Sink<SeenFrame>) -> anyhow::Result<()> {
         let frame = match item {
             Ok(CodecItem::VideoFrame(frame)) => frame,
             Ok(_) => continue,
-            // A failed connection keeps returning errors and reaches the limit. A reader that joined in the middle of
-            // an access unit recovers.
+            // Tolerate a limited number of errors. A reader that joined in the middle of an access unit soon recovers,
+            // whereas a failed connection keeps returning errors and reaches the limit.
             Err(error) if damaged < MAX_DAMAGED_PACKETS => {
                 damaged += 1;
                 last_error = Some(error);

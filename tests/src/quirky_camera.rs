@@ -167,8 +167,8 @@ fn packetiser(ssrc: u32) -> Packetiser {
     Packetiser { payload_type: 96, sequence: 65_000, ssrc }
 }
 
-/// Maps a frame number to its content in a static scene. An encoder's frames then differ only in `frame_num`, which
-/// wraps, and its keyframes only in `idr_pic_id`.
+/// Maps a frame number to a number that identifies the frame's content in a static scene. In such a scene, an encoder's
+/// frames differ only in `frame_num`, which wraps around, and its keyframes differ only in `idr_pic_id`.
 const fn static_scene(number: u64) -> u64 {
     match number % 25 {
         0 => 25 * (number / 25 % 2),

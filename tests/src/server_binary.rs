@@ -26,9 +26,10 @@ use sha2::{Digest, Sha256};
 pub const RELEASE: &str = "v1.20.1";
 
 const RELEASES_URL: &str = "https://github.com/bluenviron/mediamtx/releases/download";
-/// Short, so that a machine without internet access falls back to the mock server quickly.
+/// The timeout for connecting to the download server. It is short, so that a machine without internet access falls back
+/// to the mock server quickly.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The archive is about 30 MB.
+/// The timeout for downloading the release archive, which is about 30 MB.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_ARCHIVE_BYTES: u64 = 200 * 1024 * 1024;
 

@@ -52,7 +52,8 @@ fn ingestion(number: usize) -> NodeId {
     NodeId::new(format!("ingest-{number}")).expect("valid")
 }
 
-/// A recording starts with audio, and its first keyframe may come up to two seconds later.
+/// The time allowed for a recording's first keyframe. A recording starts with audio, and its first keyframe may come up
+/// to two seconds later.
 const KEYFRAMES: Duration = Duration::from_secs(3);
 
 /// Moves the camera to the next node, then drains and kills the old node.

@@ -25,7 +25,7 @@ use tokio::net::TcpStream;
 const COMPLETE: &str = "CompleteLifecycleAction";
 const TERMINATE: &str = "TerminateInstanceInAutoScalingGroup";
 
-/// Covers the launch, drain and lifecycle hooks of one instance.
+/// The timeout for each wait in these tests. It covers the launch, drain and lifecycle hooks of one instance.
 const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Frames that every worker must receive between two steps of a test.
@@ -216,7 +216,8 @@ async fn a_notice_of_thirty_seconds_is_enough_for_workers() {
     interrupt_spot_instance(Duration::from_secs(30), 0).await;
 }
 
-/// The response to an instance's own termination call is lost, and a retry would decrement the desired capacity again.
+/// The response to an instance's call to terminate itself is lost. A plain retry of that call would decrement the
+/// group's desired capacity a second time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scale_in_terminates_once_despite_a_lost_response() {
     let _turn = cluster::turn().await;

@@ -122,7 +122,7 @@ async fn draining_one_of_two_balancers_disconnects_each_of_its_clients_once_and_
     let of_cameras: Vec<u64> = cameras.iter().map(QuirkyCamera::disconnects).collect();
     let of_viewers: Vec<u64> = viewers.iter().map(|viewer| viewer.disconnects() as u64).collect();
     for counts in [of_cameras, of_viewers] {
-        // The front alternates between the balancers.
+        // The load balancer in front alternates between the two balancers.
         ensure!(counts.chunks(2).all(|pair| pair[0] + pair[1] == 1), "{counts:?}");
     }
 
@@ -205,7 +205,8 @@ async fn camera_that_returns_through_another_balancer_keeps_its_viewer_through_a
     let cluster = start_cluster(2).await?;
     let [(first, _), (second, _)] =
         [start_balancer("lb-1", &cluster, &[]).await?, start_balancer("lb-2", &cluster, &[]).await?];
-    // Place the camera on each node in turn, so that one of its two connections is not where the other balancer goes.
+    // Repeat the test with the camera on each ingestion node. In one of the two rounds, the camera's old connection is
+    // then on a different node than the one that the second balancer picks.
     for (stream, spare) in ["cam1", "cam1-again"].into_iter().zip(cluster.of_role(Role::Ingestion)) {
         must(&cluster, &["drain", spare.id.as_str(), "--wait", "--force", "--keep"]).await?;
         let (cut, was_cut) = tokio::sync::oneshot::channel::<()>();
@@ -229,7 +230,8 @@ async fn camera_that_returns_through_another_balancer_keeps_its_viewer_through_a
         })
         .await?;
 
-        // With its node draining, the new connection must go to the other node, and the old one must not follow it.
+        // Drain the node that has the camera's old connection. The new connection must then go to the other node, and
+        // the old connection must not follow it there.
         let owner = cluster.of_role(Role::Ingestion).find(|node| node.id != spare.id).expect("two nodes");
         must(&cluster, &["drain", owner.id.as_str(), "--force", "--keep"]).await?;
         let new = QuirkyCamera::start(second.ingest, stream, Quirk::None).await?;

@@ -38,7 +38,7 @@ const SUSPEND_DURATION: Duration = Duration::from_secs(15);
 /// Frames that every worker must receive between two drains.
 const SETTLE_FRAMES: usize = 50;
 
-/// New connections are opened in `CROWDS` batches of `CROWD`, and each batch stays open briefly.
+/// The test opens new connections in `CROWDS` batches of `CROWD` connections each. Each batch stays open briefly.
 const CROWDS: usize = 25;
 const CROWD: usize = 40;
 

@@ -17,8 +17,8 @@ use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::{CameraEnd, CameraSource, DrainOutcome, EventKind, FleetEvent, HandOverRecord, NodeId, StreamName};
 
-/// A node is declared dead after about 5 s, placement settles after 2 s, and a handover takes about 7 s. A busy machine
-/// is slower.
+/// The timeout for a camera to move. A node is declared dead after about 5 s, placement settles after 2 s, and a
+/// handover takes about 7 s. A busy machine is slower.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);

@@ -27,7 +27,8 @@ fn unreachable_camera() -> String {
     )
 }
 
-/// A node is declared dead after about 5 s, and its cameras are taken over immediately. A busy machine is slower.
+/// The timeout for another node to take over a dead node's cameras. A node is declared dead after about 5 s, and its
+/// cameras are then taken over immediately. A busy machine is slower.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(90);
 
 type Owners = BTreeMap<StreamName, NodeId>;
@@ -76,7 +77,8 @@ async fn camera_lifecycle(server: ServerBinary) -> Result<()> {
     assert_eq!(wait_placed(&cluster, &all, TAKEOVER_TIMEOUT).await.context("MediaMTX was killed")?, placed);
 
     let killed = NodeId::new("ingest-2")?;
-    // This camera's registry entry must be removed even though its node stays down.
+    // Publish a camera to the node that is about to be killed. The camera's registry entry must be removed even though
+    // that node stays down.
     let at = cluster.node(&killed)?.server.at.rtsp.to_string();
     let published = Camera::start("published", CameraKind::H264, &at, &cluster.logs())?;
     wait_for("the published camera in the registry", TIMEOUT, async || -> Result<()> {

@@ -23,7 +23,7 @@ const DOWN_WINDOW: Duration = Duration::from_secs(6);
 /// The number of readers per node in the scaling policy.
 const PER_NODE: u32 = 4;
 
-/// Covers a whole scaling cycle (windows, launch and drain) on a busy machine.
+/// The timeout for a whole scaling cycle (scaling windows, launch and drain) on a busy machine.
 const CYCLE: Duration = Duration::from_secs(120);
 
 async fn start_cluster(cloud: CloudSettings, redis: Persistence) -> TestCluster {
@@ -110,7 +110,8 @@ async fn load_step_reaches_the_cloud_within_a_second_of_its_window() {
     }
     late.sort();
     notes::ran(&format!("load step to cloud call, after its window of {UP_WINDOW:?}, four times: {late:.2?}"));
-    // Check only the fastest, because a busy machine delays the others. The `load_step` benchmark takes many samples.
+    // Check only the fastest measurement, because a busy machine delays the others. The `load_step` benchmark takes
+    // many samples.
     assert!(late[0] <= Duration::from_secs(1), "{late:?}");
 }
 

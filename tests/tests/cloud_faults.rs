@@ -23,11 +23,11 @@ const BOOT_DEADLINE: Duration = Duration::from_secs(8);
 
 const FROZEN_FOR: Duration = Duration::from_secs(30);
 
-/// A lease lasts 6 s, and the successor needs extra time on a busy machine. The `failover` benchmark checks the exact
-/// time.
+/// The time limit for a failover after the leader is frozen. A lease lasts 6 s, and the successor needs extra time on a
+/// busy machine. The `failover` benchmark checks the exact time.
 const AFTER_FREEZE: Duration = Duration::from_secs(12);
 
-/// At four readers per node, this needs four nodes.
+/// The number of readers. At four readers per node, they need four nodes.
 const READERS: usize = 13;
 const WANTED: u32 = 4;
 
@@ -109,8 +109,8 @@ async fn scaling_converges_despite_a_faulty_cloud_and_a_frozen_leader() {
     wait_reason(&cluster, ROLE, "need 4 nodes", TEST_TIMEOUT).await.expect("it is reported");
     assert_eq!(cloud.log_lines("setting the desired size").expect("a log"), Vec::<String>::new());
 
-    // The cloud accepts the desired capacity but launches nothing. It keeps the frozen instance, so one extra is
-    // requested. Then its calls also fail and are throttled.
+    // The cloud accepts the desired capacity but launches nothing. It refuses to terminate the frozen instance, so the
+    // orchestrator requests one extra instance. After that, calls to the cloud also fail and are throttled.
     cloud.faults(&and_kept(json!({ "launch_nothing": true }))).await.expect("the simulated cloud accepts the faults");
     wait_reason(&cluster, ROLE, "it is needed", TEST_TIMEOUT).await.expect("it is reported");
     wait_group(&cluster, WANTED + 1, 2).await;
@@ -140,7 +140,7 @@ async fn scaling_converges_despite_a_faulty_cloud_and_a_frozen_leader() {
     cloud.signal_node(&frozen.id, libc::SIGCONT).expect("it is there");
     wait_for("the one that was frozen to follow", TIMEOUT, async || -> Result<()> {
         let view = frozen.api.orchestrator(ROLE).await?;
-        // The node is idle if it is the first to be drained.
+        // The resumed node is `Idle` instead of `Following` if it is the first node that the new leader drains.
         let follows = matches!(view.standing, ElectionStatusView::Following | ElectionStatusView::Idle);
         ensure!(follows && view.epoch == epoch, "{:?}, epoch {:?}: {}", view.standing, view.epoch, view.why);
         let plan = view.plan.context("it knows of one")?.id;

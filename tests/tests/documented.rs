@@ -55,7 +55,7 @@ const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The guides take about ten minutes on two cores.
+/// The timeout for running all guides, which takes about ten minutes on two cores.
 const GUIDES_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The exit code of `tests/guides/run.py` on a machine that does not allow unprivileged namespaces.

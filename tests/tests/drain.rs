@@ -14,8 +14,8 @@ use mtxfleet_wire::{DrainOutcome, LegEnd, NodeId};
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The skew allowed between two nodes when all processes compete for two cores. The benchmarks check the real value on
-/// an idle machine.
+/// How far one node may lag behind another, in milliseconds, when all processes compete for two cores. The benchmarks
+/// check the real value on an idle machine.
 const SKEW_MS: u64 = 1_000;
 
 /// The extra delay allowed for a worker whose node is starved of CPU.
@@ -71,7 +71,8 @@ pub async fn drains_lose_no_frame(server: ServerBinary, drains: usize) {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
         assert_eq!(worker.discontinuities, Vec::<String>::new());
     }
-    // A starved node delays only some workers, so check the median strictly and the maximum loosely.
+    // A node that is starved of CPU delays only some workers, so check the median delay strictly and the maximum delay
+    // loosely.
     let mut late: Vec<u64> = results.workers.iter().map(|worker| worker.frames.longest_delay_ms).collect();
     late.sort_unstable();
     let interval = results.workers.iter().map(|worker| worker.frames.frame_interval_ms).max().unwrap_or_default();

@@ -13,10 +13,11 @@ use mtxfleet_wire::{
 };
 
 const ROLE: Role = Role::Distribution;
-/// A lease lasts 6 s, and the successor needs extra time on a busy machine. The `failover` benchmark checks the exact
-/// time.
+/// The time limit for a failover after the leader is killed. A lease lasts 6 s, and the successor needs extra time on a
+/// busy machine. The `failover` benchmark checks the exact time.
 const AFTER_KILL: Duration = Duration::from_secs(12);
-/// An unreleased lease lasts at least 4.5 s more, so a faster failover proves that it was released.
+/// The time limit for a failover after the leader releases its lease. A lease that was not released would last at least
+/// another 4.5 s, so a faster failover proves that it was released.
 const AFTER_RELEASE: Duration = Duration::from_secs(4);
 
 async fn fleet(persistence: Persistence) -> TestCluster {
@@ -122,7 +123,7 @@ async fn no_leader_without_redis_and_epoch_still_rises_after_data_loss() {
     let before = first_leader(&cluster).await;
     all_follow(&cluster, &before).await;
     cluster.redis.as_mut().expect("it exists").process.kill();
-    // The first node by name may still scale out. All other nodes must be idle.
+    // Without Redis, only the node whose name sorts first may still grow the cluster. All other nodes must be idle.
     wait_for("one node to be grow-only and the others idle", TIMEOUT, async || -> anyhow::Result<()> {
         for node in cluster.of_role(ROLE) {
             let view = leadership::view(node, ROLE).await?;

@@ -91,7 +91,8 @@ async fn becomes_strict(server: ServerBinary) -> Result<()> {
         Ok(())
     })
     .await?;
-    // The connections to the nodes now use TLS. The second upgrade hands over those that the first one resumed.
+    // The balancer's connections to the nodes now use TLS. Upgrade twice, so that the second upgrade hands over
+    // connections that were already handed over once.
     for _ in 0..2 {
         scenario.balancer.upgrade(&scenario.cluster).await?;
     }
@@ -106,8 +107,8 @@ async fn becomes_strict(server: ServerBinary) -> Result<()> {
     Ok(())
 }
 
-/// The next node starts with a copy of the last keyframe. MediaMTX records that copy only if it is consistent with the
-/// frames that follow.
+/// After the camera's node dies, the next ingestion node starts with a copy of the last keyframe. MediaMTX records that
+/// copy only if it is consistent with the frames that follow.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_camera_with_b_frames_loses_none_when_its_node_dies_long_after_a_keyframe_on_mediamtx() {
     const GROUP: usize = 250;

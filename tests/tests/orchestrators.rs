@@ -18,7 +18,7 @@ use mtxfleet_wire::{
 };
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
-/// Covers the scaling windows and a drain with viewers on a busy machine.
+/// The timeout for one scaling step. It covers the scaling windows and a drain with viewers on a busy machine.
 const SCALING_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// At four readers per node, the test's eight readers need only two of the four nodes. The long viewer window leaves
@@ -117,7 +117,7 @@ async fn orchestrator_dry_runs_pauses_scales_in_and_cancels_a_drain() {
     assert_eq!((tried.victims.len(), tried.inputs.serving), (1, 4), "{tried:#?}");
     assert_eq!(orchestrator(&cluster).await.expect("shown").plan, None, "a dry run plans nothing");
 
-    // A pause survives a restart of all agents, which also turns the dry run off.
+    // The pause must survive a restart of all agents. The test also uses that restart to turn the dry run off.
     let (at, token) = (cluster.nodes[0].agent.url(), cluster.token.clone());
     let command = async |args: &[&str]| {
         let (done, output) = mtxfleet(&token, &[args, &["--agent", &at]].concat()).await.expect("it ends");
@@ -202,7 +202,8 @@ async fn orchestrator_dry_runs_pauses_scales_in_and_cancels_a_drain() {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
     }
 
-    // Availability history survives an agent restart. The agent cannot have counted this much time since restarting.
+    // Availability history must survive an agent restart. The agent cannot have observed the reported amount of time
+    // since the restart alone.
     cluster.nodes[0].restart_agent().await.expect("it starts");
     let agent = &cluster.nodes[0].agent;
     let seen = wait_for("its availability", TIMEOUT, async || -> Result<AvailabilityView> {

@@ -30,11 +30,11 @@ use tokio::net::TcpListener;
 
 use super::viewers::{Kind, all_settled, balanced, fleet, real, sessions, wait_all_reconnected, wait_for_owner};
 
-/// Allows for a machine that also runs the fleet and the browser.
+/// The timeout for a drain. It allows for a machine that also runs the fleet and the browser.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Viewers with our player take up to 12 s to leave. On a node where the stream has no readers yet, playback starts
-/// only at the second keyframe.
+/// The agents' drain settings. Viewers with the mtxfleet player take up to 12 s to leave, because playback starts only
+/// at the second keyframe on a node where the stream has no readers yet.
 const DRAIN: &str = "viewer_window = \"25s\"\nviewer_cut = \"1s\"\n";
 
 /// The time between two frames, in seconds.
@@ -56,8 +56,8 @@ const MAX_FREEZE: f64 = 10.0;
 /// The number of crashes needed for a meaningful 95th percentile.
 const MIN_CRASHES_FOR_P95: usize = 20;
 
-/// Returns how many seconds a node without readers waits for keyframes, which come every 2 s. WebRTC needs one
-/// keyframe, and HLS needs two to complete a segment.
+/// Returns how many seconds a viewer waits for keyframes on a node where the stream has no readers yet. Keyframes come
+/// every 2 s. WebRTC needs one keyframe, and HLS needs two to complete a segment.
 const fn keyframes(kind: Kind) -> f64 {
     if matches!(kind, Kind::Hls) { 4.0 } else { 2.0 }
 }
@@ -164,7 +164,8 @@ async fn watched(server: ServerBinary, rounds: usize, crashes: usize) -> Result<
         let (mut drained, mut baseline, mut killed) = (Vec::new(), Vec::new(), Vec::new());
         for round in 0..rounds {
             drained.push(drained_under(&cluster, &balancer, page, kind, &viewer).await?);
-            // The longest gap since that drain began, excluding the node switch.
+            // As a baseline, record the longest gap between frames since the drain began. It excludes the gap at the
+            // switch between nodes.
             baseline.push(viewer.sample().await?.longest_gap);
             if round < crashes {
                 killed.push(killed_under(&mut cluster, &balancer, page, kind, &viewer).await?);

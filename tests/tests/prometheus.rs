@@ -23,7 +23,7 @@ const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/ref/alerts.yml
 const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/data/alerts.yml");
 const DASHBOARD: &str = include_str!("../../docs/ref/dashboard.json");
 
-/// The drain disconnects a hung worker after 5 s.
+/// The timeout for the drain in this test, which disconnects a hung worker after 5 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Prometheus {

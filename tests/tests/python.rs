@@ -21,7 +21,8 @@ use serde::Deserialize;
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Python checks for signals every 100 ms, and closing waits up to 2 s for the last reports. A busy machine is slower.
+/// The timeout for a Python worker to stop. Python checks for signals every 100 ms, and closing a stream waits up to 2
+/// s for the last reports. A busy machine is slower.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Frames that every worker must receive between two events. This is more than one GOP.

@@ -12,7 +12,7 @@ use mtxfleet_tests::cluster::{self, TestCluster, cycles, operator};
 use mtxfleet_tests::notes;
 use mtxfleet_wire::{InstanceId, MemberView, Role};
 
-/// Covers two launches and two drains on a busy machine.
+/// The timeout for each wait in this test. It covers two launches and two drains on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 
 async fn instances(cluster: &TestCluster) -> Result<BTreeSet<InstanceId>> {
@@ -32,7 +32,8 @@ async fn renew_replaces_every_machine_without_losing_frames() {
     let first = instances(&cluster).await.expect("listed");
     assert_eq!(first.len(), 2);
     let agent = &cluster.of_role(Role::Ingestion).next().expect("one").agent;
-    // A node that has not joined when the command runs would count as already renewed.
+    // Wait for all nodes to join first. A node that joins after `mtxfleet renew` has run would count as already
+    // renewed.
     wait_for("all to have joined", TEST_TIMEOUT, async || -> Result<()> {
         let members = agent.api.fleet().await?.members;
         let joined = |member: &MemberView| member.load.as_ref().is_some_and(|load| load.joined_after == 0);

@@ -18,11 +18,11 @@ use mtxfleet_wire::{HealthFault, InstanceId, Liveness, NodeId, NodeRecord, NodeS
 
 const ROLE: Role = Role::Distribution;
 
-/// One node for the orchestrator and one for each kind of failure. The brief stall and the stalled streams share a
-/// node.
+/// The number of nodes: one for the orchestrator, and one for each kind of failure. Two failures, the brief process
+/// stall and the stalled streams, share a node.
 const NODES: u32 = 5;
 
-/// Covers failure detection and a launch on a busy machine.
+/// The timeout for each wait in these tests. It covers failure detection and a launch on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An instance whose agent has not joined by then is replaced. Healthy instances in this test join after about 3 s.
@@ -209,7 +209,8 @@ async fn failed_machines_are_replaced_once_and_a_brief_stall_is_tolerated() {
     } else {
         notes::skipped("streams that deliver nothing, on processes", "only the mock server can simulate this");
     }
-    // Wait for all of these before killing the orchestrator, because its decisions are lost with it.
+    // Wait for all of these replacements before killing the orchestrator, because its record of decisions is lost when
+    // it dies.
     let (dead, broken, full, stalled) = tokio::join!(
         wait_dead_and_replaced(&cluster, &dies),
         wait_broken_and_replaced(&cluster, &breaks, HealthFault::Server),

@@ -88,7 +88,8 @@ impl Scenario {
         .await?;
         let drained = draining.id.clone();
 
-        // Freeze a server that supplies no other node, so that the viewer on the draining node keeps playing.
+        // Freeze a server from which no other node pulls a stream, so that the viewer on the draining node keeps
+        // playing.
         let frozen = cluster.nodes.last_mut().context("no node")?;
         frozen.server.process.freeze();
         let unhealthy = frozen.id.clone();
@@ -200,7 +201,7 @@ async fn page_shows_drains_decisions_and_problems_and_escapes_html() {
     let totals = browser.run(TOTALS).await.expect("totals");
     assert_eq!(totals, serde_json::json!(["Cameras 1", "Viewers 1", "AI workers 1", "Nodes 4"]));
 
-    // The page belongs to another node than the draining one, and must still get the drain's result.
+    // The open page is served by a different node than the draining one. It must still show the drain's result.
     let draining = &scene.cluster.node(&scene.drained).expect("it exists").agent;
     draining.undrain().await.expect("it responds").expect("the drain is cancelled");
     wait_for("the finished drain to be listed", TIMEOUT, async || -> Result<()> {

@@ -17,13 +17,14 @@ use mtxfleet_tests::cluster::{self, CLUSTER, TestCluster, cycles};
 use mtxfleet_tests::notes;
 use mtxfleet_wire::{ClusterName, NodeId, RegistryKeys, Role, StreamName};
 
-/// Allows for the scaling windows, a launch, camera handovers and a busy test machine.
+/// The timeout for each wait in this test. It allows for the scaling windows, a launch, camera handovers and a busy
+/// test machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 const CAMERAS_PER_NODE: u32 = 3;
 
-/// A camera counts on two nodes for a second or two during a handover. The window must be longer, so that a handover
-/// does not look like more cameras.
+/// The scale-up window. A camera counts on two nodes for a second or two during a handover. The window must be longer
+/// than that, so that a handover does not look like more cameras.
 const UP_WINDOW: Duration = Duration::from_secs(4);
 
 /// The number of workers and plain readers that stay connected throughout the test.

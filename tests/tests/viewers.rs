@@ -451,8 +451,8 @@ pub async fn sessions(cluster: &TestCluster, kind: Kind) -> Result<Vec<Session>>
     Ok(found)
 }
 
-/// Waits until the viewer plays, and returns its session. The event that was aimed at the other viewer may have
-/// disconnected this one too.
+/// Waits until the viewer plays, and returns its session. The wait is needed because the drain or crash of the other
+/// viewer's node may have disconnected this viewer too.
 async fn settled(cluster: &TestCluster, kind: Kind, viewer: &Viewer) -> Result<(Session, PlaybackState)> {
     let mut found = None;
     wait_for(format!("{kind:?} to play"), DRAIN_TIMEOUT, async || -> Result<()> {

@@ -16,8 +16,8 @@ use crate::agent::{self, REQUEST_TIMEOUT, get, http_client, reason};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::leg::Described;
 
-/// If a stream has not opened after this long, the worker checks whether it is published. With frequent keyframes, a
-/// node needs about half this time to pull a stream.
+/// If a stream has not opened after this long, the worker checks whether any camera publishes it. If the camera sends
+/// frequent keyframes, a node needs about half this time to start pulling the stream.
 const ASK_AFTER: Duration = Duration::from_secs(1);
 
 /// Logs a warning for each Redis or agent setting that does not work.
@@ -56,7 +56,8 @@ async fn agent(settings: &CheckedConfig, http: &reqwest::Client, agent: &Url) ->
         // The agent is used for neither reports nor recordings, so the token does not matter.
         return Ok(());
     }
-    // This is the cheapest request that needs the token: the node's own most recent recording.
+    // This is the cheapest request that needs the token. It lists only the most recent recording on the agent's own
+    // node.
     let url = agent::url(agent, &format!("recordings/{}?here=true&ago=0", settings.stream));
     let answer = crate::auth::send(settings, http.get(url).timeout(REQUEST_TIMEOUT))
         .await
@@ -104,7 +105,8 @@ pub(crate) async fn opened(
 
 /// Asks Redis or an agent whether the stream is published. Returns `None` if neither can say.
 async fn is_published(settings: &CheckedConfig, http: &reqwest::Client) -> Option<bool> {
-    // If Redis does not know this fleet, a missing stream entry proves nothing.
+    // A Redis without this fleet's node list may belong to another fleet, so a missing stream entry there proves
+    // nothing.
     if let Some(redis) = &settings.redis
         && let Ok(true) = redis.exists(settings.keys.nodes()).await
     {
@@ -218,7 +220,7 @@ mod tests {
         assert!(agent(&settings, &http, &settings.agents[0]).await.is_err());
         std::fs::write(file.path(), "right\nthe next one\n").expect("written");
         assert_eq!(agent(&settings, &http, &settings.agents[0]).await, Ok(()));
-        // `fetch-token > FILE` leaves the file empty until the new token arrives.
+        // A shell redirection such as `fetch-token > FILE` leaves the token file empty until the new token arrives.
         std::fs::write(file.path(), "").expect("written");
         assert_eq!(published(settings.given.clone()).await.expect("the configuration is still valid"), ["cam1"]);
         assert_eq!(agent(&settings, &http, &settings.agents[0]).await, Ok(()), "the most recently read token is used");

@@ -26,7 +26,7 @@ const MAX_REASON_CHARS: usize = 300;
 /// Builds the HTTP client for agents. For `https://`, it trusts the configured CA certificates in addition to the
 /// system's.
 pub(crate) fn http_client(trust: &Trust) -> reqwest::Result<reqwest::Client> {
-    // Another provider may have been installed by the application; either will do.
+    // The application may already have installed another crypto provider. Any provider works, so the error is ignored.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = || {
         reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(CLIENT_IDLE_TIMEOUT)

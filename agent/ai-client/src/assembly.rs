@@ -21,20 +21,26 @@ use crate::playback;
 use crate::resume::{DeliveredFrame, Live, Out, Splice};
 use crate::wall::{self, WallClock};
 
-/// A frame from before this run can appear to be up to this much newer than the start of the run. Node clocks differ,
-/// and B-frames carry presentation times.
+/// A frame that was captured before the worker restarted can have a capture time up to this long after the restart.
+/// Node clocks differ, and B-frames carry presentation times.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(500);
 
-/// If a camera is absent for longer than this, it is assumed to have been off, so no frames count as missed. Time
-/// during which no server responded is excluded.
+/// If a camera's stream is unavailable for longer than this, the camera is assumed to have been switched off, so no
+/// frames are counted as missed. Time during which no server responded does not count towards this limit.
 const MAX_CRASH_GAP: Duration = Duration::from_secs(30);
 
-/// The maximum number of live frames held while a recording is read. `budget` also limits their size. Above either
-/// limit, the frames are skipped if the recording has them, and otherwise the recording is abandoned.
+/// The maximum number of live frames that are held back while a gap is filled from a recording. The `budget` module
+/// also limits their total size.
+///
+/// Above either limit, the held frames are dropped if the recording also contains them. Otherwise the worker stops
+/// reading the recording.
 const MAX_HELD_FRAMES: usize = 4096;
 
-/// A transparent stream repairs a gap within a running leg from the recording only if it lasts this long. Shorter gaps
-/// come from the camera, so the recording has them too, and asking for it would only delay the viewers.
+/// The shortest gap within one leg that a transparent stream (one that is forwarded to viewers) fills from the
+/// recording.
+///
+/// Shorter gaps come from the camera, so the recording has the same gap. Requesting the recording would only delay the
+/// viewers.
 const MIN_REPAIRED_GAP: Duration = Duration::from_millis(500);
 
 /// At a low frame rate, a few lost packets can span more than [`MIN_REPAIRED_GAP`]. A gap of at most this many packets
@@ -47,25 +53,27 @@ const REORDERED_FRAMES: u32 = 5;
 /// The number of closed legs whose parameter sets are kept.
 const LEGS_REMEMBERED: usize = 4;
 
-/// The maximum age of a live frame that a slow application can read, because the server buffers no more than this.
+/// The maximum age of a live frame when a slow application reads it. A frame cannot be older, because the server does
+/// not buffer more than this.
 const MAX_UNREAD_AGE: Duration = Duration::from_secs(120);
 
 pub(crate) struct Assembly {
-    /// The origin of all `now` arguments.
+    /// The instant from which all `now` arguments are measured.
     started: Instant,
     tracks: Vec<Track>,
     /// True if frames carry their RTP packets.
     rtp_packets: bool,
     transparent: bool,
     stitch: Stitch,
-    /// The leg that delivered the latest frame of the watched track, and the stitch time at which it did.
+    /// The leg that delivered the latest frame of the `watched` track, and the time of that delivery on the stitch's
+    /// clock.
     latest: Option<(LegKey, Duration)>,
     /// The leg that took over most recently. A gap before its first frame is not caused by the move.
     last_covered: Option<LegKey>,
-    /// The total time for which reading was paused. It is subtracted from the stitch's clock, because the stitch treats
-    /// silence as meaningful.
+    /// The total time for which reading from the legs was paused. It is subtracted from the stitch's clock, so that the
+    /// stitch does not mistake a pause for legs that send no data.
     unread: Duration,
-    /// The last time passed to the stitch, which keeps its clock monotonic.
+    /// The last time that was passed to the stitch. It is kept so that the stitch's clock never runs backwards.
     stitch_now: Duration,
     clocks: Vec<WallClock<LegKey>>,
     /// The RTP timestamp and capture time of the last frame on the watched track whose capture time is known.
@@ -77,16 +85,18 @@ pub(crate) struct Assembly {
     /// The index of the watched track: the first video track, or the first track if there is no video.
     watched: usize,
     pace: Pace,
-    /// Joins recordings to the watched track. Call methods that produce frames only through the assembly, which
-    /// collects the output.
+    /// Inserts recorded frames into the gaps of the `watched` track. If a `Splice` method produces frames, call it only
+    /// through `Assembly`, which collects those frames.
     pub splice: Splice<Frame>,
     /// True if recordings or checkpoints are in use. Otherwise frames bypass the splice and need no hash.
     is_spliced: bool,
-    /// The last reported number of unproven handovers.
+    /// The last reported number of unproven handovers. A handover is unproven if the stitch could not confirm that no
+    /// frame was lost or repeated.
     unproven: u64,
     /// The value of `unproven` when the current handover or outage began.
     unproven_before: u64,
-    /// How long no server responded during the current outage. `tried` is the time up to which this has been counted.
+    /// `unserved` is how long no server has responded during the current outage. `tried` is the time of the last update
+    /// to `unserved`.
     unserved: Duration,
     tried: Duration,
     /// The total number of frames missed during outages and not recovered from a recording.
@@ -94,7 +104,8 @@ pub(crate) struct Assembly {
     recordings: bool,
     /// Records delivered frames for checkpoints.
     ledger: Option<Arc<Ledger>>,
-    /// The Unix time at which this run resumed from a checkpoint. An earlier run may have processed older frames.
+    /// The Unix time at which the worker resumed from a checkpoint. The worker may have processed frames older than
+    /// this before it restarted.
     resumed_at: Option<Duration>,
     /// Items for the application, in order.
     out: VecDeque<Item>,
@@ -104,7 +115,8 @@ pub(crate) struct Assembly {
     share: Share,
     /// True if the memory budget is exhausted.
     is_full: bool,
-    /// The legs that the stitch has reported as covered. The session drains this list.
+    /// The new legs whose tracks the stitch has all aligned, so that they can replace the old leg. The session empties
+    /// this list.
     pub covered: Vec<LegKey>,
     /// The number of frames delivered on the watched track.
     pub watched_frames: u64,
@@ -271,13 +283,14 @@ impl Assembly {
         self.pace.usual()
     }
 
-    /// Returns the media time that is missing since measuring began, and the frame interval before that.
+    /// Returns the media time that no frame has covered since the current handover or outage began, and the frame
+    /// interval from before it began.
     pub(crate) fn missing(&self) -> (Duration, Duration) {
         self.pace.missing()
     }
 
-    /// Estimates from frame timestamps how many frames an unproven handover lost. Sequence numbers cannot be used,
-    /// because each connection to a camera has its own.
+    /// Estimates from frame timestamps how many frames were lost in a handover whose legs the stitch could not align.
+    /// Sequence numbers cannot be used, because each connection to a camera numbers its packets independently.
     pub(crate) fn count_missed(&mut self) {
         let (missing, interval) = self.missing();
         let frames = missing.as_micros().checked_div(interval.as_micros()).unwrap_or(0);
@@ -315,8 +328,8 @@ impl Assembly {
         }
     }
 
-    /// Updates `unproven` monotonically. The splice marks a switch as undecided slightly before the stitch counts it,
-    /// so the raw difference can briefly drop.
+    /// Updates `unproven`, and never lowers it. The splice marks a switch between legs as undecided slightly before the
+    /// stitch counts that switch, so the computed value can briefly drop.
     fn note_unproven(&mut self) {
         let made_up_for = self.splice.repaired_switches + self.splice.undecided().switches;
         let counted = self.stitch.counters().unproven_handovers;
@@ -366,7 +379,8 @@ impl Assembly {
             return true;
         }
         let is_short = |lasted: Duration| lasted < MIN_REPAIRED_GAP || lasted < 3 * self.interval();
-        // If the leg has been closed or has stalled, another leg is taking over, and any gap is worth repairing.
+        // A gap can be attributed to the camera only if the same leg is still delivering. If that leg has been closed
+        // or has stalled, another leg is taking over, and every gap should be filled.
         !self.closed.contains(&leg) && is_short(self.stitch_now - at) && is_short(lasted)
     }
 
@@ -409,7 +423,8 @@ impl Assembly {
     fn enforce_limits(&mut self) {
         let held: usize = self.splice.held_frames().map(|frame| frame.data.len()).sum();
         self.is_full = !self.share.hold(self.out_bytes + held);
-        // Frames queued for the application are freed as it reads them, so act only if held frames dominate.
+        // Frames in the application's queue are freed as the application reads them. A full budget therefore counts
+        // only if the held-back live frames use at least as much memory as that queue.
         let is_too_much = self.is_full && held >= self.out_bytes;
         if !self.is_spliced || !is_too_much && self.splice.held() <= MAX_HELD_FRAMES {
             return;
@@ -429,7 +444,7 @@ impl Assembly {
         self.out.push_back(Item::Frame(frame));
     }
 
-    /// Returns whether an earlier run may have processed a frame with this capture time.
+    /// Returns whether the worker may have processed a frame with this capture time before it restarted.
     fn may_be_known(&self, wall: impl FnOnce() -> Duration) -> bool {
         self.resumed_at.is_some_and(|resumed_at| wall() < resumed_at + CLOCK_TOLERANCE)
     }
@@ -477,8 +492,8 @@ impl Assembly {
         Some(playback::Wanted { codec, clock_rate, cut: self.rtp_packets, found_none_before: false })
     }
 
-    /// Resumes after `tail`, the last frames that an earlier run processed. Live frames are held until the recording
-    /// has filled the gap.
+    /// Resumes after `tail`, the last frames that the worker processed before it restarted. Live frames are held back
+    /// until the recording has filled the gap.
     pub(crate) fn resume(&mut self, tail: Vec<DeliveredFrame>) {
         self.taken = tail.last().and_then(|last| Some((last.time, UNIX_EPOCH.checked_add(last.wall)?)));
         self.splice.resume(tail);

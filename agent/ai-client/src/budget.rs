@@ -38,7 +38,8 @@ impl Share {
         Self { budget, taken: 0 }
     }
 
-    /// Sets the stream's usage to `bytes`. Returns false and keeps the previous reservation if the pool is too small.
+    /// Sets the stream's memory usage to `bytes`. Returns false and keeps the previous reservation if the shared pool
+    /// does not have enough bytes left.
     pub(crate) fn hold(&mut self, bytes: usize) -> bool {
         let wanted = bytes.saturating_sub(PER_STREAM_BYTES);
         let left = &self.budget.0;

@@ -5,17 +5,18 @@ use std::time::Duration;
 /// The interval at which progress is evaluated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A replay is too slow once its backlog exceeds 1.5 times its smallest backlog by this margin.
+/// A replay counts as too slow once its backlog exceeds 1.5 times the smallest backlog so far, plus this margin.
 const GIVE_UP_MARGIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct CatchUp {
     checked_at: Duration,
-    /// The backlog at the last check. `frames` is the number of frames delivered by then.
+    /// `backlog` is the backlog at the last check. `frames` is the number of frames that had been delivered by then.
     backlog: Duration,
     frames: u64,
     is_falling_behind: bool,
-    /// The smallest backlog so far. `kept` is how long the application has blocked the replay since then.
+    /// `best` is the smallest backlog so far. `kept` is how long the application has blocked the replay since the
+    /// backlog was that small.
     best: Duration,
     kept: Duration,
 }

@@ -51,7 +51,7 @@ pub enum Start {
     /// The stream resumed from a checkpoint. The next item is the frame after the last processed frame, or a
     /// discontinuity.
     Resumed {
-        /// The number of frames processed by earlier runs.
+        /// The number of frames that the worker processed before it restarted.
         done: u64,
         /// [`crate::Frame::rtp_time`] of the last processed frame.
         after: i64,
@@ -67,7 +67,7 @@ pub enum Start {
 pub(crate) struct Resuming {
     /// Records delivered frames.
     pub ledger: Arc<Ledger>,
-    /// The last frames that an earlier run processed. Empty on the first run.
+    /// The last frames that the worker processed before it restarted. Empty if there was no checkpoint.
     pub tail: Vec<DeliveredFrame>,
     /// Receives an error when another instance of the worker takes over.
     pub superseded: oneshot::Receiver<CheckpointError>,
@@ -79,27 +79,30 @@ pub(crate) struct Store {
     rules: Checkpoints,
     key: String,
     holder: String,
-    /// The holder of the checkpoint when this run read it. That holder started earlier, whatever Redis's clock says.
+    /// The worker instance that held the checkpoint when this instance read it. That instance always counts as the
+    /// older one, regardless of Redis's clock.
     previous_holder: String,
-    /// The epoch of this run's claim, or 0 before the claim.
+    /// The epoch of this instance's claim on the checkpoint, or 0 before the claim. Each new claim gets a higher epoch.
     epoch: u64,
-    /// The start time of this run. Of two instances, the one that started later wins, regardless of which claims last.
+    /// The start time of this worker instance. If two instances claim the same checkpoint, the one that started later
+    /// keeps it, regardless of the order of the claims.
     began: Instant,
     journal: Option<Arc<Journal>>,
     /// A journal write that has timed out. No further writes start until it finishes.
     stalled_write: Option<JoinHandle<Result<Option<u64>, JournalError>>>,
-    /// The number of frames processed by earlier runs.
+    /// The number of frames that the worker processed before it restarted.
     done_before: u64,
     ledger: Arc<Ledger>,
-    /// The number of frames from the earlier run that were loaded into the ledger. `done_before` already includes them.
+    /// The number of frames that were loaded from the checkpoint into the ledger at startup. `done_before` already
+    /// includes them.
     resumed: u64,
     /// Notifies the session that another instance has taken over.
     superseded: oneshot::Sender<CheckpointError>,
 }
 
 impl Store {
-    /// Reads the checkpoint without claiming it. The claim happens once the stream is open, so an instance that fails
-    /// to open does not displace a running one.
+    /// Reads the checkpoint without claiming it. The checkpoint is claimed only once the stream is open. A worker
+    /// instance that fails to open its stream therefore does not displace a running instance.
     pub(crate) async fn open(
         settings: &CheckedConfig,
         rules: Checkpoints,
@@ -193,12 +196,12 @@ impl Store {
         }
     }
 
-    /// Called when there is no checkpoint. Returns an explanation if Redis has recently lost its data, which may have
-    /// included one.
+    /// Called when Redis has no checkpoint. If Redis has recently lost its data, a checkpoint may have been lost with
+    /// it, and this returns an explanation.
     async fn lost(&self) -> Option<String> {
         let redis = self.settings.redis.as_ref()?;
-        // Agents register their nodes and flag data loss in one step. If no nodes are registered, the agents have not
-        // noticed yet or do not use this Redis.
+        // When an agent finds that Redis has lost its data, it registers its node and records the loss in one step. If
+        // no nodes are registered, the agents have not noticed yet or do not use this Redis.
         let until = Instant::now() + AGENTS_TIMEOUT;
         // If the Redis user may not read these keys, assume that nothing was lost.
         while !redis.exists(self.settings.keys.nodes()).await.ok()? && Instant::now() < until {
@@ -218,8 +221,10 @@ impl Store {
         }
     }
 
-    /// Runs `claim.lua` and returns its reply. With `how` set to `look`, it only reads. With `late`, it claims the
-    /// checkpoint unless an instance that started later holds it.
+    /// Runs `claim.lua` and returns its reply.
+    ///
+    /// If `how` is `look`, the script only reads the checkpoint. If `how` is `late`, the script claims the checkpoint,
+    /// unless a worker instance that started later holds it.
     async fn claim(&self, redis: &SharedRedis, how: &str) -> Result<Vec<String>, String> {
         let known = self.journal.as_ref().map_or(0, |journal| journal.epoch());
         let script = redis::Script::new(include_str!("claim.lua"));
@@ -288,7 +293,8 @@ impl Store {
 
     /// The write loop. It fails only if another instance has taken over.
     async fn keep(&mut self, track: &Track, mut stop: watch::Receiver<()>) -> Result<(), CheckpointError> {
-        // Claim immediately, so that the previous instance stops without waiting for this run's first checkpoint.
+        // Claim the checkpoint immediately, so that the previous worker instance stops now and not only when this
+        // instance first writes.
         if let Ok(Some(epoch)) = self.take().await {
             return Err(self.superseded_by(epoch, self.epoch));
         }

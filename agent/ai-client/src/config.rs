@@ -24,7 +24,8 @@ pub use checkpoints::Checkpoints;
 /// The maximum value of [`StreamConfig::buffer`]. For most cameras, this many frames would not fit in memory anyway.
 pub(crate) const MAX_BUFFER: usize = 65_536;
 
-/// The minimum value of [`StreamConfig::latest`]. A busy machine can take this long to wake the application.
+/// The minimum value of [`StreamConfig::latest`]. A busy machine can take this long to wake the application, so a lower
+/// limit would skip frames needlessly.
 const MIN_LATEST: Duration = Duration::from_millis(100);
 
 /// The settings for [`crate::Stream::open`]. Start from [`StreamConfig::new`] and override fields as needed.
@@ -41,17 +42,18 @@ pub struct StreamConfig {
     /// The cluster name from the agents' configuration.
     pub cluster: String,
     /// The Redis URL: `redis://[user:password@]host:port`, or `rediss://` for TLS. For Redis Cluster, name any member.
-    /// Reports are sent through Redis while it is reachable, and notices are received through it while no agent
-    /// responds.
+    ///
+    /// The worker sends its reports through Redis while Redis is reachable. It receives drain notices through Redis
+    /// only while no agent responds.
     pub redis: Option<String>,
     /// A PEM file of CA certificates to trust for `rediss://` instead of the system's. A self-signed server certificate
     /// also works if it is marked `CA:FALSE`. The file is read for each connection.
     pub redis_authority: Option<PathBuf>,
-    /// The `http://host:port` URLs of some agents. The worker receives notices from one of them, and sends reports to
-    /// them if Redis is unavailable.
+    /// The `http://host:port` URLs of some agents. The worker receives drain notices from one of them, and sends its
+    /// reports to them if Redis is unavailable.
     ///
-    /// A move command that arrives through Redis is followed only to nodes that one of these agents confirms. Without
-    /// agents, the worker moves through the stable URL.
+    /// If a move command arrives through Redis, the worker moves only to a node that one of these agents confirms.
+    /// Without agents, the worker moves by reconnecting to `url`.
     pub agents: Vec<String>,
     /// The bearer token for reports to agents and for `/v1/recordings` and `/v1/playback`.
     pub worker_token: Option<String>,
@@ -81,8 +83,10 @@ pub struct StreamConfig {
     /// not depacketized, and [`crate::Frame::data`] holds the raw payloads for every codec. Parameter sets are not
     /// inserted into keyframes. [`crate::Frame::parameter_sets`] says whether a keyframe contains them.
     pub rtp_packets: bool,
-    /// The stream is forwarded to viewers instead of decoded. Every track and every packet is delivered, including
-    /// incomplete frames, and a leg without video is replaced by one at the stream's owner. Needs `rtp_packets`.
+    /// Set this if the stream is forwarded to viewers instead of decoded. Requires `rtp_packets`.
+    ///
+    /// Every track and every packet is delivered, including incomplete frames. If a leg delivers no video, it is
+    /// replaced by a leg to the stream's owner.
     #[doc(hidden)]
     pub transparent: bool,
     /// The number of legs to keep open, 1 (the default) or 2. Two legs read from different nodes, so a node crash
@@ -103,14 +107,16 @@ pub struct StreamConfig {
     /// How long live frames wait for a recording that delivers no new frames. After that, the gap is reported and live
     /// frames continue.
     pub recording_timeout: Duration,
-    /// How long [`crate::Stream::open`] tries before it fails. The timeout is tripled once a server has the stream,
-    /// because a camera may send as few as three frames per minute.
+    /// How long [`crate::Stream::open`] tries before it fails. The timeout is tripled once a server has confirmed that
+    /// the stream exists, because a camera may send as few as three frames per minute.
     pub open_timeout: Duration,
-    /// How long a new leg may take to deliver its first packet. A node that must first pull the stream starts at a
-    /// keyframe. The timeout is extended for cameras that are known to be slow. While no leg delivers, it also doubles
-    /// each time a server does not answer in time, up to four times this value.
+    /// How long a new leg may take to deliver its first packet. A node that must first pull the stream sends nothing
+    /// until the next keyframe.
+    ///
+    /// The timeout is extended for cameras that are known to be slow. While no leg delivers frames, the timeout also
+    /// doubles each time a server does not answer in time, up to four times this value.
     pub leg_timeout: Duration,
-    /// How long a new leg may run alongside the old leg before all of its tracks must be aligned.
+    /// How long the stitch may take to align all tracks of a new leg with the old leg, while both legs are open.
     pub cover_timeout: Duration,
     /// A leg that delivers nothing for this long is considered dead and is replaced. Set this above the camera's
     /// longest pause between frames.

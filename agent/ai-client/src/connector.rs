@@ -1,4 +1,5 @@
-//! Lets a program that serves streams itself, such as the balancer, open the connections for its legs.
+//! Lets a program that serves streams itself, such as the balancer, open the connections that the library uses for
+//! legs.
 
 use futures::future::BoxFuture;
 use mtxfleet_rtsp::Socket;
@@ -20,10 +21,11 @@ impl std::fmt::Debug for Credentials {
 
 /// Chooses the node and the credentials for each new leg, and connects to that node.
 pub trait Connector: std::fmt::Debug + Send + Sync {
-    /// Connects to `node`, given as `host:port`, or to any suitable node if it is `None`. With `apart`, the node must not
-    /// be the one that the stream is read from now.
+    /// Connects to `node`, given as `host:port`, or to any suitable node if `node` is `None`. If `apart` is true, the
+    /// chosen node must differ from the node that currently delivers the stream.
     ///
     /// # Errors
+    ///
     /// Fails if no node can be reached.
     fn connect<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, std::io::Result<NodeConnection>>;
 
@@ -35,7 +37,7 @@ pub trait Connector: std::fmt::Debug + Send + Sync {
         false
     }
 
-    /// The credentials and address of the viewer on whose behalf recordings are read.
+    /// Returns the credentials and address of a viewer of this stream. Recordings are read on that viewer's behalf.
     fn viewer(&self) -> Option<(LegCredentials, std::net::IpAddr)> {
         None
     }

@@ -19,8 +19,8 @@ pub struct Owner {
 pub struct Follow {
     /// The current owner. While this is `None`, any existing leg keeps running.
     pub owner: watch::Receiver<Option<Owner>>,
-    /// The node that is pulling the stream. The owner's agent sees `?pull=NODE&leg=UUID` and so knows that this reader
-    /// is a member that moves without being asked.
+    /// The node that is pulling the stream. Its ID is sent in the URL as `?pull=NODE&leg=UUID`. This tells the owner's
+    /// agent that the reader is another node, which follows owner changes without a move command.
     pub node: NodeId,
 }
 

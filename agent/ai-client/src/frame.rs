@@ -75,7 +75,7 @@ pub struct Frame {
     /// do not process it again.
     pub decode_only: bool,
     /// True if the frame was captured before this worker restarted, with half a second of tolerance for clock
-    /// differences. An earlier run may have processed it after writing its last checkpoint.
+    /// differences. The worker may already have processed it between its last checkpoint and the restart.
     pub replayed: bool,
     /// The number of frames on this track that [`crate::StreamConfig::latest`] skipped directly before this frame. Gaps
     /// among the skipped frames are not reported separately.
@@ -126,7 +126,7 @@ impl Frame {
     }
 
     /// Returns the capture time. Unlike [`Frame::wall`], this also works if the time became known after the frame was
-    /// delivered. Servers send the time with their first keyframe.
+    /// delivered. That can happen because a server sends its first RTCP sender report only with the first keyframe.
     #[must_use]
     pub fn taken(&self) -> Option<SystemTime> {
         self.wall.or_else(|| self.later.as_ref()?.wall())
@@ -135,8 +135,8 @@ impl Frame {
     /// Marks this frame and all earlier frames on its track as processed, so that a restarted worker resumes after
     /// them. Never blocks.
     ///
-    /// This requires [`crate::StreamConfig::checkpoints`] and applies only to the first video track, or to the first
-    /// track if there is no video. It has no effect on decode-only frames.
+    /// This requires [`crate::StreamConfig::checkpoints`]. It applies only to the first video track, or to the first
+    /// track if there is no video. It has no effect on frames that have `decode_only` set.
     pub fn done(&self) {
         if let Some(entry) = &self.entry {
             entry.done();
@@ -234,7 +234,8 @@ pub(crate) fn data(
     if codec == Codec::Other || as_packets && !keyframe {
         return (payloads(), None);
     }
-    // In packet mode only the parameter sets are needed, and they precede the first slice.
+    // If frames are delivered as RTP packets, only the parameter sets need to be extracted, and they precede the first
+    // slice.
     let first_slice =
         packets.iter().position(|packet| as_packets && codec.payload_has(&packet.payload, NalKind::is_slice));
     let bytes = mtxfleet_codec::annex_b(codec, first_slice.map_or(packets, |at| &packets[..=at]));
@@ -258,8 +259,8 @@ pub(crate) fn data(
     (Data::AnnexB(whole.freeze()), of_frame)
 }
 
-/// Stores the parameter sets that precede the first slice in `sets`, if they include both an SPS and a PPS. Returns
-/// whether there is an SPS.
+/// Copies the parameter sets that precede the first slice of `annex_b` into `sets`, if they include both an SPS and a
+/// PPS. Returns whether the frame has an SPS.
 fn note_parameter_sets(codec: Codec, annex_b: &[u8], sets: &mut Bytes) -> bool {
     match mtxfleet_codec::in_band_parameter_sets(codec, annex_b) {
         ParameterSetUpdate::None => return false,

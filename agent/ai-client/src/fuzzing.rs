@@ -9,7 +9,7 @@ use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfi
 use crate::sse::SseParser;
 use mtxfleet_mp4::fmp4::Parser;
 
-/// More legs would only slow the fuzzer down.
+/// The maximum number of legs in one fuzz case. More legs would only slow the fuzzer down.
 const MAX_LEGS: usize = 4;
 
 /// Feeds the stitch with packets on legs that open and close. The first byte selects the codec. Each following record

@@ -59,7 +59,8 @@ struct Buffered {
     video: Vec<bool>,
     /// For each track, the discontinuity to report before its next frame.
     gaps: Vec<Option<Discontinuity>>,
-    /// The frame to return next, whose discontinuity has just been returned.
+    /// A frame that was held back so that the discontinuity before it could be returned first. It is the next item to
+    /// return.
     next: Option<Frame>,
     ended: bool,
     error: Option<Error>,

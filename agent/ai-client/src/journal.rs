@@ -50,8 +50,8 @@ pub(crate) struct Journal {
     stream: StreamName,
     /// The highest epoch that was read or written.
     epoch: AtomicU64,
-    /// This instance's start time in microseconds since the Unix epoch. It is raised above the start time in any record
-    /// that this instance reads.
+    /// This instance's start time in microseconds since the Unix epoch. If this instance reads a record with a later
+    /// start time, the value is raised above that time, so that this instance still counts as the newer one.
     began: AtomicU64,
 }
 

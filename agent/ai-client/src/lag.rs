@@ -49,8 +49,8 @@ impl LagTracker {
 
     /// Updates [`Lag`], and logs once when the application falls behind or catches up. Call this periodically.
     ///
-    /// Set `excused` while frames arrive faster than real time. The application then cannot become behind, but stays
-    /// behind if it already was.
+    /// Set `excused` while frames arrive faster than real time. While it is set, the application is not newly reported
+    /// as behind, but an existing report stays in effect.
     pub(crate) fn update(&mut self, now: Duration, waiting: usize, excused: bool) {
         self.taken(now, waiting);
         if excused && !self.is_behind {

@@ -13,11 +13,12 @@ use crate::resume::DeliveredFrame;
 /// The number of recent frames that are always kept. 4096 frames are 164 s at 25 fps.
 const KEPT: usize = 4096;
 
-/// The maximum number of frames kept for a slow application, including a full queue. Older frames can no longer become
-/// a checkpoint.
+/// The maximum number of frames that the ledger keeps for a slow application, which allows for a full frame queue.
+/// Older frames can no longer be used as a checkpoint.
 const MAX_FRAMES: usize = MAX_BUFFER + KEPT;
 
-/// The number of frames in a checkpoint. This is enough to locate the last frame unless the scene is static.
+/// The number of frames that a checkpoint describes. This is enough to find the last processed frame in a recording by
+/// its content, unless the scene is static.
 const IN_CHECKPOINT: usize = 16;
 
 /// The record of delivered frames, shared by the session, the frames and the checkpoint writer. The lock is held only
@@ -55,7 +56,7 @@ impl LedgerEntry {
 }
 
 impl Ledger {
-    /// Loads the processed frames of an earlier run, oldest first.
+    /// Loads the frames that the worker processed before it restarted, oldest first.
     pub(crate) fn begin_with(&self, known: impl IntoIterator<Item = DeliveredFrame>) {
         let mut frames = lock(&self.frames);
         frames.known.extend(known);

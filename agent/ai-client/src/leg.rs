@@ -25,11 +25,12 @@ use crate::tracks::{self, Selection};
 
 const USER_AGENT: &str = concat!("mtxfleet-ai-client/", env!("CARGO_PKG_VERSION"));
 
-/// A connection within a site takes milliseconds. This leaves time for one retransmission.
+/// The timeout for a TCP connection to a node. Connecting within a site takes milliseconds, and this value leaves time
+/// for one retransmission.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// How long a node may take to answer OPTIONS. The kernel of a frozen node, or a proxy in front of an unreachable one,
-/// still accepts connections.
+/// How long a node may take to answer OPTIONS. A successful TCP connection does not prove that the node works. The
+/// kernel of a frozen node still accepts connections, and so does a proxy in front of an unreachable node.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time that gossip needs to tell all nodes about a stream's new owner.
@@ -56,7 +57,7 @@ pub(crate) enum LegItem {
     },
 }
 
-/// What a server says about a stream.
+/// A server's description of a stream, from its response to DESCRIBE.
 #[derive(Debug, Clone)]
 pub(crate) struct Described {
     pub tracks: Vec<Track>,
@@ -72,21 +73,21 @@ pub(crate) struct Leg {
     pub pass: LegCredentials,
 }
 
-/// Leads the packets of one payload format to their track.
+/// Maps the packets of one RTP payload format to their track.
 #[derive(Debug)]
 struct FormatRoute {
     rtp_channel: u8,
     rtcp_channel: u8,
     payload_type: u8,
-    /// `None` discards the packets.
+    /// The index of the track that receives the packets, or `None` if they are discarded.
     track: Option<usize>,
-    /// Known from the first packet.
+    /// The SSRC of the packets, or `None` until the first packet arrives.
     ssrc: Option<u32>,
 }
 
 impl Leg {
-    /// Connects and starts playing. `wanted` describes the stream, and is `None` for its first leg. The caller must bound
-    /// the time that this takes.
+    /// Connects to a node and starts playing. `wanted` holds the tracks that the stream is known to have, and is `None`
+    /// for the stream's first leg. The caller must apply a timeout.
     pub(crate) async fn open(
         settings: &CheckedConfig,
         target: &Target,
@@ -166,7 +167,8 @@ impl Leg {
         let index = self.routes.iter().position(is_match).unwrap_or(first_format);
         let route = &mut self.routes[index];
         let track = route.track?;
-        // A new SSRC has its own sequence numbers and timestamps. A worker reconnects, so that its timeline continues.
+        // A new SSRC restarts the sequence numbers and timestamps. Unless the stream is transparent, fail the leg, so
+        // that the worker reconnects and keeps its timestamps continuous.
         if route.ssrc.replace(header.ssrc).is_some_and(|previous| previous != header.ssrc) && !self.transparent {
             return Some(Err(LegError::SsrcChanged(track)));
         }
@@ -236,7 +238,8 @@ fn leg_url(settings: &CheckedConfig, address: &str, target: &Target, leg: &LegId
         None => format!("worker={}&leg={leg}", settings.worker),
     };
     if *target == Target::Apart {
-        // This makes the load balancer hash the whole URL instead of the stream name.
+        // The `apart` parameter makes the load balancer hash the whole URL instead of the stream name, so the leg can
+        // land on a different node.
         query += "&apart";
     }
     if !extra_query.is_empty() {

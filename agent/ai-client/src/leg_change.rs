@@ -31,18 +31,22 @@ use memory::{Kind, Memory};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A server that is too busy to open a leg in time would miss the same timeout on every retry. While no leg delivers,
-/// the timeout therefore doubles after each miss, up to this many times.
+/// The maximum number of times that the timeout for opening a leg is doubled.
+///
+/// A server that is too busy to open a leg in time would miss the same timeout on every retry. While no leg delivers
+/// frames, the timeout therefore doubles after each miss.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 2;
 
-/// A leg that lasted this long resets the back-off, so it is replaced without delay.
+/// If a leg has lasted this long, the reconnect back-off is reset. Such a leg is replaced without delay when it is
+/// lost.
 const STEADY: Duration = Duration::from_secs(5);
 
-/// A worker that bridges to a camera's new owner returns to the stable URL after this long, unless it is told to return
-/// sooner or the drain ends.
+/// The maximum lifetime of a bridge, which is a temporary leg directly to a camera's new owner. The worker then returns
+/// to the stable URL. It returns sooner if it receives a command to do so, or if the drain ends.
 const BRIDGE_FOR: Duration = Duration::from_secs(180);
 
-/// The delay before retrying a failed return from a bridge.
+/// The delay before the worker tries again to leave a bridge (a temporary leg to a camera's new owner) after an attempt
+/// has failed.
 const RETURN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The number of errors kept for the failure message.
@@ -60,7 +64,7 @@ pub(crate) enum Input<'a> {
     Unreachable(&'a LegId, String),
     /// The leg delivered its first packet.
     Packets(&'a LegId),
-    /// All tracks of the leg are aligned, so the previous leg is no longer needed.
+    /// The stitch has aligned all tracks of this leg with the output, so the previous leg is no longer needed.
     Covered(&'a LegId),
     /// An open leg has ended.
     Ended(&'a LegId, String),
@@ -91,7 +95,8 @@ pub(crate) enum Action {
         new_leg: LegId,
         to: Option<NodeId>,
     },
-    /// The leg ended because a drain disconnected its camera, as announced, and a new leg now delivers frames.
+    /// The previous leg ended because a drain disconnected the camera, as the drain had announced. A new leg now
+    /// delivers frames.
     Returned {
         drain: DrainId,
         leg: LegId,
@@ -165,15 +170,15 @@ struct Bridge {
     drain: DrainId,
     /// The time at which the worker leaves the bridge without a command.
     until: Duration,
-    /// The number of bridging legs opened for this drain, including this one.
+    /// The number of temporary legs to the new owner that were opened for this drain, including this one.
     moves: u32,
 }
 
 pub(crate) struct LegChange {
     limits: Limits,
     new_id: Box<dyn FnMut() -> LegId + Send>,
-    /// The targets at which a lost leg is replaced. This is the stable URL, except for a redundant leg or when
-    /// following an owner.
+    /// The targets to try, in order, when a lost leg must be replaced. Normally this is only the stable URL. It differs
+    /// for a redundant leg, and for a stream that follows its owner.
     homes: VecDeque<Target>,
     current: Option<LegId>,
     /// The target of the current leg, or of the last leg if there is none.
@@ -286,7 +291,8 @@ impl LegChange {
             }
             Input::Packets(leg) => self.packets(now, leg),
             Input::Covered(leg) => {
-                // Without a current leg, only a first packet promotes the attempt. Idle tracks also count as covered.
+                // An idle track also counts as aligned, so this event does not prove that the leg delivers. Without a
+                // current leg, the new leg therefore takes over only when its first packet arrives.
                 if self.current.is_some() && self.attempt_of(leg).is_some() {
                     self.promote(now);
                 }
@@ -316,7 +322,7 @@ impl LegChange {
         self.attempt.as_mut().filter(|attempt| attempt.leg == *leg && attempt.stage != Stage::Waiting)
     }
 
-    /// Returns the notices that name the current leg or the leg being opened, so at most two.
+    /// Returns the notices for the current leg and for the leg that is being opened. There are at most two.
     fn ours(&self, named: &[LegNotice]) -> Vec<LegNotice> {
         let attempt = self.attempt.as_ref().map(|attempt| &attempt.leg);
         let is_ours = |leg: &LegId| self.current.as_ref() == Some(leg) || attempt == Some(leg);
@@ -364,7 +370,8 @@ impl LegChange {
         }
     }
 
-    /// Marks a drain as ended. Its bridge expires immediately, because no command to return will arrive.
+    /// Marks a drain as ended. If the worker opened a bridge (a temporary leg to the camera's new owner) for this
+    /// drain, the bridge expires immediately, because the command to leave it will never arrive.
     fn over(&mut self, now: Duration, drain: &DrainId) {
         self.memory.over(drain);
         if let Some(bridge) = self.bridge.as_mut().filter(|bridge| bridge.drain == *drain) {
@@ -457,7 +464,8 @@ impl LegChange {
                     let until = if self.memory.is_over(&drain) { now } else { now.saturating_add(BRIDGE_FOR) };
                     Some(Bridge { drain: drain.clone(), until, moves })
                 }
-                // The bridged owner is itself handing the camera over, so the new leg is still a bridge.
+                // The owner that the bridge reads from is handing the camera over again, so the new leg is also a
+                // bridge.
                 MoveReason::NodeLeaves => bridge,
                 MoveReason::OwnerChanged | MoveReason::CameraLeaves => None,
             };

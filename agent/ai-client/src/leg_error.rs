@@ -42,7 +42,8 @@ impl LegError {
         matches!(self, Self::WantsCredentials | Self::WrongCredentials)
     }
 
-    /// Whether the camera may be off. MediaMTX answers 400 after it has waited in vain for an on-demand source.
+    /// Returns whether the error suggests that the camera is off. MediaMTX answers 400 when it times out waiting for an
+    /// on-demand source.
     pub(crate) fn may_be_off(&self) -> bool {
         match self {
             Self::NotPublished => true,

@@ -60,7 +60,8 @@ impl MetricsListener {
             loop {
                 let Ok(permit) = Arc::clone(&free).acquire_owned().await else { return };
                 let Ok((stream, _)) = listener.accept().await else {
-                    // Out of file descriptors, most likely.
+                    // Accepting most likely failed because the process is out of file descriptors. Pause before
+                    // retrying.
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 };

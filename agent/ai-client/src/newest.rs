@@ -9,7 +9,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The maximum backlog kept for a decoding reader. Decoding more would take as long as waiting for the next keyframe.
+/// The maximum backlog for a reader that decodes every frame but uses only the newest. Decoding a longer backlog would
+/// take as long as waiting for the next keyframe.
 const MAX_DECODE_BACKLOG: Duration = Duration::from_secs(20);
 
 /// The queued frames of one stream. `T` is a frame with any data that belongs to it.

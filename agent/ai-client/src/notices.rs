@@ -34,8 +34,9 @@ const LOOK_BACK_MS: u64 = 60_000;
 /// How long to wait for another agent before falling back to Redis.
 const HEAD_START: Duration = Duration::from_secs(1);
 
-/// An agent that is isolated from other nodes disconnects its listeners after 10 s. After such a short connection, the
-/// next agent replaces Redis only once its connection has lasted this long.
+/// How long a new agent connection must last before the worker stops listening to Redis. This applies only if the
+/// previous agent connection was short. An agent that is isolated from the other nodes disconnects its listeners after
+/// 10 s.
 const TRUSTED_AFTER: Duration = Duration::from_secs(15);
 
 /// The delay before resubscribing for a new worker, so that streams opened together cause only one new request.
@@ -248,7 +249,8 @@ impl Agents {
                 () = believing => {}
                 _ = workers.wait_for(is_more) => {}
             }
-            // The agent replays events from this pause, including the legs of the new workers.
+            // Pause so that streams that open together cause only one new subscription. The agent later replays the
+            // events from this pause, including those for the legs of the new workers.
             tokio::time::sleep(RESUBSCRIBE_DELAY).await;
         }
     }

@@ -20,8 +20,8 @@ struct Measure {
     interval: Duration,
     last: Option<Duration>,
     longest: Duration,
-    /// The frame interval in media time before the measurement. The next fields are the latest media time before it,
-    /// the latest since, and the frame count since.
+    /// `media_interval` is the frame interval in media time before the measurement began. The next three fields are the
+    /// latest media time before it began, the latest media time since then, and the number of frames since then.
     media_interval: i64,
     shown_until: Option<i64>,
     shown_since: Option<i64>,
@@ -74,8 +74,8 @@ impl Pace {
         self.measuring.take().map_or(Duration::ZERO, |measure| measure.longest.saturating_sub(measure.interval))
     }
 
-    /// Returns the media time not covered by any frame since measuring began, and the frame interval before that. Late
-    /// or recorded frames do not count as missing.
+    /// Returns the media time that no frame has covered since measuring began, and the frame interval from before
+    /// measuring began. Frames that arrive late or come from a recording do not count as missing.
     pub(crate) fn missing(&self) -> (Duration, Duration) {
         let Some(measure) = &self.measuring else { return Default::default() };
         let passed =
@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn only_undelivered_frames_count_as_missing() {
-        // The stream has two B-frames between references, and a gap of 30 frames of 40 ms.
+        // The stream has two B-frames between reference frames. Frames are 40 ms apart, and 30 consecutive frames are
+        // missing.
         let media = |n: i64| 40_000 * (3 * (n / 3) + [2, 0, 1][n as usize % 3]);
         let mut pace = Pace::default();
         (0..30).for_each(|n| pace.record_media_time(media(n)));

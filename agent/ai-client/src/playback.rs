@@ -34,8 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(120);
 /// takes several attempts.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 
-/// While no live frames are held, the polling interval grows to the idle time divided by this value, because a camera
-/// may be off for days.
+/// While no live frames are waiting for the recording, the polling interval is the time since the last new frame
+/// divided by this value. Polling slows down because a camera may be off for days.
 const IDLE_DIVISOR: u32 = 4;
 
 /// The maximum polling interval. It is short compared with the minutes for which recordings are kept.
@@ -60,7 +60,7 @@ pub(crate) enum Event {
     BrokeOff(String),
     /// Reading failed and will be retried until the session gives up.
     Failed(String),
-    /// Like `Failed`, but no agent knows of any recording.
+    /// Like `Failed`, but no agent knows of any recording of this stream.
     Unknown(String),
     /// The agents are serving other readers. The request will be retried.
     Busy(String),
@@ -84,7 +84,7 @@ pub(crate) struct Wanted {
     pub clock_rate: u32,
     /// If true, large NAL units are fragmented into packets.
     pub cut: bool,
-    /// True if the previous attempt found no recording. Unresponsive nodes are then not waited for.
+    /// True if the previous replay found no recording. This replay then does not wait for unresponsive nodes.
     pub found_none_before: bool,
 }
 
@@ -121,7 +121,7 @@ impl Reading {
         self.events.recv().await
     }
 
-    /// Tells the task what is needed next. Call this after every [`Event::End`], even if the need is unchanged.
+    /// Tells the task which frames are missing now. Call this after every [`Event::End`], even if `need` is unchanged.
     pub(crate) fn request(&self, need: Option<Need>) {
         self.need.send_replace(need);
     }
@@ -138,7 +138,7 @@ struct Reader {
     needs: watch::Receiver<Option<Need>>,
     hurried: watch::Receiver<bool>,
     to_session: mpsc::Sender<Event>,
-    /// The origin of the times passed to the log.
+    /// The instant from which the times passed to the `ReadPlanner` are measured.
     began: Instant,
     /// The arrival time of the last new frame.
     progress: Instant,
@@ -170,8 +170,8 @@ impl Reader {
         }
     }
 
-    /// Performs the log's requests until nothing more is available. Returns the event to report and the pause before
-    /// the next round.
+    /// Performs the requests that the `ReadPlanner` asks for, until no more frames are available. Returns the event to
+    /// report and the pause before the next call.
     async fn read_to_the_end(&mut self, log: &mut ReadPlanner) -> Result<(Event, Duration), SessionClosed> {
         let busy = || Event::Busy("the agents are at their limit of concurrent recording downloads".to_owned());
         let (mut last_error, mut has_answered, mut held_up) = (None, false, None);
@@ -245,7 +245,7 @@ impl Reader {
         self.to_session.send(event).await.map_err(|_| SessionClosed)
     }
 
-    /// Fetches the frame index of a piece around `time`.
+    /// Fetches the index of the frames around `time` in one piece of a recording.
     async fn fetch_index(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Vec<PieceFrame>, ReadError> {
         if let Some(segment) = &piece.segment {
             let index = self.agents.index(agent, piece, segment, time).await?;
@@ -298,7 +298,8 @@ impl Reader {
             }
             while let Some(sample) = samples.next() {
                 let mut unit = self.unit(&samples, sample);
-                // A span's timestamps are not exact, so allow half a frame of tolerance.
+                // Timestamps in a span (a time range from MediaMTX's playback server) are not exact, so allow half a
+                // frame of tolerance.
                 let half = Duration::from_secs_f64(unit.lasts as f64 / 2.0 / f64::from(self.wanted.clock_rate.max(1)));
                 unit.lead = match cursor.piece.segment {
                     Some(_) => cursor.lead > 0,

@@ -110,7 +110,7 @@ pub(crate) struct LegChanges {
     second: Option<LegChange>,
     limits: Limits,
     fresh_id: fn() -> LegId,
-    /// The pair of legs that was last seen on different nodes.
+    /// The two legs that were most recently confirmed to be on different nodes.
     apart: Vec<LegId>,
     warned: bool,
 }
@@ -230,8 +230,8 @@ impl LegChanges {
     }
 }
 
-/// Returns the nodes for the second leg, excluding `but`. Nodes that already have the stream come first, and a
-/// per-worker rendezvous hash breaks ties.
+/// Returns the candidate nodes for the second leg, excluding the node `but`. Nodes that already have the stream come
+/// first, and a per-worker rendezvous hash breaks ties.
 fn homes(places: &Topology, but: &NodeId, settings: &CheckedConfig) -> VecDeque<Target> {
     let mut nodes: Vec<_> = places.nodes.iter().filter(|(node, ..)| node != but).collect();
     let key = format!("{}/{}", settings.worker, settings.stream);

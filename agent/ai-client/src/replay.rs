@@ -1,5 +1,5 @@
-//! Controls replays. It starts reading a recording when frames are missing, tracks progress, and gives up if the
-//! recording does not deliver in time.
+//! Controls replays. A replay fills a gap in the live stream with frames from a recording. This module starts reading
+//! the recording, tracks progress, and gives up if the recording does not deliver in time.
 
 use std::time::Duration;
 
@@ -15,10 +15,12 @@ const RATE_AFTER: Duration = Duration::from_millis(200);
 /// A replay is abandoned this much before its timeout, so that held frames reach the application within the timeout.
 const DELIVERY_MARGIN: Duration = Duration::from_millis(100);
 
-/// After the camera has been silent this long, the timeout is suspended, because nothing is being recorded either.
+/// If the camera has sent nothing for this long, the replay's timeout is suspended, because nothing is being recorded
+/// either.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
-/// The upper limit on a silence allowance derived from frame timestamps, which can be arbitrary.
+/// The maximum time for which the replay timeout is suspended for a slow camera. The time is derived from frame
+/// timestamps, which can have any value, so it needs a limit.
 const MAX_SILENCE: Duration = Duration::from_secs(120);
 
 /// The shortened timeout that applies if the previous replay found no recording.
@@ -38,7 +40,8 @@ pub(crate) struct Replay {
     began: Option<(Duration, Duration)>,
     /// The start of the current timeout: the last time the replay made progress, or the time live frames began to wait.
     progress: Duration,
-    /// True once the recording has been read to its end. Held live frames will then match it soon or never.
+    /// True once the recording has been read to its end. From then on, the held-back live frames either match the
+    /// recorded frames soon or never will.
     at_end: bool,
     /// The time since which the agents have been busy.
     busy_since: Option<Duration>,
@@ -142,7 +145,8 @@ impl Replay {
             return assembly.abandon();
         };
         let waits = assembly.splice.waits_for_recording();
-        // If the application is behind, the delay is not the recording's fault.
+        // If the application has unread items, the application is causing the delay and not the recording. Restart the
+        // timeout.
         if assembly.waiting() > 0 {
             self.progress = now;
         }
@@ -157,7 +161,8 @@ impl Replay {
         }
         let found_none = self.found_none.is_some_and(|at| now.saturating_sub(at) < SHORT_TIMEOUT_PERIOD);
         let silent = self.held.0 > 0 && now.saturating_sub(self.held.1) >= SILENT_AFTER;
-        // MediaMTX writes a frame two frames late, and some cameras send only three frames per minute.
+        // MediaMTX writes a frame to the recording only after two more frames have arrived, and some cameras send only
+        // three frames per minute.
         let longest_silence = || self.settings.given.recording_timeout.max((assembly.interval() * 5).min(MAX_SILENCE));
         if silent && !found_none && self.silence < longest_silence() {
             self.silence += passed;

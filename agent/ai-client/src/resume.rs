@@ -35,8 +35,8 @@ pub(crate) const TAIL: usize = 64;
 /// The maximum number of live frames used for matching and for measuring jitter.
 const COMPARED: usize = 256;
 
-/// The number of content hashes remembered for detecting repeated frames. This is usually 40 seconds, and keyframes can
-/// be ten seconds apart.
+/// The number of content hashes that are remembered to detect repeated frames. This usually covers 40 seconds, which is
+/// needed because keyframes can be ten seconds apart.
 const HASH_HISTORY: usize = 1024;
 
 /// Rounding can make two timestamps of the same frame differ by up to 1/`ROUNDING` of a second.
@@ -70,32 +70,35 @@ struct Filling<T> {
     number: u64,
     /// The discontinuity that the stitch reported when live frames resumed.
     gap: Option<Discontinuity>,
-    /// True if the application's decoder has no state, so decode-only frames from the last keyframe must be delivered
-    /// first.
+    /// True if the application's decoder has just been created. The frames since the last keyframe must then be
+    /// delivered first, marked as decode-only.
     fresh_decoder: bool,
     /// True if the live frames cannot directly follow the last delivered frame. This happens after a worker restart,
-    /// after losing legs that were behind the recording, or after skipping live frames.
+    /// after live frames were dropped, or when the legs are lost while their frames were still older than the recorded
+    /// ones.
     restarted: bool,
-    /// True if the recorded frames were placed on the timeline using clocks only.
+    /// True if no frame content matched, so that the recorded frames were placed on the output timeline by their
+    /// capture times only.
     by_clock: bool,
     /// The number of recorded frames delivered for this gap.
     frames: u64,
-    /// True if the live frames have been matched but are still behind the recording.
+    /// True if the live frames have been aligned with the recording, but are still older than the last recorded frame
+    /// that was delivered.
     met: bool,
     abandoned: bool,
     /// True if a recording is expected to contain both the missing frames and the held live frames.
     promised: bool,
     /// The number of recorded frames received when the end of the recording was last reached.
     at_end: Option<u64>,
-    /// True if the recording just reached its end and had grown since the previous time. Its last frames are then
-    /// current, whatever the clocks say.
+    /// True if reading has just reached the end of the recording, and the recording had grown since reading last
+    /// reached its end. Its last frames are then recent, regardless of their capture times.
     is_current: bool,
     /// If true, live frames are dropped as they arrive.
     skips_live: bool,
-    /// The losses that the stitch reported among the dropped live frames.
+    /// The losses that the stitch reported among the live frames that were dropped because the recording also has them.
     skipped: Undecided,
     take: Option<Take>,
-    /// Recorded frames that are not delivered yet because they may match held live frames.
+    /// Recorded frames that are not delivered yet, because they may turn out to be the same as held-back live frames.
     ahead: VecDeque<Located<T>>,
 }
 
@@ -124,13 +127,15 @@ pub(crate) struct Splice<T> {
     pub replayed: u64,
     /// The number of packets that the stitch reported as lost but a recording supplied.
     pub repaired_packets: u64,
-    /// The number of unproven switches that a recording later proved.
+    /// The number of switches between legs that the stitch could not prove to be lossless, but that a recording later
+    /// did.
     pub repaired_switches: u64,
     /// The number of live frames dropped because a recording supplied them.
     pub given_before: u64,
 }
 
-/// Frames and losses that the stitch has counted but whose outcome still depends on a recording.
+/// Frames and losses that the stitch has counted, but that are not final yet. A recording may still supply the lost
+/// frames.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Undecided {
     pub frames: u64,
@@ -167,12 +172,12 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Resumes after `tail`, the frames that an earlier run delivered, oldest first.
+    /// Resumes after `tail`, the frames that the worker delivered before it restarted, oldest first.
     pub(crate) fn resume(&mut self, tail: impl IntoIterator<Item = DeliveredFrame>) {
         tail.into_iter().for_each(|known| self.remember(known));
         self.begin_filling(|number| {
-            // Assume that a recording exists until an agent says otherwise. The missed frames matter more than those
-            // arriving meanwhile.
+            // Assume that a recording exists until an agent reports otherwise. The frames that were missed during the
+            // restart matter more than the live frames that arrive in the meantime.
             let promised = true;
             Filling { fresh_decoder: true, restarted: true, promised, ..Filling::new(number, None) }
         });
@@ -236,8 +241,8 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Called after the recording has advanced. If it has reached the frames of a leg that is now lost, reading
-    /// continues after them.
+    /// Called after more recorded frames have arrived. If the recording has reached the held-back frames of a leg that
+    /// has since been lost, reading of the recording continues after those frames.
     fn advance(&mut self) {
         self.join();
         if self.is_without_legs {
@@ -286,8 +291,10 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Drops the held live frames, and all further ones until [`Splice::caught_up`], because the recording also has
-    /// them. Returns false and drops nothing if no such recording is known.
+    /// Drops the held-back live frames, because the recording also contains them. Further live frames are dropped until
+    /// [`Splice::caught_up`] is called.
+    ///
+    /// Returns false and drops nothing if no recording is known to contain them.
     pub(crate) fn skip_live(&mut self) -> bool {
         let has_them = |filling: &&mut Filling<T>| filling.promised && !filling.met && !filling.abandoned;
         let Some(filling) = self.filling.as_mut().filter(has_them) else { return false };
@@ -318,7 +325,8 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Records that the end of the recording was reached. The held live frames will match it soon or never.
+    /// Notes that the end of the recording was reached. From now on, the held-back live frames either match the
+    /// recorded frames soon or never will.
     pub(crate) fn caught_up(&mut self) {
         self.hold_live();
         let Some(filling) = &mut self.filling else { return };
@@ -333,7 +341,8 @@ impl<T> Splice<T> {
     pub(crate) fn abandon(&mut self) {
         if let Some(filling) = &mut self.filling {
             (filling.abandoned, filling.skips_live) = (true, false);
-            // These frames equal live frames in content but were not proven to be the same frames.
+            // These recorded frames have the same content as some live frames, but were not proven to be the same
+            // frames. Discard them.
             filling.ahead.clear();
             self.join();
         }

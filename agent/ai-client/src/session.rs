@@ -43,8 +43,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// The maximum number of items queued for a slow application while a new leg starts. The memory budget also applies.
 const MOVE_ITEMS: usize = 1024;
 
-/// The factor by which `open_timeout` is extended once a server has the stream. A camera may send as few as three
-/// frames per minute.
+/// The factor by which `open_timeout` is extended once a server has confirmed that the stream exists. A camera may send
+/// as few as three frames per minute.
 const SLOW_CAMERA: u32 = 3;
 
 /// The replay pauses while more than this many items are queued for the application.
@@ -71,7 +71,7 @@ pub(crate) struct Session {
     leg_changes: LegChanges,
     /// Created when the first leg opens.
     assembly: Option<Assembly>,
-    /// What the first leg described. Later legs must match it.
+    /// The stream description from the first leg. The descriptions from later legs must match it.
     described: Option<Described>,
     stalls: Stalls,
     /// The usual time between two frames, as of the last tick.
@@ -304,7 +304,7 @@ impl Session {
             && let Ok(permit) = self.to_app.try_reserve()
             && let Some(item) = assembly.take()
         {
-            // The reserved slot is included in the count, so subtract it.
+            // The channel's item count includes the slot that was just reserved, so subtract one.
             self.unread.add(now, waiting_in(&self.to_app).saturating_sub(1));
             permit.send(Ok(item));
         }

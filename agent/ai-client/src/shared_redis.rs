@@ -42,7 +42,8 @@ struct Link {
 #[derive(Debug, Clone)]
 struct Lent {
     connection: MultiplexedConnection,
-    /// Distinguishes this connection from its replacement by pointer identity.
+    /// Identifies this connection. The pointer is compared to check whether the connection has been replaced in the
+    /// meantime.
     mark: Arc<()>,
 }
 

@@ -17,7 +17,7 @@ use crate::{lock, notices};
 /// The capacity of the event queues from Redis and from agents.
 const QUEUE: usize = 64;
 
-/// How often a feed checks whether any stream still uses it.
+/// How often a shared event subscription (`Feed`) checks whether any stream still uses it.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The active feeds, keyed by [`CheckedConfig::connection_key`].
@@ -26,8 +26,8 @@ static FEEDS: Mutex<Vec<(u64, Weak<Feed>)>> = Mutex::new(Vec::new());
 /// A shared subscription. It lives as long as the task that follows the fleet.
 #[derive(Debug, Default)]
 struct Feed {
-    /// The runtime that the feed's task runs on. Feeds are not shared across runtimes, because a stopped runtime would
-    /// block the others' events.
+    /// The Tokio runtime that runs this subscription's task. Streams on different runtimes do not share a subscription,
+    /// because stopping one runtime would stop the events for the others.
     runtime: Option<tokio::runtime::Id>,
     listeners: Mutex<Vec<Listener>>,
     /// The listeners' worker IDs, which agents use to filter events.
@@ -48,7 +48,8 @@ pub(crate) fn join(
     http: &reqwest::Client,
     status_source: StatusSource,
 ) -> mpsc::Receiver<FleetEvent> {
-    // Leave room for a full feed queue while the stream is still handling the previous one.
+    // The capacity is twice `QUEUE`, so that a full queue of events fits while the stream is still handling the
+    // previous batch.
     let (events, receiver) = mpsc::channel(2 * QUEUE);
     let (worker, stream) = (settings.worker.clone(), settings.stream.clone());
     let listener = Listener { worker, stream, status_source, events };
@@ -117,8 +118,9 @@ impl Feed {
         }
     }
 
-    /// Dispatches an event from Redis, verifying the targets of move commands first. A notice is dispatched immediately
-    /// and starts the lookup, so that the result is ready when the command arrives.
+    /// Dispatches an event from Redis. A move command is dispatched only after its target nodes have been verified with
+    /// an agent. A drain notice is dispatched immediately and starts that verification, so that the result is ready
+    /// when the move command arrives.
     async fn verify_and_dispatch(&self, mut event: FleetEvent, verifier: &mut TargetVerifier) {
         match &mut event.what {
             EventKind::DrainNotice(notice) => {
@@ -151,12 +153,12 @@ impl Feed {
     }
 
     /// Removes closed listeners and returns whether none are left. It holds the same lock as `join`, so no stream can
-    /// join a feed that is ending.
+    /// join a subscription that is ending.
     fn is_unused(&self) -> bool {
         let mut feeds = lock(&FEEDS);
         let mut listeners = lock(&self.listeners);
         listeners.retain(|listener| !listener.events.is_closed());
-        // Do not resubscribe for this change. Extra events for a departed worker are harmless.
+        // Do not resubscribe just because a worker has left. Receiving extra events for that worker is harmless.
         self.workers.send_if_modified(|workers| {
             workers.retain(|worker| listeners.iter().any(|listener| listener.worker == *worker));
             false

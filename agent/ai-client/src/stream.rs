@@ -72,8 +72,8 @@ impl Stream {
         Self::connect(config, false).instrument(span).await
     }
 
-    /// Like [`Stream::open`], but returns as soon as a server plays. The first packet may be a keyframe that is ten
-    /// seconds away.
+    /// Like [`Stream::open`], but returns as soon as a server has answered PLAY. This avoids waiting for the first
+    /// packet, which may be a keyframe that is ten seconds away.
     #[doc(hidden)]
     pub async fn open_without_packets(config: StreamConfig) -> Result<Self, Error> {
         let span = tracing::info_span!("worker", stream = config.stream);

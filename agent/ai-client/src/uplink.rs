@@ -77,7 +77,8 @@ pub(crate) async fn send_records(
     due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         due.tick().await;
-        // Fetch the records again for each batch, so that a stream closed meanwhile does not get its record back.
+        // Fetch the records again for each batch. Otherwise the record of a stream that closed in the meantime would be
+        // written again after its deletion.
         for nth in 0.. {
             let Some(some) = records().chunks(RECORD_BATCH).nth(nth).map(<[_]>::to_vec) else { break };
             if !uplink.records(&some).await {
@@ -144,7 +145,8 @@ impl Uplink {
         is_taken || ((is_kept || self.settings.redis.is_none()) && (is_refused || self.agents.is_empty()))
     }
 
-    /// Returns whether the agents use this Redis. A Redis that is used only for checkpoints has no nodes registered.
+    /// Returns whether the agents use this Redis. If it has no nodes registered, the worker uses it only for
+    /// checkpoints.
     async fn agents_read_there(&self) -> bool {
         let Some(redis) = &self.settings.redis else { return false };
         self.agents.is_empty() || redis.exists(self.settings.keys.nodes()).await.unwrap_or(true)

@@ -19,10 +19,12 @@ const MAX_AGENTS: usize = 3;
 /// The timeout per agent. It is short because a drain is waiting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the member list is cached. Later, an address may belong to another machine.
+/// How long the list of fleet members is cached. The time is limited because a member's address may later be assigned
+/// to another machine.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 
-/// The minimum interval between lookups for an unknown node, which may have just been launched.
+/// The minimum interval between two requests for the member list when a command names an unknown node. Such a node may
+/// have just been launched.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// If no agent responded, lookups are skipped for this long so that they do not delay every command.
@@ -64,8 +66,8 @@ impl TargetVerifier {
         }
     }
 
-    /// Refreshes the member list if necessary. Calling this when a notice arrives avoids a delay when the command
-    /// follows.
+    /// Refreshes the list of fleet members if necessary. Call this when a drain notice arrives, so that the move
+    /// command that follows is not delayed.
     pub(crate) async fn refresh(&mut self, legs: &[LegNotice]) {
         let are_in = |members: &HashSet<String>| {
             legs.iter().flat_map(|leg| &leg.candidates).all(|candidate| members.contains(&candidate.rtsp))

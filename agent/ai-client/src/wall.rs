@@ -17,8 +17,8 @@ pub(crate) struct WallClock<Leg> {
     clock_rate: u32,
     /// An output timestamp and its capture time.
     known: Option<(i64, SystemTime)>,
-    /// Each leg's newest report that has not been applied to a frame yet: the leg's own RTP timestamp and the
-    /// wall-clock time.
+    /// The newest sender report of each leg, if it has not been applied to a frame yet. Each value holds the leg's own
+    /// RTP timestamp and the wall-clock time.
     reports: HashMap<Leg, (u32, SystemTime)>,
     /// The last frame seen before any report: its leg, the leg's timestamp and the output timestamp.
     last: Option<(Leg, u32, i64)>,

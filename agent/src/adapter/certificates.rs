@@ -58,7 +58,8 @@ async fn expiry_warning(file: &Path) -> Option<String> {
 }
 
 fn describe_expiry(from: UnixMillis, until: UnixMillis, now: UnixMillis) -> Option<String> {
-    // Warn later for short-lived certificates. Most tools renew them when a third of their lifetime remains.
+    // For a short-lived certificate, warn only in the last quarter of its lifetime. Most tools renew a certificate when
+    // a third of its lifetime remains.
     let warn_before = WARN_BEFORE.min(until.since(from) / 4);
     let verb = if now > until { "expired" } else { "expires" };
     (until.since(now) <= warn_before).then(|| format!("{verb} on {}", &until.to_rfc3339()[..10]))
@@ -146,8 +147,8 @@ Ud0i/LiNu5/GsvgRA1p4NQtL6cfzPjo5OXAuBQ==
         let (_dir, file) = old();
         let log = tempfile::NamedTempFile::new().expect("a file");
         let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().expect("opened")).finish();
-        // With only one dispatcher, tracing caches a call site's interest from the first thread that reaches it, and
-        // applies that to all threads.
+        // Create a second dispatcher. With only one, `tracing` caches whether a call site is enabled on the first
+        // thread that reaches it, and applies that result to all threads.
         let _another = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
         let _logging = tracing::subscriber::set_default(subscriber);
         assert!(tokio::time::timeout(DAY * 5 / 2, log_daily(file)).await.is_err(), "the task never ends");

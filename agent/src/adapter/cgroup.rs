@@ -12,7 +12,8 @@ use mtxfleet_wire::{Mono, UnixMillis};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-/// A report is written every second. An older one than this is from a container that has stopped.
+/// A usage report that is older than this comes from a container that has stopped. A running container writes a report
+/// every second.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(10);
 const MAX_REPORT_BYTES: u64 = 1024;
 
@@ -31,8 +32,8 @@ struct Report {
 }
 
 impl Usage {
-    /// Combines two containers. The one that is closer to its limit counts, and one unknown value makes the result
-    /// unknown.
+    /// Combines the usage of two containers. For each resource, the result is the value that is closer to its limit. If
+    /// either value is unknown, the result is unknown.
     pub fn max(self, other: Self) -> Self {
         let max = |a: Option<f32>, b: Option<f32>| Some(a?.max(b?).clamp(0.0, 1.0));
         Self { cpu: max(self.cpu, other.cpu), memory: max(self.memory, other.memory) }
@@ -48,7 +49,8 @@ impl Usage {
     /// Reads another container's report. Returns `None` if there is no such file. A stale or invalid report yields
     /// unknown values.
     pub fn read(file: &Path, now: UnixMillis) -> Option<Self> {
-        // MediaMTX's account controls this file, and could replace it with a pipe or a symlink.
+        // Do not follow links or block. MediaMTX's account controls this file, and could replace it with a pipe or a
+        // symlink.
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
         let opened = std::fs::File::options().read(true).custom_flags(flags).open(file);
         if opened.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
@@ -129,7 +131,8 @@ impl Cgroup {
         limit.map_or(self.cores, |(quota, period)| self.cores.min(quota as f64 / period as f64))
     }
 
-    /// Uses the working set, as the kubelet does. Recordings fill the page cache, which the kernel can reclaim.
+    /// Returns the fraction of the memory limit that is in use. Like the kubelet, it counts only the working set,
+    /// because recordings fill the page cache and the kernel can reclaim that.
     fn memory_in_use(&self) -> Option<f32> {
         let either = |v2, v1| number(&self.memory, v2).or_else(|| number(&self.memory, v1));
         let stat = read(&self.memory, "memory.stat");

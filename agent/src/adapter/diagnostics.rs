@@ -58,8 +58,8 @@ impl Diagnostics {
         Self { node, gossip, startup_problems, moved_to, advertised, was_local: is_local(advertised.ip()), finders }
     }
 
-    /// Completes with the new address once this machine has lost its advertised address and has the address that its
-    /// name resolves to.
+    /// Completes with the machine's new IP address after an address change. That is the case once the advertised
+    /// address is no longer assigned to this machine, and the node's host name resolves to an address that is.
     pub fn address_changed(&self) -> impl Future<Output = IpAddr> + Send + use<> {
         let (mut moved_to, advertised) = (self.moved_to.clone(), self.advertised.ip());
         async move {

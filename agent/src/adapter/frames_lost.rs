@@ -19,8 +19,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(3);
 const MONITORING_NODES: usize = 3;
 /// How long a loss stays in the health summary.
 const REPORT_DURATION: Duration = Duration::from_secs(600);
-/// The maximum number of workers whose counters are kept. A record expires after a minute without reports, and the
-/// worker may lose frames during exactly that time.
+/// The maximum number of workers whose loss counters are kept. The counters outlive a worker's record, because the
+/// record expires after a minute without reports and the worker may lose frames during exactly that time.
 const MAX_TRACKED_WORKERS: usize = 10_000;
 /// A worker that reads a stream but sends no report for this long cannot reach the fleet. A healthy worker reports
 /// every 3 s, plus 1 s for each failed attempt on Redis or an agent.
@@ -52,8 +52,8 @@ pub fn watch(workers: WorkerRecords, snapshots: watch::Receiver<Arc<Snapshot>>) 
     problems
 }
 
-/// Returns true if this node is among the first live nodes. One node would be enough, but its history is lost when its
-/// agent restarts, and two nodes may share a machine.
+/// Returns true if this node runs the checks, which the first `MONITORING_NODES` live nodes do. One node is not enough,
+/// because it loses its history when its agent restarts. Two are not enough, because they may share a machine.
 fn is_monitor(snapshot: &Snapshot) -> bool {
     let mut alive =
         snapshot.fleet.members.iter().filter(|member| member.liveness == Liveness::Alive).take(MONITORING_NODES);

@@ -21,7 +21,8 @@ const READ_INTERVAL: Duration = Duration::from_secs(2);
 /// A change is accepted only if the contents are the same after this delay, because the file may be half written.
 const SETTLE_DELAY: Duration = Duration::from_millis(500);
 
-/// Gives up after 20 s. A file that changes for that long is being rewritten continuously, not copied slowly.
+/// The maximum number of reads while waiting for the file to stop changing, which amounts to 20 s. A file that changes
+/// for that long is being rewritten continuously, not copied slowly.
 const MAX_SETTLE_READS: usize = 40;
 
 /// Watches `path` until the receiver is dropped. The file may be replaced, rewritten in place, or temporarily missing.
@@ -105,7 +106,7 @@ async fn read(path: &Path) -> Result<String, String> {
         return Err(format!("{} is larger than {} MiB", path.display(), MAX_INVENTORY_BYTES >> 20));
     }
     let text = decode_text(bytes).map_err(unreadable)?;
-    // A full disk or a power failure can leave an empty file, which must not remove all cameras.
+    // Reject an empty file. A full disk or a power failure can leave one behind, and that must not remove all cameras.
     if text.trim().is_empty() {
         return Err(format!("{} is empty; to pull no cameras, put a comment in the file", path.display()));
     }
@@ -241,7 +242,8 @@ mod tests {
             let json = format!(r#"{{"url":"rtsp://10.0.0.1/s","user":"u","password_file":{file:?}}}"#);
             [("site/gate".to_owned(), json)].into()
         };
-        // Write access to Redis must not allow stealing the cluster key by using it as the password of a rogue camera.
+        // Someone with write access to Redis must not be able to steal the cluster key by naming its file as the
+        // `password_file` of a rogue camera.
         std::fs::write(root.path().join("cluster.key"), "0f0f\n").unwrap();
         for outside in [root.path().join("cluster.key"), "../cluster.key".into(), dir.join("../cluster.key")] {
             let read = Inventory::from_fields(&fields(&outside), &dir, &KEY).unwrap();

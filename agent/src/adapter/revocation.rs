@@ -87,7 +87,8 @@ impl Revoker {
         }
         let (user, ticket) = split_ticket_user(&session.user);
         tracing::info!(user, stream, address, %protocol, "disconnected a session whose access was revoked");
-        // A session with a ticket belongs to a balancer, which reports its own clients.
+        // Only balancers authenticate with tickets. Do not record such a session here, because the balancer reports its
+        // own ended clients.
         if ticket.is_none() {
             self.revocations.record_ended(EndedSession {
                 at: Clock::wall(),
@@ -103,7 +104,8 @@ impl Revoker {
 }
 
 fn is_revoked(ledger: &Ledger, client: &ClientSession, now: UnixMillis) -> bool {
-    // A balancer reads shared streams as a worker.
+    // A session may belong to a balancer if it uses a ticket or names a worker. A balancer identifies itself as a
+    // worker when it reads a stream for several viewers.
     let may_be_balancer = split_ticket_user(&client.user).1.is_some() || client.parameter("worker").is_some();
     let delay = if may_be_balancer { BALANCER_HEAD_START } else { Duration::ZERO };
     let is_revoked = |publishes| {
@@ -117,7 +119,8 @@ fn is_revoked(ledger: &Ledger, client: &ClientSession, now: UnixMillis) -> bool 
     match client.state {
         SessionState::Publish => is_revoked(true),
         SessionState::Read => is_revoked(false),
-        // An idle session could start either action later without authenticating again.
+        // An idle session could later start publishing or reading without authenticating again, so check both
+        // permissions.
         SessionState::Idle => is_revoked(true) || is_revoked(false),
     }
 }

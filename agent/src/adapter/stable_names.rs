@@ -111,7 +111,8 @@ impl NameMonitor {
         let pollers: Vec<IpAddr> = self.pollers.iter().filter_map(asks).collect();
         let page = self.shown.borrow().and_then(|(from, page)| {
             let from = self.seen_at(from);
-            // The announcement is unauthenticated, so accept it only from an address that polls like a balancer.
+            // The page's address was announced without authentication, so accept it only from an address that polls
+            // this node like a balancer.
             let at = SocketAddr::new(if page.at.ip().is_unspecified() { from } else { page.at.ip() }, page.at.port());
             pollers.contains(&from).then_some(Page { at, ..page })
         });

@@ -46,8 +46,8 @@ impl Systemd {
         self.notify("READY=1");
     }
 
-    /// Keeps systemd satisfied while `wait` runs before the event loop starts. This can take days on an instance in a
-    /// warm pool.
+    /// Keeps sending notifications to systemd while `wait` runs, before the event loop starts. On an instance in an AWS
+    /// warm pool, that wait can take days.
     pub async fn while_waiting<T>(&self, wait: impl Future<Output = T>) -> T {
         let (mut wait, mut message, mut pause) = (std::pin::pin!(wait), "READY=1", READY_DEADLINE);
         loop {

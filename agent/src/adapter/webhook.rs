@@ -163,7 +163,7 @@ impl Webhooks {
         tokio::time::timeout(timeout, all).await.is_ok_and(|flushed| flushed.into_iter().all(|done| done))
     }
 
-    /// Returns a problem finder for [`super::diagnostics::Diagnostics`] that reports failing hooks.
+    /// Returns a callback that reports failing webhooks as problems, for [`super::diagnostics::Diagnostics`].
     pub fn finder(&self, node: NodeId) -> Finder {
         let all = self.clone();
         Box::new(move || {
@@ -284,7 +284,8 @@ impl Hook {
         true
     }
 
-    /// Makes one delivery attempt. A stopped hook sends nothing and reports success.
+    /// Makes one delivery attempt. If the receiver has returned `410 Gone` earlier, this sends nothing and reports
+    /// success.
     async fn attempt(&self, client: &reqwest::Client, delivery: &Delivery) -> Result<(), Failure> {
         if self.stopped.load(Relaxed) {
             return Ok(());
@@ -341,8 +342,8 @@ async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, retries: Re
         Ok(client) => client,
         Err(error) => return hook.last_error.note(Some(format!("cannot create an HTTP client: {error}"))),
     };
-    // The last dropped event is retried periodically. The next event may be days away, and the receiver would be
-    // reported as failing until then.
+    // The last event that could not be delivered is retried periodically. The next event may be days away, and without
+    // these retries the receiver would be reported as failing until then.
     let mut lost: Option<Delivery> = None;
     loop {
         match (tokio::time::timeout(retries.max_delay, messages.recv()).await, &lost) {

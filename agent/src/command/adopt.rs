@@ -44,7 +44,8 @@ impl Adopt {
         let put = |_: &SettingsView, document: &mut DocumentMut| {
             let mut differing = Vec::new();
             let is_open = document.get("access").and_then(|access| access.get("open")?.as_bool()) == Some(true);
-            // This node would lose its own [access] and become open.
+            // The fleet settings allow anonymous access. If this node's own `[access]` section were moved there, the
+            // node would stop requiring authentication, so report a conflict.
             if is_open
                 && !taken.iter().any(|(key, _)| key == "access.open")
                 && taken.iter().any(|(key, _)| key.starts_with("access."))

@@ -24,7 +24,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a command waits for a restarting agent.
 pub const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The limit for one download, which is at most an hour of video. The agent aborts it earlier if a source stalls.
+/// The time limit for one download, which contains at most an hour of video. The agent aborts the download earlier if a
+/// source stalls.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
 /// Flags that select an agent and authenticate to it.
@@ -225,7 +226,7 @@ impl Api {
     /// # Errors
     /// Fails with every validation error. The settings are then unchanged.
     pub async fn update_settings(&self, order: &SettingsCommand) -> anyhow::Result<Option<SettingsVersion>> {
-        // The agent may be of an earlier release.
+        // Send renamed keys under their former names, because the agent may run an earlier release.
         let order = SettingsCommand { text: mtxfleet_config_reader::renamed::to_former(&order.text), ..order.clone() };
         let response = self.authorised(self.client.post(self.url("/v1/settings")).json(&order)).await?;
         match response.status() {
@@ -294,7 +295,8 @@ impl Api {
     async fn certificate(&self, url: &reqwest::Url) -> Option<String> {
         let port = url.port().filter(|_| url.scheme() == "http" && !self.needs_tls)?;
         let facts = self.get::<MemberView>("/v1/node").await.ok()?.facts?;
-        // If the port differs from the advertised one, a reverse proxy may be in front of the agent.
+        // Use the fingerprint only if the URL has the agent's advertised port. With any other port, a reverse proxy may
+        // be in front of the agent.
         facts.tls.agent.filter(|_| facts.http.ends_with(&format!(":{port}")))
     }
 
@@ -332,7 +334,7 @@ pub async fn wait_for<T>(timeout: Duration, poll: impl AsyncFn() -> Option<T>) -
 
 /// Builds an HTTP client. `certificate` is the fingerprint to pin, as the agent advertises it in gossip.
 fn client(certificate: Option<String>) -> reqwest::Result<reqwest::Client> {
-    // A drain request can take as long as admission by the registry.
+    // The timeout is long because the response to a drain request waits until the registry has admitted the drain.
     crate::adapter::agent_credentials::direct_to(Vec::from_iter(certificate)).timeout(Duration::from_secs(10)).build()
 }
 

@@ -55,7 +55,8 @@ impl Apply {
         self.nodes.iter().try_for_each(|node| api.for_member(&fleet, node).map(drop))?;
         let (mut seen, mut any) = (BTreeSet::new(), false);
         loop {
-            // A restarted agent must rediscover its peers, so the poll count starts again after an error.
+            // Retry after an error, because the agent may be restarting. Each retry polls from the start again, which
+            // gives a restarted agent time to rediscover its peers.
             let next = match wait_for(AGENT_RESTART_TIMEOUT, async || self.next(&api, &seen).await.ok()).await {
                 Ok(next) => next,
                 Err(_) => self.next(&api, &seen).await?,

@@ -67,8 +67,8 @@ pub(super) struct AuthService {
 }
 
 impl AuthService {
-    /// Listens on the configured authentication address, and also on the address in MediaMTX's current file. That file
-    /// keeps the old address until no client is connected.
+    /// Listens on the configured authentication address, and also on the address in MediaMTX's current configuration
+    /// file. The two can differ, because a new address is written to that file only when no client is connected.
     pub(super) async fn start(config: &Config) -> anyhow::Result<Self> {
         let authenticator = Arc::new(Authenticator::new(config.access.as_ref(), fleet_credentials(config))?);
         let mut service = Self { authenticator, servers: Vec::new() };

@@ -54,8 +54,8 @@ async fn serve(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Resu
     tracing::info!(?addresses, "authentication fallback started");
     let next_end = |config: &Config| config.access.as_ref().and_then(|access| access.next_expiry);
     let mut ends = next_end(&config);
-    // Watch both files for changes. The agent saves the fleet settings to the first, and `mtxfleet reload` notifies
-    // only the agent.
+    // Watch the saved fleet settings and `agent.toml` for changes. This process gets no other notice of them, because
+    // `mtxfleet reload` notifies only the agent.
     let settings = config.node.state_dir.join(disk::FILE);
     let written = || [&*settings, file].map(|file| std::fs::metadata(file).and_then(|file| file.modified()).ok());
     let (mut known, mut ticks) = (written(), tokio::time::interval(POLL_INTERVAL));
@@ -126,7 +126,8 @@ mod tests {
         }
     }
 
-    /// MediaMTX's file is only rewritten once no client is connected, which may take days.
+    /// The old authentication address must still be served, because MediaMTX's file is rewritten only when no client is
+    /// connected. That may take days.
     #[tokio::test]
     async fn old_auth_address_is_served_with_the_current_configuration() {
         tls::install_crypto();

@@ -35,7 +35,8 @@ impl BackupArgs {
         let api = Api::new(&self.access)?;
         let (fleet, current) = (api.fleet().await?, api.settings(None).await?);
         let is_waiting = fleet.members.iter().any(|member| member.settings.as_ref().is_some_and(|report| report.waits));
-        // A scheduled backup must not replace the last good file with an empty one.
+        // Refuse to write a backup without settings if they may have been lost. A scheduled backup must not replace the
+        // last good file with an empty one.
         ensure!(
             current.version.is_some() || !is_waiting && !has_settings(&self.file),
             "node {} has no fleet settings, so no backup was written; if they were lost, run `mtxfleet restore FILE`",

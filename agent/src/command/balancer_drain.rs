@@ -32,7 +32,8 @@ impl Balancer {
             return Ok(None);
         }
         let mut lists = api.call_all(async |agent| anyhow::Ok(agent.balancer_states().await)).await?;
-        // Every operator uses the same agent, which can then refuse the second of two concurrent drains.
+        // Sort by node, so that every operator's command picks the same agent. That agent can then refuse the second of
+        // two concurrent drains.
         lists.sort_by(|a, b| a.0.cmp(&b.0));
         let responding = |(node, list): &(NodeId, anyhow::Result<Vec<BalancerView>>)| {
             let view = list.as_ref().ok()?.iter().find(|view| view.status.balancer == name.as_str())?;

@@ -118,7 +118,8 @@ impl Add {
         entry.set("segment_duration", self.segment_duration.as_deref());
         entry.set("absolute_timestamp", self.absolute_timestamp.then_some(true));
         entry.set("single_connection", self.single_connection.then_some(true));
-        // A retention that an earlier camera of this name had still protects its recordings, so it is not unset.
+        // Drop the unset fields, so that they do not remove existing values. In particular, an earlier camera of this
+        // name may have a retention that still protects its recordings.
         entry.fields.retain(|(_, value)| value.is_some());
         Ok(entry)
     }

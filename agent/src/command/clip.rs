@@ -24,10 +24,12 @@ use crate::adapter::clock::Clock;
 use crate::adapter::http::timeline::{START_HEADER, Timeline};
 use crate::adapter::mediamtx::rfc3339;
 
-/// The longest range of one request. With the overlap, it must stay within the API's limit of one hour.
+/// The longest time range of one request to the agent. Together with the overlap between requests, it must stay within
+/// the API's limit of one hour.
 const REQUEST_LENGTH: Duration = Duration::from_secs(1_800);
 
-/// A clip that ends this much earlier than the listed recordings is incomplete. The sources' clocks explain less.
+/// A clip is reported as incomplete if it ends at least this long before the end of the listed recordings. Differences
+/// between the nodes' clocks cause only smaller shortfalls.
 const MAX_SHORTFALL: Duration = OVERLAP;
 
 const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);

@@ -164,7 +164,7 @@ fn describe_preview(view: &DrainView, preview: &DrainPreview, balancers: &[Balan
 pub(super) async fn watch(node: &Api, mut view: DrainView, json: bool) -> anyhow::Result<()> {
     let mut progress = Progress::default();
     let id = view.drain.clone();
-    // Ask now, because the agent may exit when the drain ends.
+    // Fetch the balancers now, because the agent may exit when the drain ends.
     let balancers = node.balancers().await;
     loop {
         if !json {

@@ -24,7 +24,8 @@ use crate::import::plan::{self, Change, InvalidEntries};
 use crate::import::retentions::Retentions;
 use crate::import::{self, Source};
 
-/// Far more than the cameras that fit in the fleet settings.
+/// The size limit for an imported file. It is far more than needed for the number of cameras that fit in the fleet
+/// settings.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// The number of additions of one kind that are listed without `--dry-run`.
@@ -121,7 +122,8 @@ impl Import {
             let ((), rollout) = change(&api, &format!("imported {name}"), edit).await?;
             print_text(format!("Imported {file}. {rollout}\n"))?;
         }
-        // The retention must be in effect first, or MediaMTX would delete the links after five minutes.
+        // Link the old recordings only after the new retention is in effect. Otherwise MediaMTX would delete the links
+        // after five minutes.
         print_text(
             recordings
                 .link()
@@ -148,7 +150,8 @@ impl Import {
         let mut changes = plan::apply(source, document)?;
         let mut notes = Vec::from_iter(before.warning(&Retentions::of(document)));
         if was_open {
-            // As with `user add`, the first users must not lock out clients that have no credentials yet.
+            // Keep the fleet open to anonymous clients, as `user add` does. Adding the first users must not lock out
+            // clients that have no credentials yet.
             *item_at(document, "access.open")? = value(true);
             notes.push(
                 "The fleet still accepts clients without credentials. Run `mtxfleet require-auth` to require authentication."
@@ -170,7 +173,8 @@ impl Import {
         Ok(Outcome { changes, notes })
     }
 
-    /// Agents require `access.balancers` as soon as a user has networks, even if the list is empty.
+    /// Adds `access.balancers` to the settings. Agents require that key as soon as any user is limited to networks,
+    /// even if the list of balancers is empty.
     fn add_balancers(&self, document: &mut DocumentMut) -> anyhow::Result<Option<Change>> {
         let item = item_at(document, "access.balancers")?;
         let known: Vec<&str> = item.as_array().into_iter().flatten().filter_map(|address| address.as_str()).collect();

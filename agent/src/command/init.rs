@@ -150,8 +150,8 @@ impl Init {
         );
         let secrets = secrets(&mut settings, &dir, is_new_fleet)?;
         if is_new_fleet && !open && restored.is_none() {
-            // Invited nodes get this key before they receive the fleet settings, so that their MediaMTX starts in
-            // strict mode.
+            // Set the key in `agent.toml`, so that invited nodes get it before they receive the fleet settings. Their
+            // MediaMTX then starts in strict mode.
             settings.set_default("cluster.starts_strict", true)?;
         }
         let first = match &restored {
@@ -335,8 +335,8 @@ fn complete(settings: &mut InitKeys, second_role: Option<&str>, has_units: bool)
     Ok(())
 }
 
-/// Returns true on AWS, where the agent reads its identity from instance metadata at each start. An identity in the
-/// file would fit only one instance, and AWS may reassign its address.
+/// Returns true on AWS, where the agent reads its node name and address from the instance metadata at each start.
+/// Values in the file would fit only one instance, and AWS may reassign that instance's address.
 fn uses_instance_metadata(settings: &InitKeys) -> bool {
     settings.text("cloud.driver") == Some("aws")
 }

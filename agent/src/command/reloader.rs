@@ -109,8 +109,9 @@ impl Reloader {
         })
     }
 
-    /// Returns true if a restart would interrupt no stream and would load the same configuration. It would load a
-    /// different one if the latest fleet settings are not on disk yet.
+    /// Returns true if the agent can restart safely. That is the case if no stream passes through the agent, and a
+    /// restart would load the same configuration as `new`. A restart would load a different one if the latest fleet
+    /// settings are not on disk yet.
     async fn is_safe_to_start(&self, new: &Config) -> bool {
         !self.resolver.as_ref().is_some_and(|resolver| resolver.carries_streams())
             && self.read(Config::load_with_machine).await.is_ok_and(|on_startup| on_startup.values == new.values)

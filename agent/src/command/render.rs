@@ -124,7 +124,8 @@ impl Render {
             Target::Mediamtx(mediamtx) => {
                 let path = mediamtx.config.clone();
                 let (text, mut config) = as_owner_of(&path, || mediamtx.load_and_render())?;
-                // Root must not run a program that the agent's account could have chosen.
+                // If the agent's account controls the configuration file, ignore the program that the file names. Root
+                // must not run a program that this account could have chosen.
                 if Owner::of(&path).is_some() {
                     "mediamtx".clone_into(&mut config.mediamtx.rendered.program);
                 }

@@ -26,7 +26,7 @@ impl Ended {
         let deadline = Instant::now() + TIMEOUT;
         let ask = async |agent: Api| {
             let mut view: RevocationsView = agent.with_token(Method::GET, "/v1/revocations").await?;
-            // Ages are compared, because the agent's clock may differ from this machine's.
+            // Compare ages instead of timestamps, because the agent's clock may differ from this machine's.
             view.ended.retain(|ended| {
                 view.at.since(ended.at) <= began.elapsed() && user.is_none_or(|user| user == ended.user)
             });
@@ -67,7 +67,8 @@ impl std::fmt::Display for Ended {
     }
 }
 
-/// A client of a balancer can be reported twice: by the balancer, and by the node that the balancer was connected to.
+/// Counts the clients whose sessions were ended. A client of a balancer can be reported twice: by the balancer, and by
+/// the node that the balancer was connected to.
 fn count_clients(ended: &[&EndedSession]) -> usize {
     let (cameras, viewers): (Vec<&EndedSession>, Vec<&EndedSession>) =
         ended.iter().partition(|session| session.publishes);

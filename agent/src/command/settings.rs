@@ -124,7 +124,8 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
     }
 }
 
-/// The agent keeps the section. This only tells the operator.
+/// Tells the operator if the current `[access]` section stays in effect because `new` has none. The agent is what keeps
+/// the section, and this function only prints a note.
 fn note_kept_access(current: &str, new: &str) {
     if closed::keep_closed(current, new.to_owned()) != new {
         eprintln!(

@@ -11,7 +11,7 @@ use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
 use super::api::{Api, live_members};
 
-/// How many times a change is attempted when it conflicts with concurrent changes.
+/// The maximum number of attempts to make a change that keeps conflicting with concurrent changes.
 const MAX_ATTEMPTS: usize = 8;
 /// How long to wait for all nodes to apply a change. A change reaches 30 nodes within 5 s.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +43,8 @@ pub async fn change<T>(
         let Some(made) = submit(api, &current.text, &request).await? else { continue };
         match wait_for_rollout(api, &made.version).await? {
             Some(rollout) => return Ok((result, rollout)),
-            // A simultaneous change on another node won. The next attempt marks this version as resolved.
+            // A simultaneous change on another node overrode this version. Try again, and mark this version as resolved
+            // in the next attempt.
             None => settles.push(made.version),
         }
     }

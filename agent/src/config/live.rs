@@ -5,8 +5,9 @@ use super::overlay::is_within;
 use super::{Config, InventorySource};
 use crate::node::health::faults::HealthSettings;
 
-/// Keys that set the node's identity and the listen addresses of the agent and MediaMTX. The agent might fail to start
-/// with new values, so it never restarts itself for these keys.
+/// The keys that take effect only when an operator restarts the agent. They set the node's identity and the listen
+/// addresses of the agent and MediaMTX. The agent might fail to start with new values, so it never restarts itself for
+/// them.
 pub const MANUAL_RESTART_KEYS: [&str; 15] = [
     "node",
     "cluster.name",

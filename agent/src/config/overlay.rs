@@ -45,12 +45,12 @@ pub const FLEET_KEYS: [&str; 31] = [
     "webhook",
 ];
 
-/// This section comes entirely from the node's file or entirely from the fleet settings. Merging the two could grant
-/// access that neither intended.
+/// The section that is never merged. It comes entirely from the node's file or entirely from the fleet settings,
+/// because merging the two could grant access that neither intended.
 const UNMERGED_SECTION: &str = "access";
 
-/// Pads the fleet settings so that all of their byte offsets exceed the length of `own`. The reader uses an offset to
-/// tell which text an error is in.
+/// Prepends padding to the fleet settings, so that all byte offsets in them exceed the length of `own`, the node's own
+/// file. The configuration reader can then tell from an error's offset which of the two texts contains the error.
 pub(super) fn pad_after(own: &str, fleet_settings: &str) -> String {
     format!("{:1$}\n{fleet_settings}", "", own.len())
 }

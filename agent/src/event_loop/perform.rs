@@ -15,12 +15,12 @@ use crate::node::effect::Effect;
 use crate::node::event::Event;
 
 impl EventLoop {
-    /// Performs the effects in order. The node lists persistence first, so state reaches the disk before anything acts
-    /// on it.
+    /// Performs the effects in order. The node puts the effects that save state first, so that state reaches the disk
+    /// before anything acts on it.
     ///
-    /// Gossiping the drain's progress is the exception. Hundreds of workers may report together, so their reports are
-    /// saved in one write at the next tick. If the agent is killed before that, it asks the workers again. At worst the
-    /// drain record lacks their counters.
+    /// The drain's progress is the exception, and is gossiped before it is saved. Hundreds of workers may report
+    /// together, so their reports are saved in one write at the next tick. If the agent is killed before that write, it
+    /// asks the workers to report again after it restarts. At worst, the drain record lacks their counters.
     pub(super) async fn perform(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             if !matches!(effect, Effect::Persist(_) | Effect::Publish(OwnReport::Drain(_))) {

@@ -17,7 +17,8 @@ pub struct CameraEntry {
     /// Where the file defines the camera, such as `line 7`.
     pub place: String,
     pub name: String,
-    /// The keys that the file decides. `None` removes a key. An existing camera keeps all other keys.
+    /// The keys that the imported file sets. A value of `None` removes the key. An existing camera keeps all keys that
+    /// are not listed.
     pub fields: Vec<(&'static str, Option<Value>)>,
 }
 

@@ -141,7 +141,8 @@ fn updated(old: &Table, entry: &CameraEntry) -> Result<Table, Vec<String>> {
     Ok(new)
 }
 
-/// The agent checks the ranges. This check exists so that the most common mistake is reported with its line.
+/// Checks that the recording keys are valid durations. The agent checks their ranges later. This check exists so that
+/// the most common mistake is reported with its line in the imported file.
 fn check_durations(table: Table) -> Result<Table, Vec<String>> {
     let problem = |key: &&str| {
         let duration = text(&table, key).filter(|duration| *duration != "forever")?;
@@ -208,7 +209,8 @@ fn describe_user(user: &UserEntry) -> String {
     format!("may {}{from}", describe_permissions(&user.permissions))
 }
 
-/// Builds a user's table. A hash in `old` that matches the password is reused, because a new hash has a new salt.
+/// Builds a user's table. If a hash in `old` matches the password, it is reused. A new hash would have a new salt, so
+/// the user would appear to have changed.
 fn user_table(user: &UserEntry, old: &[Table]) -> anyhow::Result<Table> {
     let mut table = Table::new();
     if let Some((name, secret)) = &user.credentials {

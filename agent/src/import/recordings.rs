@@ -132,8 +132,11 @@ pub fn link(segment: &Segment, recording_dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// Opens `path`, and creates its missing parts for the account that owns their parent, which is MediaMTX's. Links below
-/// `trusted` are not followed, because that account could otherwise make root write anywhere.
+/// Opens the directory `path`, and creates any missing directories on the way. New directories get the owner of the
+/// existing parent, which is MediaMTX's account.
+///
+/// Symbolic links below `trusted` are not followed, because MediaMTX's account could otherwise make root write
+/// anywhere.
 fn open_directory(path: &Path, trusted: &Path) -> io::Result<OwnedFd> {
     let base = trusted.ancestors().find(|ancestor| ancestor.is_dir()).ok_or(io::ErrorKind::NotFound)?;
     let base_file = File::open(base)?;

@@ -8,7 +8,8 @@ use toml_edit::{DocumentMut, Item};
 use super::abbreviate;
 use crate::config::units;
 
-/// The retention of each camera that has an override, and under `None` that of all others.
+/// The retention of each camera that has an override, keyed by camera name. The key `None` holds the retention of all
+/// other cameras.
 pub struct Retentions(HashMap<Option<String>, Duration>);
 
 impl Retentions {

@@ -60,7 +60,8 @@ fn find_table(text: &str) -> Result<(Vec<Row>, Header), String> {
             Err(error) => errors.push(error),
         }
     }
-    // With the wrong separator, a row can look like a name and a URL without a header.
+    // If any separator produced an error, discard the tables that have no header. With the wrong separator, a row can
+    // look like a headerless pair of name and URL.
     tables.retain(|(_, header)| header.row.is_some() || errors.is_empty());
     let best = tables.into_iter().rev().max_by_key(|(_, header)| (header.row.is_some(), header.columns.len()));
     best.ok_or_else(|| {

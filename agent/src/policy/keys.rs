@@ -14,8 +14,8 @@ pub(crate) struct Key {
     field: Field,
 }
 
-/// The location of a key's value in a policy, and its allowed range in an agent's configuration. A simulated policy may
-/// use any value that [`Policy::errors`] accepts.
+/// Where a key's value is stored in a `Policy`, and the range that an agent's configuration allows for it. A simulated
+/// policy may use any value that [`Policy::errors`] accepts.
 enum Field {
     Nodes(fn(&mut Policy) -> &mut u32),
     /// A node count, where 0 means no limit.

@@ -222,7 +222,7 @@ impl Simulate {
                 errors.extend(keys::set(&mut policy, key, &text).err());
             }
         }
-        // Real agents measure the lead time, so assume that the policy knows the simulated value.
+        // Real agents measure how long a launch takes (the lead time), so give the policy the simulated value.
         policy.lead.assumed = self.lead.unwrap_or(policy.lead.assumed);
         for set in &self.set {
             match set.split_once('=') {

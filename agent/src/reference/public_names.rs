@@ -65,7 +65,8 @@ fn released_names_still_exist() {
     let file = repository().join("tests/data/released/public-names.txt");
     let text = std::fs::read_to_string(&file).expect("the list of released names is readable");
 
-    // A type is identified by its serialized names, because its Rust name may change. It may gain names but not lose any.
+    // Match a type by its serialized names, because its Rust name may change. A type may gain serialized names, but
+    // must not lose any.
     let exists = |line: &&str| match line.strip_prefix("serialized ") {
         Some(names) => types.iter().any(|current| names.split(' ').all(|name| current.contains(name))),
         None => interface.contains(*line),

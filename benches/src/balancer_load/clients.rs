@@ -19,12 +19,13 @@ pub const SDP: &str = "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=camera\r\nc=IN IP4 0
 
 const PAYLOAD_BYTES: usize = 1_300;
 
-/// Two hexadecimal numbers of 16 digits, which cannot form a start code.
+/// The length of the trailer at the end of each frame. It holds the frame's number and send time as 16 hexadecimal
+/// digits each, which cannot form an H.264 start code.
 const TRAILER_BYTES: usize = 32;
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// A viewer that has no keyframe after this time counts with this time.
+/// A viewer that has received no keyframe after this time is recorded as having taken this long.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -33,7 +34,7 @@ static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 pub struct Video {
     pub bits_per_second: usize,
     pub frames_per_second: u32,
-    /// In frames.
+    /// The keyframe interval in frames.
     pub keyframe_interval: u32,
 }
 

@@ -1,5 +1,5 @@
-//! The least that a balancer needs from a fleet: an agent that lists two nodes, and one RTSP server that plays both
-//! roles. The server copies each publisher's packets to the readers of its path.
+//! A minimal mock fleet for a balancer. It has an agent that lists two nodes, and one RTSP server that acts as both the
+//! ingestion and the distribution node. The server copies each publisher's packets to the readers of the same path.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use super::clients::{Link, SDP, header};
 
-/// A reader that is this many reads behind its publisher is disconnected.
+/// A reader is disconnected if it falls this many socket reads behind its publisher.
 const MAX_BACKLOG: usize = 256;
 
 type Paths = Arc<Mutex<HashMap<String, broadcast::Sender<Bytes>>>>;

@@ -10,7 +10,7 @@ use mtxfleet_leader::{Fleet, OwnReport};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{Bitrate, ClusterName, Liveness, LoadReport, NodeFacts, NodeId, Role, ServerHealth, UnixMillis};
 
-/// The agent's default value.
+/// The failure detector's `dead_after`, set to the agent's default value.
 const DEAD_AFTER: Duration = Duration::from_secs(4);
 const INTERVAL: Duration = Duration::from_millis(200);
 

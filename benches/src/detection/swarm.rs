@@ -102,7 +102,8 @@ impl Swarm {
         }
         let mut outcome: BTreeMap<(String, usize), f64> = BTreeMap::new();
         let others = || (0..self.alive.len()).filter(move |other| *other != victim);
-        // A member that wrongly suspected the victim just before the crash does not report it again.
+        // A member that already suspected the victim just before the crash will not report the suspicion again, so
+        // count it as suspecting at time 0.
         for other in others().filter(|other| !self.alive[*other].contains(&name(victim))) {
             eprintln!("{} suspected {} before it crashed", name(other), name(victim));
             outcome.insert(("silent".to_owned(), other), 0.0);

@@ -2,8 +2,9 @@
 //! Redis.
 //!
 //! The chosen node has the lowest name among the live, eligible nodes of its role. It must reach a majority of the last
-//! known members, and none of them may reach Redis or see a lease. Both sides of a partition cannot have a majority. If
-//! two nodes on one side briefly both consider themselves chosen, they request the same absolute size.
+//! known members, and none of those members may reach Redis or see a lease. At most one side of a partition can have a
+//! majority. If two nodes on the same side briefly both consider themselves chosen, that is harmless, because they
+//! request the same absolute size.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use mtxfleet_wire::{Mono, NodeId, NodeState, Role};
 
 use super::Neighbour;
 
-/// Redis must be unreachable for this many TTLs. Until then, a lease that this node does not know about may still be
-/// valid.
+/// The number of lease TTLs for which Redis must be unreachable before a node may grow the cluster without it. Until
+/// then, a lease that this node does not know about may still be valid.
 const UNREACHABLE_TTLS: u32 = 2;
 
 /// The maximum number of members remembered. It is far above any real fleet size, and only prevents unbounded growth
@@ -46,11 +47,11 @@ pub(super) struct Quorum {
     silent: Option<(Mono, Mono)>,
     /// When gossip was last sampled.
     sampled_at: Mono,
-    /// Since when every sample has found a majority. One sample is not enough, because other nodes can still relay old
-    /// heartbeats of a dead node.
+    /// The time since which every gossip sample has shown a majority of the members as reachable. One sample is not
+    /// enough, because other nodes can still relay old heartbeats of a dead node.
     majority_since: Option<Mono>,
-    /// The members in service when the registry was last read. An agent that starts inside a gossip partition uses this
-    /// list to see that it lacks a majority.
+    /// The members that were in service when the registry was last read. An agent that starts inside a network
+    /// partition uses this list to see that it lacks a majority.
     registered: Option<BTreeSet<NodeId>>,
     /// The members known when Redis was last reachable, plus those that have joined since. This node is not included.
     known: BTreeSet<NodeId>,

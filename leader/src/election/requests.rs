@@ -19,12 +19,12 @@ pub struct LeaseRequest {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseOperation {
-    /// Acquires the lease with an epoch above `floor`, if the lease is free or invalid. If this run already holds it
-    /// with such an epoch because an earlier response was lost, that lease is returned.
+    /// Acquires the lease with an epoch above `floor`, if the lease is free or invalid. If this agent process already
+    /// holds the lease with such an epoch because an earlier response was lost, that lease is returned.
     Take { floor: u64 },
-    /// Extends the lease by one TTL, if this run holds it with this epoch.
+    /// Extends the lease by one TTL, if this agent process holds it with this epoch.
     Renew { epoch: u64 },
-    /// Releases the lease, if this run holds it with this epoch.
+    /// Releases the lease, if this agent process holds it with this epoch.
     Release { epoch: u64 },
 }
 
@@ -39,15 +39,15 @@ pub enum LeaseResponse {
     /// A `Take` or `Renew` succeeded.
     Granted {
         epoch: u64,
-        /// How long the holder must wait before acting. After a recent failover, restart or flush, Redis may have lost
-        /// a lease that another node still relies on. This is always zero for `Renew`.
+        /// How long the new lease holder must wait before acting. After a recent failover, restart or flush, Redis may
+        /// have lost a lease that another node still relies on. This is always zero for `Renew`.
         wait: Duration,
     },
     /// A `Take` failed because another node holds the lease, which expires within `left`.
     Held { by: LeaseHolder, left: Duration },
     /// A `Renew` failed because the lease has expired, belongs to another node, or predates a Redis failover.
     Lost,
-    /// The response to `Release`. This run no longer holds the lease.
+    /// The response to `Release`. This agent process no longer holds the lease.
     Released,
     /// The lease was granted but did not reach the required number of replicas. The holder must not act on a new lease,
     /// and must not assume that a renewal extended an existing one.

@@ -57,10 +57,11 @@ pub enum Reason {
     AtMin { min: u32 },
     #[error("at the maximum of {max}, but {wanted} are needed; raise max")]
     AtMax { max: u32, wanted: u32 },
-    /// The load needs more nodes, but has not done so for the whole up window.
+    /// The load needs more nodes, but has not yet needed them for the whole scale-up window.
     #[error("waiting {} s more for the scale-up window", .remaining.as_secs_f64().ceil())]
     UpWindow { remaining: Duration },
-    /// The load needs fewer nodes, but the down window is not full yet or contains a higher demand.
+    /// The load needs fewer nodes now. However, the scale-down window has not fully elapsed, or the demand was higher
+    /// at some point within it.
     #[error(fmt = down_window)]
     DownWindow { remaining: Duration, highest: u32 },
     #[error("launching {step} of {}, limited by grow_step", counted(.wanted, "node"))]
@@ -131,8 +132,8 @@ fn percent(share: f64) -> f64 {
 pub struct Decision {
     /// The snapshot on which the decision was based.
     pub inputs: Snapshot,
-    /// The number of nodes that the current load requires, limited to the policy's range. Windows and step limits are
-    /// not applied.
+    /// The number of nodes that the current load requires, limited to the policy's range. The scale-up and scale-down
+    /// windows and the step limits are not applied to it.
     pub wanted: u32,
     pub rule: Rule,
     pub outcome: Outcome,

@@ -58,9 +58,10 @@ pub struct MetricRule {
 /// Settings for the linear forecast of the load at the time when a node launched now will be ready.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Lead {
-    /// The time from launch to first reader. It is used until the cluster has measured its own launches.
+    /// The assumed time from a node's launch until its first reader. It is used until the cluster has measured its own
+    /// launches.
     pub assumed: Duration,
-    /// The age of a metric at the time of the decision.
+    /// How old a metric is assumed to be when the scaling decision is made.
     pub lag: Duration,
     /// The factor applied to the forecast growth. 0 disables the forecast.
     pub gain: f64,

@@ -65,8 +65,8 @@ pub struct Load {
     pub known: f64,
     /// The number of nodes that may have load but did not report it.
     pub missing: u32,
-    /// The part of `known` that unresponsive nodes last reported. Their readers may already be counted on other nodes,
-    /// so this load does not cause growth. It does prevent shrinking.
+    /// The part of `known` that unresponsive nodes last reported. Their readers may already have reconnected and be
+    /// counted on other nodes. This load therefore never makes the cluster grow, but it does prevent shrinking.
     pub uncertain: f64,
     /// The part of `known` that is on draining nodes.
     pub draining: f64,
@@ -81,8 +81,8 @@ pub struct Snapshot {
     /// The number of draining nodes that can still be returned to service.
     pub cancellable: u32,
     pub unhealthy: u32,
-    /// The number of nodes that became unhealthy only recently. They still count towards the size, and their load is
-    /// unknown.
+    /// The number of nodes that became unhealthy only recently. They still count towards the cluster's size, and their
+    /// load is unknown.
     pub recently_unhealthy: u32,
     /// The total load for each metric of the policy. It includes the load of draining nodes, because other nodes must
     /// take it over.

@@ -670,8 +670,8 @@ fn every_plan_respects_the_active_schedules() {
     assert!(sizes.iter().any(|serving| *serving < 6) && sizes.iter().any(|serving| *serving > 9), "and outside of it");
 }
 
-/// The target is a cloud call within 1 s of the end of the up window. The pure logic samples twice a second and may use
-/// at most two samples of that time.
+/// The goal is to call the cloud within 1 s after the scale-up window ends. The engine samples twice a second, so it
+/// may take at most two samples to decide.
 #[test]
 fn growth_is_decided_at_the_first_sample_after_the_up_window() {
     let interval = Duration::from_millis(500);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mtxfleet_wire::Mono;
 
-/// The minimum time between stored samples. Closer samples are too correlated to distinguish noise from growth. The
-/// default policy was tuned on traces with this step.
+/// The minimum time between stored samples. Samples that are closer together are too correlated to distinguish noise
+/// from growth. The default policy was tuned on load traces with this interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The minimum number of samples needed to fit a line.
@@ -44,7 +44,8 @@ impl Trend {
     }
 
     /// Adds a sample. `upper_bound` is the load including its uncertain part, and is used as the initial peak. If the
-    /// engine starts while readers are being disconnected, this keeps their return from looking like growth.
+    /// engine starts while readers are being disconnected, that higher peak keeps their reconnection from looking like
+    /// growth.
     pub fn push(&mut self, now: Mono, load: f64, upper_bound: f64) {
         let since_seen = |at: &Mono| now.since(*at);
         while self.samples.front().is_some_and(|old| since_seen(&old.at) > self.window)
@@ -64,10 +65,12 @@ impl Trend {
         self.samples.clear();
     }
 
-    /// Returns the growth per second, minus `noise` standard errors of the slope, and never less than 0.
+    /// Returns the load's growth per second, minus `noise` standard errors of the slope. The result is never less than
+    /// 0.
     ///
-    /// Both the load and its recent peak must grow. Reconnecting viewers raise the load but not the peak. A short
-    /// spike, such as workers reading from two nodes while they move, raises the peak but hardly changes the load.
+    /// Growth counts only if both the load and its recent peak are rising. Reconnecting viewers raise the load but not
+    /// the peak. A short spike, such as workers reading from two nodes while they move, raises the peak but hardly
+    /// changes the load.
     pub fn growth(&self, noise: f64) -> f64 {
         let (Some(first), Some(last)) = (self.samples.front(), self.samples.back()) else { return 0.0 };
         let is_short = self.samples.len() < MAX_SAMPLES && last.at.since(first.at) < self.window / 2;

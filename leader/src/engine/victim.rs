@@ -37,8 +37,8 @@ pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
         let zones = zones(nodes.iter().filter(|node| !gone.contains(&&node.node)));
         let newest = left.iter().map(|node| parts(&node.version)).max().unwrap_or_default();
         let Some(best) = left.iter().copied().min_by_key(|node| {
-            // An outdated orchestrator is chosen after the other outdated nodes, but before any node that is up to
-            // date.
+            // The orchestrator's own node is normally chosen last. If it is marked for replacement (`outdated`), it is
+            // chosen after the other outdated nodes, but before any node that is up to date.
             let late = node.orchestrating && !node.outdated || node.condition == Condition::Launching;
             let healthy = node.condition != Condition::Unhealthy;
             (

@@ -17,8 +17,8 @@ use crate::Member;
 /// recover or are declared dead within this time.
 pub(crate) const UNHEALTHY_GRACE: Duration = Duration::from_secs(15);
 
-/// Whether at least two nodes, and at least half of the cluster, appear dead. That suggests a network partition, which
-/// looks the same from both sides, so the failure detector is not trusted.
+/// Whether at least two nodes, and at least half of the cluster, appear dead. That suggests a network partition, in
+/// which each side sees the other as dead. The failure detector is then not trusted.
 pub const fn looks_partitioned(dead: usize, of: usize) -> bool {
     dead >= 2 && dead * 2 >= of
 }

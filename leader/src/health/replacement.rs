@@ -60,8 +60,9 @@ impl Default for ReplaceSettings {
 pub enum ReplaceReason {
     /// The node stopped responding, and another node has confirmed it.
     Dead { node: NodeId },
-    /// The agent has exhausted its recovery attempts. If `serves` is true, the node is drained first, because its
-    /// readers still receive frames or it holds recordings that have not been archived.
+    /// The node's agent has exhausted its recovery attempts. If `serves` is true, the node is drained before it is
+    /// replaced. That is the case if its readers still receive frames, or it holds recordings that have not been
+    /// archived.
     NeedsReplacement { node: NodeId, faults: Vec<HealthFault>, serves: bool },
     /// The instance is running, but its agent has not joined the fleet.
     NeverJoined { seconds: u64 },
@@ -133,7 +134,7 @@ impl Replacements {
         self.replace.iter().filter(|(_, reason)| !reason.drains_first()).map(|(instance, _)| instance.clone()).collect()
     }
 
-    /// Returns notes for the decision log. `leaderless` is the role, if it has no nodes left.
+    /// Returns notes for the decision log. `leaderless` names the role if that role has no nodes left.
     pub fn notes(&self, leaderless: Option<Role>) -> Vec<Note> {
         let replaced = |(instance, why): (&InstanceId, &ReplaceReason)| Note::Replaced {
             instance: instance.clone(),
@@ -188,11 +189,12 @@ impl Replacer {
         }
     }
 
-    /// Records the replacements that other orchestrators of the role have reported, including dead ones. Call this on
-    /// every update. The first report of a replacement fixes its expiry on this node's clock.
+    /// Records the replacements that the role's other orchestrators have reported, including orchestrators that are now
+    /// dead. Call this on every update.
     ///
-    /// Each report is paired with the time when this node first received it, because a dead node's last report stays in
-    /// gossip unchanged and must not be counted again.
+    /// A replacement counts against the limit until an expiry time, which is set on this node's clock when the
+    /// replacement is first reported. Each report is paired with the time when this node first received it, because a
+    /// dead node's last report stays in gossip unchanged and must not be counted again.
     pub fn record_peer_requests<'a>(&mut self, now: Mono, reports: impl IntoIterator<Item = (Mono, &'a [Replaced])>) {
         self.requested_by_peers.retain(|_, until| *until > now);
         for (received_at, report) in reports {
@@ -206,8 +208,8 @@ impl Replacer {
         }
     }
 
-    /// Returns this node's own recent requests, for its health report. Requests from other nodes are not repeated, or
-    /// they would never expire.
+    /// Returns this node's own recent replacement requests, for its health report. Requests from other nodes are left
+    /// out, because they would never expire if nodes kept repeating each other's reports.
     pub fn recent_requests(&self, now: Mono) -> Vec<Replaced> {
         let recent = self.requested.iter().filter(|(_, requested)| now.since(**requested) < self.settings.window);
         let to_report = |(instance, requested): (&InstanceId, &Mono)| Replaced {
@@ -239,7 +241,8 @@ impl Replacer {
             let never_joined = self.never_joined(members, group);
             let unidentified = without_known_instance(&mine, group);
             without_agent = never_joined.iter().filter(|instance| !self.is_requested(&instance.id)).count();
-            // Each live node with an unknown instance ID accounts for one of these instances.
+            // A live node that does not report its instance ID may be running on one of these instances. Subtract one
+            // instance for each such node.
             without_agent = without_agent.saturating_sub(unidentified.len());
             without_instance = unidentified.first().map(|node| Postponed::MayBelongTo { node: (*node).clone() });
             wanted.extend(never_joined.into_iter().map(|instance| {
@@ -338,8 +341,8 @@ impl Replacer {
     fn rate_limit(&self, instance: &InstanceId) -> Option<Postponed> {
         let at_most = self.settings.max_replacements;
         let lately = (self.requested.len() + self.requested_by_peers.len()) as u32;
-        // The limit does not apply to replacements that are already in progress. This node or its successor repeats
-        // them until the instance is gone.
+        // The limit does not apply to a replacement that has already been requested. This node, or the next
+        // orchestrator, repeats that request until the instance is gone.
         (!self.is_requested(instance) && lately >= at_most).then_some(Postponed::Storm { lately, at_most })
     }
 
@@ -401,16 +404,17 @@ fn without_known_instance<'a>(mine: &[AssessedMember<'a>], group: &Group) -> Vec
     mine.iter().filter(is_unidentified).map(AssessedMember::node).collect()
 }
 
-/// Returns the reason to replace a member, if any. A drained node terminates itself and is not replaced, unless it
-/// asked for replacement. That request remains valid after the node dies.
+/// Returns the reason to replace a member, if there is one. A drained node terminates its own instance and is not
+/// replaced, unless it has asked to be replaced. That request remains valid after the node dies.
 fn replace_reason(seen: &AssessedMember<'_>) -> Option<ReplaceReason> {
     let drained = seen.member.is_in(NodeState::Offline);
     let requesting = seen.member.health().filter(|health| health.needs_replacement);
     let node = seen.node().clone();
     match seen.liveness {
         Liveness::Dead if !drained || requesting.is_some() => Some(ReplaceReason::Dead { node }),
-        // A full disk is the likely fault here, and replacing the instance would discard what is on it. The node does
-        // not count as serving, so another one is launched alongside it.
+        // Do not replace a live node that holds recordings which must be kept. Its likely fault is a full disk, and
+        // replacing the instance would discard those recordings. The node does not count as serving, so another node is
+        // launched alongside it.
         Liveness::Alive if seen.load().and_then(|load| load.recording.as_ref()?.kept.as_ref()).is_some() => None,
         Liveness::Alive => {
             let faults = requesting?.faults.clone();

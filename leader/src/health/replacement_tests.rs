@@ -264,7 +264,8 @@ fn instance_that_may_belong_to_an_unidentified_node_is_kept() {
     assert_eq!(replaced(&result), Vec::<&str>::new());
     assert_eq!(result.held["i-c"].1, Postponed::MayBelongTo { node: id("c") });
 
-    // Once the cloud links the node to its instance, another instance without an agent is an orphan.
+    // Once the cloud reports which instance node `c` runs on, another instance without an agent can no longer belong to
+    // `c`, and counts as an orphan.
     group.instances[2].node = Some(id("c"));
     group.instances.push(instance("mute", 10_000));
     evaluate(&mut replacer, 61, &members, Some(&group));

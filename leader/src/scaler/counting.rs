@@ -10,11 +10,11 @@ use crate::Note;
 use crate::cloud::Group;
 use crate::engine::{Condition, NodeView};
 
-/// An instance still counts as launching for this long, plus one poll interval, after its boot deadline. By then the
-/// orchestrator has decided whether to replace it.
+/// How long an instance still counts as launching after its boot deadline, in addition to one poll interval. By then
+/// the orchestrator has decided whether to replace the instance.
 const REPLACEMENT_DECISION_GRACE: Duration = Duration::from_secs(20);
 
-/// A drained node that has not terminated its instance after this long is assumed to keep it.
+/// If a drained node has not terminated its instance after this long, the instance is assumed to stay in the group.
 const SELF_TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl GroupScaler {
@@ -27,7 +27,8 @@ impl GroupScaler {
         let missing = self.pending(now, group) + self.reserved_slots();
         let missing = std::iter::repeat_n(String::new(), missing as usize);
         let view = |(number, zone): (usize, String)| NodeView {
-            // This placeholder name belongs to no agent. The node is marked as protected, so no plan names it.
+            // This placeholder name belongs to no agent. The placeholder is marked as protected, so that no plan
+            // chooses it for a drain.
             node: NodeId::new(format!("launching-{}", number + 1)).expect("letters, a dash and a number are valid"),
             condition: Condition::Launching,
             silent: false,
@@ -53,9 +54,9 @@ impl GroupScaler {
         let counted = goal.members.iter().filter(|seat| seat.counted).count() + self.launching(now, &known).len();
         let missing = goal.size.saturating_sub(counted as u32);
         if missing > 0 {
-            // A drained node decrements the desired size when it terminates, which may have happened since this
-            // listing. Counting it could launch one instance too many. Leaving it out launches one too few at worst,
-            // until the next listing.
+            // A drained node lowers the group's desired size when it terminates its instance, which may have happened
+            // since this listing. Counting that instance could launch one instance too many. Leaving it out launches
+            // one too few at worst, and only until the next listing.
             let ends = |id: &InstanceId| {
                 self.drained.get(id).is_some_and(|since| now.since(*since) < SELF_TERMINATION_TIMEOUT)
             };
@@ -67,9 +68,9 @@ impl GroupScaler {
             goal.members.iter().any(|seat| seat.instance.as_ref() == Some(id) && !seat.counted && !seat.serves)
         };
         let staying = group.present().filter(|instance| !leaves(&instance.id)).count() as u32;
-        // Adopt instances that were launched without a request if the load needs all of them, or if the desired size is
-        // at the minimum so that none could be drained. A temporary surplus, such as during an instance refresh, is not
-        // adopted.
+        // The group can have more instances than its desired size. Raise the desired size to include them if the load
+        // needs all of them. Also do so if the desired size is at the group's minimum, because none of them could be
+        // drained otherwise. Any other surplus, such as during an instance refresh, is left alone.
         let adopted = staying > group.desired && (goal.load_wants >= staying || group.desired <= group.min);
         adopted.then_some(staying)
     }
@@ -91,9 +92,9 @@ impl GroupScaler {
         self.listed.as_ref().map_or(0, |listing| self.outgoing.reserved_slots(&listing.group))
     }
 
-    /// Whether enough other nodes are serving or launching that `instance` needs no replacement. This happens if it was
-    /// unhealthy for so long that another node has already been launched. Returns `None` until a decision has been made
-    /// on the newest listing.
+    /// Whether enough other nodes are serving or launching that `instance` needs no replacement. This happens if
+    /// `instance` was unhealthy for so long that another node has already been launched. Returns `None` until a scaling
+    /// decision has been made on the newest listing.
     pub(super) fn is_already_replaced(&self, now: Mono, listing: &Listing, instance: &InstanceId) -> Option<bool> {
         if self.goal.is_none() {
             // Without scaling decisions, no substitute can have been launched.
@@ -109,8 +110,8 @@ impl GroupScaler {
         Some(there >= self.outgoing.size_for(instance)? && group.desired > group.min)
     }
 
-    /// Returns the number of desired instances that are not listed yet. Returns 0 after the boot deadline, so that a
-    /// cloud that launches nothing is not awaited forever.
+    /// Returns how many instances the group should have but does not list yet. Returns 0 after the boot deadline, so
+    /// that the scaler does not wait forever for a cloud that launches nothing.
     fn pending(&self, now: Mono, group: &Group) -> u32 {
         let waits = self.short_since.is_some_and(|since| now.since(since) < self.settings.boot_deadline);
         if waits { group.desired.saturating_sub(group.present().count() as u32) } else { 0 }

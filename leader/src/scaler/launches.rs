@@ -28,8 +28,8 @@ struct Launch {
     began: Mono,
     /// Whether the cloud reported the instance's age.
     age_reported: bool,
-    /// Whether the instance was seen before it served, so that the moment when it entered service can be measured.
-    /// `None` before the first sample.
+    /// Whether the instance was first seen before it started serving. Only then can the moment when it entered service
+    /// be measured. `None` before the first sample.
     watched: Option<bool>,
     times: LaunchTimes,
 }
@@ -48,8 +48,8 @@ impl Launches {
         for instance in &group.instances {
             // If the cloud reports no age, measure from the first listing.
             let age = instance.age.unwrap_or_default();
-            // Do not measure old instances. One may have served for days even if it is not serving now or has not been
-            // seen in gossip yet.
+            // Do not measure the launch time of an old instance. It may have served for days, even if it is not serving
+            // now or has not been seen in gossip yet.
             let is_new = age <= now.0 && age < boot_deadline;
             let times = LaunchTimes { instance: instance.id.clone(), joined: None, serving: None, first_reader: None };
             let new = Launch {

@@ -49,8 +49,8 @@ impl Outgoing {
         self.instances.get(instance).copied()
     }
 
-    /// Returns the number of instances that reserve a slot for their replacement. An instance that the cloud refuses to
-    /// terminate gets no replacement and reserves nothing.
+    /// Returns the number of instances that will be replaced, each of which reserves a slot in the group for its
+    /// replacement. An instance that the cloud refuses to terminate gets no replacement and is not counted.
     pub(super) fn reserved_slots(&self, group: &Group) -> u32 {
         let held = |id: &InstanceId| self.contains(id) && !self.refused.contains(id);
         group.present().filter(|instance| held(&instance.id)).count() as u32
@@ -67,8 +67,8 @@ impl Outgoing {
         self.terminated.retain(|id, _| group.instance(id).is_some());
     }
 
-    /// Returns the next instance to terminate. Returns `None` until the listing, taken at `listed`, is newer than the
-    /// previous termination.
+    /// Returns the next instance to terminate. `listed` is the time of the group's listing. Returns `None` unless that
+    /// listing is newer than the previous termination.
     pub(super) fn due(&self, now: Mono, group: &Group, listed: Mono) -> Option<&InstanceId> {
         if now < self.pause_until || self.terminated.values().any(|terminated| *terminated > listed) {
             return None;

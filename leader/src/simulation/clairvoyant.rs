@@ -3,11 +3,12 @@
 
 use super::{Outcome, Trace, World};
 
-/// Computes the cheapest schedule that is never over capacity.
+/// Computes the cheapest schedule of launches and drains that is never over capacity.
 ///
-/// Each node is treated as a layer, and layer n is needed whenever the load needs at least n nodes. A layer stays up
-/// through a gap if that is cheaper than a drain followed by a launch. Gaps are independent, so the total is optimal.
-/// Load above the maximum size is over capacity here too.
+/// Each node is considered separately: the nth node is needed whenever the load needs at least n nodes. The node keeps
+/// running through a period in which it is not needed if that is cheaper than a drain followed by a launch. These
+/// periods are independent, so the total is optimal. Load that exceeds the cluster's maximum size still counts as over
+/// capacity.
 pub fn run(trace: &Trace, world: &World) -> Outcome {
     let step = trace.step.as_secs_f64();
     let steps = |time: std::time::Duration| (time.as_secs_f64() / step).ceil() as usize;
@@ -21,7 +22,7 @@ pub fn run(trace: &Trace, world: &World) -> Outcome {
         for stretch in needed.chunk_by(|a, b| (*a < layer) == (*b < layer)) {
             let begin = end;
             end += stretch.len();
-            // Nodes that are needed from the first step are free to launch, as they are for every autoscaler.
+            // A node that is needed from the first step has no launch cost, as with every other autoscaler.
             let (was_needed, will_be_needed) = (begin > 0, end < needed.len());
             let is_bridged = was_needed && will_be_needed && stretch.len() <= lead + drain;
             if stretch[0] >= layer || is_bridged {

@@ -24,13 +24,15 @@ pub struct Frontier {
     pub points: Vec<Point>,
 }
 
-/// Over-capacity fractions below this are treated as equal. It is about one viewer-minute in a week with a thousand
-/// viewers.
+/// Two results count as equally good if both have less than this fraction of viewer-seconds over capacity. It is about
+/// one viewer-minute in a week with a thousand viewers.
 const NEGLIGIBLE_OVER: f64 = 1e-7;
 
-/// The engine's reserve values to sweep (see [`with_reserve`]). `TARGETS` holds the utilization targets for the other
-/// autoscalers. Both range from 20 % over capacity to none. The values are dense in the over-capacity region, because
-/// all autoscalers cost nearly the same there and interpolating between distant points would understate the cost.
+/// The values of `reserve` that are tried for mtxfleet's engine (see [`with_reserve`]). `TARGETS` holds the utilization
+/// targets that are tried for the other autoscalers.
+///
+/// Both lists range from 20 % over capacity to no overload. The values are dense in the over-capacity region, because
+/// all autoscalers cost nearly the same there, and interpolating between distant points would understate the cost.
 pub const RESERVES: [f64; 46] = [
     -1.4, -1.35, -1.3, -1.28, -1.26, -1.24, -1.22, -1.2, -1.18, -1.16, -1.14, -1.12, -1.1, -1.08, -1.06, -1.04, -1.02,
     -1.0, -0.9, -0.8, -0.7, -0.6, -0.5, -0.4, -0.3, -0.2, -0.1, -0.05, -0.02, -0.001, 0.0, 0.1, 0.2, 0.3, 0.5, 0.7,
@@ -41,15 +43,17 @@ pub const TARGETS: [f64; 36] = [
     1.0, 0.95, 0.9, 0.85, 0.8, 0.75, 0.7, 0.65, 0.6, 0.55, 0.5, 0.45, 0.4, 0.35, 0.3, 0.25,
 ];
 
-/// The largest shortfall, in nodes, that a negative reserve creates through `spare`. At this value, a node is added
-/// only if it would be half busy. Lower reserves also reduce `headroom`.
+/// The largest deliberate shortfall, in nodes, that a negative reserve causes by lowering `spare`. With this shortfall,
+/// a node is added only if it would be at least half busy. A reserve below -1 also lowers `headroom`.
 const HALF_A_NODE: f64 = 0.5;
 
-/// The maximum down window of a policy that deliberately runs over capacity.
+/// The maximum scale-down window of a policy that deliberately runs over capacity.
 const DOWN_WHEN_OVER: Duration = Duration::from_secs(120);
 
-/// The up window of a policy that deliberately runs over capacity is this duration times the over-capacity fraction. A
-/// short-lived crowd is not worth a launch and a drain. The value was tuned on weeks 1 to 3 of seeds 1 to 8.
+/// Sets the scale-up window of a policy that deliberately runs over capacity. The window is this duration multiplied by
+/// the fraction of the load that the policy leaves unserved.
+///
+/// A short-lived crowd is not worth a launch and a drain. The value was tuned on weeks 1 to 3 of seeds 1 to 8.
 const UP_WHEN_OVER: Duration = Duration::from_secs(6 * 3_600);
 
 /// Derives a policy from a single parameter, `reserve`, which is the spare capacity in nodes.
@@ -87,9 +91,11 @@ pub fn sweep(
 }
 
 impl Frontier {
-    /// Averages the frontiers of one autoscaler over several similar traces. On a single trace, one crowd can determine
-    /// the cost of the last 0.001 %. Returns `None` if the list is empty or the frontiers differ in autoscaler or
-    /// settings.
+    /// Averages the frontiers of one autoscaler over several similar traces. Returns `None` if the list is empty or the
+    /// frontiers differ in autoscaler or settings.
+    ///
+    /// A single trace is not enough, because one crowd of viewers can determine the cost of serving the last 0.001 % of
+    /// viewer-seconds.
     pub fn mean(frontiers: &[Self]) -> Option<Self> {
         let first = frontiers.first()?;
         let settings = |of: &Self| of.points.iter().map(|point| point.setting).collect::<Vec<_>>();
@@ -107,8 +113,10 @@ impl Frontier {
         Some(Self { points: first.points.iter().enumerate().map(point).collect(), ..first.clone() })
     }
 
-    /// Returns the lowest cost, and its setting, at which at most the fraction `over` is over capacity. It interpolates
-    /// between points, with the fraction on a logarithmic scale. Returns `None` if `over` is outside the swept range.
+    /// Returns the cheapest point at which at most the fraction `over` of viewer-seconds is over capacity.
+    ///
+    /// The result is interpolated between the measured points, with the fraction on a logarithmic scale. Returns `None`
+    /// if `over` is outside the range that the sweep covered.
     pub fn at(&self, over: f64) -> Option<Point> {
         let mut points = self.points.clone();
         points.sort_by(|a, b| a.cost.total_cmp(&b.cost));
@@ -147,9 +155,11 @@ impl Frontier {
         points
     }
 
-    /// Returns this autoscaler's cost as a multiple of the peer's cost, at every undominated point of either frontier.
-    /// The other frontier's cost is interpolated, and `setting` belongs to the autoscaler that produced the point.
-    /// Points that only one frontier reaches, or whose over-capacity fraction is negligible, are omitted.
+    /// Returns this autoscaler's cost as a multiple of `peer`'s cost, at each level of service.
+    ///
+    /// The levels are those of the points on either frontier that no other point beats in both cost and service. The
+    /// other frontier's cost is interpolated, and `setting` belongs to the autoscaler that produced the point. A point
+    /// is omitted if only one frontier reaches its level, or if its over-capacity fraction is negligible.
     pub fn against(&self, peer: &Self) -> Vec<Point> {
         let is_significant = |point: &Point| point.over > NEGLIGIBLE_OVER;
         let at_peers = |point: Point| self.at(point.over).map(|own| Point { cost: own.cost / point.cost, ..point });

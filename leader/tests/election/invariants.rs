@@ -9,13 +9,14 @@ use super::world::ROLE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Invariant {
-    /// In each epoch, only one run acts and is accepted by agents or by Redis.
+    /// In each epoch, only one agent process acts as orchestrator and is accepted by agents or by Redis.
     OneActorPerEpochAndRole,
-    /// Two nodes never act at the same time, unless the Redis clock jumps or a node talks to a deposed master.
+    /// Two nodes never act as orchestrator at the same time, unless the Redis clock jumps or a node still talks to the
+    /// old Redis master after a failover.
     OneActingAtATime,
     /// No agent executes a plan from a term older than the newest term ever saved on its disk.
     NoOlderPlanCarriedOut,
-    /// No agent executes plans from two runs with the same epoch.
+    /// No agent executes plans from two different agent processes with the same epoch.
     NoOtherRunOfAnEpochAccepted,
     /// The epochs of the plans that an agent executes never decrease, even across restarts.
     EpochsNeverFallPerAgent,
@@ -39,8 +40,8 @@ pub type CheckResult = Result<(), Violation>;
 
 #[derive(Debug, Default)]
 pub struct Checker {
-    /// Whether Redis can detect that it lost data. If it cannot, two runs may share an epoch and each be followed by
-    /// some agents.
+    /// Whether Redis can detect that it lost data. If it cannot, two agent processes may share an epoch, and each may
+    /// be followed by some agents.
     pub epochs_are_unique: bool,
     actors: BTreeMap<u64, RunId>,
     granted: BTreeMap<(u64, RunId), ()>,

@@ -17,8 +17,8 @@ const STEP: u64 = 50;
 /// Faults start once all nodes have met, and stop at `FAULTS_UNTIL`.
 const CALM_UNTIL: u64 = 4_000;
 const FAULTS_UNTIL: u64 = 50_000;
-/// A leader must exist by this time. It allows for a dead node's lease, the disk retry delay and the wait after a
-/// failover.
+/// The end of the simulation, by which time a leader must exist. It allows for a dead node's lease to expire, the disk
+/// retry delay and the wait after a Redis failover.
 const END: u64 = 80_000;
 const GOSSIP_INTERVAL: u64 = 200;
 /// A peer is suspected if its heartbeat has not advanced for this long.
@@ -134,7 +134,8 @@ impl World {
         let mut random = Random::new(seed);
         let mut faults = random.child();
         let count = faults.between(2, 5) as usize;
-        // In one schedule out of four, Redis hides its replication ID, so only run IDs distinguish two terms.
+        // In one schedule out of four, Redis hides its replication ID. Two terms can then be distinguished only by the
+        // IDs of the agent processes (`RunId`).
         let exposes_replication_id = defect != Some(Defect::HideHistory) && !faults.one_in(4);
         let redis = Redis::new(random.child(), faults.one_in(3), exposes_replication_id);
         let mut world = Self {

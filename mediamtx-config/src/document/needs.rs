@@ -14,8 +14,8 @@ pub enum Need {
     Certificate { certificate: String, key: String },
 }
 
-/// The switches that must be on, the name of the address setting, and its default (`setDefaults` in
-/// `internal/conf/conf.go`, v1.20.1).
+/// Describes a listener: the boolean settings that must be on to enable it, the name of its address setting, and the
+/// default address (`setDefaults` in `internal/conf/conf.go`, v1.20.1).
 type Listener = (&'static [&'static str], &'static str, &'static str);
 
 const TCP: [Listener; 12] = [

@@ -37,7 +37,8 @@ impl Document {
         self.settings.set("paths", Yaml::Map(paths));
     }
 
-    /// Takes over the default retention of `old` if it is long-term, and returns it.
+    /// Copies the default retention of `old` into this document if that retention is long-term, which means that an
+    /// operator set it. Returns the copied retention.
     pub fn keep_retention_of(&mut self, old: &Self) -> Option<Retention> {
         let retention = self.retention().and(old.retention()).filter(|retention| retention.is_long_term())?;
         let kept = recording_settings(old.settings.map("pathDefaults"));

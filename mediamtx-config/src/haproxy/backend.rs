@@ -31,15 +31,17 @@ struct Players {
     /// The condition that matches pages and scripts. Any node can serve those, so they are not pinned to a server.
     page: &'static str,
     cookie: &'static str,
-    /// The rules that keep a session on one backend server by adding that server's name to the session's URLs.
+    /// The HAProxy rules that keep a session on one backend server by adding that server's name to the session's URLs.
     /// Cross-site pages and most apps need this, because they keep no cookies.
     address: &'static str,
 }
 
-/// The rules for HLS. MediaMTX answers a new session with a redirect, and repeats that redirect's query in all of the
-/// session's URLs (v1.20.1). HAProxy therefore adds the server's name to the redirect. Some players reuse that URL to
-/// open their next session, so it is valid only once and for ten seconds. After that it redirects to the plain URL,
-/// because the server may have been drained.
+/// The rules for HLS.
+///
+/// MediaMTX answers a new session with a redirect, and repeats that redirect's query in all of the session's URLs
+/// (v1.20.1). HAProxy therefore adds the server's name to the redirect's URL. Some players reuse that URL to open their
+/// next session, when the server may have been drained. The URL is therefore valid only once and for ten seconds, and
+/// afterwards redirects to the plain URL.
 ///
 /// MediaMTX also ties a session to the client address that opened it. If MediaMTX trusts all proxies, it uses the first
 /// address in `X-Forwarded-For` (gin's `ClientIP`). HAProxy puts the original address there, so the session survives a
@@ -75,9 +77,10 @@ const HLS_PLAYERS: Players = Players {
     http-request del-header Cookie if opens or named { url_param(session) -m found }"#,
 };
 
-/// The rules for WHEP. The response to a session's first request contains the session's URL. That request may take
-/// seconds and must not be repeated, so each request uses a new connection. A dead machine then causes a connect
-/// failure, which is safe to retry.
+/// The rules for WHEP. The response to a session's first request contains the session's URL.
+///
+/// That first request may take seconds and must not be sent twice, so HAProxy opens a new connection for each request.
+/// A dead machine then fails while connecting, before the request is sent, and that is safe to retry.
 const WHEP_PLAYERS: Players = Players {
     backend: WHEP,
     kind: "whep",
@@ -116,9 +119,9 @@ const VIEWERS: &str =
 const RELATIVE: &str = r"
     http-response replace-header Location '^/([^?]*/)?([^/?]+/?([?].*)?)$' './\2'";
 
-/// Replaces MediaMTX's stream page with our player. The original page is still requested, so that MediaMTX checks the
-/// credentials. The replacement falls back to the original if the script is unavailable or is from an older release
-/// without a page.
+/// Replaces MediaMTX's stream page with the mtxfleet player. HAProxy still requests the original page, so that MediaMTX
+/// checks the credentials. The new page falls back to MediaMTX's page if the player script is unavailable, or comes
+/// from an older release that cannot render a page.
 const PAGE: &str = r#"
     # Authorized viewers get the mtxfleet player, or MediaMTX's own player with `?page=mediamtx`.
     http-request set-var(txn.shown) bool(true) if page { path_end / } !{ url_param(page) mediamtx }
@@ -205,8 +208,8 @@ const WORKER_ROUTES: &str = "
     acl by_worker path_beg /v1/recordings/ /v1/playback/
     http-request deny deny_status 404 unless by_worker";
 
-/// Renders the frontend for the agents' API. It uses round robin, so a worker whose event stream is closed by an
-/// isolated agent reconnects to another.
+/// Renders the frontend for the agents' API. It uses round robin, so that a worker reaches a different agent when it
+/// reconnects. That matters when an isolated agent closes the worker's event stream.
 pub(super) fn agents(haproxy: &Haproxy, frontend: &Frontend, out: &mut String) {
     let name = AGENTS;
     let tls = haproxy.tls.as_ref().map(|tls| format!(" ssl crt {}", tls.certificate)).unwrap_or_default();

@@ -31,8 +31,9 @@ fn stable_id(name: &str, taken: &mut BTreeSet<u32>) -> u32 {
     id
 }
 
-/// Returns an ID that HAProxy hashes to `point`, or to one of the next few points, because IDs are limited to 31 bits.
-/// Nearly all of the server's points then match those of other HAProxy versions.
+/// Returns a server ID that HAProxy hashes to `point` on the ring. IDs are limited to 31 bits, so the ID may hash to
+/// one of the next few points instead. Nearly all of the server's points then match those in HAProxy versions that do
+/// not hash IDs.
 fn hashed_to(point: u32) -> u32 {
     (point..).map(invert_hash).find(|id| (1..=i32::MAX as u32).contains(id)).unwrap_or(1)
 }

@@ -71,7 +71,8 @@ impl Haproxy {
         let more = match kind {
             Kind::Rtsp if self.send_proxy => " send-proxy-v2 check-send-proxy",
             Kind::Rtsp | Kind::Http => "",
-            // Limit player requests, so that the port stays free for this balancer's agent checks.
+            // Limit the concurrent requests from web players, so that the agent-check port stays free for this
+            // balancer's agent checks.
             Kind::Agent => " maxconn 8",
         };
         format!("{HAS_WEIGHTS}{inter} fall 2 rise 1 agent-inter {agent}{more}")

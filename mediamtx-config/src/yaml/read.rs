@@ -10,7 +10,7 @@ use super::{Map, Yaml};
 /// The nesting limit, which is deeper than any MediaMTX setting.
 const MAX_DEPTH: usize = 16;
 
-/// The limit for all that aliases expand to, in bytes. Nested aliases grow exponentially.
+/// The limit on the total size of the values that YAML aliases expand to, in bytes. Nested aliases grow exponentially.
 const MAX_ALIASED_BYTES: usize = 16 << 20;
 
 /// Parses a single document that is a mapping or is empty.

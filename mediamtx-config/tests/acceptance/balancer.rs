@@ -15,7 +15,8 @@ use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtspEncryption, 
 use crate::server;
 use crate::support::{Running, TempDir, free, program, read_head, run, wait_for};
 
-/// Generous, because the machine may be busy. Only a failing test waits this long.
+/// The timeout for every wait in these tests. It is generous because the machine may be busy, and only a failing test
+/// waits this long.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A mock server that answers every request with its name, together with a mock agent.
@@ -176,7 +177,8 @@ fn readers_of_a_stream_share_a_node_and_survive_its_drain() {
     let bind = free();
     settings.agent_interval = Duration::from_millis(200);
     let frontend = Frontend { bind, servers: listed(&nodes) };
-    // At 150 %, two connections among three servers would already be spread, so disable the load bound.
+    // Disable the load bound. With the default of 150 %, even two connections for one stream would go to different
+    // servers.
     let balance_factor = 10_000;
     settings.distribution =
         Some(DistributionFrontends { balance_factor, ..DistributionFrontends::rtsp_only(frontend) });

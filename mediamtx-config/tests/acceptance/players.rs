@@ -268,7 +268,7 @@ fn viewers_share_the_rtsp_node_until_a_stream_is_popular() {
     let mut settings = Haproxy::new("lb-1");
     let (bind, hls, whep) = (free(), free(), free());
     settings.distribution = Some(DistributionFrontends {
-        // Disable the load bound, which would otherwise spread even two connections.
+        // Disable the load bound, which would otherwise send even two connections for one stream to different servers.
         balance_factor: 10_000,
         hls: Some(Frontend { bind: hls, servers: listed(&web) }),
         whep: Some(Frontend { bind: whep, servers: listed(&web) }),
@@ -306,7 +306,7 @@ fn formerly_popular_stream_returns_to_one_node() {
     let whep = free();
     let unused = Frontend { bind: free(), servers: Vec::new() };
     settings.distribution = Some(DistributionFrontends {
-        // Disable the load bound, which would otherwise spread even two requests.
+        // Disable the load bound, which would otherwise send even two requests for one stream to different servers.
         balance_factor: 10_000,
         whep: Some(Frontend { bind: whep, servers: listed(&nodes) }),
         ..DistributionFrontends::rtsp_only(unused)

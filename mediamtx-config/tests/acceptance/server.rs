@@ -13,7 +13,8 @@ use serde_json::Value;
 
 use crate::support::{Running, TempDir, free, get, program, read_head, run, wait_for};
 
-/// Generous, because the machine may be busy. Only a failing test waits this long.
+/// The timeout for every wait in these tests. It is generous because the machine may be busy, and only a failing test
+/// waits this long.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn fleet() -> Credential {
@@ -232,7 +233,8 @@ fn camera_reaches_a_reader_through_the_resolver_and_is_recorded() {
     assert_eq!(asked, format!("DESCRIBE rtsp://{resolver}/site/cam1?pull=dist-1 RTSP/1.0"), "no credential in the URL");
     let sessions = json(owner.common.api, "/v3/rtspsessions/list");
     let pull = sessions["items"].as_array().unwrap().iter().find(|session| session["state"] == "read").unwrap();
-    // The request to the resolver has the source's query string, but the pull has the one from `Location`.
+    // The request to the resolver carries the query string of the configured source. The pull from the owner carries
+    // the query string of the redirect's `Location` header.
     assert_fields(
         pull,
         &[("path", "site/cam1".into()), ("query", "pull=from-location".into()), ("user", "fleet".into())],

@@ -68,7 +68,8 @@ pub struct UndocumentedBehavior {
     pub repeated_terminate_decrements: bool,
     /// Zone rebalancing terminates only unprotected instances.
     pub zone_balance_respects_protection: bool,
-    /// If the instance has already deregistered itself, `Terminating` ends when that earlier deregistration does.
+    /// If the instance has already deregistered itself from its target groups, the `Terminating` state ends when that
+    /// earlier deregistration completes.
     pub self_deregistration_shortens_termination: bool,
     /// The group re-registers an in-service instance that was deregistered from its target groups.
     pub group_registers_again: bool,

@@ -55,7 +55,7 @@ impl HookResult {
 pub struct Hook {
     pub name: String,
     pub transition: Transition,
-    /// AWS allows 30 seconds to 2 hours.
+    /// How long the hook waits without a heartbeat before it times out. AWS allows 30 seconds to 2 hours.
     pub heartbeat_timeout: Duration,
     pub default_result: HookResult,
 }

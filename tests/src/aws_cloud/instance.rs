@@ -132,7 +132,7 @@ impl Instance {
     }
 
     /// Returns the `target-lifecycle-state` that the metadata service reports. It changes to `Terminated` as soon as
-    /// `Terminating` begins, long before the termination hook starts.
+    /// the instance enters `Terminating`, long before the termination hook starts.
     #[must_use]
     pub fn target_lifecycle_state(&self, pool: Option<PoolState>) -> String {
         let target = match self.stage {

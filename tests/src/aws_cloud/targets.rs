@@ -193,8 +193,9 @@ impl TargetGroups {
         }
     }
 
-    /// Deregisters an instance and returns when its Auto Scaling group may proceed. If the instance was in service
-    /// (`served`), the group waits for the full delay even without connections.
+    /// Deregisters an instance from its target groups, and returns the time at which its Auto Scaling group may
+    /// proceed. If the instance was in service (`served`), the Auto Scaling group waits for the full deregistration
+    /// delay even if there are no connections.
     pub(super) fn deregister(
         &mut self,
         arns: &[String],

@@ -26,7 +26,7 @@ struct Properties {
 struct Specification {
     lifecycle_hook_name: String,
     lifecycle_transition: String,
-    /// In seconds.
+    /// The hook's timeout in seconds.
     heartbeat_timeout: u64,
     default_result: String,
 }

@@ -15,10 +15,11 @@ use serde::de::DeserializeOwned;
 use super::process::Process;
 use super::wait::{TIMEOUT, wait_for};
 
-/// An agent that takes longer than this to respond is considered hung.
+/// The timeout for a request to an agent. An agent that takes longer to respond is considered hung.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Long enough for an agent to see a camera in three consecutive polls.
+/// How long a camera must be connected before the agent remembers it. It is long enough for the agent to see the camera
+/// in three consecutive polls.
 const KNOWN_AFTER: Duration = Duration::from_secs(20);
 
 /// An agent that the test cluster started directly, rather than through a cloud driver.

@@ -18,7 +18,8 @@ use crate::compare::{self, Arrival, Comparison};
 #[derive(Debug, Clone, Copy)]
 pub struct PerCamera {
     pub workers: usize,
-    /// Plain readers that reconnect immediately. Their frames are compared in the same way as the workers'.
+    /// The number of control readers, which are plain RTSP readers that reconnect immediately. Their frames are checked
+    /// in the same way as the workers' frames.
     pub controls: usize,
     /// Plain readers that only add load. Their frames are not checked.
     pub viewers: usize,
@@ -27,7 +28,8 @@ pub struct PerCamera {
 /// All running readers of a test cluster.
 #[derive(Debug)]
 pub struct Audience {
-    /// The reference recording of each camera, by stream name.
+    /// For each stream name, the reader that records what the camera sent. The other readers are compared with this
+    /// reference.
     reference: Vec<(String, ReconnectingReader)>,
     pub workers: Vec<Worker>,
     pub controls: Vec<(String, ReconnectingReader)>,
@@ -224,9 +226,11 @@ impl Results {
             .filter(|row| !row.frames.is_perfect() || row.disconnects > Some(0))
     }
 
-    /// Returns the number of frames that the control readers lost or could not decode. A reader that reconnects quickly
-    /// may lose none but must still wait for a keyframe. Zero means that the drain affected no reader, so the test
-    /// proves nothing.
+    /// Returns the number of frames that the control readers lost or could not decode.
+    ///
+    /// Control readers are plain RTSP readers that reconnect immediately. One that reconnects quickly may lose no
+    /// frames, but must still wait for a keyframe. A result of zero means that the drain affected no reader, so the
+    /// test proves nothing.
     #[must_use]
     pub fn missed_by_control(&self) -> u64 {
         self.lost_by_control() + self.control.iter().filter_map(|row| row.undecodable).sum::<u64>()

@@ -64,7 +64,7 @@ impl Default for AwsSettings {
     }
 }
 
-/// The addresses and configuration that one machine can occupy.
+/// A slot: the fixed addresses and configuration that one simulated machine uses while it runs.
 #[derive(Debug, Clone)]
 struct Slot {
     name: String,

@@ -16,7 +16,7 @@ use super::process::{Process, ProcessSpec};
 use super::programs;
 use super::wait::wait_for;
 
-/// Chromium needs several seconds to start on a busy machine.
+/// The timeout for starting the browser. Chromium needs several seconds to start on a busy machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A script that runs in the page and records every freeze of more than a second. `players/mtxfleet.js` plays each

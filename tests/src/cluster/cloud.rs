@@ -35,8 +35,8 @@ pub struct CloudSettings {
     /// The minimum number of nodes, which is also the initial number.
     pub min: u32,
     pub max: u32,
-    /// Slots in addition to `max`, for instances that are still terminating and for a faulty cloud that launches too
-    /// many.
+    /// The number of slots in addition to `max`. A slot is a fixed name and set of addresses for one instance. The
+    /// extra slots are for instances that are still terminating, and for a faulty cloud that launches too many.
     pub spare_slots: u32,
     /// Time from launch until MediaMTX and the agent start.
     pub launch_delay: Duration,

@@ -15,13 +15,14 @@ use super::wait::{TIMEOUT, wait_for};
 pub const UP_WINDOW: Duration = Duration::from_secs(1);
 pub const DOWN_WINDOW: Duration = Duration::from_secs(4);
 
-/// Covers the scaling windows, a launch and a drain on a busy machine.
+/// The timeout for one scaling step. It covers the scaling windows, a launch and a drain on a busy machine.
 const SCALING_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Frames that every worker must receive between two cycles.
 const SETTLE_FRAMES: usize = 25;
 
-/// Returns settings in which two nodes can serve `steady` readers, and [`crowd`] more readers need a third.
+/// Returns cloud settings in which two nodes are enough for `steady` readers. Adding [`crowd`] more readers requires a
+/// third node.
 #[must_use]
 pub fn cloud(steady: u32) -> CloudSettings {
     let policy = CloudSettings::policy(per_node(steady), UP_WINDOW, DOWN_WINDOW);

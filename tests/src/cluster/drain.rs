@@ -10,10 +10,12 @@ use super::wait::{TIMEOUT, wait_for};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Requests a drain of the agent's node, and retries while the request is refused. On a busy machine another node may
-/// briefly seem down, which makes this node indispensable.
+/// Requests a drain of the agent's node, and retries while the request is refused.
+///
+/// On a busy machine another node may briefly seem down. The drain is then refused because too few nodes would remain.
 ///
 /// # Errors
+///
 /// Fails if the drain is still refused at the timeout, or the agent does not respond.
 pub async fn request(agent: &Agent, reason: &str) -> Result<DrainView> {
     let order = DrainCommand { reason: reason.to_owned(), ..DrainCommand::default() };

@@ -24,8 +24,8 @@ const PLAYERS_BACKEND: &str = "distribution_players";
 #[derive(Debug)]
 pub struct FleetBalancer {
     process: Process,
-    /// The supervisors from before each upgrade. They are frozen rather than killed, because their children would exit
-    /// with them.
+    /// The supervisor processes from before each upgrade. They are frozen rather than killed, because in these tests
+    /// their child processes would exit with them.
     previous: Vec<Process>,
     spec: ProcessSpec,
     /// The address to which cameras publish.

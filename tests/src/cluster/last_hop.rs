@@ -115,9 +115,11 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// Starts one chain for each GOP length. The streams are named `cam1`, `cam2` and so on.
+    /// Starts one [`Chain`] of camera, viewer and worker for each keyframe interval in `gops`. The streams are named
+    /// `cam1`, `cam2` and so on.
     ///
     /// # Errors
+    ///
     /// Fails if a process does not start.
     pub async fn start(server: ServerBinary, gops: &[u64]) -> Result<Self> {
         Self::start_with(server, gops, Settings::demo()).await

@@ -404,10 +404,13 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Starts the reference recording of a camera. A pulled camera is read directly. Any other is read at its ingestion
-    /// node, where draining a distribution node has no effect.
+    /// Starts a reader that records what a camera sends, as the reference for other readers.
+    ///
+    /// A pulled camera is read directly. A publishing camera is read at its ingestion node, where draining a
+    /// distribution node has no effect.
     ///
     /// # Errors
+    ///
     /// Fails if no ingestion node owns the stream.
     pub async fn record_camera(&self, stream: &str) -> Result<ReconnectingReader> {
         if let Some(camera) = self.pulled.iter().find(|camera| camera.name == stream) {

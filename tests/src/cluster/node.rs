@@ -22,8 +22,8 @@ use crate::server_binary::ServerBinary;
 pub struct Settings {
     /// TOML lines for the `[drain]` table.
     pub drain: String,
-    /// Whether plain RTSP readers count as viewers, which leave in phase 4, rather than as workers that cannot be
-    /// notified.
+    /// Whether plain RTSP readers count as viewers, which leave in phase 4 of a drain. Otherwise they count as workers
+    /// that cannot be notified of the drain.
     pub plain_readers_are_viewers: bool,
     /// TOML lines for the `[cameras]` table of ingestion nodes. If empty, the table is omitted. In paths, `..` is the
     /// test cluster's directory.

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::programs;
 use super::wait::TIMEOUT;
 
-/// Long enough for a command that waits for a drain.
+/// The timeout for one command. It is long enough for a command that waits for a drain.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `mtxfleet` with the admin token. Returns whether it succeeded, and its standard output followed by its standard

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 
-/// Debian installs haproxy in a directory that is not on an ordinary user's `PATH`.
+/// Directories that are searched in addition to `PATH`. Debian installs haproxy in a directory that is not on an
+/// ordinary user's `PATH`.
 const EXTRA_DIRECTORIES: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/sbin"];
 
 /// Finds an installed program.

@@ -12,8 +12,8 @@ use super::{CLUSTER, TestCluster, programs};
 /// This environment variable holds the path of the built wheel. `make release-test` and `make bench` set it.
 pub const WHEEL: &str = "MTXFLEET_WHEEL";
 
-/// PyAV and numpy are about 60 MB, and installing from git builds the package first. That takes minutes, or longer on a
-/// busy machine.
+/// The timeout for installing packages. PyAV and numpy are about 60 MB, and installing from git builds the package
+/// first. That takes minutes, or longer on a busy machine.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// A Python virtual environment.

@@ -13,14 +13,16 @@ use super::wait::wait_for;
 use crate::compare::Arrival;
 use crate::plain_reader::PlainReader;
 
-/// Short enough to count as an immediate reconnect, but avoids a busy loop while a server refuses connections.
+/// The delay before reconnecting. It is short enough to count as an immediate reconnect, but avoids a busy loop while a
+/// server refuses connections.
 const RECONNECT_AFTER: Duration = Duration::from_millis(50);
 
-/// How long the reference reader waits to catch up. It expires only if another reader has frames that the camera never
-/// sent.
+/// How long the reference reader waits to receive the last frames of the other readers. The timeout expires only if
+/// another reader has frames that the camera never sent.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How many final frames of each reader must be found. A static scene can repeat a frame, but not this many in a row.
+/// How many of each reader's final frames the reference reader must have received before it stops. A static scene can
+/// repeat a frame, but not this many in a row.
 const LAST_FRAMES: usize = 5;
 
 /// A plain RTSP reader that immediately reconnects to the same URL whenever it is disconnected. It does not stitch its

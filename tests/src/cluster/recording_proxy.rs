@@ -47,8 +47,8 @@ struct Proxy {
     http: reqwest::Client,
 }
 
-/// The offset of the NTP time from the name of MediaMTX's `mtxi` box. The version, stream ID, segment number and DTS
-/// come before it.
+/// The byte offset of the NTP time in MediaMTX's `mtxi` box, counted from the box's name. The version, stream ID,
+/// segment number and DTS come before the NTP time.
 const NTP_OFFSET: usize = 40;
 
 /// How often a rate-limited download sends more bytes.

@@ -17,7 +17,7 @@ use super::process::Process;
 /// How often the playlist is fetched. A segment lasts at least 1 s.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The server sends the first playlist only when it has segments, so this timeout is long.
+/// The timeout for one HTTP request. It is long because the server sends the first playlist only when it has segments.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An HLS client that plays one session and never reconnects. Dropping it stops it.

@@ -116,7 +116,8 @@ impl Worker {
 }
 
 async fn consume(mut stream: Stream, received: Arc<Mutex<Received>>, mut stopped: watch::Receiver<bool>) {
-    // After an unproven switch, frames may be duplicates until the first new frame arrives.
+    // If the library switched legs without proving how they align, frames may be duplicates until the first new frame
+    // arrives.
     let (mut known, mut may_be_known) = (HashSet::new(), false);
     loop {
         let next = tokio::select! {

@@ -51,7 +51,8 @@ impl Progress {
     }
 }
 
-/// The combined results of all runs of a worker, parsed from its log.
+/// The combined results of all runs of a worker, parsed from its log. A run lasts from one start of the process to the
+/// next.
 #[derive(Debug, Default)]
 pub struct RunHistory {
     /// How each run started.

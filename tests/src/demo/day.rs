@@ -46,9 +46,9 @@ const READERS_PER_NODE: u32 = 10;
 const MIN: u32 = 2;
 const MAX: u32 = 6;
 
-/// From this hour, nodes without workers are protected until a node with workers has been chosen for a drain. The
-/// orchestrator would otherwise drain the nodes without workers first, and the demo would not show that workers survive
-/// a scale-in.
+/// The simulated hour from which nodes without workers are protected from scale-in. The protection ends once a node
+/// with workers has been chosen for a drain. Without it, the orchestrator would drain the nodes without workers first,
+/// and the demo would not show that workers survive a scale-in.
 const EVENING: f64 = 21.0;
 
 /// How often the number of viewers is adjusted.

@@ -45,7 +45,8 @@ impl Tally {
         self.unproven.add_assign(unproven);
     }
 
-    /// Returns whether every frame arrived once, in order and intact, with no reported gaps or unproven handovers.
+    /// Returns whether every frame arrived once, in order and intact. It also requires that the library reported no
+    /// gaps, and proved the alignment of the two legs in every handover.
     #[must_use]
     pub const fn is_perfect(&self) -> bool {
         self.lost == 0

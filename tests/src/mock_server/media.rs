@@ -3,7 +3,7 @@
 use anyhow::{Context, ensure};
 use sdp_types::Session;
 
-/// Real cameras have two to four tracks.
+/// The maximum number of tracks in a stream. Real cameras have two to four tracks.
 const MAX_TRACKS: usize = 16;
 
 /// One track of a stream.

@@ -215,7 +215,8 @@ impl Server {
         }
         let mut phase = path.phase.subscribe();
         let reached = if path.close_after.is_some() {
-            // The pull leaves `Waiting` within the start timeout.
+            // This wait needs no timeout of its own, because the pull task changes the phase from `Waiting` within the
+            // start timeout.
             phase.wait_for(|phase| !matches!(phase, Phase::Waiting)).await.map(|phase| phase.clone())
         } else {
             Ok(phase.borrow().clone())

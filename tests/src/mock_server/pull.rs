@@ -33,13 +33,14 @@ use super::{
 /// The delay before a failed source is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// MediaMTX has no such limit, and loops forever between two servers that redirect to each other.
+/// The maximum number of redirects that a pull follows. MediaMTX has no such limit, and loops forever between two
+/// servers that redirect to each other.
 const MAX_REDIRECTS: usize = 10;
 
 /// While set, pulled packets are dropped, as on a network that loses everything. SIGUSR1 sets it.
 pub static STALLED: AtomicBool = AtomicBool::new(false);
 
-/// Half of the usual session timeout of 60 s.
+/// The interval between keepalive requests. It is half of the usual session timeout of 60 s.
 const KEEPALIVE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Pulls until the source ends, has no readers, or fails to start in time, and then marks the path as idle.

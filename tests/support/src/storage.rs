@@ -18,10 +18,11 @@ pub struct Bucket {
     pub objects: BTreeMap<String, Bytes>,
     pub puts: u32,
     pub refuses: bool,
-    /// Uploads whose path contains one of these strings are rejected. Those that match `endless` never finish.
+    /// An upload is rejected if its path contains one of these strings. An upload whose path contains one of the
+    /// strings in `endless` never finishes.
     pub refused: Vec<String>,
     pub endless: Vec<String>,
-    /// The number of uploads that have started. None completes until this reaches `waits_for`.
+    /// The number of uploads that have started. No upload completes until this number reaches `waits_for`.
     uploads_started: u32,
     pub waits_for: u32,
 }

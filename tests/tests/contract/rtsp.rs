@@ -105,7 +105,8 @@ pub async fn a_pull_follows_redirects_and_keeps_its_credentials(pair: Arc<Pair>)
         "an active path was resolved again: {} requests",
         pair.redirector.describes()
     );
-    // The ingestion server requires credentials and the Location has none, so the pull must have kept its own.
+    // The ingestion server requires credentials, and the redirect's `Location` has none. A successful pull therefore
+    // proves that the distribution server kept the credentials of its configured source.
     let sessions = pair.ingestion.list("rtspsessions").await?;
     let pulls: Vec<_> = sessions.iter().filter(|session| session["state"] == "read").collect();
     ensure!(pulls.len() == 1 && pulls[0]["path"] == "site/cam1", "{sessions:?}");

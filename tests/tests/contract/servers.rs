@@ -27,15 +27,18 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// Long enough for a busy machine. Only a failing case waits this long.
+/// The timeout for every wait in a contract case. It is long enough for a busy machine, and only a failing case waits
+/// this long.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The production value, because a busy machine may need much of it.
+/// How long a reader waits for an on-demand source to start. This is the production value, because a busy machine may
+/// need much of it.
 pub const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shorter than the default of 10 s, to keep the tests fast.
+/// How long an on-demand path stays open after its last reader leaves. It is shorter than the default of 10 s, to keep
+/// the tests fast.
 pub const CLOSE_AFTER: Duration = Duration::from_secs(2);
 
-/// Small, so that a slow reader's queue fills quickly.
+/// The number of packets that the server queues for a reader. It is small, so that a slow reader's queue fills quickly.
 const WRITE_QUEUE: u32 = 64;
 
 /// The fleet's credentials, which are needed to read from the ingestion server and to use either API.

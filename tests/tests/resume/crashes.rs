@@ -66,8 +66,8 @@ pub async fn a_killed_distribution_node_costs_no_frame(server: ServerBinary) {
     ));
 }
 
-/// The skew allowed between two nodes when all processes compete for two cores. The benchmarks check the real value on
-/// an idle machine.
+/// How far one node may lag behind another, in milliseconds, when all processes compete for two cores. The benchmarks
+/// check the real value on an idle machine.
 const SKEW_MS: u64 = 1_700;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -25,14 +25,16 @@ const INTERVAL: i64 = 3600;
 /// wall clocks, and a busy machine may stall.
 const GAP_TOLERANCE: i64 = 30;
 
-/// The frames that a crash loses because they are not on disk yet: a 200 ms part and the frame that completes it, with
-/// some margin.
+/// The number of frames that a crash may lose because they are not on disk yet. That is one 200 ms part of the
+/// recording and the frame that completes the part, plus a margin.
 const NOT_WRITTEN: usize = 15;
 
-/// The unit, in frames, for how long the worker is down while its camera's node keeps recording.
+/// A base length in frames. The time for which the worker is down, and the waits before and after it, are multiples of
+/// this.
 const DOWNTIME_FRAMES: usize = 50;
 
-/// A node is declared dead after about 5 s, and another then pulls its camera. A busy machine is slower.
+/// The timeout for another node to take over a dead node's camera. A node is declared dead after about 5 s, and the
+/// takeover follows. A busy machine is slower.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maximum delay between a node recording a frame and the reference reader receiving it.
@@ -89,8 +91,8 @@ async fn owners_are_killed(server: ServerBinary) -> Result<()> {
     )
     .await?;
 
-    // Repeat the crash while the worker is down. The dead node returns in time for the worker's second or third
-    // request.
+    // Crash the second owner too, this time while the worker is down. The dead node returns in time for the worker's
+    // second or third request for recordings.
     worker.process.kill();
     tokio::time::sleep(Duration::from_millis(80 * DOWNTIME_FRAMES as u64)).await;
     crashes.push(kill(&mut cluster, &second)?);
@@ -100,7 +102,7 @@ async fn owners_are_killed(server: ServerBinary) -> Result<()> {
     worker.process.restart()?;
     restart(&mut cluster, &second).await?;
     wait_for("frames", TEST_TIMEOUT, async || -> Result<()> {
-        // This is more than the dead node recorded while the worker was down.
+        // Wait for more frames than the dead node recorded while the worker was down.
         ensure!(
             worker.frames()? >= seen + 4 * DOWNTIME_FRAMES,
             "too few; last lines of its log:\n{}",
@@ -294,7 +296,7 @@ async fn restart(cluster: &mut TestCluster, id: &NodeId) -> Result<()> {
     node.restart_agent().await
 }
 
-/// A run of consecutive frames that the worker did not receive.
+/// A series of consecutive frames that the worker did not receive.
 struct Hole {
     frames: usize,
     /// When the reference reader received the last frame before the hole and the first frame after it.
@@ -303,8 +305,8 @@ struct Hole {
 }
 
 impl Hole {
-    /// Checks that the hole was reported with about the right size, and extends only from the end of the dead server's
-    /// recording to the start of the next.
+    /// Checks that the worker library reported this hole with about the right size. The hole must not start before the
+    /// end of the crashed server's recording, and must not end after `span`, the start of the next recording.
     fn check(&self, reported: i64, crash: Instant, span: Instant) -> Result<()> {
         ensure!(
             (reported - self.frames as i64).abs() <= GAP_TOLERANCE + self.frames as i64 / 4,

@@ -30,8 +30,8 @@ async fn restarted_worker_gets_every_frame_on_the_mock() {
 /// restarted.
 const RUNS: [(usize, u64); 4] = [(60, 0), (37, 1500), (8, 300), (90, 4000)];
 
-/// The most frames that both copies may deliver before the first one learns that it was replaced. It learns this when
-/// it writes a checkpoint, which it does every 5 frames.
+/// The maximum number of frames that both copies of a worker may deliver before the first copy learns that it was
+/// replaced. The first copy learns this when it writes a checkpoint, which it does every 5 frames.
 const MAX_OVERLAP: u64 = 75;
 
 async fn worker_gets_every_frame(server: ServerBinary) -> Result<()> {
@@ -65,7 +65,8 @@ async fn worker_gets_every_frame(server: ServerBinary) -> Result<()> {
     let resumed = history.starts.iter().filter(|start| start.starts_with("resumed ")).count();
     ensure!(resumed == RUNS.len() && history.starts[0] == "live", "{:?}", history.starts);
     ensure!(history.recorded > 0, "no frame came from the recording, so the test proves nothing");
-    // The reported backlog depends on when the first frame arrives, because the worker catches up in about 100 ms.
+    // Check only that the backlog is positive. Its exact value depends on when the first frame arrives, because the
+    // worker catches up in about 100 ms.
     ensure!(history.max_backlog > 0.0, "the worker reported no backlog after being down for 4 s");
     // At a rate of 1.0 (real time) the worker would never catch up. The rate includes the time needed to open the
     // recording.

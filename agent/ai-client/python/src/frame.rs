@@ -16,7 +16,7 @@ const LARGE: usize = 256 * 1024;
 #[pyclass(frozen, module = "mtxfleet")]
 pub(crate) struct Frame {
     frame: client::Frame,
-    /// The loss directly before this frame, if any.
+    /// The gap directly before this frame, if any frames are missing there.
     #[pyo3(get)]
     gap: Option<Discontinuity>,
     /// The arrival time in Unix seconds, according to this machine's clock.
@@ -123,14 +123,15 @@ impl Frame {
         self.frame.keyframe
     }
 
-    /// Whether this frame was already processed and is repeated only for the decoder.
+    /// Whether the application has already processed this frame. Such a frame is repeated only because the decoder
+    /// needs it.
     #[getter]
     fn decode_only(&self) -> bool {
         self.frame.decode_only
     }
 
-    /// Whether this frame was captured while the worker was down, or shortly before. An earlier run may have processed
-    /// it.
+    /// Whether this frame was captured while the worker was down, or shortly before. The worker may already have
+    /// processed it before it restarted.
     #[getter]
     fn replayed(&self) -> bool {
         self.frame.replayed
@@ -208,12 +209,14 @@ fn copied(python: Python<'_>, bytes: &[u8]) -> PyResult<Py<PyBytes>> {
 pub(crate) struct Discontinuity {
     /// Index into `Stream.tracks`.
     track: usize,
-    /// `Frame.rtp_time` of the last frame before the gap. `before` is that of the first frame after the gap.
+    /// `after` is the `Frame.rtp_time` of the last frame before the gap. `before` is the `Frame.rtp_time` of the first
+    /// frame after the gap.
     after: Option<i64>,
     before: i64,
     /// The number of missing packets, or `None` if the sequence numbers do not reveal it.
     lost_packets: Option<u64>,
-    /// `lost`: some packets never arrived. `unproven_switch`: frames may be missing or repeated.
+    /// The kind of gap. `lost` means that some packets never arrived. `unproven_switch` means that the stream switched
+    /// connections without proof of continuity, so frames may be missing or repeated.
     kind: &'static str,
     /// The time between the frames on either side of the gap, or `None` if no frame preceded it.
     seconds: Option<f64>,
@@ -262,11 +265,12 @@ impl Discontinuity {
         self.track
     }
 
-    /// Merges this discontinuity with the next one. No frame may lie between them.
+    /// Merges this discontinuity with the one that follows it. There must be no frame between the two.
     pub(crate) fn and(self, next: &Self) -> Self {
         let lost_packets = self.lost_packets.zip(next.lost_packets).map(|(first, second)| first + second);
         let kind = if next.kind == UNPROVEN { UNPROVEN } else { self.kind };
-        // Both durations are measured from the same frame, so the later one is the total.
+        // Both durations are measured from the last frame before the first gap, so the duration of `next` is already
+        // the total.
         let seconds = next.seconds.or(self.seconds);
         Self { lost_packets, kind, seconds, before: next.before, ..self }
     }
@@ -281,7 +285,7 @@ const UNPROVEN: &str = "unproven_switch";
 pub(crate) struct Start {
     /// `live`, `resumed` or `unknown`.
     kind: &'static str,
-    /// If resumed, the number of frames processed by earlier runs.
+    /// If the stream resumed from a checkpoint, the number of frames that the worker processed before it restarted.
     done: u64,
     /// If resumed, the `Frame.rtp_time` of the last processed frame.
     after: Option<i64>,

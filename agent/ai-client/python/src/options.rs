@@ -54,7 +54,8 @@ impl<'a, 'py, T: FromPyObject<'a, 'py>> FromPyObject<'a, 'py> for Argument<T> {
     }
 }
 
-/// Checks that an argument is callable. Only the Python wrapper calls it.
+/// An argument that must be callable. The Rust code only checks that, because the Python wrapper is what calls the
+/// callback.
 struct Callback;
 
 impl<'a, 'py> FromPyObject<'a, 'py> for Callback {
@@ -73,8 +74,8 @@ struct Rules {
     journal: Option<PathBuf>,
 }
 
-/// Collects one message per invalid argument. Each invalid value is replaced by a valid placeholder so that validation
-/// can continue.
+/// Collects one error message for each invalid argument. Each invalid value is replaced by a valid placeholder, so that
+/// the remaining arguments can still be validated.
 #[derive(Default)]
 struct Faults(Vec<String>);
 
@@ -141,7 +142,8 @@ impl TryFrom<Options> for StreamConfig {
                 Trust::Machine
             }
         };
-        // The wrapper reads frames ahead of the application, so it must acknowledge them explicitly.
+        // The Python wrapper reads frames before the application asks for them, so reading a frame must not mark it as
+        // processed. The wrapper marks frames explicitly instead.
         let checkpoints = faults.value("checkpoints", given.checkpoints).map(|rules| Checkpoints {
             every_frames: u64::try_from(rules.every_frames).unwrap_or_default(),
             every: faults.seconds("every", rules.every),

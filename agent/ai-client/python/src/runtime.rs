@@ -23,7 +23,7 @@ pub(crate) fn runtime() -> PyResult<&'static Runtime> {
         let made = Builder::new_multi_thread().worker_threads(THREADS).thread_name("mtxfleet").enable_all().build();
         let made =
             made.map_err(|error| PyRuntimeError::new_err(format!("cannot start the runtime threads: {error}")))?;
-        // If two threads race, the loser drops its runtime.
+        // If two threads create a runtime concurrently, only one is stored, and the other is dropped.
         if RUNTIME.set((own, made)).is_ok() {
             Python::attach(logs::start)?;
         }

@@ -1,8 +1,8 @@
 //! The native side of a stream, for both blocking callers and asyncio.
 //!
-//! Waiting is separate from taking. [`SourceState::fill`] waits with the GIL released and moves items into
-//! [`Buffered`], from which Python takes them one at a time. Cancelling a wait (by Ctrl-C or asyncio) therefore loses
-//! nothing, and reading metrics never blocks.
+//! Waiting for items and returning them to Python are separate steps. [`SourceState::fill`] waits with the GIL released
+//! and moves items into [`Buffered`]. Python then removes them from there one at a time. Cancelling a wait (by Ctrl-C
+//! or asyncio) therefore loses no item, and reading metrics never blocks.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -30,7 +30,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often a blocking wait lets Python run its signal handlers (Ctrl-C).
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The maximum number of items fetched from the library per wait. With `latest`, items are fetched one at a time.
+/// The maximum number of items that one wait fetches from the worker library. If the `latest` option is set, items are
+/// fetched one at a time.
 const BATCH: usize = 32;
 
 /// The native stream object, which runs without the GIL. Programs use the `mtxfleet.Stream` wrapper.
@@ -108,11 +109,12 @@ impl Source {
         bell.after(async move { state.reach(Wait::Open).await })
     }
 
-    /// Waits for the next frame or discontinuity with the GIL released. Returns `None` once the stream is closed. Set
-    /// `decodes` if the caller decodes its way to the newest frame.
+    /// Waits for the next frame or discontinuity with the GIL released. Returns `None` once the stream is closed.
+    ///
+    /// Set `decodes` if the caller decodes every frame but uses only the newest one.
     #[pyo3(signature = (timeout=None, decodes=false))]
     fn next(&self, python: Python<'_>, timeout: Option<f64>, decodes: bool) -> PyResult<Option<Taken>> {
-        // Fail in a forked process even if items are already buffered.
+        // Return an error in a forked child process, even if items are already buffered.
         runtime()?;
         if let Some(taken) = self.take()? {
             return Ok(Some(taken));
@@ -172,7 +174,8 @@ impl Source {
         }
     }
 
-    /// Returns whether another item is available without waiting. Used by callers that decode up to the newest frame.
+    /// Returns whether another item is available without waiting. A caller that uses only the newest frame keeps
+    /// decoding while this is true.
     fn has_more(&self) -> PyResult<bool> {
         let _entered = runtime()?.enter();
         Ok(self.0.reach(Wait::Item { decodes: true }).now_or_never().is_some() && !self.0.buffered().items.is_empty())
@@ -293,8 +296,8 @@ pub(crate) fn close_all(python: Python<'_>, sources: Vec<PyRef<'_, Source>>) -> 
 fn close(python: Python<'_>, sources: Vec<Arc<SourceState>>) -> PyResult<()> {
     let runtime = runtime()?;
     let mut closing = runtime.spawn(join_all(sources.into_iter().map(|state| async move { state.close().await })));
-    // The wait is bounded because an event loop on this thread may hold a stream's lock. Closing then finishes when
-    // that loop runs again.
+    // Limit the wait, because an asyncio event loop on this thread may hold a stream's lock. In that case, closing
+    // finishes when that event loop runs again.
     let end = Instant::now() + CLOSE_TIMEOUT;
     while Instant::now() < end
         && python.detach(|| runtime.block_on(async { timeout(SIGNAL_CHECK_INTERVAL, &mut closing).await })).is_err()
@@ -313,11 +316,12 @@ pub(crate) fn published(python: Python<'_>, options: Options) -> PyResult<Vec<St
         .map_err(|error| StreamError::new_err(error.to_string()))
 }
 
-/// The condition that a wait is for.
+/// The condition that ends a wait.
 #[derive(Debug, Clone, Copy)]
 enum Wait {
     Open,
-    /// `decodes`: see [`client::Stream::next_to_decode`].
+    /// Wait until an item is available. `decodes` is true if the caller decodes every frame but uses only the newest.
+    /// See [`client::Stream::next_to_decode`].
     Item {
         decodes: bool,
     },

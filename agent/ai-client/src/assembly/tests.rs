@@ -50,7 +50,7 @@ fn long_outage_counts_as_missed_unless_the_camera_may_be_off() {
         (2..=61).for_each(|second| assembly.record_failed_attempt(ms(1_000 * second), may_be_off));
         let new = assembly.open_leg(ms(61_000), &[]);
         for n in 0..25_u16 {
-            // A new connection to the camera has different numbering.
+            // A new connection to the camera has its own sequence numbers and timestamps.
             let (sequence, timestamp) = (40_000 + n, 1_000_000_000 + u32::from(n) * 3_600);
             let payload = Bytes::from(vec![0x65, 0x88, n as u8, 1]);
             let item = LegItem::Rtp { track: 0, packet: RtpPacket::new(sequence, timestamp, true, payload) };
@@ -137,7 +137,7 @@ fn first_live_frames_after_restart_have_capture_times() {
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
     let leg = assembly.open_leg(ms(0), &[]);
     assembly.resume(vec![DeliveredFrame { hash: 0, time: 0, wall: wall_now() }]);
-    // This is the only report. The next would arrive in ten seconds.
+    // This is the only RTCP sender report in the test. A server would send the next one ten seconds later.
     let report = LegItem::Report { track: 0, ntp: (wall_now().as_secs() + 2_208_988_800) << 32, rtp: 0 };
     assembly.push(ms(0), leg, report);
     assembly.caught_up();
@@ -340,7 +340,7 @@ async fn unrecorded_camera_waits_long_only_at_the_first_loss() {
         });
         given_up.expect("the replay is eventually abandoned")
     };
-    // The first wait is long because a dead node may have the recording.
+    // The first wait for the recording is long, because the recording may be on a node that is down.
     assert!(given_up_after(&mut assembly, 0) >= 5_000);
     for minute in 1..4 {
         while assembly.take().is_some() {}

@@ -53,7 +53,8 @@ async fn newest_instance_wins_after_redis_loses_its_data() {
     );
     assert_eq!(new.write(&record(&settings, 1)).await.expect("answered"), None);
 
-    // A restored claim includes its start time, so it also wins against an older instance that has not claimed yet.
+    // When an instance restores its claim after Redis has lost its data, the claim includes its start time. It
+    // therefore also wins against an older instance that has not claimed the checkpoint yet.
     lose().await;
     assert_eq!(new.write(&record(&settings, 2)).await.expect("answered"), None);
     old.epoch = 0;

@@ -1,8 +1,9 @@
-//! Reads a stream directly from its owner while the distribution node delivers no video.
+//! Implements detours. A detour reads a stream directly from its owner while the distribution node delivers no video.
 //!
-//! A MediaMTX that starts pulling a stream discards video until it sees an IDR frame or a parameter set, and then cuts
-//! off the start of that frame. With a long keyframe interval it stays silent for many seconds, and with intra refresh
-//! possibly forever. The owner forwards every packet immediately. A detour also bypasses a node that has frozen.
+//! When MediaMTX starts pulling a stream, it discards video until it sees an IDR frame or a parameter set, and then
+//! cuts off the start of that frame. With a long keyframe interval, the distribution node therefore sends no video for
+//! many seconds, and with intra refresh possibly forever. The owner forwards every packet immediately. A detour also
+//! bypasses a distribution node that has frozen.
 //!
 //! During a detour, a second leg waits at a distribution node and takes over as soon as it delivers video.
 
@@ -13,16 +14,17 @@ use mtxfleet_wire::{LegId, MoveReason, NodeId};
 
 use super::{Action, Attempt, LegChange, RETURN_RETRY_INTERVAL, Stage, Target};
 
-/// How long a detour lasts before the first attempt to return.
+/// How long the stream is read directly from its owner before the first attempt to return to a distribution node.
 const RETURN_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a returning leg waits for video. It must keep the path open across two keyframe intervals.
+/// How long the leg that returns to a distribution node waits for video. That leg must keep the node's MediaMTX path
+/// open for two keyframe intervals.
 pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The owner has the stream, so it must deliver within this time.
+/// The timeout for a detour leg to the owner. It is short because the owner already receives the stream.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long an owner is left alone after a detour to it has failed.
+/// How long to wait after a failed detour before the same owner is tried again.
 const OWNER_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Why a leg is being opened.
@@ -30,7 +32,7 @@ const OWNER_BACKOFF: Duration = Duration::from_secs(30);
 pub(super) enum Purpose {
     Regular,
     Detour,
-    /// To end a detour.
+    /// The leg returns to a distribution node, which ends a detour to the owner.
     Return,
 }
 
@@ -43,10 +45,11 @@ pub(super) struct Detour {
 }
 
 impl LegChange {
-    /// Whether a detour could replace this leg if it delivered no video.
+    /// Whether a detour (a temporary leg directly to the stream's owner) could replace this leg if the leg delivered no
+    /// video.
     pub(crate) fn may_detour(&self, leg: &LegId) -> bool {
         match &self.attempt {
-            // While a camera changes its owner, the drain decides where legs go.
+            // While a camera moves to another owner, the drain chooses the targets of legs, so no detour is allowed.
             Some(Attempt { command: Some(command), .. }) if command.reason != MoveReason::NodeLeaves => false,
             Some(attempt) if attempt.leg == *leg => attempt.purpose == Purpose::Regular,
             _ => self.current.as_ref() == Some(leg),
@@ -84,7 +87,7 @@ impl LegChange {
         true
     }
 
-    /// Replaces the current leg with a new one at the same place, so that it gets new credentials.
+    /// Replaces the current leg with a new leg to the same target, so that the stream uses new credentials.
     pub(crate) fn reopen(&mut self, now: Duration) {
         self.cancel_return(now);
         let (Some(_), None, Some(target)) = (&self.current, &self.attempt, self.reads_at.clone()) else { return };
@@ -132,7 +135,8 @@ impl LegChange {
         }
     }
 
-    /// Ends the detour after the current leg was lost. A returning leg becomes an ordinary replacement.
+    /// Ends the detour after the current leg was lost. If a leg is already waiting at a distribution node, it becomes
+    /// the ordinary replacement for the lost leg.
     pub(super) fn current_leg_ended(&mut self, now: Duration) {
         self.detour.return_at = None;
         if self.attempt.as_ref().is_some_and(|attempt| attempt.purpose == Purpose::Return) {

@@ -17,8 +17,8 @@ pub(crate) struct Goal {
 }
 
 impl LegChange {
-    /// Sets the owner to read from. A working leg continues until its successor covers it. An attempt at another target
-    /// is cancelled, and so is any back-off.
+    /// Sets the owner to read from. A working leg stays open until the stitch has aligned the new leg with it. An
+    /// attempt to open a leg at another target is cancelled, and so is any back-off.
     pub(crate) fn follow(&mut self, now: Duration, target: Target) {
         if self.goal.as_ref().is_some_and(|goal| goal.target == target) {
             return;
@@ -76,7 +76,7 @@ mod tests {
         change
     }
 
-    /// Returns the single leg that the pending actions open.
+    /// Returns the ID and target of the only `Open` action that is pending.
     fn opened(change: &mut LegChange) -> (LegId, Target) {
         let mut opened = change.actions().into_iter().filter_map(|action| match action {
             Action::Open { leg, target } => Some((leg, target)),

@@ -10,18 +10,20 @@ use crate::target::{Target, Via};
 /// attempt times out.
 const MAX_CANDIDATES: usize = 4;
 
-/// The number of attempts through the stable URL per command, if the worker can reach only the load balancer.
+/// The number of attempts through the stable URL for each move command, if the worker can reach only the load balancer.
 const STABLE_TRIES: usize = 3;
 
-/// The maximum number of [`Target::Apart`] moves per drain. Each lands on a random node, possibly the current one. With
-/// two nodes, about one worker in a million fails to move.
+/// The maximum number of [`Target::Apart`] moves per drain. For each such move the load balancer picks a random node,
+/// which may be the current one. With two nodes, about one worker in a million is still on the same node after this
+/// many moves.
 pub(super) const MOVES_APART: u32 = 20;
 
 /// Returns the targets for a move, in the order to try them. `moves` is the number of moves already made for this
 /// drain.
 ///
-/// Warm candidates (which already have the stream) come first, spread by rendezvous hash. Cold candidates follow in the
-/// draining node's ranking, because each additional node means an additional pull. The stable URL is last.
+/// Candidate nodes that already have the stream ("warm") come first. A rendezvous hash spreads the workers over them.
+/// The other candidates follow in the order that the draining node ranked them, because each additional node that is
+/// used must pull the stream. The stable URL is last.
 ///
 /// When a camera changes owner, the stable URL leads to a node that still pulls from the old owner. Any other node
 /// would pull from the new owner, so the leg uses [`Target::Apart`] instead, repeatedly if necessary.

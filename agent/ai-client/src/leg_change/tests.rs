@@ -319,20 +319,20 @@ fn infinite_timeouts_do_not_overflow() {
 }
 
 impl Script {
-    /// Sends a command to bridge to a new owner, or to return from a bridge.
+    /// Sends a command to open a bridge (a temporary leg to the camera's new owner), or to leave that bridge.
     fn owner(&mut self, at: u64, reason: MoveReason, leg: &str, candidates: &[(&str, bool)]) -> Vec<String> {
         let legs = vec![LegNotice { reason, ..named(leg, candidates) }];
         self.event(at, EventKind::DrainMove(MoveCommand { drain: id("d1"), node: id("a"), legs }))
     }
 
-    /// Makes the pending leg open, deliver packets and cover the current leg.
+    /// Simulates a successful takeover: the pending leg opens, delivers packets and is aligned with the current leg.
     fn takes_over(&mut self, at: u64, leg: &str) -> Vec<String> {
         assert_eq!(self.on(at, Input::Opened(&id(leg))), [""; 0]);
         assert_eq!(self.on(at, Input::Packets(&id(leg))), [""; 0]);
         self.on(at, Input::Covered(&id(leg)))
     }
 
-    /// Bridges to `b` with leg 2.
+    /// Creates a state machine in which leg 2 reads directly from the camera's new owner, node `b`.
     fn bridged() -> Self {
         let mut script = Self::live(LIMITS);
         assert_eq!(script.owner(10, MoveReason::OwnerChanges, "1", &[("b", true)]), ["open 2 b (b:554)"]);

@@ -28,20 +28,20 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(3);
 /// The maximum size of a recording list or frame index. Each entry takes about 100 bytes.
 const LIST_BYTES: usize = 16 << 20;
 
-/// How much of a span is searched on each side of the expected position. Spans can be addressed only by time, and
-/// clocks differ.
+/// How far a span (a time range from MediaMTX's playback server) is searched on each side of the expected position. A
+/// span can be addressed only by time, and clocks differ.
 const AROUND: Duration = Duration::from_secs(15);
 
-/// How much of a span is requested at a time. Agents limit concurrent downloads, so short requests let other readers
-/// take turns.
+/// The length of one request within a span (a time range from MediaMTX's playback server). Agents limit concurrent
+/// downloads, so short requests let other readers take turns.
 const SPAN_CHUNK: Duration = Duration::from_secs(60);
 
-/// Recordings older than this, relative to the resume position, are not listed. It exceeds any clock difference but
-/// excludes most of a large archive.
+/// How far before the resume position the listing of recordings starts. This exceeds any clock difference but excludes
+/// most of a large archive.
 const MARGIN: Duration = Duration::from_secs(24 * 3_600);
 
-/// How far before the resume position a span request starts, so that a frame missing directly after that position is
-/// detected.
+/// How far before the resume position a request to MediaMTX's playback server starts. The overlap reveals whether a
+/// frame is missing directly after that position.
 const BEFORE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
@@ -113,13 +113,13 @@ impl Answer {
 pub(super) struct Agents {
     http: reqwest::Client,
     pub settings: CheckedConfig,
-    /// The start of the range to list. It must stay constant, because MediaMTX clips earlier spans to this time and a
-    /// span is identified by its start.
+    /// The start of the time range for which recordings are listed. It must stay constant. MediaMTX reports a span that
+    /// began earlier as starting at this time, and a span is identified by its start time.
     since: UnixMillis,
 }
 
 impl Agents {
-    /// `place` is the capture time of the last frame before the gap.
+    /// Creates the client. `place` is the capture time of the last frame before the gap.
     pub(super) fn new(settings: &CheckedConfig, http: reqwest::Client, place: Duration) -> Self {
         let since = UnixMillis(millis(place.saturating_sub(MARGIN)));
         Self { http, settings: settings.clone(), since }
@@ -167,7 +167,8 @@ impl Agents {
 
     /// Downloads the part of a span around `time`.
     pub(super) async fn around(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Answer, ReadError> {
-        // The start was rounded down and may lie just before the span, where MediaMTX would return nothing.
+        // The span's start time was rounded down and may lie just before the span, where MediaMTX would return nothing.
+        // Start one millisecond later.
         let inside = piece.start + Duration::from_millis(1);
         let start = time.saturating_sub(AROUND).max(inside);
         self.span(agent, piece, start, time.saturating_sub(start) + AROUND).await

@@ -22,30 +22,31 @@ use crate::resume::alignment::{Clocks, FrameSignature, offset};
 use crate::resume::{DeliveredFrame, Entry, Need, ROUNDING, TAIL, repeating, shifted, timestamp_offset};
 use reading::Reading;
 
-/// The number of rests between searches, which is about half a second.
+/// The number of polls that find nothing new (`Request::Rest`) between two searches of the recordings. They take about
+/// half a second in total.
 const RESTS_PER_SEARCH: u32 = 4;
 
-/// The maximum number of pieces probed per search, nearest first. This usually covers a quarter of an hour. An archive
-/// may have tens of thousands.
+/// The maximum number of recording pieces whose frame index is fetched in one search, nearest in time first. This many
+/// usually cover a quarter of an hour. An archive may have tens of thousands of pieces.
 const MAX_PROBES: usize = 32;
 
-/// After this long without a new frame, another node's recording is accepted as the continuation. A delayed write would
-/// have appeared by then.
+/// If the recording that is being read has no new frame for this long, reading may continue in another node's
+/// recording. A delayed write to the first recording would have appeared by then.
 const OVER_AFTER: Duration = Duration::from_secs(1);
 
 /// The maximum number of repeated content hashes to remember.
 const MAX_REPEATING: usize = 1 << 16;
 
-/// The time a camera needs to reach another node after its node dies. If the next recording starts within this time,
-/// the dead node has nothing that a live reader missed.
+/// The time that a camera needs to reach another node after its node crashes. If the next recording starts within this
+/// time after the gap began, the crashed node's recording has no frames that a live reader missed.
 const FAILOVER_TIME: Duration = Duration::from_secs(3);
 
-/// The maximum drift within a run, whose timestamps follow the camera's clock. MediaMTX starts a new run if the drift
-/// is larger.
+/// The maximum drift between the camera's clock and the node's clock within one run (an uninterrupted recording). A
+/// run's timestamps follow the camera's clock, and MediaMTX starts a new run if the drift is larger.
 const DRIFT: Duration = Duration::from_secs(5);
 
-/// The tolerance, in seconds, for deciding that a camera's timestamps continued from one run to the next. Half of the
-/// elapsed time is added to it.
+/// The tolerance, in seconds, for deciding that a camera's timestamps continued from one uninterrupted recording (run)
+/// to the next. Half of the elapsed time is added to this tolerance.
 const CLOCK_TOLERANCE_S: f64 = 2.0 * DRIFT.as_secs() as f64;
 
 /// The reason why a request failed.
@@ -57,7 +58,7 @@ pub(crate) enum ReadFailure {
     Transport,
     /// The request timed out, because the agent or the recording node is not responding.
     Slow,
-    /// The agent cannot serve this recording. `Gone` means that the recording no longer exists.
+    /// `Recording` means that the agent cannot serve this recording. `Gone` means that the recording no longer exists.
     Recording,
     Gone,
 }
@@ -74,18 +75,18 @@ pub(crate) enum Request {
     Rest,
 }
 
-/// A piece that may contain the missing frames.
+/// A piece of a recording (a segment file or a time span) that may contain the missing frames.
 #[derive(Debug)]
 struct Candidate {
     agent: usize,
     piece: Piece,
     /// The number of agents that failed to provide the piece's index.
     tries: usize,
-    /// True if one of those agents was busy.
+    /// True if one of the agents that failed to provide the piece's index was at its download limit.
     waits: bool,
     probed: bool,
-    /// The cursor and first frame for entering this piece after a gap. `sought` is the frame that was being searched
-    /// for when this was computed.
+    /// `behind` holds the cursor and the first frame at which to start reading this piece after a gap. `sought` is the
+    /// frame that was being searched for when `behind` was computed.
     behind: Option<(Cursor, PieceFrame)>,
     sought: Option<DeliveredFrame>,
 }
@@ -109,8 +110,8 @@ pub(crate) struct ReadPlanner {
     /// The agent that the current search queried first.
     first: usize,
     candidates: Vec<Candidate>,
-    /// The nodes that some agent could not reach in this search. `responsive` holds the nodes whose recordings some
-    /// agent listed.
+    /// `unreachable` holds the nodes that some agent could not reach in this search. `responsive` holds the nodes whose
+    /// recordings some agent listed.
     unreachable: BTreeSet<NodeId>,
     responsive: BTreeSet<NodeId>,
     /// The content hashes that occurred more than once, as in a static scene.
@@ -174,8 +175,8 @@ impl ReadPlanner {
                     let may_probe = match reading {
                         // Finish the current recording before probing others, unless it is stalled.
                         Some(reading) => reading.has_ended || reading.hangs,
-                        // Refresh the list first. A newly started piece is nearer than those left over from the last
-                        // search.
+                        // Refresh the list of recordings first. A piece that has just started is closer to the missing
+                        // frames than the pieces left over from the last search.
                         None => self.unasked.front() != Some(&self.first),
                     };
                     if self.probes == 0 {
@@ -218,7 +219,8 @@ impl ReadPlanner {
         self.need.tail.last().map_or(Duration::ZERO, |last| last.wall)
     }
 
-    /// Returns whether a recording is being read. If so, a rest means that its end was reached.
+    /// Returns whether a recording is being read. If so, `Request::Rest` means that the end of that recording was
+    /// reached.
     pub(crate) const fn is_reading(&self) -> bool {
         self.reading.is_some()
     }
@@ -253,7 +255,8 @@ impl ReadPlanner {
         self.probe_again();
     }
 
-    /// Marks pieces for another probe if they failed, may have grown, or were probed for a different position.
+    /// Marks pieces of recordings so that their frame index is fetched again. This applies if the last fetch failed, if
+    /// the piece may have grown, or if the fetch was for a different position.
     fn probe_again(&mut self) {
         (self.turn, self.probes) = (Turn::Search, 0);
         let sought = self.need.tail.last().copied();
@@ -267,7 +270,8 @@ impl ReadPlanner {
         }
     }
 
-    /// Returns the unprobed piece that is closest in time to the last delivered frame.
+    /// Returns the piece that is closest in time to the last delivered frame, among those whose frame index has not
+    /// been fetched yet.
     fn nearest(&mut self) -> Option<&mut Candidate> {
         let last = self.need.tail.last()?.wall;
         let successor = self.successor().map(|successor| successor.piece.start);
@@ -285,8 +289,8 @@ impl ReadPlanner {
         open.min_by_key(|known| (known.piece.distance(last), std::cmp::Reverse(known.piece.start)))
     }
 
-    /// Returns the next non-empty run on the node being read. A node records a camera only once at a time, so a later
-    /// run means that the current run has ended.
+    /// Returns the next non-empty run (uninterrupted recording) on the node that is being read. A node makes only one
+    /// recording of a camera at a time, so a later run proves that the current run has ended.
     fn successor(&self) -> Option<&Candidate> {
         let piece = &self.reading.as_ref()?.cursor.piece;
         let later = self.candidates.iter().filter(|known| {
@@ -317,13 +321,15 @@ impl ReadPlanner {
                 std::mem::swap(known, candidate);
             }
         }
-        // If a node responded, its unlisted pieces were deleted or are far from the position.
+        // If a node responded but no longer lists a piece, that piece was deleted or is far from the resume position.
+        // Forget it.
         before.retain(|known| !responsive.contains(&known.piece.node));
         self.candidates.append(&mut before);
         self.responsive.extend(responsive);
     }
 
-    /// Handles a piece's frame index, and starts reading the piece if it matches the last delivered frames.
+    /// Handles the frame index of a piece of a recording. If the index contains the last delivered frames, reading of
+    /// that piece starts.
     pub(crate) fn on_index(&mut self, agent: usize, piece: &Piece, seen: &[PieceFrame]) {
         let tail = &self.need.tail;
         let Some(last) = tail.last() else { return };
@@ -343,7 +349,8 @@ impl ReadPlanner {
             repeating(theirs.iter().map(|mark| mark.hash)).into_iter().chain(self.need.repeating.iter().copied()),
         );
         let found = offset(&ours, &theirs, clocks, rounding).filter(|found| clocks.agree(*found)).or_else(|| {
-            // A match that contradicts the clocks may rely only on frames with unique content.
+            // If a match contradicts the capture times, accept it only on the evidence of frames whose content is
+            // unique.
             let once = |marks: &[FrameSignature]| -> Vec<FrameSignature> {
                 marks.iter().filter(|mark| !self.repeating.contains(&mark.hash)).copied().collect()
             };
@@ -356,13 +363,13 @@ impl ReadPlanner {
             let known = |seen: &PieceFrame| tail.iter().rev().find(|known| same(seen, known));
             seen.iter().enumerate().rev().find_map(|(at, seen)| Some((at, found.ticks, known(seen)?.wall)))
         });
-        // A camera that loops a clip has identical frames in old pieces. If the clocks agree, use them to reject those
-        // matches.
+        // A camera that loops a clip has identical frames in old pieces of the recording. If the machines' clocks
+        // agree, reject a match whose capture time is too old.
         let found = found.filter(|(at, _, wall)| seen[*at].wall + 2 * DRIFT >= *wall || !self.clocks_agree());
         let Some((at, ticks, wall)) = found else {
             let there = piece.to_node_time(last.wall);
-            // If this run began after the current run, all its frames are new, even if the current run's timestamps
-            // overlap its start.
+            // If this piece's run (uninterrupted recording) began after the run that is being read, all its frames are
+            // new. That holds even if the timestamps of the two runs overlap.
             let precedes = |reading: &Reading| {
                 let before = &reading.cursor.piece;
                 !before.is_same_run(piece)
@@ -380,12 +387,12 @@ impl ReadPlanner {
             return;
         };
         if self.reading.is_some() && at + 1 == seen.len() {
-            // This piece has no frames beyond the recording being read.
+            // This piece has no frames that come after the end of the recording that is being read.
             return;
         }
         let begin = match self.need.fresh_decoder {
             true => seen[..=at].iter().rposition(|seen| seen.keyframe).unwrap_or(0),
-            // Start slightly earlier, so that a frame missing directly after the position is detected.
+            // Start two frames earlier, so that a frame that is missing directly after the resume position is detected.
             false => at.saturating_sub(2),
         };
         let clock_ahead = seen[at].wall.as_millis() as i64 - wall.as_millis() as i64;
@@ -402,7 +409,8 @@ impl ReadPlanner {
         !self.need.fresh_decoder && self.candidates.iter().all(|known| known.piece.ahead.is_some_and(agrees))
     }
 
-    /// Returns the earliest listed start of the piece's run, by this machine's clock.
+    /// Returns the start of the run (uninterrupted recording) that the piece belongs to, by this machine's clock. Only
+    /// listed pieces are considered.
     fn run_start(&self, piece: &Piece) -> Duration {
         let of_run = self.candidates.iter().map(|known| &known.piece).filter(|known| known.is_same_run(piece));
         piece.to_local_time(of_run.map(|known| known.start).fold(piece.start, Duration::min))
@@ -411,12 +419,13 @@ impl ReadPlanner {
     fn enter(&mut self, cursor: Cursor, entry: Entry, last: Option<(i64, Duration)>) {
         self.reading = Some(Reading::new(cursor, entry, last));
         (self.turn, self.rests, self.searches, self.failures) = (Turn::Read, 0, 0, 0);
-        // The new node's clock may change which frames count as after the gap, so probe again.
+        // The recording that is read now may be on a node with a different clock. That can change which frames count as
+        // being after the gap, so the other pieces must be probed again.
         self.candidates.iter_mut().for_each(|known| known.sought = None);
     }
 
-    /// Skips a gap by entering the next piece in time, once no piece can still fill the gap. Returns whether a piece
-    /// was entered.
+    /// Skips a gap by starting to read the next piece in time. This happens only when no other piece can still fill the
+    /// gap. Returns whether reading of a new piece started.
     fn enter_behind_hole(&mut self, now: Duration) -> bool {
         let before = self.reading.as_ref();
         if before.is_some_and(|reading| !reading.has_ended) {
@@ -431,10 +440,12 @@ impl ReadPlanner {
         let Some((cursor, first)) = next else { return false };
         let before = before.filter(|reading| reading.cursor.piece.node == cursor.piece.node);
         let is_short = cursor.piece.to_local_time(first.wall) <= self.place() + FAILOVER_TIME;
-        // A piece that no agent could index may contain the missing frames, and will be probed again.
+        // A piece whose frame index no agent could provide may contain the missing frames. Its index will be requested
+        // again.
         let is_unseen = |known: &Candidate| known.tries >= self.agents && known.piece.start < cursor.piece.start;
         let timeout = match before {
-            // The same node has started a later run, so there is nothing to wait for.
+            // The same node has started a later recording, so the missing frames will not appear and there is no need
+            // to wait.
             Some(_) if !self.candidates.iter().any(is_unseen) => Duration::ZERO,
             Some(_) => OVER_AFTER,
             None if is_short || self.unreachable.is_subset(&self.responsive) => OVER_AFTER,
@@ -453,7 +464,7 @@ impl ReadPlanner {
             (seen, told) => seen.or(told).unwrap_or(0),
         };
         let rate = f64::from(self.clock_rate);
-        // The camera's timestamps may have continued across the two runs.
+        // The camera's timestamps may have continued from the previous run (uninterrupted recording) into this one.
         let counted_on = before.and_then(|reading| {
             let (ticks, wall) = reading.last?;
             let by_camera = (first.mark.time - ticks) as f64 / rate;
@@ -506,8 +517,8 @@ impl ReadPlanner {
         }
     }
 
-    /// Records a failed request and moves on to the next agent. Returns true if no agent could index the piece and one
-    /// was busy, in which case the caller should pause before retrying.
+    /// Records a failed request and moves on to the next agent. Returns true if no agent could provide the piece's
+    /// frame index and at least one agent was busy. The caller should then pause before retrying.
     pub(crate) fn failed(&mut self, ask: &Request, failure: ReadFailure) -> bool {
         let is_busy = failure == ReadFailure::Busy;
         match (ask, &mut self.reading) {
@@ -538,7 +549,8 @@ impl ReadPlanner {
                     self.unasked.truncate(1);
                 } else if self.failures.is_multiple_of(self.agents) {
                     self.turn = Turn::Rest;
-                    // Search again after this rest, unless the agents were only busy.
+                    // Search the recordings again after the next pause, unless the request failed only because the
+                    // agents were busy.
                     self.rests = if is_busy { 0 } else { RESTS_PER_SEARCH - 1 };
                 }
             }

@@ -19,7 +19,8 @@ pub(crate) struct Piece {
     pub start: Duration,
     /// The latest possible end time, or `None` if the piece may still be growing.
     pub end: Option<Duration>,
-    /// Run and number of a segment; `None` for a span.
+    /// For a segment file, the ID of its run (uninterrupted recording) and its number in that run. `None` if the piece
+    /// is a time span.
     pub segment: Option<(String, u64)>,
     /// How many milliseconds the node's clock is ahead of this machine's, if known.
     pub ahead: Option<i64>,
@@ -41,7 +42,8 @@ pub(crate) struct PieceFrame {
 pub(crate) struct Cursor {
     pub agent: usize,
     pub piece: Piece,
-    /// For a segment, the file offset to start at. The first `lead` frames from there were already delivered.
+    /// For a segment file, `from` is the file offset to start at. `lead` is the number of frames after that offset that
+    /// were already delivered.
     pub from: u64,
     pub lead: usize,
     /// For a span, the capture time (by the node's clock) up to which frames were already delivered.
@@ -105,7 +107,7 @@ impl Piece {
         self.id() == other.id()
     }
 
-    /// Returns whether both pieces belong to the same gapless recording run.
+    /// Returns whether both pieces belong to the same run, which is an uninterrupted recording on one node.
     pub(crate) fn is_same_run(&self, other: &Self) -> bool {
         self.node == other.node
             && match (&self.segment, &other.segment) {
@@ -126,8 +128,9 @@ impl Piece {
     }
 }
 
-/// Returns the smallest clock offset, in milliseconds, that is consistent with the node reporting `now` between `asked`
-/// and `came`.
+/// Returns how many milliseconds a node's clock is certainly ahead of this machine's. The node reported its time as
+/// `now` at some point between the local times `asked` and `came`. The result is the smallest offset that is consistent
+/// with that.
 fn surely_ahead(now: Duration, asked: Duration, came: Duration) -> i64 {
     let since = |time: Duration| now.as_millis() as i64 - time.as_millis() as i64;
     since(came).max(0) + since(asked).min(0)
@@ -178,7 +181,7 @@ mod tests {
         assert_eq!(Cursor::new(0, &pieces[0], &[], 0, 0).after, Duration::ZERO);
     }
 
-    /// A quadratic algorithm would take minutes.
+    /// The test guards against a quadratic algorithm, which would take minutes for this many segments.
     #[test]
     fn listing_100_000_segments_is_fast() {
         let node = |number: u64| NodeId::new(format!("i{number}")).expect("valid");

@@ -10,7 +10,8 @@ use mtxfleet_mp4::fmp4::{Fmp4Error, Parser, Sample};
 #[derive(Debug, Default)]
 pub(super) struct Samples {
     parser: Parser,
-    /// The requested start time of a span, by the node's clock. `None` for a segment.
+    /// If the response is a time span, its requested start time by the node's clock. `None` if the response is a
+    /// segment file.
     span: Option<Duration>,
     /// Pre-roll samples. MediaMTX starts a span at the keyframe before the requested time, and sends these samples
     /// without times.
@@ -36,8 +37,8 @@ impl Samples {
         &self.parser
     }
 
-    /// Returns the origin of a span's timestamps. This is the requested time, unless the response states another, as
-    /// the archive does.
+    /// Returns the time from which the timestamps in a time-span response are counted. This is the requested start
+    /// time, unless the response states a different start. Responses from the archive do.
     fn began(&self) -> Option<Duration> {
         let asked = self.span?;
         let own = self.parser.segment().and_then(|own| u64::try_from(own.ntp).ok());

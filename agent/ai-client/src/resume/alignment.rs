@@ -6,10 +6,11 @@
 
 use std::collections::HashMap;
 
-/// This many matching frames with unique content prove an offset. With fewer, the clocks must also agree.
+/// An offset between two frame lists is proven if this many frames with unique content match at it. With fewer matches,
+/// the capture times must also support the offset.
 const MIN_UNIQUE_MATCHES: usize = 3;
 
-/// An offset that scores at least this fraction of the best score counts as a tie.
+/// An offset whose score is at least this fraction of the best score counts as tied with the best offset.
 const TIE_RATIO: f64 = 0.8;
 
 /// The properties of a frame that alignment compares.
@@ -31,7 +32,7 @@ pub(crate) struct Offset {
     pub unique: usize,
 }
 
-/// The offset that the clocks predict, and its tolerance, in ticks.
+/// The offset between two frame lists that their capture times predict, and the tolerance of that prediction, in ticks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Clocks {
     pub expected: i64,

@@ -45,7 +45,7 @@ pub(crate) struct Recorded<T> {
     /// The number of ticks until the next frame is decoded, or zero if the timestamps are meaningless.
     pub lasts: i64,
     pub keyframe: bool,
-    /// True if the frame precedes the resume position and so was already delivered.
+    /// True if the frame comes before the resume position, which means that it was already delivered.
     pub lead: bool,
     /// The capture time, by the recording node's clock.
     pub wall: Duration,
@@ -80,7 +80,7 @@ pub(crate) enum Out<T> {
 /// A request for the recorded frames that follow the last frame in `tail`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Need {
-    /// The number of the gap that this request is for.
+    /// The sequence number of the gap that this request is meant to fill.
     pub filling: u64,
     /// The most recently delivered frames, oldest first. Never empty.
     pub tail: Vec<DeliveredFrame>,
@@ -95,7 +95,7 @@ pub(crate) struct Need {
 /// Describes how a recording joins the delivered frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// The [`Need::filling`] that this entry answers.
+    /// The number of the gap that this recording fills, copied from [`Need::filling`].
     pub filling: u64,
     /// The offset to add to the recording's timestamps.
     pub offset: i64,

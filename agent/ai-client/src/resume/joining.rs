@@ -14,17 +14,19 @@ use super::{
 };
 use crate::discontinuity::{Discontinuity, DiscontinuityKind};
 
-/// The number of matching unique frames that aligns live frames with a different timeline, if the clocks agree.
+/// The number of frames with unique content that must match in order to align live frames whose timestamps have a
+/// different origin. The capture times must also agree.
 const MIN_UNIQUE_MATCHES: usize = 3;
 
-/// The number of matching unique frames that aligns live frames even if the clocks disagree.
+/// The number of frames with unique content that must match in order to align live frames when the capture times
+/// disagree.
 const MIN_MATCHES_WITHOUT_CLOCKS: usize = 8;
 
-/// A recorded frame that may match a live frame is held until this many more have arrived. A static scene would
-/// otherwise block it forever.
+/// A recorded frame that may match a live frame is held back until this many more recorded frames have arrived. Without
+/// a limit, a static scene would hold the frame back forever.
 const LOOK_AHEAD: usize = 16;
 
-/// Up to one in this many frames may have a bogus timestamp.
+/// Up to one in this many frames may have an invalid timestamp.
 const OUTLIER_RATIO: usize = 4;
 
 /// The tolerated clock difference. The camera's arrival jitter is added to it.
@@ -69,14 +71,15 @@ impl<T> Splice<T> {
         let common = self.waiting().filter(|live| times.contains_key(&live.hash)).take(COMPARED);
         let theirs: Vec<FrameSignature> =
             common.map(|live| FrameSignature { hash: live.hash, time: live.time + self.shift }).collect();
-        // If both sides use the camera's clock (modulo 2^32), one frame with equal content and timestamp is proof. Any
-        // remaining difference is rounding in the recording.
+        // If the recorded and the live frames both use the camera's timestamps (modulo 2^32), one frame with equal
+        // content and timestamp proves the offset. Any remaining difference is rounding in the recording.
         let pairs = theirs.iter().flat_map(|mark| times[&mark.hash].iter().map(move |time| time - mark.time));
         let same_clock = |delta: &i64| i64::from(*delta as i32).abs() <= self.rounding;
         if let Some(delta) = pairs.filter(same_clock).min_by_key(|delta| delta.abs()) {
             return Some(delta - i64::from(delta as i32));
         }
-        // Live frames can have a different timeline only after a restart or an unproven switch.
+        // The timestamps of live frames can have a different origin only after a worker restart, or after a switch
+        // between legs that the stitch could not align.
         let filling = self.filling.as_ref()?;
         let other_line = filling.restarted
             || filling.by_clock
@@ -100,15 +103,17 @@ impl<T> Splice<T> {
         found.or_else(|| self.against_clocks(&ours, &theirs, reported)).map(|found| found.ticks)
     }
 
-    /// Caps `many` at the number of held frames before the next gap, if there is such a gap. Only one or two frames may
-    /// lie between two losses.
+    /// Returns the number of matching frames to require. This is `many`, unless fewer live frames are held before the
+    /// next gap. Two losses may be only one or two frames apart.
     fn required_matches(&self, many: usize) -> usize {
         let count = self.waiting().count();
         if count < self.held.len() { many.min(count) } else { many }
     }
 
-    /// A weaker version of [`Self::live_offset`] that avoids delivering duplicates. It succeeds if the last delivered
-    /// frame is unique and the held frames start with already delivered frames up to that one.
+    /// A fallback for [`Self::live_offset`] that needs less evidence and prevents duplicate frames.
+    ///
+    /// It finds an offset if two conditions hold. The content of the last delivered frame is unique. The held-back live
+    /// frames begin by repeating delivered frames, up to that last one.
     fn repeats(&self) -> Option<i64> {
         let last = self.tail.back()?;
         let at = self.waiting().position(|live| live.hash == last.hash)?;
@@ -120,11 +125,12 @@ impl<T> Splice<T> {
         (came_once && all_came).then(|| last.time - time)
     }
 
-    /// Finds an offset that contradicts the clocks, using only frames that are unique in the whole hash history.
+    /// Finds an offset that contradicts the capture times. It uses only frames whose content is unique in the whole
+    /// history of frame hashes.
     ///
-    /// The history must reach back further than the clock difference, because a looping scene would have repeated at
-    /// that distance. Once the recording has been read to its end, a full history is enough. If the recording is being
-    /// read as it is written, a short history is enough.
+    /// The history must cover more time than the clocks differ by, because a looping scene would have repeated within
+    /// that time. Once the recording has been read to its end, a full history is enough. If the recording is being read
+    /// as it is written, a short history is enough.
     fn against_clocks(&self, ours: &[FrameSignature], theirs: &[FrameSignature], clocks: Clocks) -> Option<Offset> {
         let many = self.required_matches(MIN_MATCHES_WITHOUT_CLOCKS);
         if theirs.len() < many {
@@ -184,8 +190,8 @@ impl<T> Splice<T> {
         let missing = match meeting {
             // The two frames are adjacent in the recording.
             Some((_, at)) if at == given => met_first || lost,
-            // If the recording was placed by clocks, the camera's own timestamps must also show that nothing is
-            // missing.
+            // If the recorded frames were placed by capture time only, the camera's own timestamps must also show that
+            // no frame is missing.
             Some(_) => next.is_some_and(|next| {
                 let is_proven = !(met_first && filling.by_clock) || steps::adjoins(&self.tail, next - delta);
                 !(is_proven && steps::adjoins(&self.tail, next))
@@ -230,10 +236,10 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Delivers held live frames that precede the recorded frame `next`, and returns whether it did.
+    /// Delivers the held-back live frames that precede the recorded frame `next`. Returns whether any were delivered.
     ///
     /// Such frames arrived between two outages while nothing was recorded, so no recorded frame will match them. Only
-    /// timestamps can show that they come first.
+    /// their timestamps can show that they precede `next`.
     fn give_live_before(&mut self, next: DeliveredFrame) -> bool {
         let Some(filling) = &self.filling else { return false };
         let (gap, frames) = (filling.gap, filling.frames);
@@ -242,7 +248,7 @@ impl<T> Splice<T> {
         times.sort_unstable();
         // After a restart, the camera's timestamps are known only modulo 2^32.
         let (after, wraps) = if filling.by_clock {
-            // The read time is an upper bound on the capture time.
+            // Use the time at which each live frame was read, which is an upper bound on its capture time.
             let live = self.waiting().map(|live| (live.time + self.shift, live.read));
             let recorded = std::iter::once((next.time, next.wall));
             (i64::MIN, timestamp_offset(recorded, self.clock_rate) - timestamp_offset(live, self.clock_rate))
@@ -314,9 +320,11 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Estimates the timestamp offset of live frames after a restart, when only clocks relate them to the checkpoint.
-    /// If the camera's RTP timestamps plausibly continued, they are used unchanged. Its clock may be off by half of the
-    /// elapsed time.
+    /// Estimates the timestamp offset of live frames after a worker restart, when only capture times relate them to the
+    /// checkpoint.
+    ///
+    /// If the camera's RTP timestamps plausibly continued, they are used unchanged. The check allows the camera's clock
+    /// to be off by half of the elapsed time.
     fn estimated_shift(&self, first: &Live<T>) -> i64 {
         let Some(last) = self.tail.back() else { return 0 };
         let passed = ticks(first.wall.saturating_sub(last.wall), self.clock_rate);

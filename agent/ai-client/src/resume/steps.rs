@@ -10,7 +10,8 @@ use super::DeliveredFrame;
 pub(super) struct Steps {
     last: Option<i64>,
     before: i64,
-    /// The interval that ends at the newest frame. `before` and `after` are its neighbours.
+    /// `step` is the interval that ends at the newest frame. `before` is the previous interval, and `after` is the
+    /// newest frame's duration.
     step: i64,
     after: i64,
 }
@@ -24,8 +25,10 @@ impl Steps {
         self.last = Some(decoded);
     }
 
-    /// Returns whether frames are missing before the newest frame. A lost frame doubles the interval, whereas MediaMTX
-    /// produces up to 1.65 intervals at the start of a recording with B-frames.
+    /// Returns whether frames are missing before the newest frame.
+    ///
+    /// A lost frame doubles the frame interval. The threshold must be above 1.65 intervals, because MediaMTX produces
+    /// that spacing without any loss at the start of a recording with B-frames.
     pub(super) fn show_hole(&self, tail: &VecDeque<DeliveredFrame>) -> bool {
         let [before, step, after] = [self.before, self.step, self.after].map(|step| step as f64);
         // Use the 80th percentile, to allow for cameras with uneven frame intervals.

@@ -15,7 +15,8 @@ pub(super) struct Take {
 }
 
 impl<T> Splice<T> {
-    /// Starts reading a recording at `entry`. The entry is ignored if its gap has already been closed.
+    /// Starts reading a recording at `entry`. The call is ignored if the gap that `entry` was meant to fill has already
+    /// been closed.
     pub(crate) fn begin(&mut self, entry: Entry) {
         if let Some(filling) = &mut self.filling {
             let wanted = filling.number == entry.filling;

@@ -179,7 +179,8 @@ fn one_repeated_frame_does_not_prevent_alignment() {
 
 #[test]
 fn wrong_clock_does_not_block_live_with_unique_content() {
-    // The hash history must either reach back further than the clock difference or be full.
+    // To match against the capture times, the history of frame hashes must either be full or cover more time than the
+    // clocks differ by.
     for (last, apart) in [(250, 3), (1_100, 3 * 3_600)] {
         let mut splice = after(last);
         splice.gap(gap(last - 1, last + 50, DiscontinuityKind::UnprovenSwitch));
@@ -493,8 +494,8 @@ fn live_frames_before_a_second_loss_are_placed_across_wraps() {
 
 #[test]
 fn early_capture_times_do_not_delay_or_reorder_live_frames() {
-    // A slow clock was corrected in the recording's gap at the checkpoint, and the last sender report predates the
-    // correction.
+    // The camera's clock was slow and was corrected during a gap in the recording, at the position of the checkpoint.
+    // The last sender report is from before the correction.
     let mut splice = Line::new(0, 90_000);
     splice.resume((105..121).map(known));
     let early = |n| Live { wall: wall(n) - Duration::from_secs(5), ..live(n, 123_456) };

@@ -18,13 +18,15 @@ use crate::{Error, StreamConfig};
 /// A leg counts as silent only after this many frame intervals. This matters for slow cameras, such as three frames per
 /// minute.
 const SILENT_INTERVALS: u32 = 3;
-/// Opening fails after this many consecutive authentication failures. One is not enough, because a server may not know
-/// new credentials yet.
+/// Opening the stream fails after this many consecutive authentication failures. A single failure is retried, because a
+/// server may not have received new credentials yet.
 const REFUSALS: u32 = 2;
-/// The upper limit on a silence timeout derived from frame timestamps, which can be arbitrary.
+/// The maximum time for which a leg may send no data before it counts as dead. The timeout is derived from frame
+/// timestamps, which can have any value, so it needs a limit.
 const MAX_SILENCE: Duration = Duration::from_secs(120);
 
-/// A tick that is this late means that the process got no CPU time, so silence says nothing about the legs.
+/// If a tick is this late, this process got no CPU time. A lack of packets during that time does not mean that the legs
+/// have failed.
 const MAX_TICK_DELAY: Duration = Duration::from_millis(500);
 
 /// The maximum number of packets of one frame that are read before other events are handled.
@@ -49,7 +51,7 @@ impl Session {
     pub(super) fn close(&mut self, id: &LegId) {
         let now = self.now();
         if let Some(assembly) = &mut self.assembly {
-            // If opening timed out, the server may have been waiting for the camera.
+            // If opening the leg timed out, the server may have been waiting for the camera, so the camera may be off.
             assembly.record_failed_attempt(now, true);
         }
         if let Some((_, opener)) = self.openers.remove(id) {

@@ -19,7 +19,8 @@ const FRAME_AFTER_RETURN: Duration = Duration::from_secs(20);
 
 /// A completed handover that is waiting for its first frame before it is reported.
 pub(super) struct Moved {
-    /// [`Action::Moved`] or [`Action::Returned`] if a drain expects a report, or [`Action::Replaced`] after a lost leg.
+    /// How the handover happened. This is [`Action::Moved`] or [`Action::Returned`] if a drain expects a report, or
+    /// [`Action::Replaced`] after a lost leg.
     how: Action,
     at: Duration,
     frames: u64,
@@ -27,7 +28,7 @@ pub(super) struct Moved {
 
 impl Session {
     pub(super) fn has_moved(&mut self, how: Action) {
-        // A replacement must not overwrite a pending report that a drain is waiting for.
+        // Replacing a lost leg must not overwrite a pending report, because a drain is waiting for that report.
         if how != Action::Replaced || self.moved.is_none() {
             let frames = self.assembly.as_ref().map_or(0, |assembly| assembly.watched_frames);
             self.moved = Some(Moved { how, at: self.now(), frames });
@@ -40,7 +41,8 @@ impl Session {
         let done = |moved: &mut Moved| {
             let (longest, filling) = match moved.how {
                 Action::Moved { .. } => (FRAME_AFTER_MOVE, false),
-                // The camera resumes at a keyframe, and a recording may still supply the frames before it.
+                // The camera resumes at a keyframe, and a recording may still supply the frames before that keyframe.
+                // Delay the report until the recording has been read.
                 Action::Returned { .. } => (FRAME_AFTER_RETURN, filling),
                 _ => (Duration::MAX, filling),
             };

@@ -1,5 +1,7 @@
-//! Keeps video flowing to the viewers of a transparent stream. It notices a leg that delivers no video, looks up the
-//! stream's owner for a detour, and closes a leg that has fallen silent while another one delivers.
+//! Keeps video flowing to the viewers of a transparent stream (one that is forwarded instead of decoded).
+//!
+//! If a leg delivers no video, this module looks up the stream's owner, so that a temporary leg (a detour) can read
+//! from the owner directly. It also closes a leg that has stopped while another leg delivers.
 
 use std::time::Duration;
 
@@ -12,20 +14,23 @@ use crate::owners;
 use crate::running::Running;
 use crate::target::Target;
 
-/// A new leg that has delivered no video for this long is on a cold path.
+/// If a new leg has delivered no video for this long, its node is assumed to have only just started pulling the stream.
 const START_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A leg whose video has stopped for this long may be on a frozen node.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A leg whose video has stopped for this long is closed if another leg delivers. Until then it may still catch up,
-/// which costs no recording. The value keeps a viewer's pause under three seconds.
+/// A leg whose video has stopped for this long is closed if another leg delivers. Until then the stalled leg may still
+/// catch up, which avoids reading the missing frames from a recording. The value keeps a viewer's pause under three
+/// seconds.
 const ABANDON_TIMEOUT: Duration = Duration::from_millis(1700);
 
-/// How long the other leg must have delivered. Otherwise the camera may have just resumed on both legs.
+/// How long another leg must have delivered video before a stalled leg is closed. Without this lead, the camera may
+/// simply have paused and be resuming on both legs.
 const MIN_LEAD: Duration = Duration::from_millis(200);
 
-/// How long the pause of a camera that sends in bursts is remembered, and the longest such pause.
+/// Some cameras send in bursts. `PAUSE_MEMORY` is how long a pause between bursts is remembered, and `MAX_PAUSE` is the
+/// longest pause that is treated as normal.
 const PAUSE_MEMORY: Duration = Duration::from_secs(60);
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
@@ -33,7 +38,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(10);
 const FAST_LOOKUP_PERIOD: Duration = Duration::from_secs(6);
 const SLOW_LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Limits the doubling of timeouts to about 17 minutes, for a video track that never sends.
+/// The maximum number of times that the stall timeouts are doubled. It limits them to about 17 minutes for a video
+/// track that never sends.
 const MAX_DOUBLINGS: u32 = 12;
 
 /// The minimum time between two attempts to replace a leg's credentials.
@@ -44,7 +50,8 @@ pub(super) struct Stalls {
     /// At most one running search for the owner.
     pub lookup: JoinSet<Option<Target>>,
     next_lookup: Duration,
-    /// Detours since the last video packet. Each one doubles the timeouts.
+    /// The number of detours (temporary legs directly to the owner) since the last video packet. Each one doubles the
+    /// stall timeouts.
     fruitless_detours: u32,
     /// The longest recent pause after which a leg resumed, and when it ended.
     pause: (Duration, Duration),
@@ -96,7 +103,8 @@ impl Session {
         if self.leg_changes.first_mut().detour(now, &leg, owner.clone()) {
             tracing::info!(%leg, ?silent_for, %owner, "the leg delivers no video, so the stream is read from its owner");
             self.stalls.fruitless_detours += 1;
-            // The detour may have made the silent leg the current one. From now on it can time out like any other.
+            // Starting the detour may have made this leg the current leg, although it has delivered nothing. Mark it as
+            // flowing, so that it can time out like any other leg.
             self.legs.iter_mut().filter(|running| running.id == leg).for_each(|running| running.flowing = true);
         }
     }
@@ -111,7 +119,7 @@ impl Session {
                 return Some((leg.id.clone(), silent_for));
             }
             if !is_stalled && leg.first_video.is_some() {
-                // This leg will replace any older one.
+                // This leg delivers video and will replace any older leg, so no detour to the owner is needed.
                 return None;
             }
         }
@@ -122,7 +130,8 @@ impl Session {
         let [old, .., new] = &self.legs[..] else { return };
         let has_lead = new.first_video.is_some_and(|first| now.saturating_sub(first) >= MIN_LEAD);
         let silent_for = now.saturating_sub(old.last_video);
-        // Without recordings, the frames that the old leg may still deliver cannot be replaced.
+        // Close the stalled leg only if recordings are available. Without them, nothing could replace the frames that
+        // the stalled leg may still deliver.
         if self.settings.recordings
             && old.first_video.is_some()
             && has_lead
@@ -144,7 +153,7 @@ impl Session {
         }
     }
 
-    /// The longest pause that the camera's frame rate explains.
+    /// Returns the longest pause in the video that is normal at the camera's frame rate.
     fn camera_pause(&self) -> Duration {
         self.frame_interval * 3
     }

@@ -220,7 +220,8 @@ async fn newer_instance_wins_if_the_older_started_without_redis() -> Result<()> 
     let mut redis = wait_for("Redis", BOUND, async || server.connect().await).await?;
     register_node(&mut redis).await?;
     let mut second = Stream::open(config).await?;
-    // The first instance has nothing to write until now. It may have claimed the checkpoint when Redis returned.
+    // The first instance has had no checkpoint to write until now. It may have claimed the checkpoint when Redis became
+    // reachable again.
     let ended = async {
         loop {
             match first.next().await {

@@ -12,8 +12,9 @@ use crate::support::{Agent, Balancer, Fleet, TOKEN, back_in_service, media_serve
 /// The number of frames (40 ms each) received between two moves.
 const BETWEEN: usize = 40;
 
-/// The allowed extra pause. The design limit is the skew between legs plus two frame intervals plus 50 ms, and this
-/// value adds a margin for a loaded machine. The test also adds any pause seen at the ingestion node itself.
+/// The allowed extra pause during a move. The design limit is the skew between legs plus two frame intervals plus 50
+/// ms, and this value adds a margin for a loaded machine. The test raises the limit by any pause that it observes at
+/// the ingestion node itself.
 const EXTRA_PAUSE_MS: u64 = 500;
 
 fn config(stream: &str, worker: &str, balancer: &Balancer, agent: &Agent) -> StreamConfig {

@@ -160,8 +160,8 @@ async fn latin_1_sdp_is_accepted() -> Result<()> {
     Ok(())
 }
 
-/// A scaled-down version of a time-lapse camera that sends three frames per minute, against the default
-/// `silence_timeout` of 6 s.
+/// A time-lapse camera that sends three frames per minute exceeds the default `silence_timeout` of 6 s. This test
+/// scales both times down.
 #[tokio::test]
 async fn slow_camera_is_not_considered_dead() -> Result<()> {
     let interval = Duration::from_millis(300);
@@ -179,7 +179,8 @@ async fn slow_camera_is_not_considered_dead() -> Result<()> {
     panic!("the stream reconnected in every attempt")
 }
 
-/// A scaled-down version of a time-lapse camera, against the default `open_timeout` of 15 s.
+/// A time-lapse camera can take longer to send its first frame than the default `open_timeout` of 15 s. This test
+/// scales both times down.
 #[tokio::test]
 async fn open_waits_longer_for_a_slow_camera() -> Result<()> {
     let interval = Duration::from_secs(2);

@@ -61,8 +61,8 @@ impl Redis {
     }
 }
 
-/// Registers a node in Redis. Without one, workers assume that no agent uses this Redis, so they report to agents and
-/// delay their first start.
+/// Registers a node in Redis. If no node is registered, workers assume that no agent uses this Redis. They then send
+/// their reports to agents, and wait for a registration before they first start.
 pub(crate) async fn register_node(redis: &mut redis::aio::MultiplexedConnection) -> Result<()> {
     let _: () = redis.hset(RegistryKeys::new(&"lab".parse()?).nodes(), "a", "{}").await?;
     Ok(())

@@ -149,7 +149,7 @@ async fn every_kind_of_track_moves_whole(binary: &ServerBinary) -> Result<()> {
     }
     let checked = readings.into_iter().map(async |reading| -> Result<()> {
         let stream = reading.stream.clone();
-        // Wait for the next metadata document, which arrives with the last leg's numbering.
+        // Wait for the next metadata document. It arrives on the last leg, with that leg's sequence numbers.
         let documents = || reading.got.lock().expect("unpoisoned").0.get(2).map_or(3, Vec::len);
         let before = documents();
         wait_for("metadata after the moves", TIMEOUT, async || {

@@ -58,13 +58,16 @@ pub(crate) struct Inner {
     cached: Mutex<Option<CachedCredentials>>,
     /// The name of this instance's Auto Scaling group, if it had to be looked up because the metadata lacks it.
     pub(crate) group: OnceLock<String>,
-    /// The group's launch hooks, fetched on first use. `at_termination` holds its termination hooks.
+    /// `at_launch` holds the Auto Scaling group's launch hooks, and `at_termination` holds its termination hooks. Both
+    /// are fetched on first use.
     pub(crate) at_launch: OnceCell<Hooks>,
     pub(crate) at_termination: OnceCell<Hooks>,
     /// Whether zone rebalancing has been suspended, or a request to suspend it is in flight or was refused.
     pub(crate) rebalancing_handled: AtomicBool,
-    /// Distribution instances that were terminated because they were dead, so that no agent will complete their hooks.
-    /// Ingestion instances are left to wait for the hook's timeout, because they may hold the only copy of recordings,
+    /// The distribution instances that were terminated because they were dead. They have no agent to complete their
+    /// lifecycle hooks, so this node does it.
+    ///
+    /// Ingestion instances are not included and wait for the hook's timeout. They may hold the only copy of recordings,
     /// which a restarted agent could still upload.
     pub(crate) terminated_as_dead: Mutex<BTreeSet<String>>,
 }

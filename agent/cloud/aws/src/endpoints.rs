@@ -14,7 +14,7 @@ const METADATA: &str = "http://169.254.169.254";
 /// The environment variable that restricts this project's tests to loopback endpoints.
 const GUARD: &str = "MTXFLEET_ASKS_THIS_MACHINE_ONLY";
 /// The standard AWS variable that disables the metadata service. It must not block other endpoints, because machines
-/// outside AWS set it and may still archive to S3.
+/// outside AWS often set this variable and may still archive to S3.
 const NO_METADATA: &str = "AWS_EC2_METADATA_DISABLED";
 const METADATA_URL: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
 const SERVICES_URL: &str = "AWS_ENDPOINT_URL";

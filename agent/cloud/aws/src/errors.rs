@@ -28,7 +28,8 @@ const STALE: [&str; 9] = [
     "InvalidToken",
     "TokenRefreshRequired",
 ];
-/// Codes for requests that AWS understood and rejected. Only the message gives the specific reason.
+/// Error codes for requests that AWS understood and rejected. For these codes, only the error message gives the
+/// specific reason.
 const REFUSED: [&str; 2] = ["ValidationError", "ValidationException"];
 
 /// Whether a retry with new credentials could succeed.

@@ -90,8 +90,8 @@ impl Aws {
         })
     }
 
-    /// Raises the group's desired size. A value that is not higher comes from a late call and is ignored, because AWS
-    /// would apply it.
+    /// Raises the Auto Scaling group's desired size. A value that is not above the current size must come from a
+    /// delayed request. It is ignored here, because AWS would apply it and shrink the group.
     async fn set_desired(&self, role: Role, desired: u32) -> Result<CloudResponse, CloudError> {
         let group = self.group(role).await?;
         if group.desired_capacity().is_some_and(|present| i64::from(present) >= i64::from(desired)) {
@@ -105,8 +105,8 @@ impl Aws {
         answer.map(|_| CloudResponse::Done)
     }
 
-    /// Terminates an instance after checking its state. AWS does not document whether a repeated call would decrement
-    /// the group again.
+    /// Terminates an instance after checking its state. The check is needed because AWS does not document whether a
+    /// repeated request would decrement the group's size again.
     async fn end(&self, instance: &InstanceId, decrement: bool) -> Result<CloudResponse, CloudError> {
         let known = self.in_group(instance).await?;
         let decrement = match known.as_ref().map(|known| known.state.as_str()) {
@@ -122,7 +122,8 @@ impl Aws {
                 return Err(CloudError::Refused("the instance has been put in standby".to_owned()));
             }
             Some(_) => decrement,
-            // This instance is evidently still running, so it is not gone but outside any group.
+            // This agent runs on the instance, so the instance still exists. It is unlisted because it belongs to no
+            // Auto Scaling group.
             None if *instance == self.settings().machine.instance => {
                 return Err(CloudError::Refused(
                     "the instance is not in an Auto Scaling group; terminate it manually".to_owned(),
@@ -155,8 +156,8 @@ impl Aws {
         }
     }
 
-    /// Suspends zone rebalancing, which a CloudFormation template cannot do for a new group. Returns false if it should
-    /// be retried after the next listing.
+    /// Suspends the Auto Scaling group's zone rebalancing, which a CloudFormation template cannot do for a new group.
+    /// Returns false if the request should be retried the next time the group's instances are listed.
     async fn suspend_rebalancing(&self, group: &str) -> bool {
         let Ok(client) = self.autoscaling().await else { return false };
         let call = client.suspend_processes().auto_scaling_group_name(group).scaling_processes(REBALANCE);
@@ -254,8 +255,8 @@ fn read(listed: &Listed) -> Result<Instance, CloudError> {
     })
 }
 
-/// Maps a lifecycle state. Unknown states count as in service, because a node drains if its instance is listed as
-/// terminating.
+/// Converts an AWS lifecycle state. Unknown states count as in service. That is the safe default, because a node starts
+/// to drain if its instance is listed as terminating.
 fn state(listed: &Listed) -> InstanceState {
     match listed.lifecycle_state().map(|state| state.as_str()).unwrap_or_default() {
         state if state.starts_with("Pending") => InstanceState::Launching,

@@ -1,10 +1,12 @@
 //! Responds to the Auto Scaling lifecycle hooks that wait for this instance. Only hooks whose name starts with
-//! [`HOOK_PREFIX`] are handled. An orchestrator also completes the hooks of dead distribution instances that it or a
-//! predecessor terminated.
+//! [`HOOK_PREFIX`] are handled.
 //!
-//! The hook action is sent before any other call, because every call can fail and an instance that misses its heartbeat
-//! is terminated. AWS returns the same error for an action that is too early, repeated, or for an unknown hook. The
-//! instance's lifecycle state then distinguishes these cases.
+//! An orchestrator also completes the hooks of dead distribution instances that it or an earlier orchestrator
+//! terminated.
+//!
+//! The hook action is sent before any other AWS request, because every request can fail and an instance that misses its
+//! heartbeat is terminated. AWS returns the same error for an action that is too early, repeated, or for an unknown
+//! hook. The instance's lifecycle state is then used to distinguish these cases.
 
 use std::collections::BTreeSet;
 use std::sync::{MutexGuard, PoisonError};
@@ -33,7 +35,7 @@ pub(crate) struct Hooks {
     others: Vec<String>,
 }
 
-/// The instance's position relative to a lifecycle hook.
+/// Whether the instance has not yet reached a lifecycle hook, is waiting at it, or has passed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Before,
@@ -68,7 +70,8 @@ impl Aws {
         if let Some(answer) = self.send_to_all(&group, instance.as_str(), &hooks.ours, action).await? {
             return Ok(answer);
         }
-        // During a drain, it does not matter whether the hook has not opened yet or is already complete.
+        // While the node is still draining, it does not matter whether the termination hook has not started yet or is
+        // already complete.
         if (hook, action) == (Hook::Terminate, HookAction::Wait) && !hooks.ours.is_empty() {
             return Ok(HookResponse::NotYet);
         }
@@ -82,8 +85,8 @@ impl Aws {
                 );
                 return Ok(HookResponse::Over);
             }
-            // Nothing else will terminate a retained instance. Terminating it again reopens its hooks, which are then
-            // completed.
+            // AWS does not terminate a retained instance automatically. Terminating it again makes its lifecycle hooks
+            // wait once more, and the agent then completes them.
             Stage::Retained if action == HookAction::Continue => {
                 tracing::warn!(
                     group,
@@ -100,8 +103,10 @@ impl Aws {
         self.0.terminated_as_dead.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Updates the set of dead instances whose hooks this node completes. `replaced` adds instances that other
-    /// orchestrators terminated. `live` removes instances whose agent is running and completes its own hooks.
+    /// Updates the set of dead instances whose lifecycle hooks this node completes.
+    ///
+    /// The instances in `replaced`, which other orchestrators terminated, are added. The instances in `live` are
+    /// removed, because their own agents are running and complete their hooks.
     pub fn update_dead_instances(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
         let mut terminated_as_dead = self.terminated_as_dead();
         terminated_as_dead.extend(replaced.iter().map(ToString::to_string));
@@ -166,10 +171,11 @@ impl Aws {
         Ok(!self.hooks(&group, Hook::Terminate).await?.ours.is_empty())
     }
 
-    /// Whether the group has finished launching this instance. Another party's hook can delay that after the fleet's
-    /// hooks are complete.
+    /// Whether the Auto Scaling group has finished launching this instance. A lifecycle hook that does not belong to
+    /// the fleet can delay that, even after the fleet's own hooks are complete.
     ///
     /// # Errors
+    ///
     /// Returns a [`CloudError`] if the request fails.
     pub async fn is_launched(&self) -> Result<bool, CloudError> {
         let known = self.in_group(&self.settings().machine.instance).await?;
@@ -215,9 +221,11 @@ impl Aws {
     }
 }
 
-/// Derives the stage of a hook from the instance's listed state. The listing lags behind the instance's metadata. If it
-/// lacks a launching instance, shows a terminating one as in service, or shows a warm pool that the instance has left,
-/// the hook has not opened yet.
+/// Derives the stage of a lifecycle hook from the state that the Auto Scaling API lists for the instance.
+///
+/// The API lags behind the instance's metadata, so three results mean that the hook is not waiting yet. A launching
+/// instance is not listed, a terminating instance is listed as in service, or an instance is listed in a warm pool that
+/// it has already left.
 fn stage(hook: Hook, is_warm: bool, state: Option<&str>) -> Stage {
     let Some(state) = state else {
         return if hook == Hook::Launch { Stage::Before } else { Stage::After };

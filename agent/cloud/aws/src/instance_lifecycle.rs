@@ -116,8 +116,8 @@ impl InstanceLifecycle {
         LifecyclePoller::default().poll(metadata).await
     }
 
-    /// Returns the most urgent termination notice, if any. `ends_by` is the deadline if the group terminates the
-    /// instance and no hook delays that.
+    /// Returns the most urgent termination notice, if any. `ends_by` is the deadline to use if the Auto Scaling group
+    /// is terminating the instance and no lifecycle hook delays the termination.
     pub fn termination_notice(&self, ends_by: Option<UnixMillis>) -> Option<TerminationNotice> {
         let by_group = self.is_terminating.then(|| ("its Auto Scaling group is terminating it".to_owned(), ends_by));
         let all = || by_group.iter().chain(&self.notices);

@@ -8,7 +8,8 @@ use mtxfleet_leader::cloud::CloudError;
 
 use crate::aws::Aws;
 
-/// The default port of the agent's HTTP API. Its clients hold no stream and simply retry.
+/// The default port of the agent's HTTP API. A target group on this port carries no streams, and its clients simply
+/// retry.
 const AGENTS_PORT: i32 = 8780;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,8 +18,8 @@ pub struct TargetGroup {
     arn: String,
     /// Whether the targets are IP addresses instead of instance IDs.
     by_address: bool,
-    /// Whether the group carries streams through a Network Load Balancer, which keeps sending new connections for a
-    /// while after deregistration.
+    /// Whether the target group carries streams through a Network Load Balancer. Such a load balancer keeps sending new
+    /// connections to an instance for a while after it is deregistered.
     pub lags: bool,
 }
 

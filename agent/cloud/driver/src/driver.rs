@@ -38,8 +38,8 @@ pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
         None
     }
 
-    /// Receives the instances whose agents are alive and answer their own hooks, and the replaced instances that have
-    /// no agent to do so.
+    /// Tells the driver who completes which lifecycle hooks. The instances in `_live` have running agents that complete
+    /// their own hooks. The instances in `_replaced` were replaced and have no agent to do that.
     fn set_known_instances(&self, _live: &BTreeSet<InstanceId>, _replaced: &BTreeSet<InstanceId>) {}
 }
 

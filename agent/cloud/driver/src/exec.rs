@@ -56,8 +56,8 @@ impl Driver for Exec {
     }
 
     async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError> {
-        // Name the command by its configuration key. Errors appear in public decisions, and the arguments may contain a
-        // secret.
+        // Name the command by its configuration key, not by its arguments. The arguments may contain a secret, and
+        // errors appear in the orchestrator's publicly visible decisions.
         let (shown, command) = match call {
             CloudCall::Describe => ("cloud.list", &self.list),
             CloudCall::SetDesired { .. } => ("cloud.grow", &self.grow),
@@ -139,7 +139,7 @@ async fn run(command: &[String], input: &[u8]) -> std::io::Result<CommandResult>
 
 async fn ended(child: &mut Child, guard: &mut Guard) -> std::io::Result<Option<i32>> {
     let status = child.wait().await?;
-    // The process ID may be reused from now on.
+    // The command has exited, so its process ID may be reused. The guard must no longer kill it.
     guard.0 = None;
     Ok(status.code())
 }

@@ -44,8 +44,8 @@ pub use stats::{CloudStats, METRICS};
 
 /// The timeout of the `exec` driver's list command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Commands that grow the group or terminate an instance get this multiple of the timeout, because a provider's tools
-/// may wait for completion.
+/// The commands that grow the group or terminate an instance get this multiple of the list command's timeout, because a
+/// provider's tools may wait for the operation to complete.
 const ACTION_TIMEOUT_FACTOR: u32 = 10;
 /// How often the node is notified that a command is still running.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -181,7 +181,8 @@ impl CloudHandle {
         });
     }
 
-    /// Sets whether this node is the orchestrator. Commands that require the lease are killed when it is lost.
+    /// Sets whether this node is the orchestrator. When the node loses the orchestrator's lease, running commands that
+    /// require the lease are killed.
     pub fn set_orchestrator(&self, is_orchestrator: bool) {
         self.is_orchestrator.send_replace(is_orchestrator);
     }
@@ -191,8 +192,8 @@ impl CloudHandle {
         self.driver.load_balancer()
     }
 
-    /// Passes on the instances whose agents are alive and answer their own hooks, and the replaced instances that have
-    /// no agent to do so.
+    /// Tells the driver who completes which lifecycle hooks. The instances in `live` have running agents that complete
+    /// their own hooks. The instances in `replaced` were replaced and have no agent to do that.
     pub fn set_known_instances(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
         self.driver.set_known_instances(live, replaced);
     }

@@ -70,8 +70,8 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Returns placeholder metadata, for commands that only read the file. Its loopback address lets them find the
-    /// local agent.
+    /// Returns placeholder metadata, for commands that only read the configuration file. The placeholder has a loopback
+    /// address, so that those commands can reach the local agent.
     pub fn placeholder() -> Self {
         let instance = InstanceId::new("its-instance").expect("valid");
         let (region, zone, address) = (String::new(), String::new(), "127.0.0.1".to_owned());
@@ -129,8 +129,8 @@ pub fn cloud(
     let poll_every = section
         .key("poll_interval", "How often the orchestrator lists its group. With the `aws` driver the default is 15 s.")
         .duration("5s", "100ms"..="10m");
-    // Poll less often on AWS, whose rate limits apply to the whole account. The group is always listed again before it
-    // grows.
+    // Poll less often on AWS, because its rate limits apply to the whole account. A stale listing is harmless, because
+    // the group is always listed again before it grows.
     let poll_every = if is_aws && !section.has("poll_interval") { AWS_POLL_INTERVAL } else { poll_every };
     let boot_deadline = section
         .key(

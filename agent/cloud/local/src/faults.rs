@@ -13,7 +13,7 @@ use super::CallError;
 pub struct Faults {
     /// The number of upcoming calls that fail with status 500.
     pub fail: u32,
-    /// The number of calls after those that are throttled with status 429.
+    /// The number of calls that are throttled with status 429, after the calls counted by `fail`.
     pub throttle: u32,
     /// Setting the desired size fails with status 500.
     pub fail_desired: bool,

@@ -56,8 +56,8 @@ impl Stage {
 pub(super) struct Group {
     pub(super) settings: Arc<GroupSettings>,
     desired: u32,
-    /// The time at which each slot was released, or `None` if it is in use. The slot that has been free the longest is
-    /// used next.
+    /// The time at which each slot was released, or `None` if an instance occupies it. A slot is a set of per-instance
+    /// values, such as addresses. The slot that has been free the longest is used next.
     slots: Vec<Option<Mono>>,
     machines: BTreeMap<InstanceId, Machine>,
     launched: u64,
@@ -174,7 +174,8 @@ impl Group {
         let has_processes = !matches!(machine.stage, Stage::Waiting { .. });
         machine.stage = Stage::Ending;
         if !has_processes {
-            // The slot was never used, so make it the first to be reused.
+            // The instance never started, so its slot was never used. Record the earliest possible release time, so
+            // that this slot is reused first.
             self.gone(Mono::default(), instance, None);
         }
         Ok(has_processes)

@@ -149,7 +149,7 @@ pub(super) async fn run(plan: Plan, mut stop: watch::Receiver<bool>, reports: mp
         anyhow::Ok(())
     };
     let why = tokio::select! {
-        // Match only errors, because an instance whose programs have all exited stays until it is stopped.
+        // Handle only errors here. An instance whose programs have all exited normally stays until it is stopped.
         Err(error) = lives => Some(format!("{error:#}")),
         // An error means that the local cloud has shut down.
         _ = stop.wait_for(|stop| *stop) => None,
@@ -185,7 +185,7 @@ fn die_with_this_process(command: &mut Command) {
     unsafe {
         command.pre_exec(move || {
             rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-            // The parent may have died before the request was made.
+            // The parent may have died before the parent-death signal was set up.
             if rustix::process::getppid() == Some(parent) { Ok(()) } else { Err(std::io::ErrorKind::BrokenPipe.into()) }
         });
     }

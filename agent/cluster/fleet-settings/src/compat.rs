@@ -17,8 +17,8 @@ use std::ops::Range;
 
 use serde::{Deserialize as _, Deserializer, Serializer};
 
-/// The top-level sections that the first release does not know. Comments for any other section come from a newer
-/// release and stay comments.
+/// The top-level sections of the fleet settings that the first release does not know. A `#@` comment that names any
+/// other section comes from a newer release, and stays a comment.
 pub const NEWER_SECTIONS: &[&str] = &["recording"];
 
 const MARK: &str = "#@";
@@ -69,7 +69,7 @@ pub fn reveal(text: String) -> String {
     }
     let (mut kept, mut hidden) = (String::new(), String::new());
     for line in text.split_inclusive('\n') {
-        // An editor may have removed the space after the mark of an empty line.
+        // An editor may have removed the trailing space from a `#@` comment that stands for an empty line.
         let marked = line.strip_prefix(MARK).map(|rest| rest.split_once(' ').unwrap_or((rest.trim_end(), "\n")));
         match marked.filter(|(section, _)| NEWER_SECTIONS.contains(section)) {
             Some((_, line)) => hidden.push_str(line),

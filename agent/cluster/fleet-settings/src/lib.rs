@@ -42,7 +42,8 @@ pub struct Version {
     pub by: String,
     #[serde(default)]
     pub why: String,
-    /// The lost versions that this version resolves, so that they are no longer reported.
+    /// The IDs of versions that lost a conflict and that this version resolves. They are then no longer reported as
+    /// lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settles: Vec<SettingsId>,
     /// The settings as TOML. Whatever older agents would reject is serialized in a form that they ignore.
@@ -58,7 +59,7 @@ pub struct Change {
     pub text: String,
     pub by: String,
     pub why: String,
-    /// The lost versions that this change resolves.
+    /// The IDs of versions that lost a conflict and that this change resolves.
     pub settles: Vec<SettingsId>,
 }
 
@@ -134,8 +135,8 @@ impl History {
         self.versions.drain(..self.versions.len().saturating_sub(MAX_VERSIONS));
     }
 
-    /// Returns the versions that are not in `has`, newest first, up to a total of `bytes` of text. The first is
-    /// included even if it is larger.
+    /// Returns the versions whose IDs are not in `has`, newest first, until their text totals `bytes`. The first
+    /// version is included even if it alone exceeds that limit.
     pub fn missing_from(&self, has: &BTreeSet<SettingsId>, bytes: usize) -> Vec<Arc<Version>> {
         let mut bytes_left = bytes;
         let fits = |version: &&Arc<Version>| {

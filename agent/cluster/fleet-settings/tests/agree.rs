@@ -28,7 +28,7 @@ struct Node {
     history: History,
     /// The serialized history, which is saved after every change.
     disk: String,
-    /// The node's network partition. Only nodes on the same side can communicate.
+    /// The side of the network partition that the node is on. Only nodes on the same side can communicate.
     side: usize,
     /// The node's clock offset, in milliseconds.
     clock: u64,

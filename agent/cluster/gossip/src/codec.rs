@@ -11,9 +11,9 @@ use super::counters::RejectReason;
 /// node.
 pub const MAX_MESSAGE: usize = 1 << 20;
 
-/// The zstd compression level. chitchat already compresses deltas, so the gain is in digests, whose entries differ in
-/// only a few bytes. The first fast level compresses those as well as the normal levels in half the time, because it
-/// skips entropy coding.
+/// The zstd compression level. chitchat already compresses deltas, so only digests benefit. Their entries differ in
+/// only a few bytes. Level -1 skips entropy coding, and compresses digests as well as the normal levels do in half the
+/// time.
 const LEVEL: i32 = -1;
 
 pub struct Codec {
@@ -76,12 +76,13 @@ impl Codec {
     }
 }
 
-/// Edits a received digest to claim that its sender already has all values of the `dead` nodes that the digest omits.
+/// Edits a received digest so that chitchat does not send its sender any state of the `dead` nodes. For each dead node
+/// that the digest omits, it adds an entry that claims to have all values.
 ///
 /// A restarted agent counts the grace period of dead nodes from its own start, so it remembers them longer than its
-/// peers do. chitchat would then send those peers the dead nodes' state first in every handshake, leaving no room in
-/// the delta for live nodes. A peer that has never seen the dead nodes learns their IDs from this node's digest and
-/// lists them in the next round.
+/// peers do. Without this edit, chitchat would send those peers the dead nodes' state first in every handshake, leaving
+/// no room in the delta for live nodes. A peer that has never seen the dead nodes learns their IDs from this node's
+/// digest and lists them in the next round.
 pub fn withhold_dead_nodes(message: &mut ChitchatMessage, dead: &[ChitchatId]) -> Result<(), RejectReason> {
     if let ChitchatMessage::Syn { digest, .. } | ChitchatMessage::SynAck { digest, .. } = message
         && !dead.is_empty()

@@ -23,8 +23,8 @@ pub enum RejectReason {
     Oversize,
     /// The datagram carries this node's own ID, because of a network loop or two agents with the same ID.
     OwnName,
-    /// The datagram comes from an older generation of its sender at a different address. Either two agents share a node
-    /// ID, or the node has just moved.
+    /// The datagram comes from an earlier start (a lower generation) of its sender, and from a different address.
+    /// Either two agents share a node ID, or the node has just moved.
     DuplicateId,
     /// The fragments of a message were inconsistent or did not all arrive in time.
     Reassembly,
@@ -70,18 +70,18 @@ pub struct GossipCounters {
     pub(super) handshakes: AtomicU64,
     /// The number of urgent handshakes that must not be skipped, regardless of the fleet's size.
     pub(super) urgent_handshakes: AtomicU64,
-    /// How many handshakes to skip for each one that is sent, as set by the latest poll.
+    /// How many handshakes to skip for each one that is sent. The failure detector updates this on every poll.
     pub(super) handshakes_to_skip: AtomicU64,
     /// Whether this node has published anything other than routine metrics since the last poll.
     pub(super) has_updates: AtomicBool,
     /// The nodes that chitchat considered dead at the last poll.
     pub(super) dead: watch::Sender<Vec<ChitchatId>>,
-    /// The dead nodes that this node does not pass on to others.
+    /// The dead nodes that this node knows only from its peers. It does not gossip about them.
     pub(super) hearsay: watch::Sender<std::collections::BTreeSet<ChitchatId>>,
     refused: [AtomicU64; RejectReason::ALL.len()],
     pub rejected_senders: RejectedSenders,
-    /// Set if peers know an earlier run of this agent with a higher generation, which happens if the clock went
-    /// backwards. Peers accept this agent only if it uses a generation above this value.
+    /// Set if peers remember a higher generation (start time) of this agent, which happens if the clock went backwards.
+    /// Peers accept this agent only if it restarts with a generation above this value.
     pub later_start: SetOnce<u64>,
 }
 

@@ -4,9 +4,9 @@
 //! The caller polls ten times a second with each peer's newest heartbeat, passes in received probes, and sends the
 //! probes that the detector returns.
 //!
-//! Silence is measured in polls and not in elapsed time. Otherwise, if this process were paused, every peer would
-//! appear to have failed. For the same reason a late poll does not count, because responses may still be queued inside
-//! this process.
+//! A peer's silence is measured in polls and not in elapsed time. Otherwise, if this process were paused, every peer
+//! would appear to have failed. For the same reason, a poll that runs late does not add to the silence, because
+//! responses may still be queued inside this process.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,7 +25,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const QUIET_ROUNDS: u32 = 2;
 /// A poll is late if it comes this long after the previous one.
 const LATE: Duration = Duration::from_millis(250);
-/// If every poll is late, one in this many still counts.
+/// Late polls normally do not add to a peer's silence. If every poll is late, one in this many still does, so that
+/// failures are still detected.
 const LATE_POLLS_PER_COUNT: u32 = 3;
 /// The maximum number of peers that are asked to probe an unresponsive node, or are notified about it. At 25 % packet
 /// loss, the chance of losing all of these messages is negligible.
@@ -33,9 +34,11 @@ const MAX_HELPERS: usize = 32;
 /// The number of peers that are asked to recheck a node that has been unresponsive for a while.
 const RECHECK_HELPERS: usize = 3;
 /// The detector is *strained* if more than this many peers, and more than a quarter of all peers, are unresponsive at
-/// once. A partition or an overload is then more likely than that many crashes. While strained, the detector counts
-/// polls at a quarter of the rate, asks few peers for help and ignores their failure reports, so that probes do not add
-/// to the overload.
+/// once.
+///
+/// A partition or an overload is then more likely than that many crashes. While strained, the detector counts polls at
+/// a quarter of the rate, asks only a few peers to probe on its behalf, and ignores their failure reports. This keeps
+/// probes from adding to the overload.
 const STRAIN_THRESHOLD: usize = 2;
 const STRAINED_PACE: Duration = Duration::from_millis(400);
 /// The maximum number of nodes probed on behalf of other peers between two polls.
@@ -56,7 +59,7 @@ pub struct PeerHeartbeat {
 struct Watched {
     latest: PeerHeartbeat,
     silence: Silence<SocketAddr>,
-    /// The nonce of the probes about the peer's current silence, or 0 if there are none.
+    /// The nonce of the probes that were sent since the peer stopped responding, or 0 if none were sent.
     nonce: Nonce,
     last_poll: u64,
 }
@@ -71,7 +74,7 @@ pub struct Detector {
     me: NodeRun,
     quiet_at: u32,
     pub pace: Pace,
-    /// The one peer that this node keeps probing while the fleet is idle.
+    /// The one peer that this node keeps pinging in idle mode, in which a large fleet skips most gossip rounds.
     next: Option<NodeId>,
     /// Generates nonces. It has a random seed, so that an outsider cannot predict them.
     random: Random,
@@ -126,13 +129,14 @@ impl Detector {
         self.late = if since_last > LATE { self.late + 1 } else { 0 };
         self.since_counted += since_last;
         let is_late = !self.late.is_multiple_of(LATE_POLLS_PER_COUNT);
-        // Use elapsed time instead of counting every fourth poll, because the fourth poll could be the late one every
-        // time.
+        // While the detector is strained (many peers are unresponsive), only about one poll in four counts. Choose it
+        // by elapsed time, because with a fixed cycle the chosen poll could be a late one every time.
         self.counts = !is_late && (!self.is_strained || self.since_counted >= STRAINED_PACE);
         if self.counts {
             self.since_counted = Duration::ZERO;
         }
-        // After a stall, this node may have missed a probe request, so leave the idle mode.
+        // If this process has stalled, it may have missed a request to probe a peer. Leave the idle mode, in which most
+        // gossip rounds are skipped.
         if self.late > 0 || self.has_recent_failure() {
             self.pace.wake();
         }

@@ -25,8 +25,8 @@ const MAX_PARTIAL_PER_SENDER: usize = 16;
 const MAX_PARTIAL_BYTES: usize = 4 * MAX_MESSAGE;
 /// A fragment that has not arrived after this long is lost, because all fragments are sent in one burst.
 const MAX_AGE: Duration = Duration::from_secs(2);
-/// If two agents share a node ID, the older one is accepted again once the newer one has sent nothing for this long.
-/// Nodes gossip five times a second.
+/// If two agents share a node ID, the one that started earlier is accepted again once the other has sent nothing for
+/// this long. Nodes gossip five times a second.
 const DUPLICATE_ID_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of fragments per message. Every fragment except the last carries at least 984 bytes, which is the
 /// case for a 128-character node ID and IPv6.

@@ -1,14 +1,16 @@
-//! Keeps this node from passing on dead nodes that it knows only from others.
+//! Keeps this node from gossiping about dead nodes that it knows only from its peers.
 //!
-//! chitchat gossips a dead node for half of `dead_node_grace`, counted from when the *local* node learned of it. If new
-//! nodes keep joining, as pods and autoscaling groups do, each one restarts that time and passes the dead node on to the
-//! next. The dead node would never be forgotten, and the digest would grow until it no longer fits into a message.
+//! chitchat gossips a dead node for half of `dead_node_grace`, counted from when the *local* node learned of it. With
+//! pods and autoscaling groups, new nodes keep joining. Each one would restart that period and pass the dead node on to
+//! the next new node. The dead node would never be forgotten, and the digest would grow until it no longer fits into a
+//! message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use chitchat::{Chitchat, ChitchatId, ChitchatMessage, Deserializable, Serializable as _};
 
-/// A node is listed for this many polls (3 s) after this node learned of it. Peers send only the values of listed nodes.
+/// A newly learned node is listed in outgoing digests for this many polls (3 s), even if it shows no sign of life.
+/// Peers send only the values of nodes that the digest lists.
 const LISTED_POLLS: u32 = 30;
 
 /// The bytes that follow the ID in a digest entry: the heartbeat and two versions.
@@ -22,7 +24,7 @@ pub struct Hearsay {
 #[derive(Debug)]
 struct Record {
     first_heartbeat: u64,
-    /// The number of consecutive polls that have found the node known.
+    /// The number of consecutive polls in which chitchat knew this node.
     polls: u32,
 }
 
@@ -44,8 +46,8 @@ impl Hearsay {
     }
 }
 
-/// Removes `nodes` from the digest of an outgoing message. Peers do not respond with the values of these nodes, because
-/// they consider them dead too (see `withhold_dead_nodes`).
+/// Removes `nodes` from the digest of an outgoing message. Peers still do not send the values of the omitted nodes,
+/// because the peers consider those nodes dead too (see `withhold_dead_nodes`).
 pub fn omit(message: &mut ChitchatMessage, nodes: &BTreeSet<ChitchatId>) {
     if let ChitchatMessage::Syn { digest, .. } | ChitchatMessage::SynAck { digest, .. } = message
         && !nodes.is_empty()

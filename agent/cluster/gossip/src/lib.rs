@@ -81,8 +81,8 @@ pub struct GossipSettings {
     pub seeds: Vec<String>,
     /// The time between gossip rounds. The default is 200 ms.
     pub interval: Duration,
-    /// The phi threshold above which a node is not chosen as a gossip partner. The default is 8. It does not affect
-    /// which nodes are suspected, which probes decide.
+    /// The threshold of chitchat's phi accrual failure detector. A node above it is not chosen as a gossip partner. The
+    /// default is 8. It does not affect which nodes are suspected to have failed, because probes decide that.
     pub phi: f64,
     /// A node that has been unresponsive for this long is forgotten. The default is 15 minutes.
     pub dead_node_grace: Duration,
@@ -258,8 +258,8 @@ impl Gossip {
         Ok(())
     }
 
-    /// Publishes all of this node's streams. If a shard is too large, some of its streams are published without all
-    /// their legs. Returns the number of such streams.
+    /// Publishes all of this node's streams. The streams are spread over several gossip values (shards). If a shard is
+    /// too large, some of its streams are published without all their legs. Returns the number of such streams.
     pub async fn set_streams(&self, streams: &[StreamReport]) -> usize {
         let (shards, truncated) = publish::encode_streams(streams);
         self.counters.metrics().streams_not_gossiped = truncated as u64;
@@ -371,15 +371,16 @@ fn chitchat_config(settings: &GossipSettings, me: &Sender) -> ChitchatConfig {
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: settings.phi,
-            // This is the prior for phi. With the default of 5 s, a crash would take 5 to 8 s to detect regardless of
-            // the interval.
+            // chitchat's phi failure detector assumes this heartbeat interval until it has samples. With the default of
+            // 5 s, a crash would take 5 to 8 s to detect, regardless of the gossip interval.
             initial_interval: settings.interval,
             // Ignore long gaps when estimating a node's heartbeat rate, because they come from outages.
             max_interval: settings.interval * 10,
             dead_node_grace_period: settings.dead_node_grace,
             ..FailureDetectorConfig::default()
         },
-        // Tombstones are small and few (18 keys). A node that misses one for this long has been forgotten anyway.
+        // Tombstones of deleted keys can be kept this long, because they are small and few (18 keys). A node that is
+        // unreachable for longer would miss a tombstone, but its peers have forgotten it by then.
         marked_for_deletion_grace_period: settings.dead_node_grace,
         catchup_callback: None,
         // This predicate only filters chitchat's watch channel of live nodes, which is unused here. Without the filter,

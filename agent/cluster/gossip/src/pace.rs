@@ -1,24 +1,27 @@
 //! Decides how many gossip handshakes to skip. It does no I/O and measures time in polls.
 //!
 //! chitchat starts three handshakes per round, which accounts for most of an agent's CPU usage. A large fleet sends
-//! only half of them. When nothing but metrics changes, it goes *idle* and sends one in nine. Heartbeats are then
-//! seconds old, so each node instead pings the next node in name order. Among any set of failed nodes, one follows a
-//! live node, whose probe requests then wake the fleet just as an update does.
+//! only half of them. When nothing but metrics changes, the fleet goes *idle* and sends one in nine.
+//!
+//! Heartbeats are then seconds old, so each node instead pings the next node in name order. If any nodes fail, at least
+//! one of them is being pinged by a live node. That live node asks its peers to probe, which ends the idle mode just as
+//! an update does.
 
 /// A fleet with at least this many live peers is large.
 const LARGE: usize = 16;
 
-/// The number of quiet periods (0.4 s each) without updates after which the node goes idle.
+/// If there are no updates for this many quiet periods (0.4 s each), the node enters idle mode and skips most
+/// handshakes.
 const IDLE_AFTER_PERIODS: u32 = 5;
-/// The number of quiet periods after waking in which no handshake is skipped, because idle peers are slow to ask for
-/// updates.
+/// After the node leaves idle mode, it skips no handshake for this many quiet periods (0.4 s each), because peers that
+/// are still idle are slow to ask for updates.
 const CATCH_UP_PERIODS: u32 = 1;
-/// The number of quiet periods after waking in which delayed heartbeats may still arrive.
+/// After the node leaves idle mode, delayed heartbeats may still arrive for this many quiet periods (0.4 s each).
 const OLD_HEARTBEATS: u32 = 3;
 
 #[derive(Debug)]
 pub struct Pace {
-    /// The number of polls in one quiet period.
+    /// The number of polls in one quiet period, which is the time without a heartbeat after which a peer is probed.
     quiet: u32,
     is_large: bool,
     since_update: u32,
@@ -42,8 +45,8 @@ impl Pace {
         self.since_update = 0;
     }
 
-    /// Records that some node has requested indirect probes of a live node. If this is the first such request in a
-    /// while, other nodes may have been idle even if this node was not.
+    /// Records that some node has asked its peers to probe a node that was considered alive. If this is the first such
+    /// request in a while, other nodes may have been in idle mode even if this node was not.
     pub const fn on_suspicion(&mut self) {
         if self.is_large && self.since_suspicion >= IDLE_AFTER_PERIODS * self.quiet {
             self.since_idle = 0;

@@ -21,7 +21,8 @@ use super::hearsay::Hearsay;
 use super::probe::{NodeRun, Received};
 use super::publish::{CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LEFT, LOAD, MOVES, PLAN, SETTINGS, STREAMS, TERMS};
 
-/// Another run of this node has ended if its heartbeat does not advance for this many polls (5 s).
+/// Peers may know another process with this node's ID. That process is considered stopped if its heartbeat does not
+/// advance for this many polls (5 s).
 const RUN_ENDED_POLLS: u64 = 50;
 
 /// The most important change that a poll found.
@@ -41,8 +42,8 @@ pub struct View {
     polls: u64,
     counters: Arc<GossipCounters>,
     warned_of_clock: bool,
-    /// The generation and heartbeat of the newest other run of this node that peers know, and the poll since which they
-    /// have not changed.
+    /// The generation and heartbeat of the newest other process that peers know under this node's ID, and the poll in
+    /// which those values last changed.
     later: Option<((u64, u64), u64)>,
 }
 
@@ -162,9 +163,11 @@ impl View {
         if self.detector.observe(node, latest) { Change::Significant } else { change }
     }
 
-    /// Detects that peers know a higher generation of this node, which makes them reject its messages. If that
-    /// generation has a different address, another machine has the same ID. If it has the same address, it was this
-    /// agent before its clock was set back or its state directory was lost, and the agent must restart.
+    /// Detects that peers know a higher generation (a later start time) of this node, which makes them reject this
+    /// node's messages.
+    ///
+    /// If that generation has a different address, another machine uses the same node ID. If it has the same address,
+    /// it was this agent before its clock was set back or its state directory was lost. The agent must then restart.
     fn check_my_generation(&mut self, mine: &ChitchatId, heartbeat: u64, me: &ChitchatId) {
         if mine.generation_id <= me.generation_id {
             return;
@@ -236,13 +239,15 @@ impl ParsedPeer {
     }
 }
 
-/// Strips the bitrate value from a stream report, because some camera's bitrate changes all the time.
+/// Removes the bitrate from a stream report before reports are compared, because in any fleet some camera's bitrate is
+/// always changing. Also returns whether the report had a bitrate.
 fn without_rate(stream: &StreamReport) -> (StreamReport, bool) {
     (StreamReport { bitrate: None, ..stream.clone() }, stream.bitrate.is_some())
 }
 
 impl Reading<'_> {
-    /// Parses the value if its version has changed. Returns true if it has, unless the value was and remains absent.
+    /// Parses the value of `key` into `known` if its version has changed. Returns true if the version changed, unless
+    /// the value was absent before and is still absent.
     fn update<T: DeserializeOwned>(&mut self, key: &'static str, known: &mut Option<T>) -> bool {
         // A deleted key keeps its version until it is garbage-collected, and then has version 0.
         let found = self.state.get_versioned(key);

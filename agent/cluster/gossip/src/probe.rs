@@ -29,7 +29,7 @@ pub enum Probe {
     /// The response to a ping request. It reports that `node` responded to the sender.
     #[serde(rename = "vouch")]
     IndirectAck { nonce: Nonce, node: NodeId },
-    /// Reports that `about` responded to neither the sender nor its helpers.
+    /// Reports that `about` responded neither to the sender nor to the peers that the sender asked to probe it.
     Silent { about: NodeRun },
 }
 

@@ -50,9 +50,11 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<String, TooLong> {
     if text.len() > MAX_GOSSIP_VALUE { Err(TooLong(text.len())) } else { Ok(text) }
 }
 
-/// Encodes the value of each `streams/` key, or `None` for an empty shard. Also returns the number of streams that were
-/// truncated or omitted. Streams take priority over legs, and owned streams come first because other nodes use them to
-/// find the owner.
+/// Encodes the value of each `streams/` key (shard), or `None` for an empty shard. Also returns the number of streams
+/// that were truncated or omitted.
+///
+/// If a shard is full, legs are dropped before streams. The streams that this node owns are kept first, because other
+/// nodes use them to find the owner.
 pub fn encode_streams(streams: &[StreamReport]) -> ([Option<String>; STREAM_SHARDS as usize], usize) {
     let mut sorted: Vec<&StreamReport> = streams.iter().collect();
     sorted.sort_by(|a, b| (!a.owned, &a.name).cmp(&(!b.owned, &b.name)));

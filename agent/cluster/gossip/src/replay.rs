@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 /// and more while a new node syncs, so the window tolerates seconds of reordering.
 pub const WINDOW: u64 = 1024;
 
-/// The counters seen within the window for one run of one sender. A sender uses one counter for all its peers, so the
-/// set gets sparser as the fleet grows.
+/// The counters seen within the window from one sender since that sender started. A sender uses one counter for all its
+/// peers, so each receiver sees a smaller share of the values as the fleet grows.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow(BTreeSet<u64>);
 

@@ -28,7 +28,7 @@ use super::seal::{MAX_DATAGRAM, Opener, Part, Sealer, Sender};
 /// The delay after a socket error, such as running out of memory. It keeps a persistent error from causing a busy loop.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
-/// A transport that gives chitchat one socket that is already bound.
+/// A chitchat transport that hands out a single socket, which is already bound.
 pub struct SealedTransport(pub Mutex<Option<SealedSocket>>);
 
 #[async_trait]
@@ -235,7 +235,7 @@ fn advice(why: RejectReason) -> &'static str {
 impl Socket for SealedSocket {
     /// Always returns `Ok`. Failures are counted, and gossip repeats the content in the next round.
     async fn send(&mut self, to: SocketAddr, mut message: ChitchatMessage) -> anyhow::Result<()> {
-        // chitchat treats an earlier run of this node as a separate member with the same address, so skip messages to
+        // chitchat treats this agent's previous process as a separate member with the same address, so skip messages to
         // that address.
         if to == self.me.address || self.should_skip(&message) {
             return Ok(());

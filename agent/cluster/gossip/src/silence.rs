@@ -17,26 +17,27 @@
 
 use super::probe::Nonce;
 
-/// While the fleet is idle, a peer that another node is pinging is probed only after this many quiet periods instead of
-/// one.
+/// In idle mode, each peer is pinged by one designated node. The other nodes probe that peer only after this many quiet
+/// periods (0.4 s each) without a heartbeat, instead of after one.
 const IDLE_QUIET_PERIODS: u32 = 8;
-/// The number of polls after the first ping at which helpers are asked to probe.
+/// The number of polls after the first unanswered ping at which other nodes (helpers) are asked to probe the peer.
 const ASK_HELPERS_AFTER: u32 = 2;
-/// A node that probes on another node's behalf waits this many polls before it asks helpers itself.
+/// If this node probes a peer because another node asked it to, it waits this many polls before it asks further nodes
+/// for help.
 const HELPER_DELAY: u32 = 6;
-/// The number of polls between asking helpers and declaring the peer silent.
+/// The number of polls between asking other nodes to probe the peer and declaring the peer silent.
 const DECLARE_AFTER: u32 = 3;
 /// Another node's failure report is accepted once this node's own pings have gone unanswered for this many polls.
 const ACCEPT_REPORT_AFTER: u32 = 2;
-/// Probe responses keep a peer alive for at most this many polls without a new heartbeat. That is 5 s, or more with
-/// longer gossip rounds. After that the peer counts as silent, because its reports are not arriving.
+/// The maximum number of polls for which probe responses keep a peer alive without a new heartbeat. That is 5 s, or
+/// more with longer gossip rounds. After that the peer counts as silent, because its gossip is not arriving.
 const MAX_POLLS_WITHOUT_HEARTBEAT: u32 = 50;
 /// The interval in polls at which a silent peer is probed again. After [`LONG_SILENCE`] polls, the slower interval
 /// applies.
 const RECHECK_INTERVAL: u32 = 5;
 const SLOW_RECHECK_INTERVAL: u32 = 50;
 const LONG_SILENCE: u32 = 600;
-/// The maximum number of nodes waiting for an acknowledgement about one peer.
+/// The maximum number of nodes that can wait for this node to confirm that one peer is alive.
 const MAX_ASKERS: usize = 64;
 
 /// The action to take for a peer.
@@ -44,7 +45,7 @@ const MAX_ASKERS: usize = 64;
 pub enum ProbeAction {
     /// Ping the peer.
     Ping,
-    /// Ping the peer and ask all helpers to ping it.
+    /// Ping the peer, and ask other nodes (helpers) to ping it too.
     AskHelpers,
     /// Ping a silent peer and ask a few helpers to ping it.
     Recheck,
@@ -63,7 +64,8 @@ pub struct Silence<A> {
     ask_helpers_at: u32,
     reported_by_peer: bool,
     silent: bool,
-    /// The number of new heartbeats since the peer was declared silent. The first may be an old one that was delayed.
+    /// The number of new heartbeats since the peer was declared silent. One is not proof of life, because it may have
+    /// been sent before the failure and delayed.
     rises: u32,
     askers: Vec<(A, Nonce)>,
 }
@@ -105,7 +107,7 @@ impl<A> Silence<A> {
         None
     }
 
-    /// Handles a poll with a new heartbeat that may predate the peer's failure.
+    /// Handles a poll that found a new heartbeat, when that heartbeat may have been sent before the peer failed.
     pub fn old_heartbeat(&mut self, counts: bool) -> Option<ProbeAction> {
         self.since_heartbeat = 0;
         if self.silent { Some(ProbeAction::Ping) } else { self.poll(counts, false) }

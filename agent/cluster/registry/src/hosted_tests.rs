@@ -190,8 +190,8 @@ async fn different_redis_error_is_logged_again() {
     assert!(!reachable(&mut events).await);
     let log = tempfile::NamedTempFile::new().expect("a file");
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().expect("opened")).finish();
-    // With only one dispatcher, tracing caches for all threads whether the first thread to reach a log statement is
-    // interested in it. A second dispatcher prevents that.
+    // If there is only one dispatcher, `tracing` caches whether a log statement is enabled from the first thread that
+    // reaches it, and applies that to all threads. A second dispatcher prevents this.
     let _another = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
     let _logging = tracing::subscriber::set_default(subscriber);
     run_command(&redis, "ACL SETUSER fleet <secret >another").await;

@@ -141,7 +141,7 @@ async fn lease_is_exclusive_and_epochs_increase() {
         panic!("lost")
     };
     assert!(epoch == first && wait > Duration::ZERO && wait < TTL, "{wait:?}");
-    // A caller that has given up its epoch gets a new one, and the wait continues.
+    // A caller that has given up its epoch gets a new epoch, but must still finish the wait before it may act.
     assert_eq!(a.take(first).await, (first + 1, true));
     assert_eq!(a.send(LeaseOperation::Release { epoch: first }).await, LeaseResponse::Released);
     assert!(
@@ -191,7 +191,8 @@ async fn lossy_failover_voids_the_lease_and_reuses_no_epoch() {
     let Some(replica) = TestRedis::start().await else { return };
     let (mut on_redis, mut on_replica) = (redis.connection().await, replica.connection().await);
     let mut a = Client::new(&redis, "a", 1);
-    // Attaching the first replica changes the server's replication ID, so do it before the first term.
+    // Attaching the first replica changes the Redis server's replication ID, so attach it before the first orchestrator
+    // term begins.
     replica.follow(&redis).await;
     let (first, _) = a.take(0).await;
     replica.wait_for_replication(&redis).await;

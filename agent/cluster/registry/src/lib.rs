@@ -92,7 +92,8 @@ pub struct AdmitRequest {
     pub serving: Vec<NodeId>,
     /// The number of nodes that must remain in service.
     pub minimum: u32,
-    /// The token of the plan that requests the drain, or `None` if an operator requests it.
+    /// The fencing token of the orchestrator's scaling plan that requests the drain, or `None` if an operator requests
+    /// it.
     pub plan: Option<Token>,
 }
 
@@ -185,8 +186,8 @@ pub struct RegistryHandle {
 }
 
 impl RegistryHandle {
-    /// Writes the changes since the last projection that Redis accepted. A projection that has not been sent yet is
-    /// replaced.
+    /// Writes a projection, which is this node's set of records for Redis. Only the changes since the last accepted
+    /// projection are sent. An earlier projection that has not been sent yet is replaced.
     pub fn project(&self, projection: Projection) {
         self.projection.send_replace(Some(Arc::new(projection)));
     }
@@ -209,8 +210,8 @@ impl RegistryHandle {
         }
     }
 
-    /// Performs a write that requires the orchestrator's term to be the latest. A [`RegistryEvent::Fenced`] always
-    /// follows. The write is not retried if Redis is unreachable.
+    /// Performs a write that Redis accepts only if the orchestrator's term is still the latest. A
+    /// [`RegistryEvent::Fenced`] always follows. The write is not retried if Redis is unreachable.
     pub fn write_fenced(&self, writes: FencedWrites) {
         let number = writes.number;
         if self.commands.try_send(Command::Fenced(writes)).is_err() {
@@ -219,7 +220,8 @@ impl RegistryHandle {
         }
     }
 
-    /// Releases the node's drain slot. If Redis is unreachable, the slot is released after it reconnects.
+    /// Releases the node's drain slot, which is its admission in Redis to drain. If Redis is unreachable, the slot is
+    /// released after the agent reconnects.
     pub fn release(&self, node: NodeId) {
         // A leaked slot would block other drains, so wait for room in the queue instead of dropping this command.
         if let Err(mpsc::error::TrySendError::Full(release)) = self.commands.try_send(Command::Release(node)) {

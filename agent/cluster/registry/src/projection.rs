@@ -1,5 +1,5 @@
-//! Computes the difference between the projection that Redis holds and the one that it should hold, so that only
-//! changes are written. This module does no I/O.
+//! Computes which of this node's records in Redis (its projection) have changed, so that only changes are written. This
+//! module does no I/O.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -15,8 +15,8 @@ pub(super) struct Written {
     /// The node record as last written, or an empty string before the first write.
     pub node: String,
     streams: HashMap<String, StreamRecord>,
-    /// The list from which `streams` was built, if Redis accepted all of it. It avoids comparing an unchanged list
-    /// every second.
+    /// The list from which `streams` was built, if Redis accepted every stream in it. Keeping it avoids comparing an
+    /// unchanged list every second.
     streams_source: Option<Arc<[StreamRecord]>>,
     legs: HashMap<String, LegRecord>,
     offline: HashMap<String, NodeRecord>,
@@ -27,7 +27,7 @@ pub(super) struct Delta<'a> {
     pub node: String,
     pub streams: Changes<'a, StreamRecord>,
     pub legs: Changes<'a, LegRecord>,
-    /// The records of dead peers. Removals from this list are not sent.
+    /// The records of dead peers. When a peer leaves this list, no deletion is sent to Redis.
     pub offline: Changes<'a, NodeRecord>,
 }
 
@@ -51,7 +51,8 @@ impl Written {
         (!is_held).then_some(Delta { node, streams, legs, offline })
     }
 
-    /// Records that Redis accepted `delta`. The streams in `kept_by_others` were not written and will be sent again.
+    /// Records that Redis accepted `delta`. Redis did not write the streams in `kept_by_others`, because other nodes
+    /// have a newer claim to them. Those streams will be sent again.
     pub(super) fn commit(&mut self, wanted: &Arc<Projection>, delta: Delta<'_>, kept_by_others: &[String]) {
         (self.held, self.node) = (Some(Arc::clone(wanted)), delta.node);
         delta.streams.apply(&mut self.streams);

@@ -39,7 +39,8 @@ async fn follow(
     let mut connection = link.connect().await?;
     let now = link.redis_now(&mut connection).await?;
     backoff.reset();
-    // A position ahead of the Redis clock came from a previous server with a different clock.
+    // If the last position is ahead of the Redis clock, it came from a previous Redis server with a different clock.
+    // Ignore it.
     let start = last.filter(|(ms, _)| *ms <= now).unwrap_or((now.saturating_sub(LOOK_BACK.as_millis() as u64), 0));
     *last = Some(start);
     let key = link.keys.worker_reports();

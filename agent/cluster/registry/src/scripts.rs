@@ -12,11 +12,12 @@ use redis::{RedisResult, Script, ScriptInvocation};
 use super::AdmitRequest;
 use super::projection::{Delta, json};
 
-/// How long an unreleased drain slot is kept. This is far longer than any agent needs to learn from gossip that the
-/// node has stopped serving.
+/// How long Redis keeps a drain slot (a node's admission to drain) that is never released. This is far longer than any
+/// agent needs to learn from gossip that the node has stopped serving.
 const DRAIN_SLOT_TTL: Duration = Duration::from_secs(3_600);
 
-/// The approximate number of decisions kept in the log. Only the first of a run of identical decisions is logged.
+/// The approximate number of orchestrator decisions kept in the log. If consecutive decisions are identical, only the
+/// first is logged.
 const DECISIONS_KEPT: u64 = 1_000;
 
 /// Node and worker records that have not been refreshed for this long are removed. Otherwise autoscaling would leave a
@@ -59,7 +60,8 @@ pub(super) enum Admitted {
     Below {
         left: u32,
     },
-    /// The requesting plan is not from the latest term, whose epoch is `epoch`.
+    /// The scaling plan that requested the drain comes from an earlier orchestrator term. `epoch` is the epoch of the
+    /// latest term.
     Superseded {
         epoch: u64,
     },

@@ -110,8 +110,8 @@ pub fn registry(section: &Section<'_>) -> RegistrySection {
     }
 }
 
-/// Rejects a lease TTL that is too short for cloud calls. A call is never started if it could outlast the lease, so
-/// with a shorter TTL no instance would ever be launched.
+/// Rejects a lease TTL that is too short for cloud API calls. The orchestrator never starts a cloud call that could
+/// outlast its lease, so with a shorter TTL it would never launch an instance.
 pub fn lease_outlasts_calls(section: &Section<'_>, registry: &RegistrySection) {
     // The lease is renewed every quarter of its TTL, and the renewal itself takes some time.
     let min_ttl = CALL_TIMEOUT + Duration::from_secs(2);

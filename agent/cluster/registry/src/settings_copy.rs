@@ -6,7 +6,8 @@ use redis::FromRedisValue;
 
 use super::Link;
 
-/// Reads and writes the copy. Each call opens its own connection, because calls are a minute apart.
+/// Reads and writes the encrypted copy of the fleet settings in Redis. Each method opens its own connection, because
+/// they are called only about once a minute.
 #[derive(Debug, Clone)]
 pub struct SettingsCopy(pub(super) Link);
 

@@ -32,8 +32,8 @@ const SEEDS_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between full writes, which also remove stale records.
 const FULL_WRITE_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// After Redis loses its data, no drain is admitted for this long. By then, gossip has announced every drain in
-/// progress.
+/// After Redis loses its data, no drain is admitted for this long. The record of running drains is lost too, and this
+/// gives gossip time to announce every drain that is in progress.
 const DRAINS_KNOWN_AFTER: Duration = Duration::from_secs(3);
 
 /// The maximum number of events written in one round trip.
@@ -198,8 +198,9 @@ impl Task {
         Ok(())
     }
 
-    /// Writes everything that is pending. Redis is reported as reachable only after all writes succeed. Otherwise a
-    /// server that responds but rejects events would flap ten times a second.
+    /// Writes everything that is pending. Redis is reported as reachable only after all writes succeed. Otherwise, a
+    /// server that responds but rejects events would be reported as reachable and unreachable in turn, ten times a
+    /// second.
     async fn write_pending(&mut self) {
         loop {
             let LinkState::Up(_) = &self.state else { return };
@@ -240,8 +241,8 @@ impl Task {
             self.written.held = Some(Arc::clone(wanted));
             return Ok(());
         };
-        // An active node that was not admitted has no drain. Any slot in its name is left over from before it lost its
-        // state, or from an admission whose response was lost.
+        // An active node that this agent has not had admitted is not draining. A drain slot in its name must be left
+        // over from before the agent lost its state, or from an admission whose response was lost. Release it.
         let release = up.fresh && !self.admitted && wanted.node.state == NodeState::Active;
         let mode = WriteMode { expected: &self.written.node, full: up.fresh, release, recorded };
         let node = &wanted.node.node;

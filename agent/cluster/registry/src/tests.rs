@@ -210,8 +210,8 @@ async fn old_owner_cannot_overwrite_or_remove_a_newer_claim() {
     old_claim.flowing = false;
     a.project(projection("a", 2, vec![old_claim, stream("cam2", "a", 1), stream("cam3", "a", 1)], vec![]));
     assert!(a.flush(LIMIT).await);
-    // The old owner then removes all its streams, including cam3, which it never saw taken over. Only the stream that
-    // it still owns is deleted.
+    // The old owner then removes all its streams. That includes cam3, because the old owner never learned that cam3 was
+    // taken over. Redis deletes only the stream that the old owner still owns.
     a.project(projection("a", 3, vec![], vec![]));
     assert!(a.flush(LIMIT).await);
     let streams = hash(&mut other, &keys().streams()).await;
@@ -358,7 +358,8 @@ async fn admission_is_idempotent_and_a_crashed_drain_blocks_nothing() {
     assert!(reachable(&mut events_b).await);
     b.admit(request("b", "d3", &["b", "c", "d"], 2));
     assert_eq!(admission(&mut events_b).await, Admission::Admitted);
-    // Its slot still counts for a caller whose gossip lags and lists `a` and `b` as serving.
+    // The drain slot of `a` still counts for a caller whose gossip lags, and which therefore lists `a` and `b` as
+    // serving.
     let (c, mut events_c) = Registry::start(settings(redis.url())).expect("starts");
     assert!(reachable(&mut events_c).await);
     c.admit(request("c", "d4", &["a", "b", "c", "d"], 2));
@@ -463,7 +464,7 @@ async fn redis_that_restarts_empty_delays_drains_and_marks_the_loss() {
     redis.kill();
     assert!(!reachable(&mut of_a).await);
     redis.restart().await;
-    // The first node to connect has never written to Redis, so it cannot detect the loss.
+    // The first node to connect has never written to Redis, so it cannot detect that Redis has lost its data.
     let (b, _of_b) = Registry::start(settings(redis.url())).expect("starts");
     b.project(projection("b", mtxfleet_sys::clock::Clock::wall().0, vec![], vec![]));
     assert!(b.flush(LIMIT).await);
@@ -551,7 +552,8 @@ async fn hung_redis_times_out_without_blocking_callers() {
     assert!(asked.elapsed() < Duration::from_secs(20), "the answer took {:?}", asked.elapsed());
 
     redis.thaw();
-    // The request from before the freeze is still in the Redis socket buffer. It must not leave an orphaned slot.
+    // The admission request from before Redis froze is still in Redis's socket buffer. Executing it now must not leave
+    // behind a drain slot that no drain uses.
     wait_until("Redis being reachable", async || registry.stats().reachable.load(std::sync::atomic::Ordering::Relaxed))
         .await;
     assert!(registry.flush(LIMIT).await);

@@ -19,7 +19,7 @@ pub enum Blocker {
     /// node.
     #[error("disconnects are postponed because load balancers may route connections here for another {:.0} s", seconds(*.left_ms))]
     BalancerStillRouting { left_ms: u64 },
-    /// The leg has not been told to move, because no other node has opened its stream yet.
+    /// The leg has not been told to move, because no other node has started to pull its stream yet.
     #[error("{}", not_warm(.stream, .first_choice.as_ref()))]
     NotWarm { stream: StreamName, first_choice: Option<NodeId> },
     /// The leg is waiting for the previous batch to finish moving.
@@ -32,7 +32,7 @@ pub enum Blocker {
     /// from the worker and can have any length.
     #[error("{} cannot move: {why:.200}", connection(.worker, .stream))]
     CannotMove { worker: WorkerId, stream: StreamName, why: String },
-    /// Readers without a leg ID are being disconnected.
+    /// Readers that have no leg ID cannot be told to move, so they are being disconnected.
     #[error("disconnecting {} that cannot be moved", counted(.left, "RTSP reader"))]
     Readers { left: usize },
     /// Viewers still have time to leave before they are disconnected.
@@ -53,13 +53,14 @@ pub enum Blocker {
     /// The next owner has the camera, but the distribution nodes may not know that yet.
     #[error("{owner} has only just taken over {stream}")]
     OwnerIsNew { stream: StreamName, owner: NodeId },
-    /// The worker was told to open a leg directly to the camera's next owner.
+    /// The worker was told to open a temporary leg (a bridge) directly to the camera's next owner.
     #[error("{} is moving to {owner}", connection(.worker, .stream))]
     Bridging { worker: WorkerId, stream: StreamName, owner: NodeId },
-    /// The worker reads from the next owner until its distribution node pulls the stream from that owner.
+    /// The worker reads directly from the camera's next owner. It waits there until its distribution node pulls the
+    /// stream from that owner.
     #[error("{} is temporarily reading from the next owner", connection(.worker, .stream))]
     Bridged { worker: WorkerId, stream: StreamName },
-    /// The worker was told to return to a distribution node.
+    /// The worker reads temporarily from the camera's next owner, and was told to return to a distribution node.
     #[error("{} is returning to a distribution node", connection(.worker, .stream))]
     Returning { worker: WorkerId, stream: StreamName },
     /// Another node still pulls the stream from this node.
@@ -84,7 +85,7 @@ pub enum Blocker {
     /// Some cameras are still on this node although they should have left.
     #[error("{} still here", counted_as(.left, "camera is", "cameras are"))]
     Cameras { left: usize },
-    /// Workers may still need this node's recordings.
+    /// Workers may still need to read missed frames from this node's recordings.
     #[error("{} may need this node's recordings for another {:.1} s", counted(.workers, "worker"), seconds(*.left_ms))]
     Recordings { workers: u32, left_ms: u64 },
     /// Recordings that must be archived exist only on this node, so its machine must not be terminated.
@@ -96,13 +97,14 @@ pub enum Blocker {
 }
 
 impl Blocker {
-    /// Whether this blocker holds the phase past its deadline. Only a known termination time of the machine overrides
-    /// such a blocker.
+    /// Whether this blocker keeps the phase running after its deadline. The phase then ends only if the machine is
+    /// known to be about to terminate.
     pub(crate) const fn outlasts_deadline(&self) -> bool {
         matches!(self, Self::NotArchived { .. })
     }
 
-    /// Describes the blocker without its timer value. Gossip uses this text, because every change is sent to all nodes.
+    /// Describes the blocker without its running timer. Gossip uses this text, because a text that kept changing would
+    /// be sent to all nodes again and again.
     pub fn stable_text(&self) -> String {
         match self {
             Self::NotQuiet { .. } => "new sessions are still arriving".to_owned(),
@@ -119,7 +121,8 @@ impl Blocker {
     }
 }
 
-/// A worker's own name needs no explanation, but the ID under which a load balancer reads does.
+/// Returns the name under which a reader appears in messages. A worker's ID is shown as it is. The ID of a load
+/// balancer is not meaningful to operators, so it is described in words.
 fn reader(worker: &WorkerId) -> String {
     if worker.balancer().is_some() { worker.describe() } else { worker.to_string() }
 }

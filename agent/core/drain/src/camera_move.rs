@@ -1,13 +1,13 @@
-//! Hands cameras over to other nodes while this node stays in service, for example when a node joins and takes its
-//! share.
+//! Hands cameras over to other nodes while this node stays in service, for example when a new node joins and gets its
+//! share of the cameras.
 //!
 //! This runs only [phase 3 of an ingestion node's drain](crate::phase_3_camera_migration), on an observation that is
-//! filtered to the moving cameras. Workers bridge the change and lose no frames. The node stays in the load balancer
-//! and keeps its other cameras. Nothing is saved to disk: a restarted agent starts the handover again, and bridging
-//! workers return on their own.
+//! filtered to the moving cameras. During the change, workers read directly from the next owner over a temporary leg (a
+//! bridge), so they lose no frames. The node stays in the load balancer and keeps its other cameras. Nothing is saved
+//! to disk. A restarted agent starts the handover again, and workers leave their bridges automatically.
 //!
-//! A camera stays here if its next owner fails. A camera that still has readers at the deadline moves anyway, and the
-//! record lists the workers that were disconnected.
+//! A camera stays on this node if its next owner fails. A camera that still has readers at the deadline moves anyway,
+//! and the record lists the workers that were disconnected.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,7 +86,8 @@ impl CameraMove {
         }
         let overdue = self.overdue_by(self.drain.settings.camera_deadline, seen.now);
         if let Some(side) = &seen.ingestion {
-            // Keep an overdue camera that no other node has, rather than disconnect its readers.
+            // If a camera has passed its deadline and no other node has it, keep it on this node instead of
+            // disconnecting its readers.
             self.cancel_where(|stream| {
                 overdue.contains(stream) && !side.owners.contains_key(stream) && side.has(stream)
             });
@@ -96,7 +97,8 @@ impl CameraMove {
         let in_time = filter_cameras(&seen, |stream| !overdue.contains(stream));
         let Some(side) = &seen.ingestion else { return actions };
         self.drain.note_cameras(seen.now, side);
-        // If the next owner has lost a released camera, readers may connect here again, so undo the release.
+        // If the next owner has lost a camera that this node already released, readers may connect to this node again.
+        // Undo the release.
         for camera in self.drain.cameras.values_mut().filter(|camera| camera.live.owner_seen.is_none()) {
             camera.released = false;
         }
@@ -121,7 +123,8 @@ impl CameraMove {
         overdue_by.map(|(stream, _)| stream.clone()).collect()
     }
 
-    /// Removes the cameras that have left this node and have no bridge legs left, or whose bridge legs have timed out.
+    /// Removes the cameras whose handover is finished. Such a camera has left this node, and its workers' temporary
+    /// legs to the next owner (bridges) have ended or timed out.
     fn remove_finished(&mut self, side: &IngestionSide, given_up: &BTreeSet<StreamName>) {
         let bridges = |stream: &StreamName| {
             self.drain.legs.values().any(|leg| leg.bridge && leg.end == LegEnd::Here && leg.stream == *stream)

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::drain::Drain;
 use crate::observation::{IngestionSide, ObservedLeg};
 
-/// The time that a worker needs to return to a distribution node, which may have to wait for a keyframe.
+/// The time that a worker needs to move from the camera's next owner back to a distribution node. That node may have to
+/// wait for a keyframe.
 const BRIDGE_RETURN_GRACE: Duration = Duration::from_secs(10);
 
 /// The progress of one camera's handover.
@@ -32,18 +33,18 @@ pub(crate) struct CameraProgress {
 /// Camera state that is not saved, because a restarted agent rebuilds it from observations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LiveCamera {
-    /// The camera publishes through `mtxfleet balancer` to both this node and another, so it moves like a pulled
-    /// camera.
+    /// The camera publishes through `mtxfleet balancer`, which sends its stream to both this node and another node. The
+    /// camera therefore moves without a disconnect, like a pulled camera.
     pub(crate) is_held: bool,
     /// When another node was first seen to have the camera.
     pub(crate) owner_seen: Option<Mono>,
     /// When a pulled camera stopped sending data.
     pub(crate) silent_since: Option<Mono>,
-    /// When this node stopped claiming a publishing camera's stream.
+    /// When this node stopped advertising itself as the owner of a publishing camera's stream.
     pub(crate) withdrawn: Option<Mono>,
     /// [`CameraProgress::disconnected`] in monotonic time. After an agent restart, this is the time of the restart.
     pub(crate) disconnected_at: Option<Mono>,
-    /// When a publishing camera that had reconnected to this node was last disconnected again.
+    /// When a publishing camera was last disconnected a second time, because it had reconnected to this node.
     pub(crate) disconnected_again: Option<Mono>,
 }
 
@@ -68,7 +69,8 @@ impl CameraProgress {
 
     fn outcome(&self, stream: &StreamName) -> CameraOutcome {
         let frames = |ms: u64| (ms * 1000).checked_div(self.frame_interval_us);
-        // Attribute the gap first to the time the camera was disconnected. Only the remainder counts as missed frames.
+        // Split the worker's gap in two. The camera sent nothing while it was disconnected, so only the rest of the gap
+        // counts as missed frames.
         let not_sent = self.worker_misses_ms.and_then(|ms| frames(ms.min(self.away_ms?)));
         let missed = self.worker_misses_ms.and_then(|ms| frames(ms.saturating_sub(self.away_ms?)));
         CameraOutcome {
@@ -93,9 +95,10 @@ impl Drain {
         self.cameras.get(stream).is_some_and(|camera| camera.released)
     }
 
-    /// Whether this node still advertises itself as the stream's owner. The claim ends when another node has the
-    /// stream, or shortly before the camera is disconnected, so that distribution nodes stop resolving the stream to
-    /// this node.
+    /// Whether this node still advertises itself as the stream's owner.
+    ///
+    /// It stops doing so when another node has the stream, or shortly before it disconnects the camera. Distribution
+    /// nodes then stop resolving the stream to this node.
     pub fn claims(&self, stream: &StreamName) -> bool {
         let withdrawn = |camera: &CameraProgress| {
             camera.live.owner_seen.is_some()
@@ -120,12 +123,13 @@ impl Drain {
         self.legs.values().filter(|leg| leg.end == LegEnd::Disconnected).count() as u32
     }
 
-    /// The time that counts against the phase's deadline.
+    /// Returns the time since the current phase last made progress. This is the time that counts against the phase's
+    /// deadline.
     pub(crate) fn without_progress(&self, now: Mono) -> Duration {
         self.spent_in_phase(now).saturating_sub(self.progress())
     }
 
-    /// The offset into the current phase at which its deadline starts to count.
+    /// Returns how long after the start of the current phase its deadline starts to count.
     pub(crate) fn progress(&self) -> Duration {
         if self.phase == Phase::WorkerMigration {
             self.moved_after.max(self.disconnect_delay())
@@ -138,14 +142,15 @@ impl Drain {
         self.legs.get(leg).is_some_and(|known| known.bridge)
     }
 
-    /// Extra time after the deadline for bridging workers to return. Only this drain can tell them to do so.
+    /// Returns the extra time after the deadline for workers that still read directly from a camera's next owner. Only
+    /// this drain can tell them to return to a distribution node.
     pub(crate) fn grace_for_bridges(&self) -> Duration {
         let bridges = self.legs.values().any(|leg| leg.bridge && leg.end == LegEnd::Here);
         if bridges { BRIDGE_RETURN_GRACE } else { Duration::ZERO }
     }
 
-    /// Returns the legs that this drain affects: legs on this node, legs on nodes that pull from this node, and bridge
-    /// legs on a camera's next owner.
+    /// Returns the legs that this drain affects. These are the legs on this node, the legs on nodes that pull from this
+    /// node, and workers' temporary legs (bridges) on a camera's next owner.
     pub(crate) fn affected_legs(&self, here: &[ObservedLeg], side: Option<&IngestionSide>) -> Vec<ObservedLeg> {
         let mut legs = here.to_vec();
         let Some(side) = side else { return legs };
@@ -172,7 +177,9 @@ impl Drain {
             let owner = side.owners.get(stream);
             let here = side.has(stream);
             if here {
-                // If a disconnected camera has come back to this node, another node's claim to it is stale.
+                // A publishing camera that is on both this node and another must be held by the balancer. That does not
+                // apply if the drain has disconnected the camera: it has then come back here, and the other node's
+                // claim to it is stale.
                 camera.live.is_held =
                     camera.source == CameraSource::Pushed && owner.is_some() && camera.disconnected.is_none();
             }
@@ -183,7 +190,7 @@ impl Drain {
                 camera.end = CameraEnd::At(owner.node.clone());
             }
         }
-        // Cameras that are disconnected after the deadline do not extend it.
+        // A camera that moves restarts the phase's deadline, but only if the deadline has not passed yet.
         let in_time = self.without_progress(now) < self.settings.camera_deadline;
         if has_moved && in_time && self.phase == Phase::WorkerMigration {
             self.moved_after = self.spent_in_phase(now);

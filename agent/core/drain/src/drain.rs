@@ -23,8 +23,8 @@ use crate::transition;
 /// large fleet would exceed the message size that workers accept.
 pub(crate) const MAX_CANDIDATES: usize = 4;
 
-/// The byte budget for streams and moving legs in a report. Gossip accepts 60,000 bytes per value. The rest is reserved
-/// for up to 255 successor nodes and for the blockers.
+/// The byte budget for streams and moving legs in the drain's gossip report. Gossip accepts 60,000 bytes per value. The
+/// rest is reserved for the blockers and for the names of up to 255 nodes that can take over.
 const MAX_STREAM_BYTES: usize = 40_000;
 
 /// The byte budget for the names of successor nodes in a report.
@@ -53,7 +53,7 @@ pub struct DrainSpec {
 
 impl DrainSpec {
     /// Marks the drain as requested by an operator, so that no scaling plan can cancel it. If `machine` is true, the
-    /// machine is kept too.
+    /// machine also keeps running after the drain.
     pub fn keep(&mut self, machine: bool) {
         (self.keep, self.manual) = (self.keep || machine, true);
         (self.ordered_by, self.plan) = (Some(RequestedBy::Operator), None);
@@ -70,14 +70,15 @@ pub struct Drain {
     pub(crate) phase: Phase,
     pub(crate) phases: Vec<PhaseTime>,
     pub(crate) legs: BTreeMap<LegId, LegProgress>,
-    /// The successor nodes for each stream, best first, in the order that workers were first given.
+    /// For each stream, the nodes that can take it over, best first. The order is the one that workers received in
+    /// their first notice.
     pub(crate) order_of_nodes: BTreeMap<StreamName, Vec<NodeId>>,
     pub(crate) readers_disconnected: u32,
     pub(crate) viewers_disconnected: u32,
     /// The number of viewers that left without being disconnected.
     pub(crate) viewers_left: u32,
-    /// The number of ended legs that were removed from `legs`, which keeps a reconnecting client from growing it
-    /// without bound.
+    /// The number of ended legs that were removed from `legs`. They are removed so that a client that keeps
+    /// reconnecting cannot grow `legs` without bound.
     pub(crate) legs_more: u32,
     pub(crate) out_of_balancer_seconds: Option<f64>,
     /// Whether this is an ingestion node. Only ingestion nodes have entries in `cameras`.
@@ -119,8 +120,8 @@ pub(crate) struct Live {
 }
 
 impl Drain {
-    /// Starts a drain. Load balancers should stop selecting the node from now on. Phase 1 notifies them along with the
-    /// workers, and phase 2 confirms that they have received the new state.
+    /// Starts a drain. Load balancers should stop selecting the node from now on. Phase 1 notifies the load balancers
+    /// and the workers. Phase 2 confirms that the load balancers have received the `drain` state.
     pub fn begin(order: DrainSpec, settings: DrainSettings, now: Mono, wall: UnixMillis) -> (Self, Vec<Action>) {
         let drain = Self {
             order,
@@ -146,9 +147,11 @@ impl Drain {
         (drain, vec![Action::PhaseEntered(Phase::PreNotification)])
     }
 
-    /// Continues the drain in the same phase after an agent restart. Elapsed time counts for at most half of the
-    /// phase's deadline, because nothing could progress while the agent was down. Move commands and unacknowledged
-    /// notices are sent again.
+    /// Continues the drain in the same phase after an agent restart. Move commands and unacknowledged notices are sent
+    /// again.
+    ///
+    /// The time that has already elapsed uses up at most half of the phase's deadline, because the drain could not
+    /// progress while the agent was down.
     pub fn resume(&mut self, now: Mono, wall: UnixMillis) -> Vec<Action> {
         self.live.begun = now;
         self.live.phase_entered = now;
@@ -191,7 +194,8 @@ impl Drain {
         let Some(leg) = self.legs.get_mut(report.leg()) else { return };
         leg.acknowledged = true;
         match report {
-            // Keep the first baseline, because a repeated acknowledgement may arrive after the move.
+            // Keep the loss counters from the first acknowledgement as the baseline, because a repeated acknowledgement
+            // may arrive after the move.
             WorkerReport::Acknowledged { counters, .. } => {
                 leg.lost_before = leg.lost_before.or(counters.map(|counters| counters.lost_packets));
                 leg.missed_before = leg.missed_before.or(counters.map(|counters| counters.missed_frames));
@@ -241,14 +245,15 @@ impl Drain {
         &self.order
     }
 
-    /// Marks the drain as requested by an operator, regardless of what started it. If `machine` is true, the machine is
-    /// kept too.
+    /// Marks the drain as requested by an operator, regardless of what started it. If `machine` is true, the machine
+    /// also keeps running after the drain.
     pub fn keep(&mut self, machine: bool) {
         self.order.keep(machine);
     }
 
     /// Marks the drain as required by the cloud provider, so that no scaling plan can cancel it and it never aborts. If
-    /// `keep` is true, the machine is kept, unless an operator has already decided what happens to it.
+    /// `keep` is true, the machine keeps running after the drain, unless an operator has already decided what happens
+    /// to it.
     pub const fn leave_to_cloud(&mut self, keep: bool) {
         self.order.keep |= keep && !self.order.manual;
         self.order.plan = None;
@@ -302,7 +307,8 @@ impl Drain {
         let publishes = |stream: &StreamName| self.cameras.get(stream).is_some_and(CameraProgress::must_reconnect);
         let (moving, streams) = self.select_for_report(publishes);
         let (mut nodes, mut bytes_left): (Vec<NodeId>, _) = (Vec::new(), MAX_NODE_NAME_BYTES);
-        // If a stream's successors do not fit, its workers use another listed node or the load balancer.
+        // If the names of a stream's successor nodes do not fit in the report, its workers use another listed node or
+        // the load balancer.
         let mut index = |node: &NodeId| -> Option<u8> {
             if let Some(at) = nodes.iter().position(|known| known == node) {
                 return u8::try_from(at).ok();
@@ -355,8 +361,8 @@ impl Drain {
         seen.sampled_at.is_some_and(|sampled_at| sampled_at >= self.live.phase_entered)
     }
 
-    /// The blockers to show while a phase waits for its first MediaMTX sample. There are none at first, because the
-    /// sample usually arrives immediately.
+    /// Returns the blockers to show while a phase waits for its first MediaMTX sample. The list is empty until
+    /// `UNRESPONSIVE_AFTER` has passed, because the sample usually arrives immediately.
     pub(crate) fn sample_blockers(&self, now: Mono) -> Vec<Blocker> {
         let is_silent = now.since(self.live.phase_entered) >= UNRESPONSIVE_AFTER;
         is_silent.then_some(Blocker::ServerUnresponsive).into_iter().collect()
@@ -366,9 +372,10 @@ impl Drain {
         now.since(self.live.phase_entered) + self.live.spent_before
     }
 
-    /// Extra time after the deadline for disconnecting clients at the configured rate. It is based on the peak
-    /// connection count, because a grace period based on the remaining count would shrink while it elapses and end
-    /// halfway.
+    /// Returns the extra time after the deadline for disconnecting clients at the configured rate.
+    ///
+    /// It is based on the peak connection count. If it were based on the remaining connections, it would shrink as
+    /// clients are disconnected, and would end when only half of them were gone.
     pub(crate) fn grace_for_disconnects(&self) -> Duration {
         Duration::from_secs_f64(self.live.peak_connections as f64 / self.settings.pace() + 2.0)
     }
@@ -387,7 +394,8 @@ impl Drain {
             let here = std::mem::replace(&mut self.live.viewers_here, viewers.collect());
             let left = here.iter().filter(|(viewer, _)| !self.live.viewers_here.contains_key(*viewer));
             let left = left.filter(|(viewer, _)| !self.live.disconnecting.contains_key(*viewer));
-            // MediaMTX disconnects the viewers of a camera that was handed over, so they did not leave voluntarily.
+            // MediaMTX disconnects the viewers of a camera that was handed over, so count those viewers as disconnected
+            // and not as having left.
             let (cut, left): (Vec<_>, Vec<_>) = left.partition(|(_, stream)| self.has_handed_over(stream));
             self.viewers_disconnected += cut.len() as u32;
             self.viewers_left += left.len() as u32;

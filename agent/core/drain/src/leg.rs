@@ -15,7 +15,8 @@ pub struct LegProgress {
     pub stream: StreamName,
     /// The node that the leg is connected to, or `None` for this node.
     pub at: Option<NodeId>,
-    /// The leg reads from the camera's next owner until the worker can return to a distribution node.
+    /// True if the leg is a bridge: it reads directly from the camera's next owner until the worker can return to a
+    /// distribution node.
     pub bridge: bool,
     pub acknowledged: bool,
     /// The notice has been sent since the agent started. This is not saved, because an agent may be killed between
@@ -30,7 +31,8 @@ pub struct LegProgress {
     pub moved_to: Option<NodeId>,
     pub end: LegEnd,
     pub counters: Option<StitchCounters>,
-    /// The packets that the worker had lost before the drain. `missed_before` is the same baseline for frames.
+    /// `lost_before` is the number of packets that the worker had already lost before the drain. `missed_before` is the
+    /// number of frames that it had already missed.
     pub lost_before: Option<u64>,
     pub missed_before: Option<u64>,
     pub extra_pause_ms: Option<u64>,

@@ -21,14 +21,15 @@ impl Drain {
         let all = keep_order(&mut self.order_of_nodes, &stream, candidates)
             .into_iter()
             .map(|node| node.to_candidate(&stream));
-        // Reserve the last slot for a node that has the stream open, regardless of its rank.
+        // Reserve the last place in the candidate list for a node that already has the stream open, regardless of its
+        // rank.
         let told = all.enumerate().filter(|(place, candidate)| candidate.warm || *place < MAX_CANDIDATES - 1);
         let candidates = told.map(|(_, candidate)| candidate).take(MAX_CANDIDATES).collect();
         Some(LegNotice { leg: leg.clone(), worker, candidates, stream, reason: MoveReason::NodeLeaves })
     }
 
-    /// Builds the first notice for a leg. For a camera on this node it lists no candidates, because the next owner is
-    /// not known yet.
+    /// Builds the first drain notice for a leg. If this node owns the leg's camera, the notice lists no candidate
+    /// nodes, because the next owner is not known yet.
     fn first_notice(&mut self, leg: &LegId, candidates: &[Successor]) -> Option<LegNotice> {
         let progress = self.legs.get(leg)?;
         let reason = match self.cameras.get(&progress.stream) {
@@ -41,8 +42,8 @@ impl Drain {
         Some(LegNotice { leg: leg.clone(), worker, stream, candidates: Vec::new(), reason })
     }
 
-    /// Notifies the workers of new legs, in any phase. A leg that has disappeared counts as moved unless it or its
-    /// camera was disconnected.
+    /// Notifies the workers of new legs, in any phase. A leg that has disappeared counts as moved, unless the drain
+    /// disconnected the leg or its camera.
     pub(crate) fn note_legs(&mut self, seen: &Observation, actions: &mut Vec<Action>) {
         if seen.sampled_at.is_none() {
             return;
@@ -55,7 +56,8 @@ impl Drain {
                 stream: leg.stream.clone(),
                 at: leg.at.clone(),
                 bridge: bridge(leg),
-                // A bridge leg needs no notice, because the worker opened it on request.
+                // A bridge leg (a temporary leg to a camera's next owner) needs no notice, because the worker opened it
+                // at this drain's request.
                 acknowledged: bridge(leg),
                 notified: false,
                 asked: false,
@@ -74,7 +76,7 @@ impl Drain {
         let mut unnotified = Vec::new();
         for (id, leg) in &mut self.legs {
             leg.retry_if_due(seen.now);
-            // The leg has reappeared. Its node may have missed a report.
+            // A leg that counted as moved has reappeared. It may just have been missing from one report of its node.
             if matches!(leg.end, LegEnd::Moved(_)) && listed.contains(id) {
                 leg.end = LegEnd::Here;
             }

@@ -24,8 +24,8 @@ impl Drain {
         }
     }
 
-    /// Whether new sessions are still expected, in which case they do not indicate that a balancer has missed the
-    /// drain.
+    /// Whether load balancers may still route new sessions here. If so, a new session does not indicate that a balancer
+    /// has missed the drain.
     pub(crate) fn expects_newcomers(&self, now: Mono) -> bool {
         self.live.new_clients_until > now
     }
@@ -40,7 +40,8 @@ impl Drain {
         waits.then_some(Blocker::BalancerStillRouting { left_ms: left.as_millis() as u64 })
     }
 
-    /// The time into this phase at which disconnects may start, or zero if they are not postponed.
+    /// Returns how long after the start of this phase clients may be disconnected, or zero if disconnects are not
+    /// postponed.
     pub(crate) fn disconnect_delay(&self) -> Duration {
         let until = self.disconnects_allowed_at();
         if until > self.live.phase_entered {
@@ -56,7 +57,8 @@ impl Drain {
         if spared.is_zero() { window } else { window.max(spared + self.settings.viewer_cut) }
     }
 
-    /// Returns `end`, postponed if necessary so that the phases after the wait keep their full duration.
+    /// Returns the drain's end time `end`, postponed if load balancers still route new clients here. The phases after
+    /// that wait then keep their full duration.
     pub(crate) fn end_after_newcomers(&self, end: UnixMillis) -> UnixMillis {
         let rest = self.rest(Phase::WorkerMigration).as_millis() as u64;
         let late = UnixMillis(self.newcomers_until_wall.0 + rest);

@@ -72,8 +72,8 @@ pub struct IngestionSide {
     pub distribution: Vec<Successor>,
     /// For each stream, another healthy ingestion node that also receives and serves it.
     pub owners: BTreeMap<StreamName, Owner>,
-    /// The number of workers that are reading this node's recordings, or that may need them because they lost their
-    /// connection to its cameras.
+    /// The number of workers that are reading this node's recordings or may need them. A worker may need them if it has
+    /// lost its connection to one of this node's cameras.
     pub recording_readers: u32,
 }
 
@@ -101,8 +101,8 @@ pub struct ObservedCamera {
 pub struct Pull {
     pub session: String,
     pub node: NodeId,
-    /// The connection belongs to that node's relay, which switches to the next owner on its own and should not be
-    /// disconnected first.
+    /// True if the connection belongs to the distribution node's relay. A relay switches to the next owner
+    /// automatically, so it should not be disconnected before it has done so.
     pub moves: bool,
 }
 

@@ -1,8 +1,8 @@
 //! Phase 1, pre-notification: workers learn that they will have to move, and where to.
 //!
 //! `Drain::note_legs` sends a notice as soon as it sees a leg, in any phase, so a worker that connects mid-drain is
-//! notified too. Load balancers are notified at the same time. Each stream's first-choice successor opens the stream
-//! now, because cameras with smart codecs can take 20 s to send a keyframe.
+//! notified too. Load balancers are notified at the same time. The preferred successor node of each stream starts to
+//! pull the stream now, because cameras with smart codecs can take 20 s to send a keyframe.
 
 use mtxfleet_wire::LegEnd;
 

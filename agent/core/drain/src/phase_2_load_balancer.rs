@@ -31,7 +31,8 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation) -> Step {
     }
     let quiet_since = seen.last_new_session.unwrap_or_default().max(drain.live.begun);
     let quiet_for = seen.now.since(quiet_since);
-    // If new connections are expected anyway, phase 3 waits for them to stop, so workers can start moving now.
+    // If load balancers are known to keep routing new connections here, do not wait for a quiet period. Phase 3 waits
+    // for those connections to stop, and workers can start moving in the meantime.
     if quiet_for < drain.settings.quiet && !drain.expects_newcomers(seen.now) {
         blockers.push(Blocker::NotQuiet { session_ago_ms: quiet_for.as_millis() as u64 });
     }

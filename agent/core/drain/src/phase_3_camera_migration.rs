@@ -42,28 +42,30 @@ use crate::transition::Step;
 /// How long the next owner must be known before distribution nodes are forced to resolve the stream again. This is
 /// several times the gossip propagation time.
 const GOSSIP_DELAY: Duration = Duration::from_secs(1);
-/// How long a relay gets to switch after the next owner appears. It is then disconnected and resolves the stream again
-/// like any other node.
+/// How long a distribution node's relay gets to switch to the next owner after that owner appears. After this time the
+/// relay is disconnected, and its node looks up the owner again.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long to wait for a disconnected camera to reconnect before disconnecting the next one.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a worker's loss report after its camera has reconnected. The worker may be waiting for a
 /// keyframe.
 const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Each camera that reconnects to another node shows that reconnecting works, and raises the concurrency limit by this
-/// amount.
+/// Each camera that reconnects to another node shows that reconnecting works. It raises the number of cameras that may
+/// be disconnected concurrently by this amount.
 const SLOTS_PER_RECONNECT: usize = 3;
-/// Most cameras reconnect within this time. Only cameras disconnected more recently count when withdrawing claims for
-/// the next batch.
+/// Most cameras reconnect within this time. A camera that was disconnected more recently is expected to reconnect soon
+/// and make room for another, so this node already stops advertising the cameras that are next in line.
 const TYPICAL_RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// The maximum number of cameras that reconnect concurrently, which limits the load on the balancer and the other
 /// nodes.
 const MAX_RECONNECTING: usize = 32;
-/// If a balancer that has missed the drain routes a camera back here, the camera is recorded for this long before it is
-/// disconnected again.
+/// A load balancer that has missed the drain may route a disconnected camera back to this node. This node then records
+/// the camera for this long before it disconnects the camera again.
 const REDISCONNECT_DELAY: Duration = Duration::from_secs(3);
-/// Disconnects stop until the deadline once this many cameras have failed to reconnect, or a tenth of the number that
-/// succeeded if that is more. So many failures suggest that the cameras cannot reach the other nodes.
+/// The number of cameras that may fail to reconnect before the drain stops disconnecting cameras until the deadline. If
+/// a tenth of the successful reconnects is more, that number applies instead.
+///
+/// So many failures suggest that the cameras cannot reach the other nodes.
 const MAX_MISSING: usize = 3;
 /// A pulled camera that sends no data for this long stops blocking the drain. This covers two MediaMTX retries, 5 s
 /// apart.
@@ -93,7 +95,7 @@ fn lost(drain: &Drain) -> Option<Blocker> {
     (lost > 0).then_some(Blocker::CamerasDoNotReturn { lost })
 }
 
-/// Returns a blocker for each camera that is available on this node only.
+/// Returns a blocker for each camera that is available only on this node.
 fn without_next_owner(drain: &Drain, side: &IngestionSide) -> Vec<Blocker> {
     let has_owner = |stream| drain.cameras.get(stream).is_some_and(|camera| camera.live.owner_seen.is_some());
     let without_next_owner = side.cameras.iter().filter(|camera| camera.available && !has_owner(&camera.stream));
@@ -161,8 +163,8 @@ impl MoveBatch {
         let Some(progress) = drain.cameras.get_mut(stream).filter(|camera| !camera.must_reconnect()) else { return };
         let silent_since = (!camera.available).then(|| progress.live.silent_since.unwrap_or(seen.now));
         progress.live.silent_since = silent_since;
-        // Undo the release if the next owner disappeared before MediaMTX dropped the path, because no other node has
-        // the stream.
+        // If the next owner disappeared before MediaMTX dropped the path, no other node has the stream. Undo the
+        // release.
         progress.released &= progress.live.owner_seen.is_some();
         // Release the camera if it has no readers here, or if it is unavailable here while another node has it.
         if progress.released || (progress.live.owner_seen.is_some() && !camera.available && !progress.live.is_held) {
@@ -171,8 +173,8 @@ impl MoveBatch {
             return;
         }
         if let Some(since) = silent_since {
-            // Wait briefly, because the camera may recover and no other node has it. A camera that stays down neither
-            // blocks the drain nor is released.
+            // Wait briefly, because the camera may recover and no other node has it. If the camera stays down, it stops
+            // blocking the drain, but this node keeps its path.
             if seen.now.since(since) < UNREACHABLE_AFTER {
                 blockers.push(Blocker::CameraStalled { stream: stream.clone() });
             }
@@ -210,7 +212,8 @@ impl MoveBatch {
         blockers.push(Blocker::Releasing { stream: stream.clone() });
     }
 
-    /// Tells a leg to move to the next owner if bandwidth allows, and returns what the leg is waiting for.
+    /// Tells a leg to move to the camera's next owner, if that node has enough spare bandwidth. Returns the blocker
+    /// that describes what the leg is waiting for.
     fn bridge(&mut self, drain: &mut Drain, leg: &ObservedLeg, owner: &Owner) -> Blocker {
         let (worker, stream) = (leg.worker.clone(), leg.stream.clone());
         let Some(progress) = drain.legs.get_mut(&leg.leg) else { return Blocker::InNextBatch { worker, stream } };
@@ -222,7 +225,8 @@ impl MoveBatch {
                 return Blocker::InNextBatch { worker, stream };
             }
             (progress.asked, progress.asked_once) = (true, true);
-            // A leg on this node moves permanently. A leg on a distribution node only bridges the change.
+            // A leg on this node moves permanently. A leg on a distribution node moves to the next owner only for the
+            // duration of the owner change.
             let reason = if leg.at.is_some() { MoveReason::OwnerChanges } else { MoveReason::NodeLeaves };
             let candidate = Candidate { node: owner.node.clone(), rtsp: owner.rtsp.clone(), warm: true };
             drain.order_of_nodes.insert(stream.clone(), vec![owner.node.clone()]);
@@ -232,8 +236,8 @@ impl MoveBatch {
         Blocker::Bridging { worker, stream, owner: owner.node.clone() }
     }
 
-    /// Tells a bridging worker to return to a distribution node, once no distribution node pulls the stream from this
-    /// node.
+    /// Tells a worker that reads directly from the next owner to return to a distribution node. This waits until no
+    /// distribution node pulls the stream from this node.
     fn return_from_bridge(&mut self, drain: &mut Drain, side: &IngestionSide, leg: &ObservedLeg) -> Blocker {
         let (worker, stream) = (leg.worker.clone(), leg.stream.clone());
         let still_pulled = side.cameras.iter().any(|camera| camera.stream == stream && !camera.pulls.is_empty());
@@ -292,8 +296,8 @@ fn disconnect_publishers(
                 camera.end = CameraEnd::NotSeenElsewhere;
                 missing += 1;
             }
-            // The camera is still reconnecting, has come back to this node or has not left yet. After the timeout it no
-            // longer holds up the others.
+            // The camera is still reconnecting, has come back to this node, or has not left yet. After
+            // `RECONNECT_TIMEOUT`, it no longer delays the disconnection of other cameras.
             session => {
                 away += usize::from(gone_for < RECONNECT_TIMEOUT);
                 due_soon += usize::from(gone_for < TYPICAL_RECONNECT_TIME);
@@ -312,7 +316,7 @@ fn disconnect_publishers(
     disconnect_some(drain, seen.now, again.into_iter(), actions);
     if missing >= MAX_MISSING.max(returned / 10) && !waiting.is_empty() {
         blockers.push(Blocker::CamerasDoNotReturn { lost: missing });
-        // The remaining cameras stay for now, so claim their streams again.
+        // The remaining cameras stay for now, so advertise this node as their owner again.
         let staying = drain.cameras.values_mut().filter(|camera| camera.disconnected.is_none());
         staying.for_each(|camera| camera.live.withdrawn = None);
         return;
@@ -321,8 +325,8 @@ fn disconnect_publishers(
     let (mut slots, next) = (concurrency(returned).saturating_sub(away), concurrency(returned + due_soon));
     for (place, (stream, session)) in waiting.into_iter().enumerate() {
         let Some(camera) = drain.cameras.get_mut(&stream) else { continue };
-        // Withdraw the claim before disconnecting the camera, or distribution nodes would reconnect to this node and
-        // fail.
+        // Stop advertising this node as the stream's owner before disconnecting the camera. Otherwise distribution
+        // nodes would reconnect to this node and fail.
         camera.live.withdrawn = (place < next).then(|| camera.live.withdrawn.unwrap_or(seen.now));
         if slots > 0 && camera.live.withdrawn.is_some_and(|since| seen.now.since(since) >= GOSSIP_DELAY) {
             let asked = actions.len();
@@ -347,8 +351,8 @@ fn note_returns(drain: &mut Drain, seen: &Observation, side: &IngestionSide) {
             && camera.away_ms.is_none()
             && let (Some(gone), Some(gone_at), false) = (camera.disconnected, camera.live.disconnected_at, here)
         {
-            // Use the new owner's timestamp, but cap the result at the locally measured wait because the clocks may
-            // differ.
+            // Compute the downtime from the time at which the new owner got the stream. The two nodes' clocks may
+            // differ, so cap the result at the time that this node has waited.
             let waited = seen.now.since(gone_at).as_millis() as u64;
             let by_owner = owner.since.0.checked_sub(gone.0).unwrap_or(waited);
             camera.away_ms = Some(by_owner.min(waited));
@@ -372,7 +376,8 @@ fn publisher_session(side: &IngestionSide, stream: &StreamName) -> Option<String
     side.cameras.iter().find(here)?.session.clone()
 }
 
-/// Disconnects the remaining readers and cameras after the deadline. Bridging workers are still told to return.
+/// Disconnects the remaining readers and cameras after the deadline. Workers that read directly from a next owner are
+/// still told to return to a distribution node.
 pub(crate) fn force_hand_over(
     drain: &mut Drain,
     seen: &Observation,

@@ -82,7 +82,8 @@ fn move_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
             (progress.asked, progress.asked_once) = (true, true);
         }
         blockers.push(Blocker::Moving { worker: leg.worker.clone(), stream: leg.stream.clone() });
-        // The ranking has been fixed since the first notice, but a different node may have opened the stream by now.
+        // The ranking of nodes has been fixed since the first notice, but another node may have opened the stream since
+        // then. List the nodes that have it open first.
         notice.candidates.sort_by_key(|candidate| !candidate.warm);
         batch.push(notice);
     }
@@ -104,8 +105,8 @@ impl SpareBandwidth {
         Self { bandwidth: spare.map(|spare| (spare as f64 * drain.settings.batch) as u64), legs: 0 }
     }
 
-    /// Whether the leg fits the budget. The first leg always fits, so that a drain also finishes when all nodes are
-    /// full.
+    /// Whether the leg fits the bandwidth budget. The first leg always fits, so that a drain also finishes when all
+    /// other nodes are at capacity.
     pub(crate) fn fits(&self, leg: &ObservedLeg) -> bool {
         let needed = leg.bitrate.unwrap_or(DEFAULT_BITRATE).0;
         self.legs == 0 || self.bandwidth.map_or(self.legs < DEFAULT_BATCH_SIZE, |left| left >= needed)
@@ -135,7 +136,8 @@ pub(crate) fn disconnect_readers(drain: &mut Drain, seen: &Observation, actions:
     drain.readers_disconnected += disconnect_some(drain, seen.now, sessions, actions);
 }
 
-/// Disconnects as many sessions as the rate limit allows now. Returns how many of them were not retries.
+/// Disconnects as many sessions as the rate limit allows now. Returns the number of sessions that were disconnected for
+/// the first time, which excludes retries.
 pub(crate) fn disconnect_some(
     drain: &mut Drain,
     now: Mono,

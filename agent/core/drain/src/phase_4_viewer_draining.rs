@@ -10,8 +10,8 @@ use crate::observation::Observation;
 use crate::phase_3_worker_migration::disconnect_some;
 use crate::transition::Step;
 
-/// Pages that use `players/mtxfleet.js` leave within this time. They learn of the drain within 2.5 s, switch within
-/// another 10 s, and play from the new node at its second keyframe.
+/// Web pages that use `players/mtxfleet.js` leave a draining node within this time. They learn of the drain within 2.5
+/// s, start to switch within another 10 s, and play from the new node at its second keyframe.
 const PLAYER_SWITCH_TIME: Duration = Duration::from_secs(20);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
@@ -25,15 +25,15 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     let earliest = PLAYER_SWITCH_TIME.max(drain.disconnect_delay()).min(latest);
     drain.speed_up_disconnects(seen.now + earliest.saturating_sub(spent), left);
     let pace = drain.settings.pace();
-    // With many viewers, the rate limit needs more time than `viewer_cut`. Disconnects then start earlier and may also
-    // end later.
+    // With many viewers, disconnecting them at the permitted rate takes longer than `viewer_cut`. Disconnects then
+    // start earlier and may also end later.
     let cut_at = window.saturating_sub(Duration::from_secs_f64(left as f64 / pace)).clamp(earliest, latest);
     if spent < cut_at {
         let cut_in_ms = (cut_at - spent).as_millis() as u64;
         return Step::Wait(vec![Blocker::ViewersLeaving { left, cut_in_ms }]);
     }
-    // Spread the disconnects evenly over the rest of the window. Viewers that can still be disconnected in time stay
-    // for now.
+    // Spread the disconnects evenly over the rest of the viewer window. Disconnect only those viewers now for whom
+    // there would not be enough time later.
     let total = left + drain.viewers_disconnected as usize;
     let evenly = pace.min(total as f64 / drain.settings.viewer_cut.as_secs_f64());
     let due = left.saturating_sub((evenly * window.saturating_sub(spent).as_secs_f64()) as usize);

@@ -6,9 +6,11 @@ use mtxfleet_wire::{NodeId, StreamName, rendezvous_score};
 
 use crate::observation::Successor;
 
-/// Ranks the candidates for a stream, best first. Nodes that have the stream open come first, and ties are broken by
-/// rendezvous hashing weighted by spare bandwidth. All legs of a stream get the same ranking, so only one node pulls it
-/// from its owner, while different streams spread across the nodes.
+/// Ranks the candidate nodes for a stream, best first.
+///
+/// Nodes that have the stream open come first. Ties are broken by rendezvous hashing, weighted by spare bandwidth. All
+/// legs of a stream get the same ranking, so only one node has to pull the stream from its owner. Different streams
+/// spread across the nodes.
 pub fn rank<'a>(stream: &StreamName, candidates: &'a [Successor]) -> Vec<&'a Successor> {
     let score = |c: &Successor| rendezvous_score(stream.as_str(), c.node.as_str(), weight(c));
     let mut ranked: Vec<&Successor> = candidates.iter().collect();

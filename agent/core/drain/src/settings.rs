@@ -15,8 +15,8 @@ pub struct DrainSettings {
     pub balancer_deadline: Duration,
     /// Phase 2 treats the balancers as done once no new session has started for this long.
     pub quiet: Duration,
-    /// The balancers that must poll, identified by the text they send. If empty, the drain waits for the balancers that
-    /// polled before it began.
+    /// The load balancers that must poll the agent during phase 2, identified by the name that they send with each
+    /// poll. If the list is empty, the drain waits for the load balancers that polled before it began.
     pub expected_pollers: Vec<String>,
     /// Phase 3 disconnects the legs that remain after this long.
     pub worker_deadline: Duration,

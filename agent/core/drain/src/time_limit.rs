@@ -8,15 +8,16 @@ use mtxfleet_wire::Mono;
 use crate::drain::Drain;
 use crate::settings::DrainSettings;
 
-/// One tenth of the remaining time is reserved for writing the record and for confirming the termination to the cloud
-/// provider.
+/// One tenth of the time until the machine is terminated is reserved for writing the drain record and for confirming
+/// the termination to the cloud provider.
 const RESERVE_DIVISOR: u32 = 10;
 /// The combined minimum grace period of the two phases that disconnect readers, 2 s each.
 const DISCONNECT_GRACE: Duration = Duration::from_secs(4);
-/// The disconnect rate when time is short. Termination drops every client anyway, so a gentler rate must not outlast
-/// the machine. Viewers are still spread evenly over `viewer_cut`.
+/// The disconnect rate when the machine is about to be terminated. A lower rate would not help, because termination
+/// drops every remaining client anyway. Viewers are still spread evenly over `viewer_cut`.
 const DISCONNECTS_PER_SECOND: f64 = 500.0;
-/// Blockers that outlast deadlines are abandoned this long before termination, to leave time for writing the record.
+/// Some blockers, such as unarchived recordings, keep a phase running after its deadline. The drain stops waiting for
+/// them this long before the machine is terminated, to leave time for writing the drain record.
 const RECORD_MARGIN: Duration = Duration::from_secs(5);
 
 impl Drain {
@@ -39,7 +40,8 @@ impl Drain {
         }
     }
 
-    /// The latest start time for work that takes `rest`, or `None` if no termination is scheduled.
+    /// Returns the latest time at which work of duration `rest` can start and still finish before the machine is
+    /// terminated. Returns `None` if no termination is scheduled.
     pub(crate) fn latest_start(&self, rest: Duration) -> Option<Mono> {
         self.live.terminates_at.map(|gone| Mono(gone.0.saturating_sub(rest + DISCONNECT_GRACE + RECORD_MARGIN)))
     }

@@ -40,7 +40,8 @@ pub(crate) const fn next_phase(phase: Phase) -> Option<Phase> {
     }
 }
 
-/// Cleanup cannot be cancelled, because no clients are left to keep and the record may already have been published.
+/// Returns whether a drain can be cancelled in this phase. Cleanup cannot be cancelled, because all clients have left
+/// and the drain record may already have been published.
 pub(crate) const fn can_be_cancelled(phase: Phase) -> bool {
     !matches!(phase, Phase::Cleanup)
 }

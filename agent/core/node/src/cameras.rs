@@ -54,8 +54,8 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
 /// per minute.
 const NO_DATA_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The minimum interval between path comparisons while MediaMTX lacks a path. The latest sample may predate the command
-/// that added the path.
+/// While MediaMTX lacks a camera's path, its paths are compared with the desired paths at most this often. The delay is
+/// needed because the latest sample may predate the command that added the path.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum number of streams in one event. Longer lists are split across several events.
@@ -90,14 +90,17 @@ pub struct Cameras {
     /// MediaMTX's paths at the last comparison. `None` before the first comparison.
     paths: Option<Arc<PullsReport>>,
     eligible_nodes: EligibleNodes,
-    /// The placer for the inventory that `placed` was computed from.
+    /// The cached state for assigning the inventory's cameras to nodes. It belongs to the inventory that `placed` was
+    /// computed from.
     placer: Placer,
     placed: BTreeMap<StreamName, NodeId>,
     /// The inventory hash and the nodes that `placed` was computed from.
     placement_inputs: Option<(String, BTreeSet<NodeId>)>,
-    /// Cameras pulled here that are placed on another node, with the time at which that node began to deliver each.
+    /// The cameras that this node pulls but that are assigned to another node, each with the time at which that node
+    /// began to deliver it.
     elsewhere: BTreeMap<StreamName, Mono>,
-    /// Cameras that no node delivers because their assigned node does not know them, with the time at which that began.
+    /// The cameras that no node delivers, because their assigned node does not have them in its inventory. The value is
+    /// the time at which that was first seen.
     orphans: BTreeMap<StreamName, Mono>,
     crashed: Crashed,
     desired_pulls: Option<DesiredPulls>,
@@ -116,8 +119,8 @@ pub struct Cameras {
 }
 
 impl Cameras {
-    /// Whether the camera is placed on a node other than `me` and that node delivers it. This node then does not claim
-    /// the camera, even if an old MediaMTX configuration file has brought the path back.
+    /// Whether the camera is assigned to a node other than `me`, and that node delivers it. This node then does not
+    /// advertise itself as the owner, even if an old MediaMTX configuration file has restored the camera's path here.
     pub(super) fn is_withdrawn(&self, stream: &StreamName, me: &NodeId, fleet: &Fleet) -> bool {
         let target = self.placed.get(stream).filter(|target| *target != me);
         target.and_then(|target| fleet.get(target)).is_some_and(|member| member.is_alive() && delivers(member, stream))
@@ -133,8 +136,8 @@ impl Cameras {
         self.placed.get(stream) == Some(node)
     }
 
-    /// Counts the unreachable cameras that are placed on `node`. They count as load, because they need capacity when
-    /// they return.
+    /// Counts the unreachable cameras that are assigned to `node`. They count as load, because they need capacity when
+    /// they come back.
     pub(super) fn unreachable_count(&self, node: &NodeId) -> u32 {
         self.unreachable.keys().filter(|stream| self.is_placed_at(stream, node)).count() as u32
     }
@@ -266,8 +269,10 @@ impl Cameras {
         }
     }
 
-    /// Records which local cameras their next owner already delivers. A released camera stays in the list while the
-    /// latest MediaMTX sample still shows it. That sample may predate the release and must not cause a new claim.
+    /// Records which of this node's cameras their next owner already delivers.
+    ///
+    /// A camera that this node has released stays in the list while the latest MediaMTX sample still shows it. That
+    /// sample may predate the release, and must not make this node advertise itself as the owner again.
     fn track_next_owners(&mut self, view: View<'_>, paths: &PullsReport) {
         let before = std::mem::take(&mut self.elsewhere);
         let released = before.keys().filter(|stream| !paths.ours.contains(*stream) && view.server.has_path(stream));
@@ -298,7 +303,8 @@ impl Cameras {
             _ => !self.may_release(view, settings, drain, stream, single_connection),
         };
         let is_pulled = |camera: &&Arc<Camera>| is_here(&camera.name, camera.single_connection);
-        // Another node may have a valid entry for this camera, and then takes it over in the usual way.
+        // Keep a camera whose inventory entry is unreadable here. Another node may have a valid entry for it, and then
+        // takes it over through a normal handover.
         let is_kept = |stream: &&StreamName| inventory.is_unreadable(stream) && is_here(stream, false);
         let pulled = inventory.cameras.values().filter(is_pulled).map(|listed| self.credentials.effective(listed));
         let (asked, pull): (Vec<_>, Vec<_>) = pulled.cloned().partition(|camera| self.probes.is_withheld(&camera.name));
@@ -309,7 +315,7 @@ impl Cameras {
         }
     }
 
-    /// Whether this node may now release a camera that is placed on another node.
+    /// Whether this node may now stop pulling a camera that is assigned to another node.
     fn may_release(
         &self,
         view: View<'_>,
@@ -320,7 +326,7 @@ impl Cameras {
     ) -> bool {
         // The camera has no next owner, because there is no inventory or no eligible node.
         let Some(target) = self.placed.get(stream) else { return false };
-        // If the camera rejects the next owner's credentials and delivers nothing here, release it. Otherwise the local
+        // Release the camera if it delivers nothing here and rejects the next owner's credentials. Otherwise the local
         // MediaMTX would retry its credentials forever.
         let refuses = |member: &Member| {
             let why = member.peer.cameras.as_ref().and_then(|cameras| cameras.why.get(stream));
@@ -349,8 +355,8 @@ impl Cameras {
         }
     }
 
-    /// Whether `member` is alive and will try to pull this camera. That is assumed if it has the same inventory as this
-    /// node, or reports the camera as unreachable.
+    /// Whether `member` is alive and will try to pull this camera. That is assumed if `member` has the same inventory
+    /// as this node, or if it reports the camera as unreachable.
     fn would_pull(&self, member: &Member, stream: &StreamName) -> bool {
         let tries = |report: &CamerasReport| report.unreachable.first.contains(stream);
         member.is_alive() && (self.has_our_inventory(member) || member.peer.cameras.as_ref().is_some_and(tries))
@@ -434,7 +440,8 @@ fn fitness(view: View<'_>) -> BTreeMap<NodeId, Fitness> {
             _ if !member.is_alive() => Fitness::Uncertain,
             None => Fitness::Uncertain,
             Some(load) if load.state != NodeState::Active => Fitness::Out,
-            // The node's agent has just restarted, and its MediaMTX is still pulling.
+            // That node has no inventory because its agent has just restarted. Its MediaMTX is still pulling its
+            // cameras.
             Some(_) if !has_inventory => Fitness::Uncertain,
             Some(load) if load.is_healthy() => Fitness::Fit,
             Some(_) => Fitness::Uncertain,

@@ -50,7 +50,8 @@ pub struct OwnDrain {
     /// refusal again.
     refused: Option<DrainRefusal>,
     strays: Strays,
-    /// When the instance will be terminated, according to an operator. Held until the next step passes it to the drain.
+    /// When the instance will be terminated, according to an operator. The value is stored here until the next call to
+    /// `step` passes it to the drain.
     terminates_at: Option<Mono>,
     shutdown: Option<shutdown::Shutdown>,
     pub totals: Totals,
@@ -108,17 +109,19 @@ impl OwnDrain {
         keep && !manual
     }
 
-    /// Whether the last drain was requested manually, rather than by a plan or a replacement.
+    /// Whether the last drain was requested manually, and not by a scaling plan or by the replacement of an unhealthy
+    /// node.
     pub(super) fn was_manual(&self) -> bool {
         self.last_record.as_ref().is_some_and(|record| record.by_hand)
     }
 
-    /// Returns why this node currently declines drains by plan, if it does.
+    /// Returns why this node currently declines the drains that the orchestrator's scaling plans request, or `None` if
+    /// it accepts them.
     pub(super) fn declines(&self) -> Option<&str> {
         self.by_plan.declines()
     }
 
-    /// Whether a plan started the current drain.
+    /// Whether one of the orchestrator's scaling plans started the current drain.
     pub(super) fn is_by_plan(&self) -> bool {
         self.drain.as_ref().is_some_and(|drain| drain.order().plan.is_some())
     }

@@ -27,7 +27,8 @@ pub enum Effect {
     Publish(OwnReport),
     /// Write the operator controls to disk, so that they survive an agent restart.
     PersistControls(SavedControls),
-    /// Write this node's records to Redis, along with those of any dead peers that it reports for.
+    /// Write this node's records to Redis. This includes the records that mark dead peers as offline, if this node is
+    /// responsible for them.
     Project(Box<Projection>),
     /// Publish an event to Redis (pub/sub and event log), server-sent events and webhooks.
     Announce(FleetEvent),
@@ -63,7 +64,8 @@ pub enum Effect {
     SaveTerms(Terms),
     /// Set the state that the agent-check reports to load balancers from now on.
     BackendState(BackendState),
-    /// Set the zones whose load balancers should send almost no clients to this node (see [`super::publishing`]).
+    /// Set the availability zones whose load balancers should send almost no clients to this node (see
+    /// [`super::publishing`]).
     ServedZones(BTreeSet<String>),
     /// Give the resolver the owners of all streams.
     Owners(Vec<(StreamName, StreamOwner)>),
@@ -72,8 +74,8 @@ pub enum Effect {
     /// Remove the paths of these pulled streams from MediaMTX, because another node owns them now. The list replaces
     /// the previous one, and paths that are no longer on it are restored.
     RemovePaths(Vec<StreamName>),
-    /// Apply the last `RemovePaths` list again. MediaMTX still has one of its paths, because it restarted or the path
-    /// was added back.
+    /// Apply the last `RemovePaths` list again. MediaMTX still has one of the listed paths, because MediaMTX restarted
+    /// or the path was added back.
     CheckRemovedPaths,
     /// Set the pulled cameras. MediaMTX must have exactly these paths in addition to the operator's own.
     Pull(DesiredPulls),
@@ -100,7 +102,8 @@ pub enum Effect {
     /// Forward a worker's report to the agent at this URL, which runs the drain that the report is about.
     ForwardReport {
         http: String,
-        /// The target agent's [`mtxfleet_wire::NodeFacts::knows_agents`].
+        /// Whether the target agent accepts the credential that only agents have. See
+        /// [`mtxfleet_wire::NodeFacts::knows_agents`].
         knows_agents: bool,
         report: WorkerReport,
     },
@@ -141,10 +144,11 @@ pub enum Pace {
 /// The backend state that the agent reports to a load balancer's agent-check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendState {
-    /// In service. Sends `up` with a weight of 1 to 100 %, which is always 100 % for hashed backends.
+    /// In service. Sends `up` with a weight of 1 to 100 %. The weight is always 100 % if the load balancer chooses
+    /// nodes by hashing.
     Up { weight: u8 },
-    /// In service. Sends `ready up`, which ends the drain state of a load balancer that is new or last received
-    /// `drain`. See [`super::publishing::ready_tracker`].
+    /// In service. Sends `ready up`, which makes the load balancer stop treating the node as draining. It goes to a
+    /// load balancer that is new or that last received `drain`. See [`super::publishing::ready_tracker`].
     Ready { weight: u8 },
     /// The node takes no new connections. Sends `drain`.
     Drain,
@@ -159,8 +163,8 @@ pub struct Projection {
     pub streams: Arc<[StreamRecord]>,
     /// The worker legs connected to this node.
     pub legs: Vec<LegRecord>,
-    /// Records that mark dead peers as `offline`. Only the orchestrator and the live node with the lowest ID write
-    /// them.
+    /// Records that mark dead peers as `offline`. Only two nodes write these records: the orchestrator, and the live
+    /// node with the lowest ID.
     pub offline: Vec<NodeRecord>,
 }
 

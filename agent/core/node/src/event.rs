@@ -181,7 +181,7 @@ pub struct PullsReport {
     /// credentials.
     pub hashes: BTreeMap<StreamName, (String, String)>,
     /// Agent-managed paths that MediaMTX restored from an old configuration file, and that the last `DesiredPulls` did
-    /// not know about. They are removed unless the next `DesiredPulls` includes them.
+    /// not list. They are removed unless the next `DesiredPulls` includes them.
     pub unordered: BTreeSet<StreamName>,
     /// Cameras that cannot be pulled because the operator has a path with the same name.
     pub conflicting: BTreeSet<StreamName>,
@@ -193,8 +193,8 @@ pub struct PullsReport {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Checked {
     pub own: Option<bool>,
-    /// Whether each peer's RTSP port responded. A peer whose agent is unreachable too is omitted, because that shows
-    /// nothing about its MediaMTX.
+    /// Whether each peer's RTSP port responded. A peer is omitted if its agent is unreachable too, because the failed
+    /// check then reveals nothing about its MediaMTX.
     pub peers: Vec<(NodeId, bool)>,
     /// Whether the RTSP port of each suspect or dead member responded.
     pub silent: Vec<(NodeId, bool)>,

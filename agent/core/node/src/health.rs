@@ -53,7 +53,8 @@ impl Health {
     pub fn tick(&mut self, view: View<'_>, machines: InstanceReports, out: &mut Outbox) {
         self.probing.tick(view);
         let now = view.now.mono;
-        // While a new RTSP port is waiting to be applied, a restart would only bring MediaMTX back on the old port.
+        // If a change of the RTSP port has not been applied yet, do not restart MediaMTX for an RTSP fault. It would
+        // only come back on the old port.
         let keeps_its_port = view.server.waits_for("rtspAddress") && self.faults.faults(now) == [HealthFault::Rtsp];
         let in_service = view.state == NodeState::Active && !keeps_its_port;
         if self.faults.update(now, self.signals(view), in_service, view.settings.health) {
@@ -104,8 +105,10 @@ impl Health {
         HealthSignals { server, unexpected_response: odd, streams: self.streams_deliver(view), disk }
     }
 
-    /// Whether this node's streams deliver data. Returns `None` if there is no evidence: the node has no streams, has
-    /// only one stalled camera, or its streams are stalled at their owners too.
+    /// Whether this node's streams deliver data.
+    ///
+    /// Returns `None` if there is no evidence either way. That is the case if the node has no streams, if its only
+    /// stream is a stalled camera, or if its streams are stalled at their owners too.
     fn streams_deliver(&self, view: View<'_>) -> Option<bool> {
         if view.server.flows() {
             return Some(true);
@@ -148,10 +151,11 @@ impl Health {
         if view.uptime() < SETTLED_AFTER || !self.availability.is_due(now.mono) || view.is_cut_off() {
             return;
         }
-        // Only this node's own ability to find streams is known. Other nodes are assumed to find them.
+        // A node serves only if it can find the streams' owners. That is known only for this node, so other nodes are
+        // assumed to find them.
         let finds_streams = |member: &Member| !view.is_me(member) || self.probing.finds_streams(view) != Some(false);
         let serves = |role| view.fleet.everyone().any(|member| member.serves(role) && finds_streams(member));
-        // Record both clusters, even if one has no nodes.
+        // Record the availability of both the ingestion and the distribution cluster, even if one of them has no nodes.
         let mut seen = [Role::Ingestion, Role::Distribution]
             .map(|role| (AvailabilitySubject::Cluster(role), serves(role)))
             .to_vec();

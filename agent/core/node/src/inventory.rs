@@ -26,8 +26,8 @@ const MAX_CAMERAS: usize = 20_000;
 /// The maximum size of an inventory in bytes, enough for 20,000 cameras of 800 bytes each.
 pub const MAX_INVENTORY_BYTES: usize = 16 << 20;
 
-/// The MediaMTX path setting that marks a path as added by an agent. It holds free text and has no effect unless the
-/// source is a Raspberry Pi camera.
+/// The MediaMTX path setting that the agent uses to mark the paths that it added. The setting is suitable because it
+/// holds free text and has no effect unless the source is a Raspberry Pi camera.
 pub const MARK_KEY: &str = "rpiCameraTextOverlay";
 
 /// A camera that the fleet pulls.
@@ -49,7 +49,8 @@ pub struct Camera {
     /// An HMAC of the path settings, including the password. It shows whether a path in MediaMTX still matches the
     /// inventory.
     pub hash: String,
-    /// An HMAC of the device, user and password. It identifies the credentials to other nodes without revealing them.
+    /// An HMAC of the camera's host and port, the user and the password. It identifies the credentials to other nodes
+    /// without revealing them.
     pub credentials_hash: Option<String>,
     /// An HMAC of everything except the credentials.
     pub settings_hash: String,
@@ -76,12 +77,14 @@ impl Camera {
         self.credentials.as_ref()
     }
 
-    /// Whether both cameras use the same credentials on the same device.
+    /// Whether both cameras use the same credentials on the same host and port, such as two channels of one video
+    /// recorder.
     pub fn shares_credentials(&self, other: &Self) -> bool {
         self.credentials_hash.is_some() && self.credentials_hash == other.credentials_hash
     }
 
-    /// Returns the host and port, which identify the device that counts failed authentications.
+    /// Returns the host and port. They identify the camera or video recorder that counts failed authentications towards
+    /// a lockout.
     pub fn device(&self) -> (Option<&str>, u16) {
         let usual = if self.url.scheme() == "rtsps" { 322 } else { 554 };
         (self.url.host_str(), self.url.port().unwrap_or(usual))
@@ -294,7 +297,8 @@ impl Inventory {
     fn of(entries: Entries, file_name: &str, key: &ClusterKey) -> Self {
         let Entries { cameras, invalid, has_nameless, has_files, errors } = entries;
         let taken = cameras.values().map(|c| format!("{} {} {}\n", c.name, c.hash, c.single_connection));
-        // A name cannot begin with an exclamation mark, so these lines cannot collide with valid entries.
+        // A stream name cannot begin with an exclamation mark, so the lines for invalid entries cannot collide with
+        // those for valid entries.
         let left_out = invalid.iter().map(|name| format!("! {name}\n")).chain(has_nameless.then(|| "!\n".to_owned()));
         let all: String = taken.chain(left_out).collect();
         let problems = ConfigErrors::new(file_name, errors);
@@ -328,8 +332,8 @@ fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries
         let noted = reader.error_count();
         all.has_files |= section.has("password_file");
         let (name, camera) = camera(&section);
-        // This is checked here rather than in `path_name`, so that the name is still placed as it is by older agents
-        // that accept it.
+        // This is checked here rather than in `path_name`, so that the name still takes part in camera placement. Older
+        // agents accept the name, and all agents must compute the same placement.
         if name.as_ref().is_some_and(|name| name.as_str().contains('~')) {
             section.refuse("name", "contains ~, which MediaMTX 1.17 and later do not allow in a name; use - instead");
         }

@@ -220,7 +220,7 @@ impl Node {
             Event::FencedWritten { number, answer } => self.sizing.fenced(now.mono, number, answer),
             Event::CloudAnswered { number, answer } => {
                 let kept = self.sizing.cloud.as_mut().and_then(|cloud| cloud.answered(now.mono, number, answer));
-                // This skips the liveness update below. The next event catches up on it.
+                // Returning here skips the update of the peers' liveness below. The next event performs that update.
                 return (kept.map(|why| DrainRequest::TerminationRefused { why }), changes);
             }
             Event::CloudCallPending { number } => {
@@ -252,7 +252,8 @@ impl Node {
                 self.out.push(Effect::Answer { ticket, answer });
             }
             Event::DrainRequested { ticket, mut order } => {
-                // A drained instance terminates itself, which must not discard recordings without `--force`.
+                // A drained node terminates its own instance. That must not discard recordings unless the operator
+                // passed `--force`.
                 let is_planned_stop = order.ordered_by.is_operator() && order.within_seconds.is_none();
                 let is_instance = self.settings.facts.instance.is_some();
                 if is_planned_stop && is_instance && !order.force && !order.keep && self.must_keep_recordings() {
@@ -341,8 +342,8 @@ impl Node {
         let is_replaced = !is_kept && is_needed && self.is_replaced();
         let faults = || self.health.report.faults.iter().map(|fault| fault.as_str()).collect::<Vec<_>>().join(", ");
         let replaced = is_replaced.then(|| format!("the instance is being replaced ({})", faults()));
-        // With autoscaling, the orchestrator launches a replacement first and then drains this node by plan. That does
-        // not work for a protected node, which must drain itself.
+        // With autoscaling, the orchestrator first launches a replacement and then drains this node through its scaling
+        // plan. A plan cannot drain a protected node, so such a node must request its own drain.
         let is_planned = self.sizing.grows(role) && !self.sizing.controls.is_protected();
         let vacate_reason = replaced.or_else(|| self.machine.vacate_reason(now.wall).filter(|_| !is_planned));
         let mut drain_requests = self.drain.requests(view!(self, now), &self.sizing, vacate_reason);
@@ -408,7 +409,8 @@ impl Node {
 
     fn is_listed_as_terminating(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
-        // A notice that the cloud sends directly to the instance is more recent than an orchestrator's listing.
+        // A termination notice that the cloud sends directly to the instance is more recent than an orchestrator's
+        // report. Use the report only if this instance gets no such notices.
         !self.machine.gets_notices()
             && own.is_some_and(|own| self.health_reports().any(|report| report.ending.contains(own)))
     }
@@ -451,8 +453,10 @@ impl Node {
         own.is_some() && self.fleet.others().any(|member| member.instance() == own && needs_it(member))
     }
 
-    /// Whether this node holds the only copy of recordings that an operator asked to keep. That no longer counts once
-    /// an operator has forced a renewal, or the cloud is taking the instance away regardless.
+    /// Whether this node holds the only copy of recordings that an operator asked to keep.
+    ///
+    /// Returns false if an operator has forced the replacement of the instances (`mtxfleet renew --force`), or if the
+    /// cloud is terminating the instance regardless.
     fn must_keep_recordings(&self) -> bool {
         self.server.kept.is_some()
             && !self.machine.is_leaving()

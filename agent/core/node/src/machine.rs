@@ -40,7 +40,8 @@ impl OwnMachine {
         self.lifecycle.termination_notice().is_some()
     }
 
-    /// Returns the reason for a termination that leaves enough time to wait for other nodes.
+    /// Returns the reason for the instance's termination, if the termination is far enough away that the drain can wait
+    /// until enough other nodes are in service.
     pub fn vacate_reason(&self, wall: UnixMillis) -> Option<String> {
         let notice = self.lifecycle.termination_notice().filter(|notice| !notice.by_group)?;
         notice.by.is_none_or(|by| by.since(wall) > URGENT_WITHIN).then(|| notice.why.clone())
@@ -71,8 +72,8 @@ impl OwnMachine {
     pub fn when_drained(&self, usual: WhenDrained, is_sized: bool) -> WhenDrained {
         match self.lifecycle.termination_notice() {
             Some(notice) if notice.by_group => WhenDrained::Keep,
-            // The load has not dropped, so a replacement is needed. A group at its minimum size also allows termination
-            // only with a replacement.
+            // The cloud is removing the instance although the load has not dropped, so a replacement is needed. Also, a
+            // scaling group at its minimum size allows termination only with a replacement.
             Some(_) if usual == WhenDrained::Terminate && !is_sized => WhenDrained::Replace,
             _ => usual,
         }
@@ -108,8 +109,10 @@ impl Node {
         replaced.filter(|instance| !spoken_for.contains(instance)).cloned().collect()
     }
 
-    /// For a node with a fault that a port check cannot detect, returns whether it should get new clients anyway
-    /// because no other node is in service. Returns `None` if the node has no such fault.
+    /// Returns whether this unhealthy node should get new clients anyway, because no other node is in service.
+    ///
+    /// This applies only to faults that a load balancer's port check cannot detect. Returns `None` if the node has no
+    /// such fault.
     pub fn is_needed_though_unhealthy(&self) -> Option<bool> {
         let is_unseen =
             self.health.report.faults.iter().any(|fault| matches!(fault, HealthFault::Streams | HealthFault::Disk));

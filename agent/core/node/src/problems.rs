@@ -49,7 +49,7 @@ pub struct ProblemTracker {
     pub own: Vec<ProblemReport>,
     /// Cameras in MediaMTX's own configuration file that deliver nothing, with the time at which each stopped.
     silent_paths: BTreeMap<StreamName, Mono>,
-    /// Whether all other known nodes were drained, so that having no peers is not a problem.
+    /// Whether all other known nodes were drained. If so, having no peers is expected and is not reported as a problem.
     is_last: bool,
     /// The open problems, keyed by problem ID and subject name.
     known: BTreeMap<(&'static str, String), OpenProblem>,
@@ -93,8 +93,8 @@ impl ProblemTracker {
         for problem in problems(new, view) {
             out.announce(EventKind::ProblemFound(problem));
         }
-        // Leave the announcement to a live node with a lower ID, unless that node restarted too recently to know the
-        // problem.
+        // Leave the announcement to a live node with a lower ID, unless that node restarted so recently that it does
+        // not know about the problem.
         let is_known_before = |known: &OpenProblem| {
             let least = SETTLED_AFTER + known.kind.lasts + now.mono.since(known.seen);
             view.fleet.others().any(|other| {
@@ -151,9 +151,11 @@ fn problem(kind: &Kind, of: &[&OpenProblem], view: View<'_>) -> Problem {
     let concerns: Vec<Subject> = of.iter().map(|known| known.subject.clone()).take(Problem::MAX_SUBJECTS).collect();
     let first = concerns.first().map_or("", |first| &first.name);
     let remedy = of.first().map_or(kind.remedy, |known| known.remedy.as_ref());
-    // If the subject is not a node, adapt the remedy to this agent's own installation.
+    // If the problem concerns something other than a node, such as a camera, adapt the remedy to this agent's own
+    // installation.
     let facts = NodeId::new(first).ok().and_then(|node| view.fleet.get(&node)?.peer.facts.as_ref());
-    // Nodes do not gossip their supervisor, so assume that they all have this node's.
+    // Nodes do not gossip whether they run under systemd or in containers, so assume that they all run the same way as
+    // this node.
     let remedy = view
         .settings
         .supervisor
@@ -170,8 +172,8 @@ fn problem(kind: &Kind, of: &[&OpenProblem], view: View<'_>) -> Problem {
     }
 }
 
-/// Adapts a remedy to a node's installation. A machine's second node has its own unit names and directory, and any node
-/// may have a custom configuration path.
+/// Adapts the commands in a remedy to a node's installation. If a machine runs two nodes, the second has its own
+/// systemd unit names and directory. Any node may have a custom configuration path.
 fn adapt_remedy(remedy: &str, NodeFacts { unit, config, .. }: &NodeFacts) -> String {
     let directory = if unit.is_empty() { "/etc/mtxfleet/".to_owned() } else { format!("/etc/mtxfleet/{unit}/") };
     let mut remedy = remedy.replace("/etc/mtxfleet/", &directory);
@@ -180,7 +182,7 @@ fn adapt_remedy(remedy: &str, NodeFacts { unit, config, .. }: &NodeFacts) -> Str
             for program in ["mediamtx", "mtxfleet"] {
                 let command = format!("{verb} {program}");
                 remedy = remedy.replace(&command, &format!("{command}@{unit}"));
-                // Undo that for the balancer's units, of which each machine has only one.
+                // Undo the renaming for the balancer's systemd units, because a machine has only one set of them.
                 remedy = remedy.replace(&format!("{command}@{unit}-"), &format!("{command}-"));
             }
         }

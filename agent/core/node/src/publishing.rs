@@ -35,8 +35,8 @@ use projection::Records;
 /// The interval between load reports. It also applies while MediaMTX is sampled more often.
 const LOAD_INTERVAL: Duration = Duration::from_millis(900);
 
-/// The minimum delay before a changed client count is reported. Counts are reported early because orchestrators scale
-/// on them.
+/// The minimum time between two load reports when the number of clients changes. Such a change is reported before the
+/// regular interval, because orchestrators scale on these counts.
 const MIN_COUNTS_INTERVAL: Duration = Duration::from_millis(150);
 
 /// A removed path that MediaMTX still lists after this long is removed again.
@@ -80,8 +80,8 @@ struct Published {
     pace: Option<Pace>,
 }
 
-/// Whether another ingestion node is handing over its cameras. Their arrival here must be detected quickly, because
-/// their viewers are waiting.
+/// Whether another ingestion node is handing over its cameras. If so, this node must quickly detect when the cameras
+/// arrive here, because their viewers are waiting.
 fn cameras_may_come(view: View<'_>) -> bool {
     let hands_over =
         |member: &Member| member.peer.drain.as_ref().is_some_and(|drain| drain.phase <= Phase::WorkerMigration);
@@ -140,7 +140,8 @@ impl Publishing {
     /// Publishes changed reports by gossip.
     fn publish_gossip(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let me = &view.fleet.me().peer;
-        // Publish TLS support first, so that a peer never learns of a stream and reads it unencrypted.
+        // Publish the node's TLS support before its streams. Otherwise a peer could learn of a stream first and read it
+        // unencrypted.
         if let Some(facts) = me.facts.as_ref().filter(|facts| facts.tls != self.reported.tls) {
             self.reported.tls.clone_from(&facts.tls);
             out.push(Effect::Publish(OwnReport::Facts(Box::new(facts.clone()))));
@@ -148,8 +149,8 @@ impl Publishing {
         if update_if_changed(&mut self.reported.drain, &me.drain) {
             out.push(Effect::Publish(OwnReport::Drain(me.drain.clone())));
         }
-        // Gossip the plan that started this drain. Otherwise an orchestrator that restarted without a successor would
-        // not know the plan, and would cancel the drain.
+        // Gossip the scaling plan that started this drain. If the orchestrator restarts and no other node has taken
+        // over, it learns the plan from here. Otherwise it would cancel the drain.
         let obeyed = of.sizing.plans.obeyed(view.role(), &of.sizing.election);
         let plan = obeyed.filter(|_| of.drain.is_by_plan());
         if self.reported.plan.replace(plan.map(|plan| plan.id)).flatten() != plan.map(|plan| plan.id) {
@@ -207,7 +208,8 @@ impl Publishing {
         self.reported.trusts.clone_from(trusts);
         let owner = |(stream, Member { peer, liveness, .. }): (&StreamName, &Member)| {
             let facts = peer.facts.as_ref()?;
-            // Without `cluster.tls`, a TLS-only node announces its certificate for balancers. MediaMTX still pulls from it directly.
+            // Without `cluster.tls`, a TLS-only node announces its RTSPS endpoint only for the balancers. Ignore that
+            // endpoint here, so that MediaMTX still pulls from the node's `rtsp` address directly.
             let rtsps = facts.tls.rtsps.clone().filter(|_| facts.tls.agent.is_some());
             let (node, rtsp) = (peer.node.clone(), facts.rtsp.clone());
             let tls = peer.load.as_ref().is_some_and(|load| load.rtsp_tls);

@@ -52,7 +52,7 @@ const MIN_DECISION_INTERVAL: Duration = Duration::from_millis(100);
 /// round takes 200 ms, and a silent node becomes suspect within this time.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
-/// A placeholder token for decisions that are only evaluated and never become a plan.
+/// A placeholder fencing token for scaling decisions that are only evaluated and never published as a plan.
 const NO_TERM: Token = Token { epoch: 0, run: RunId(0) };
 
 #[derive(Debug)]
@@ -76,11 +76,12 @@ struct LastDecision {
     at: Mono,
     nodes: Vec<NodeView>,
     next: Mono,
-    /// The input versions when the nodes were last gathered, which may be after the decision.
+    /// The versions of the inputs when the list of nodes was last built. That may have been after the last decision.
     known: InputVersions,
 }
 
-/// The versions of a decision's inputs. Most events change none of them, and the nodes then need not be gathered again.
+/// The versions of a scaling decision's inputs. Most events change none of them, and the list of nodes then does not
+/// have to be rebuilt.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct InputVersions {
     fleet: u64,
@@ -258,7 +259,8 @@ impl Sizing {
         }
     }
 
-    /// Builds the scaling engine's view of this role's nodes. `has_term` means that this node may publish a plan.
+    /// Builds the scaling engine's view of this role's nodes. `has_term` is true if this node is the elected
+    /// orchestrator and may therefore publish a plan.
     fn gather(
         &self,
         view: View<'_>,
@@ -267,7 +269,8 @@ impl Sizing {
         has_term: bool,
     ) -> Vec<NodeView> {
         let now = view.now.mono;
-        // A dead node whose instance no longer exists carries no load, and is no sign of a network partition.
+        // Leave out a dead node whose instance no longer exists. It carries no load, and its absence does not suggest a
+        // network partition.
         let is_gone = |member: &Member| {
             member.is_presumed_dead() && self.cloud.as_ref().is_some_and(|cloud| cloud.has_removed(now, member))
         };
@@ -291,7 +294,7 @@ impl Sizing {
             // Do not drain a node that the cloud would refuse to terminate.
             node.protected |= launched.is_some_and(|(cloud, instance)| cloud.keeps(now, instance));
             node.outdated = renewing.left.contains(&node.node) && !is_protected;
-            // Only a plan can cancel a drain.
+            // A drain can be cancelled only by publishing a plan, which this node may do only if it holds a term.
             if let Condition::Draining { cancellable } = &mut node.condition {
                 *cancellable &= has_term;
             }
@@ -330,7 +333,8 @@ impl Sizing {
     /// Advances the election and issues cloud requests. Call this after the node's own drain step.
     pub fn execute(&mut self, view: View<'_>, when_drained: WhenDrained, out: &mut Outbox) {
         self.elect(view.now.mono, view.state, out);
-        // A newly started node does not know yet whether another node shares its instance.
+        // Do not terminate the instance yet if the node has just started. It does not know yet whether another node
+        // shares its instance.
         let stays = self.is_dry_run() || view.uptime() < SETTLED_AFTER;
         let may = Permission {
             duty: self.election.status(view.now.mono),

@@ -204,7 +204,7 @@ fn distribution_node_without_owners_reports_down() {
         );
         assert_eq!(idle(&mut world, 1, &all), [Some(UP)]);
         assert_eq!(world.node.readiness(world.now), Ok(()));
-        // Flowing data makes the node `up`, even without contact to an owner.
+        // The node reports `up` as soon as data flows, even if it has no gossip contact with an ingestion node.
         idle(&mut world, 30, &peers);
         world.sample(&[]);
         assert_eq!(backend_state(&world.after(1_000).sample(&[])), Some(UP));

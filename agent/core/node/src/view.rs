@@ -37,8 +37,8 @@ impl View<'_> {
         self.settings.facts.role
     }
 
-    /// Whether this node has lost contact with all peers although some should be running. The fault is then probably
-    /// local, so absent nodes and streams must not be reported as missing.
+    /// Whether this node has lost contact with all peers although some should be running. The fault is then probably on
+    /// this node, so the nodes and streams that it cannot see must not be reported as missing.
     pub fn is_cut_off(&self) -> bool {
         !self.fleet.has_live_peer() && self.fleet.others().any(|member| !member.has_left())
     }

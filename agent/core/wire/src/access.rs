@@ -1,5 +1,7 @@
-//! Request and response bodies for tickets and revocations. A balancer exchanges a client's password for a ticket that MediaMTX
-//! verifies cheaply, and asks the agents which of its sessions have lost their access.
+//! Request and response bodies for tickets and revocations.
+//!
+//! A balancer exchanges a client's password for a ticket, which is a credential that MediaMTX can verify cheaply. The
+//! balancer also asks the agents which of its client sessions have had their access revoked.
 
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +75,8 @@ pub struct SessionCheck {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SessionCheckResult {
-    /// Changes whenever this agent might give a different result. Zero if no access was revoked recently.
+    /// A number that changes whenever this agent might give a different result for the same sessions. Zero if no access
+    /// was revoked recently.
     pub revision: u64,
     /// Indices of the sessions that the balancer must disconnect.
     pub revoked: Vec<usize>,
@@ -105,7 +108,7 @@ pub struct EndedSession {
 pub struct RevocationsView {
     /// The current time on this agent's clock.
     pub at: UnixMillis,
-    /// True while the agent may still disconnect sessions for the latest change.
+    /// True while the agent may still disconnect more sessions because of the latest change to the access rules.
     pub in_progress: bool,
     /// The most recently ended sessions, oldest first.
     pub ended: Vec<EndedSession>,

@@ -1,5 +1,7 @@
-//! Tells load balancers from AI workers. A balancer reads each stream for its RTSP viewers with the worker protocol, so
-//! that drains move it without loss. Operators must still see those connections as viewers.
+//! Distinguishes load balancers from AI workers.
+//!
+//! A balancer reads each stream for its RTSP viewers in the same way as a worker, so that a drain can move that
+//! connection without losing frames. Operators must still see those connections as viewers.
 
 use crate::{BalancerRecord, WorkerId};
 
@@ -17,8 +19,9 @@ impl WorkerId {
         without_process(prefix)
     }
 
-    /// Like [`WorkerId::balancer`], but also recognizes balancers of earlier releases. Their IDs, `NAME-PID.STREAM`, have
-    /// no marker, so only their records identify them.
+    /// Like [`WorkerId::balancer`], but also recognizes balancers of earlier releases. Their IDs have the form
+    /// `NAME-PID.STREAM` and lack the `~balancer` marker, so they are identified by matching them against the records
+    /// in `balancers`.
     pub fn balancer_among<'a>(&'a self, balancers: &'a [BalancerRecord]) -> Option<&'a str> {
         let reads_as_this = |name: &&str| {
             let rest = self.as_str().strip_prefix(*name).and_then(|rest| rest.split_once('.'));

@@ -101,8 +101,8 @@ pub enum EventKind {
     /// The node rejected the newest camera inventory and keeps using the previous one.
     #[serde(rename = "inventory.refused")]
     InventoryRefused { problems: u32, first: String },
-    /// The health summary has a new problem, or an existing problem affects more subjects. The event lists only the new
-    /// subjects. The first live node sends it.
+    /// The health summary has a new problem, or an existing problem affects more nodes, cameras or other subjects. The
+    /// event lists only the newly affected subjects. The live node with the lowest ID sends it.
     #[serde(rename = "problem.found")]
     ProblemFound(Problem),
     /// A problem is resolved for the listed subjects.

@@ -76,8 +76,8 @@ pub struct HealthReport {
     /// against its own rate limit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Replaced>,
-    /// Instances that the cloud is terminating on its own initiative, as seen by this node as orchestrator. Their nodes
-    /// drain in the remaining time.
+    /// Instances that the cloud is terminating on its own initiative. A node reports these while it is the
+    /// orchestrator. The nodes on those instances drain in the remaining time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ending: Vec<InstanceId>,
 }

@@ -100,9 +100,9 @@ id!(
     LegId, "leg id", max 64, slash false
 );
 impl LegId {
-    /// Whether the leg's worker reports its status ([`crate::WorkerRecord`]) to Redis or to an agent when it can. The
-    /// client library marks such legs with a version 8 UUID (RFC 9562, section 5.8). The status of other legs is
-    /// unknown.
+    /// Whether this leg's worker reports its status ([`crate::WorkerRecord`]) to Redis or to an agent. The client
+    /// library indicates that by using a version 8 UUID (RFC 9562, section 5.8) as the leg ID. The status of other
+    /// workers is unknown.
     pub fn has_record(&self) -> bool {
         self.0.len() == 36 && self.0.as_bytes()[14] == b'8'
     }

@@ -261,7 +261,8 @@ pub struct Control {
     pub why: String,
     /// When the request was made.
     pub at: UnixMillis,
-    /// The role's renewal request. It is gossiped with this value but has its own version.
+    /// The request to replace all machines of the role (a renewal). It is gossiped together with the pause state, but
+    /// has its own version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<Renewal>,
 }
@@ -300,8 +301,9 @@ pub struct Renewal {
     pub since: u64,
     /// Whether an operator has stopped the renewal.
     pub stopped: bool,
-    /// Machines with one of these images are replaced, regardless of when they joined. An image that no machine had at
-    /// the time of the request is considered new, even if the request named a different image.
+    /// Machines with one of these images are replaced, regardless of when they joined. Only images that were in use at
+    /// the time of the request are listed. Any other image counts as new, even if it is not the image that the request
+    /// named.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_images: Option<BTreeSet<ImageId>>,
     /// Whether machines are replaced even if they hold the only copy of recordings.

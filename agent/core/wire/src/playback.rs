@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, StreamName, UnixMillis};
 
-/// The header that carries a worker's stream credentials in requests for recordings, alongside its API token. The value
-/// has the format of `Authorization`. It is empty if the worker has no credentials or has not been challenged for them
-/// yet.
+/// The header that carries a worker's RTSP credentials in requests for recordings, alongside its API token. The value
+/// has the same format as an `Authorization` header. It is empty if the worker has no credentials, or if no agent has
+/// asked for them yet.
 pub const CREDENTIALS_HEADER: &str = "mtxfleet-login";
 /// The header that carries the query string of the worker's stream URL, such as `token=...`, in requests for
 /// recordings.

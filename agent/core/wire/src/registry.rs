@@ -61,8 +61,8 @@ impl RegistryKeys {
     }
 
     /// The key of a string that records when an agent found that Redis had lost all its data, in milliseconds since the
-    /// Unix epoch. A worker that has no checkpoint may have had one before that time. The key expires after
-    /// [`crate::CHECKPOINT_TTL`].
+    /// Unix epoch. If a worker finds no checkpoint, this key tells it that one may have been lost. The key expires
+    /// after [`crate::CHECKPOINT_TTL`].
     pub fn emptied(&self) -> String {
         self.key("emptied")
     }
@@ -233,8 +233,8 @@ pub struct LegOutcome {
     /// worker did not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_packets: Option<u64>,
-    /// The number of frames that the worker missed in the same period because it had no connection, excluding frames
-    /// recovered from a recording.
+    /// The number of frames that the worker missed between the drain notice and the end of its move because it had no
+    /// connection. Frames that were recovered from a recording are excluded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missed_frames: Option<u64>,
     /// The longest gap between two frames during the move, minus the frame interval, in milliseconds.

@@ -218,8 +218,8 @@ pub struct LoadReport {
     /// previous node. Each entry is a hash of the player's name and the session number.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub arrived: Vec<(u32, u32)>,
-    /// The inbound bitrate. Cameras that are moving are included only as far as `cameras` counts them, because their
-    /// next owner also reports them.
+    /// The inbound bitrate. A camera that is moving to another node is included only while `cameras` counts it, because
+    /// its next owner also reports it.
     pub inbound: Option<Bitrate>,
     /// The outbound bitrate.
     pub outbound: Option<Bitrate>,
@@ -256,7 +256,7 @@ pub struct LoadReport {
     /// The reason why the node would currently decline a plan that drains it. Absent if it would accept one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declines: Option<String>,
-    /// The version of the role's renewal request that was current when this machine joined.
+    /// The version of the last request to replace this role's machines at the time when this machine joined the fleet.
     #[serde(default)]
     pub joined_after: u64,
     /// Whether the cloud is reclaiming the machine with enough notice to launch a replacement first.

@@ -58,7 +58,8 @@ impl From<RunId> for String {
 pub struct Token {
     /// The number of the term, from 1 to [`MAX_EPOCH`]. Nodes follow the highest epoch that they know.
     pub epoch: u64,
-    /// The agent run that won the term. If two runs have the same epoch, a node follows only the run that it saw first.
+    /// The agent process that won the term. If two processes received the same epoch, a node follows only the one that
+    /// it saw first.
     pub run: RunId,
 }
 
@@ -124,8 +125,8 @@ pub struct TermsReport {
     /// The unexpired lease that the node sees in Redis for its own role, whichever node holds it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseHolder>,
-    /// Whether the node is unable to add capacity while Redis is unreachable, because it is not a candidate or has not
-    /// read the registry since it started. Other nodes then do not defer to it.
+    /// Whether the node is unable to launch nodes while Redis is unreachable. That is the case if it is not a candidate
+    /// for orchestrator, or has not read the registry since it started. Other nodes then do not leave that task to it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cannot_grow: bool,
     /// Whether the node may become its role's orchestrator. Older agents omit this field, and count as candidates

@@ -21,7 +21,7 @@ pub trait NalSink {
 /// A NAL unit that is not a slice is split at any start codes in it, as MediaMTX and FFmpeg do. Slices make up nearly
 /// all of the data, so they are neither searched nor copied.
 pub fn depacketize(codec: Codec, packets: &[RtpPacket], sink: &mut impl NalSink) {
-    // The fragments so far of a NAL unit that is not a slice.
+    // Collects the fragments of a NAL unit that is not a slice, until the unit is complete.
     let mut buffered = Vec::new();
     let mut is_in_slice = false;
     for packet in packets {

@@ -7,7 +7,8 @@ use crate::rtp::RtpPacket;
 /// The SEI `payloadType` of a recovery point (annex D of H.264 and of H.265).
 const RECOVERY_POINT: usize = 6;
 
-/// How much of a fragmented NAL unit is searched for a slice packed into it. Parameter sets and SEI are far shorter.
+/// The maximum number of bytes of a fragmented NAL unit that are searched for an embedded slice. Some cameras pack a
+/// slice into the same NAL unit as the parameter sets. Parameter sets and SEI alone are far shorter than this.
 const MAX_SEARCHED_BYTES: usize = 16 * 1024;
 
 /// Why a decoder can start at an access unit.
@@ -37,7 +38,7 @@ pub struct KeyframeDetector {
     codec: Codec,
     found: Option<Keyframe>,
     has_slice: bool,
-    /// The fragments so far of a NAL unit that precedes the slices.
+    /// The fragments received so far of a NAL unit that precedes the slices.
     buffered: Vec<u8>,
 }
 

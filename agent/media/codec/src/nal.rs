@@ -111,7 +111,8 @@ impl Codec {
         }
     }
 
-    /// Whether senders put at most a delimiter before a NAL unit of this type in a keyframe.
+    /// Whether a NAL unit of this type comes first in a keyframe. Senders put nothing before such a unit except an
+    /// access unit delimiter.
     pub const fn leads_keyframe(self, nal_type: u8) -> bool {
         match self {
             Self::H264 => matches!(nal_type, h264::SPS | h264::AUD),
@@ -130,8 +131,8 @@ impl Codec {
 
 /// Splits bytes at start codes. Input without a start code is returned unchanged, as one NAL unit.
 ///
-/// A valid NAL unit never contains a start code, so this also takes apart the oversized units in which some cameras
-/// pack SPS, PPS and IDR slice together.
+/// Some cameras pack the SPS, the PPS and the IDR slice into one oversized NAL unit, separated by start codes. This
+/// function splits those too, which is safe because a valid NAL unit never contains a start code.
 pub fn nal_units(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(bytes);
     let pieces = std::iter::from_fn(move || {

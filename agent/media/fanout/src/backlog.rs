@@ -1,5 +1,5 @@
-//! The items that wait to be written to one viewer. For a viewer that asked for the latest frames, old frames are
-//! dropped here.
+//! The items that wait to be written to one viewer. If the viewer has asked for only the latest frames, this queue
+//! drops old frames.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::writer::Outgoing;
 pub(crate) struct Backlog {
     queue: mpsc::Receiver<Outgoing>,
     counters: Arc<Counters>,
-    /// `None` if every frame is written, however old it is.
+    /// The queue that drops old frames. It is `None` if every frame is written, however old it is.
     newest: Option<Newest<Outgoing>>,
     /// Responses and other items that are never dropped. They are written before frames.
     messages: VecDeque<Outgoing>,
@@ -95,7 +95,8 @@ mod tests {
         assert!(written.windows(2).all(continues), "{written:?}");
         assert!(channel.totals().1 > 50);
         let left = std::iter::from_fn(|| backlog.try_next()).count();
-        // Each frame has 16 bytes of headers. No writer runs here to subtract the frames that were taken.
+        // Each frame has 16 bytes of headers. The test has no writer, so the frames that were taken from the backlog
+        // still count as queued.
         assert_eq!(channel.queued(), [(written.len() + left) * 116], "dropped frames do not count as queued");
     }
 

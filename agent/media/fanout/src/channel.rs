@@ -24,26 +24,29 @@ use crate::writer::Outgoing;
 const MAX_CACHED_UNITS: usize = 1024;
 const MAX_CACHED_BYTES: usize = 8 << 20;
 
-/// If a video track has had no recognizable keyframe for this long, slow viewers may resume at any frame.
+/// A slow viewer that has skipped frames normally resumes at a keyframe. If a video track has had no recognizable
+/// keyframe for this long, the viewer may resume at any frame.
 const MAX_KEYFRAME_WAIT: Duration = Duration::from_secs(30);
 
-/// How often [`Channel::keep_alive`] must be called. Recorders commonly give up after 5 s without a byte.
+/// How often [`Channel::keep_alive`] must be called. Video recorders commonly disconnect after 5 s without receiving a
+/// byte.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Who reads from a channel.
+/// The kind of client that reads from a channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Audience {
     Viewers,
-    /// A MediaMTX that pulls the stream. It discards all packets before the first sender report, and all video before
-    /// the first IDR frame or parameter set. It is therefore sent both of these first.
+    /// A MediaMTX that pulls the stream. MediaMTX discards all packets before the first sender report, and all video
+    /// before the first IDR frame or parameter set. The channel therefore sends it a sender report and the parameter
+    /// sets first.
     MediaMtx,
 }
 
-/// Whether another frame is already waiting behind the one being pushed.
+/// Whether another frame is already waiting to be pushed after the current one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NextFrame {
     Later,
-    /// Both frames are queued, so that they go out in one system call.
+    /// Another frame is already waiting. Both frames are queued, so that they are written in one system call.
     Ready,
 }
 
@@ -68,11 +71,11 @@ pub(crate) struct TrackInfo {
 #[derive(Debug)]
 pub(crate) struct Channel {
     pub tracks: Vec<TrackInfo>,
-    /// Cancelled when the upstream has ended, which disconnects the viewers.
+    /// Cancelled when the stream's connection to the fleet (its upstream) has ended. That disconnects the viewers.
     pub closed: CancellationToken,
     pub keyframes: KeyframeClock,
     audience: Audience,
-    /// The first video track. Its keyframes start the cache.
+    /// The index of the first video track. Each keyframe on this track restarts the cache for new viewers.
     main_track: Option<usize>,
     state: Mutex<State>,
 }
@@ -83,7 +86,7 @@ struct State {
     tracks: Vec<TrackState>,
     cache: Cache,
     subscribers: Vec<Subscriber>,
-    /// The packets sent to, and discarded for, all viewers that have left.
+    /// The number of packets sent and the number of packets discarded, summed over all viewers that have left.
     past: (u64, u64),
     next_id: u64,
 }
@@ -93,13 +96,14 @@ struct TrackState {
     numbering: Numbering,
     /// The current parameter sets in Annex B form. May be empty.
     parameter_sets: Bytes,
-    /// The camera reconnected with new parameter sets that appear only in its SDP. Connected viewers cannot know them
-    /// unless they are inserted into the stream.
+    /// True if the camera reconnected with new parameter sets that appear only in its SDP. Viewers that are already
+    /// connected never see the new SDP, so the parameter sets are inserted into the stream.
     inserts_parameter_sets: bool,
     last_keyframe: Instant,
 }
 
-/// The frames of all tracks since the latest keyframe. It is empty if that keyframe is missing or they do not fit.
+/// The frames of all tracks since the latest keyframe. The cache is empty if that keyframe was not received, or if the
+/// frames exceed the cache limits.
 #[derive(Debug, Default)]
 struct Cache {
     units: Vec<Arc<Unit>>,
@@ -115,7 +119,7 @@ impl Channel {
             let (codec, ssrc) = (Codec::from_encoding(&encoding), uuid::Uuid::new_v4().as_u128() as u32);
             infos.push(TrackInfo { media, ssrc, is_video: sdp.medias[media].kind == "video", codec, clock_rate });
             tracks.push(TrackState {
-                // The upstream accepts at most 64 media sections, so the channel fits.
+                // A stream has at most 64 media sections, so the interleaved channel number fits in a byte.
                 numbering: Numbering::new(ssrc, codec, format.payload_type, 2 * media as u8),
                 parameter_sets: sdp_parameter_sets(codec, format.fmtp.as_deref().unwrap_or_default()),
                 inserts_parameter_sets: false,
@@ -144,8 +148,8 @@ impl Channel {
 
     /// Adds a viewer and returns its ID, or `None` if its queue is closed or full.
     ///
-    /// The viewer is sent the result of `response` first. With `use_cache` it then gets the cached frames. The argument
-    /// of `response` tells where each track starts, if that is known.
+    /// The viewer is first sent the bytes that the callback `response` returns. If `use_cache` is set, the cached
+    /// frames follow. `response` receives the position at which each track starts, if that is known.
     pub(crate) fn join(
         &self,
         sink: Sink,
@@ -156,7 +160,8 @@ impl Channel {
         let cached = if use_cache { &cache.units[..] } else { &[] };
         let start = |track: usize| match cached.iter().find(|unit| unit.track == track) {
             Some(unit) => Some(StartPosition { sequence: unit.sequence, timestamp: unit.timestamp }),
-            // Like MediaMTX, name a slightly earlier time, because the next frame may be a B-frame.
+            // Like MediaMTX, report a slightly earlier timestamp, because the next frame may be a B-frame with a lower
+            // timestamp than the latest frame.
             None => tracks[track].numbering.position().map(|(sequence, latest)| StartPosition {
                 sequence,
                 timestamp: latest.wrapping_sub(self.tracks[track].clock_rate / 10),
@@ -197,7 +202,8 @@ impl Channel {
         }
         let is_time_estimated = frame.wall.is_none() && self.audience == Audience::MediaMtx;
         if is_time_estimated {
-            // Ingestion nodes also stamp frames with their own clock, so this is close to what they will report.
+            // Use this machine's time until a sender report arrives. Ingestion nodes also stamp frames with their own
+            // clock, so this is close to the time that they will report.
             frame.wall = Some(UNIX_EPOCH + Duration::from_millis(Clock::wall().0));
         }
         let mut unit = Unit { is_time_estimated, ..track.numbering.unit(frame, to_insert) };

@@ -16,7 +16,7 @@ pub(crate) fn page(totals: &Totals, open: &[StreamStatus]) -> String {
     encode(totals, open).expect("the metric names are valid and distinct")
 }
 
-/// The agent of a relaying node exports the same names.
+/// Encodes the metrics. The agent of a distribution node in relay mode exports metrics with the same names.
 fn encode(totals: &Totals, open: &[StreamStatus]) -> prometheus::Result<String> {
     let registry = Registry::new_custom(Some("mtxfleet_relay".to_owned()), None)?;
     for (name, help, value) in [

@@ -1,5 +1,7 @@
-//! Serializes each frame once for all viewers. Packets keep everything that they arrived with, except for the SSRC and
-//! the offsets that join one leg's sequence numbers and timestamps to the next one's.
+//! Serializes each frame once for all viewers.
+//!
+//! Packets are forwarded unchanged except for three fields. The SSRC is replaced, and offsets are added to the sequence
+//! number and the timestamp so that both continue from one leg to the next.
 
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -31,7 +33,7 @@ pub(crate) struct Unit {
     pub received: Instant,
     /// A sender report for this frame's timestamp, or `None` if its wall-clock time is unknown.
     pub report: Option<[u8; SenderReport::LEN]>,
-    /// The report holds this machine's time, because the upstream has not sent a report yet.
+    /// True if `report` holds this machine's time, because the node has not sent a sender report yet.
     pub is_time_estimated: bool,
 }
 
@@ -65,7 +67,7 @@ pub(crate) struct Numbering {
     payload_type: u8,
     /// The interleaved channel that most viewers choose for this track.
     channel: u8,
-    /// The leg of the previous frame, and the offset that is added to that leg's sequence numbers.
+    /// `leg` is the leg that delivered the previous frame. `offset` is added to that leg's sequence numbers.
     leg: Option<LegKey>,
     offset: u16,
     /// The next sequence number and the latest timestamp. `None` before the first packet.
@@ -101,11 +103,13 @@ impl Numbering {
         }
     }
 
-    /// Serializes the next frame. `parameter_sets` are inserted before it, in Annex B form, and are usually empty.
+    /// Serializes the next frame. `parameter_sets` holds NAL units in Annex B form to insert before the frame, and is
+    /// usually empty.
     pub(crate) fn unit(&mut self, frame: InputFrame<'_>, parameter_sets: &[u8]) -> Unit {
         let InputFrame { track, packets, leg, timestamp, is_keyframe, wall } = frame;
         let first = packets.first().map_or(0, |packet| packet.sequence);
-        // Within one leg the offset stays constant, which preserves the camera's own gaps.
+        // Within one leg, the sequence number offset stays constant, so viewers still see any gaps in the camera's own
+        // numbering.
         if std::mem::replace(&mut self.leg, leg) != leg || leg.is_none() {
             self.offset = self.position.map_or(0, |(next, _)| next.wrapping_sub(first));
         }
@@ -144,7 +148,8 @@ impl Numbering {
     }
 
     fn write(&self, out: &mut Vec<u8>, channel: u8, packet: &RtpPacket, sequence: u16, timestamp: u32) {
-        // Only a parameter set from an SDP can be too long, because all other packets arrived with the same prefix.
+        // Only a parameter set from an SDP can be too long for the 16-bit length of an interleaved packet. All other
+        // packets arrived in that same framing.
         let Ok(length) = u16::try_from(packet.wire_len()) else { return };
         out.put_slice(&[b'$', channel]);
         out.put_u16(length);
@@ -168,17 +173,18 @@ impl Numbering {
         bytes
     }
 
-    /// Returns an interleaved packet of filler data with the numbers of the latest packet, if the codec has filler data.
+    /// Returns an interleaved packet of filler data, or `None` if the codec has no filler data. The packet repeats the
+    /// sequence number and timestamp of the track's latest packet.
     pub(crate) fn filler(&mut self, channel: u8) -> Option<Vec<u8>> {
         let packet = RtpPacket::new(0, 0, true, Bytes::from_static(mtxfleet_codec::filler(self.codec)?));
-        // If no frame has arrived yet, the first one must continue from the filler's sequence number.
+        // If no frame has arrived yet, the first frame must continue from the filler's sequence number.
         let (next, timestamp) = *self.position.get_or_insert((0, 0));
         let mut bytes = Vec::new();
         self.write(&mut bytes, channel, &packet, next.wrapping_sub(1), timestamp);
         Some(bytes)
     }
 
-    /// Returns an empty receiver report, which is what a participant sends while it has no media.
+    /// Returns an empty RTCP receiver report. RTP participants send these while they have no media to send.
     pub(crate) const fn keepalive(&self) -> [u8; 8] {
         let [a, b, c, d] = self.ssrc.to_be_bytes();
         [0x80, RECEIVER_REPORT, 0, 1, a, b, c, d]

@@ -24,7 +24,8 @@ const MAX_WORKER_ID_LEN: usize = 128;
 /// The delay after `accept` fails. Without it the loop would spin while no file descriptor is free.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a refused viewer may take to send its request, and how many such viewers are waited for at a time.
+/// `REFUSAL_TIMEOUT` is how long a viewer that will be refused may take to send its request. `MAX_PENDING_REFUSALS` is
+/// how many such viewers the relay waits for at a time.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_PENDING_REFUSALS: usize = 64;
 
@@ -33,11 +34,11 @@ const MAX_PENDING_REFUSALS: usize = 64;
 pub struct RelayConfig {
     /// The address that viewers connect to.
     pub listen: SocketAddr,
-    /// The template for every upstream. The relay fills in `stream` and `worker`.
+    /// The template for each stream's connection to the fleet (its upstream). The relay fills in `stream` and `worker`.
     pub upstream: StreamConfig,
     /// Each stream is read as the worker `PREFIX.STREAM`. Every relay of a fleet needs its own prefix.
     pub worker_prefix: String,
-    /// How long an upstream stays open after its last viewer has left.
+    /// How long the relay keeps reading a stream from the fleet after its last viewer has left.
     pub linger: Duration,
     /// The maximum number of open streams.
     pub max_streams: usize,

@@ -40,8 +40,10 @@ use crate::writer::{self, Inherited, Outgoing};
 /// long as the viewer accepts packets.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The limit for data that waits in the kernel without having been sent. It keeps a slow viewer's backlog in its queue,
-/// where it is bounded and counted. Data in flight is exempt, so the kernel can size the buffer for a distant viewer.
+/// The limit for data that waits in the kernel without having been sent.
+///
+/// The limit keeps a slow viewer's backlog in this process's queue, where it is bounded and counted. Data in flight is
+/// exempt, so the kernel can still size the buffer for a distant viewer.
 const MAX_UNSENT_BYTES: u32 = 128 * 1024;
 
 /// How long queued data may take to go out after a session has ended.
@@ -79,7 +81,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// With a `lease`, the connection is authorized for that one stream only.
+    /// Creates a connection. A lease keeps one stream open for a viewer. If `lease` is given, the connection is
+    /// authorized only for that stream.
     pub(crate) fn new(streams: Arc<Streams>, lease: Option<Lease>) -> Self {
         let (queue, outgoing) = mpsc::channel(QUEUE_ITEMS);
         let (id, is_restricted) = (uuid::Uuid::new_v4().simple().to_string(), lease.is_some());
@@ -100,8 +103,9 @@ impl Connection {
 
     /// Serves the connection until it ends or another process takes it over.
     ///
-    /// If a restricted connection is done with its stream but stays open, the socket is returned together with the
-    /// bytes that have not been answered. The caller must then authorize it again.
+    /// A connection may be authorized for one stream only. If such a connection finishes with that stream but stays
+    /// open, this returns the socket and the request bytes that have not been answered. The caller must then authorize
+    /// the connection again.
     pub(crate) async fn serve(
         self,
         socket: Socket,
@@ -112,7 +116,8 @@ impl Connection {
     ) -> Option<(Socket, BytesMut)> {
         let thread = match (&self.session.lease, parse(&buffer)) {
             (Some(lease), _) => MediaThread::of_stream(lease.stream.as_str()),
-            // A viewer names its stream in its first request. A wrong guess only costs some CPU time.
+            // Choose the media thread from the stream that the viewer names in its first request. Choosing the wrong
+            // thread only costs some CPU time.
             (None, Ok(Some((Message::Request(request), _)))) => MediaThread::of_stream(mtxfleet_rtsp::path(&request)),
             (None, _) => MediaThread::least_busy(),
         };
@@ -143,7 +148,8 @@ impl Connection {
             }),
         };
         if let End::HandedOver(_pause) = end {
-            // The writer must be gone before its pause ends, so that it never touches the socket again.
+            // The writer task must have ended before the guard that pauses it is dropped. It then never touches the
+            // socket again.
             writer.abort();
             _ = writer.await;
             return None;
@@ -183,10 +189,10 @@ enum End {
     UpstreamEnded,
     #[error("a request was refused with status {0}")]
     Refused(u16),
-    /// A restricted connection sent TEARDOWN or asked for another stream.
+    /// A connection that is authorized for only one stream sent TEARDOWN or asked for another stream.
     #[error("the viewer is done with this stream")]
     Released,
-    /// Holds the guard that keeps the writer paused.
+    /// The connection was handed over to a new process. The value is the guard that keeps the writer paused.
     #[error("another process took over the connection")]
     HandedOver(oneshot::Sender<()>),
 }
@@ -196,15 +202,16 @@ struct Session {
     sink: Sink,
     /// The RTSP session ID.
     id: String,
-    /// Keeps the upstream open, from the first DESCRIBE or SETUP on.
+    /// Keeps the stream open for this viewer. It is acquired at the first DESCRIBE or SETUP.
     lease: Option<Lease>,
-    /// The connection is authorized only for the stream of its initial lease.
+    /// True if the connection is authorized only for the one stream that it was created for.
     is_restricted: bool,
     /// The viewer's ID in the channel while it is playing.
     subscription: Option<u64>,
     /// The session has played before, so cached frames would be duplicates.
     has_played: bool,
-    /// The writer shifts this viewer's sequence numbers, so the channel's numbers do not apply to it.
+    /// True if the writer adds an offset to this viewer's sequence numbers. The channel's own sequence numbers are then
+    /// wrong for this viewer.
     is_shifted: bool,
 }
 
@@ -222,7 +229,7 @@ impl Session {
                     None => std::future::pending().await,
                 }
             };
-            // A playing viewer that has disappeared is detected by the writer.
+            // Apply no idle timeout while playing. If a playing viewer disappears, the writer detects that.
             let idle_timeout = if is_playing { Duration::MAX } else { SESSION_TIMEOUT };
             let message = tokio::select! {
                 message = timeout(idle_timeout, read_raw(socket, buffer)) => message,

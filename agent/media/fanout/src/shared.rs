@@ -17,12 +17,13 @@ use crate::session::{self, Connection, Movable};
 use crate::streams::{JoinError, Lease, StreamStatus, Streams, StreamsSettings, Totals, Upstream};
 use crate::unread::Unread;
 
-/// How long an upstream may take to notice that its camera has reconnected with other tracks.
+/// How long the balancer's connection to a node may take to notice that the camera has reconnected with different
+/// tracks.
 const TRACK_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct SharedConfig {
     pub upstream: Box<Upstream>,
-    /// How long an upstream stays open after its last viewer has left.
+    /// How long the balancer keeps reading a stream from the fleet after its last viewer has left.
     pub linger: Duration,
     /// The maximum number of open streams.
     pub max_streams: usize,
@@ -53,7 +54,8 @@ pub struct Viewer {
     pub ends: (SocketAddr, SocketAddr),
     /// If set, frames are skipped so that the viewer is never further behind than this.
     pub latest: Option<Duration>,
-    /// The message with which a new process admits this viewer during a handover.
+    /// The message that is sent to a new balancer process during a handover. The new process uses it to admit this
+    /// viewer.
     pub handover: HandoverKind,
 }
 
@@ -73,10 +75,11 @@ impl Shared {
 
     /// Waits until the stream is open. Cancel-safe.
     ///
-    /// `sdp` is what a node has just described to the viewer. If the open stream has other tracks, its upstream is about
-    /// to end, and the stream is opened again.
+    /// `sdp` is the description that a node has just sent to the viewer. If the stream is already open with different
+    /// tracks, its connection to the node is about to end, so the stream is opened again.
     ///
     /// # Errors
+    ///
     /// See [`JoinError`].
     pub async fn join(&self, stream: &StreamName, sdp: Option<&Description>) -> Result<Joined, JoinError> {
         let lease = self.streams.join(stream).await?;
@@ -145,7 +148,7 @@ impl Shared {
         self.streams.totals()
     }
 
-    /// The same Prometheus metrics that `mtxfleet relay` exports.
+    /// Returns the same Prometheus metrics that `mtxfleet relay` exports.
     pub fn metrics(&self) -> String {
         self.streams.metrics()
     }

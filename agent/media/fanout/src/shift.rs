@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::packet::{Unit, packet_ranges};
 
-/// Converts a track's numbers to those of one viewer.
+/// Converts a track's SSRC, sequence numbers and timestamps to the values that one viewer sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shift {
     pub ssrc: u32,
@@ -64,16 +64,18 @@ struct LastFrame {
     /// The hash of the payloads.
     content: u64,
     age: Duration,
-    /// The timestamp before the shift. Both processes have the same value, unless the camera reconnected while only one
-    /// of them was reading it.
+    /// The frame's timestamp before the viewer's offset is added. The old and the new process have the same value,
+    /// unless the camera reconnected while only one of them was reading it.
     own_timestamp: u32,
-    /// The numbers that the viewer saw.
+    /// The sequence number and timestamp that the viewer saw.
     sequence: u16,
     timestamp: u32,
 }
 
 impl Written {
-    /// Numbers an extra packet that has the numbers of the track's latest packet. All later packets move up by one.
+    /// Assigns the viewer's next sequence number to an extra packet, such as filler data. `packet` must arrive with the
+    /// sequence number and timestamp of the track's latest packet. The sequence numbers of all later packets increase
+    /// by one.
     pub(crate) fn insert(&mut self, packet: &mut [u8]) {
         let ssrc = u32::from_be_bytes([packet[8], packet[9], packet[10], packet[11]]);
         let shift = self.shift.get_or_insert(Shift::none(ssrc));
@@ -81,7 +83,7 @@ impl Written {
         shift.apply_to_packet(packet);
     }
 
-    /// `ssrc` is the track's SSRC in this process.
+    /// Returns the viewer's position in the track, for a handover. `ssrc` is the track's SSRC in this process.
     pub(crate) fn position(&self, ssrc: u32) -> Position {
         let shift = self.shift.unwrap_or(Shift::none(ssrc));
         let last = self.last.as_ref().map(|unit| LastFrame {

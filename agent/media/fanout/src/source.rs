@@ -17,16 +17,18 @@ use crate::channel::Audience;
 use crate::session::{self, Connection, Movable};
 use crate::streams::{Streams, StreamsSettings, Totals};
 
-/// MediaMTX already keeps a stream open after its last viewer, so this only needs to cover a restart of the source.
+/// How long a stream stays open after MediaMTX has disconnected. MediaMTX already keeps its source open for a while
+/// after its last viewer leaves, so this only needs to cover a restart of that source.
 const LINGER: Duration = Duration::from_secs(5);
 
-/// MediaMTX gives a source 10 s to answer.
+/// The timeout for opening a stream. It is below the 10 s that MediaMTX gives a source to answer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// After this long without a response, the connection to the owner is retried.
 const LEG_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// MediaMTX closes a source after 10 s of silence, so retrying for much longer would serve no one.
+/// How long to keep reconnecting to a stream's owner. MediaMTX closes a source after 10 s without data, so retrying for
+/// much longer would not help.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
@@ -62,7 +64,8 @@ impl Source {
                 ..StreamConfig::following(stream.as_str(), follow, None)
             })
         };
-        // Lingering streams have no connection, so there can be more streams than connections.
+        // A stream stays open for a while after its connection has closed, so there can be more streams than
+        // connections.
         let max_streams = max_streams.saturating_mul(2);
         let upstream = Box::new(upstream);
         let settings = StreamsSettings {

@@ -1,5 +1,5 @@
-//! Opens the upstream of a stream for its first viewer, feeds it to the channel, and closes it some time after the last
-//! viewer has left.
+//! Manages each stream's connection to the fleet (its upstream). The upstream is opened for the first viewer, feeds the
+//! stream's channel, and is closed some time after the last viewer has left.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -26,7 +26,8 @@ const BURST_AGE: Duration = Duration::from_secs(1);
 /// How often the viewers' queues are checked while a burst waits for them.
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Limits the log volume for a camera that loses packets constantly.
+/// The minimum interval between warnings about gaps. It limits the log volume for a camera that loses packets
+/// constantly.
 const GAP_WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state of one open stream.
@@ -84,7 +85,7 @@ pub type Upstream = dyn Fn(&StreamName) -> Option<StreamConfig> + Send + Sync;
 
 pub(crate) struct StreamsSettings {
     pub upstream: Box<Upstream>,
-    /// How long an upstream stays open without viewers.
+    /// How long a stream is still read from the fleet after its last viewer has left.
     pub linger: Duration,
     pub max_streams: usize,
     /// Frames are skipped for viewers that fall further behind than this.
@@ -117,14 +118,15 @@ enum Opening {
 #[derive(Debug, Default)]
 struct Open {
     streams: HashMap<StreamName, Entry>,
-    /// Streams that have left `streams` but are not yet counted in `past`.
+    /// Streams that have been removed from `streams`, but whose counts have not been added to `past` yet.
     closing: Vec<Entry>,
     /// The totals of closed streams.
     past: Totals,
 }
 
 impl Open {
-    /// The next viewer opens the stream again. The old entry still counts towards the totals.
+    /// Marks the stream as closed, so that the next viewer opens it again. The old entry still counts towards the
+    /// totals.
     fn close(&mut self, stream: &StreamName) {
         self.closing.extend(self.streams.remove(stream));
     }
@@ -141,7 +143,7 @@ impl Totals {
     }
 }
 
-/// Keeps an upstream open until it is dropped.
+/// Keeps a stream's connection to the fleet open until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Lease {
     pub stream: StreamName,
@@ -240,8 +242,9 @@ impl Streams {
         let opening = async {
             let config = (self.settings.upstream)(&name).ok_or("no owner of the stream is known")?;
             let config = StreamConfig { rtp_packets: true, transparent: true, ..config };
-            // Viewers are answered before the first packet, because VLC waits only 5 s. MediaMTX waits as long for a
-            // response as for packets, and an error response tells it why there are none.
+            // Answer viewers before the first packet arrives, because VLC waits only 5 s for a response. For MediaMTX,
+            // wait for the first packet. MediaMTX waits as long for a response as for packets, and an error response
+            // tells it why there are no packets.
             let opened = match self.settings.audience {
                 Audience::Viewers => Stream::open_without_packets(config).await,
                 Audience::MediaMtx => Stream::open(config).await,
@@ -272,7 +275,7 @@ impl Streams {
         let tracks: Vec<String> = upstream.tracks().iter().map(ToString::to_string).collect();
         tracing::info!(stream = %name, ?tracks, "the upstream is open");
         state.send_replace(Opening::Open(Arc::clone(&channel), upstream.watch()));
-        // A separate task, so that its timers are not polled for every frame.
+        // Supervise in a separate task, so that the supervisor's timers are not polled for every frame.
         let supervising =
             Arc::clone(&self).supervise(name.clone(), Arc::clone(&channel), upstream.watch(), leases.clone());
         let why = tokio::select! {
@@ -284,7 +287,8 @@ impl Streams {
         channel.closed.cancel();
         let counted = upstream.close().await;
         {
-            // Both changes happen under one lock, because Prometheus would read a brief dip as a counter reset.
+            // Remove the entry and add its counts to `past` under one lock. Otherwise the totals could dip briefly,
+            // which Prometheus would read as a counter reset.
             let mut open = self.lock();
             open.closing.retain(|entry| !entry.leases.same_channel(&leases));
             open.past.add(&channel, &counted);
@@ -320,7 +324,7 @@ impl Streams {
         }
     }
 
-    /// Returns false if a viewer has just joined.
+    /// Removes the stream from the open streams if it has no viewers. Returns false if a viewer has just joined.
     fn forget_unused(&self, stream: &StreamName, leases: &watch::Sender<usize>) -> bool {
         let mut open = self.lock();
         let unused = *leases.borrow() == 0;
@@ -330,7 +334,7 @@ impl Streams {
         unused
     }
 
-    /// Does nothing if the stream has been opened again in the meantime.
+    /// Removes the stream from the open streams, unless it has been opened again in the meantime.
     fn forget(&self, stream: &StreamName, leases: &watch::Sender<usize>) {
         let mut open = self.lock();
         if open.streams.get(stream).is_some_and(|entry| entry.leases.same_channel(leases)) {
@@ -389,14 +393,15 @@ pub(crate) async fn forward(name: &StreamName, upstream: &mut Stream, channel: &
     }
 }
 
-/// Slows down frames from a recording, which arrive as fast as it can be read. Each viewer limits its share of the wait.
+/// Waits until the viewers' queues have room. This slows down frames from a recording, which arrive as fast as the
+/// recording can be read. Each viewer can delay the stream only for a limited time.
 async fn wait_for_room(channel: &Channel) {
     while channel.should_wait(BACKPRESSURE_POLL_INTERVAL) {
         tokio::time::sleep(BACKPRESSURE_POLL_INTERVAL).await;
     }
 }
 
-/// Returns when the stream has had no lease for the whole of `linger`.
+/// Returns when no connection has used the stream for the whole of `linger`.
 async fn unused(mut leases: watch::Receiver<usize>, linger: Duration) {
     loop {
         // The caller holds a sender, so this cannot fail.

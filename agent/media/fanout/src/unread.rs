@@ -60,7 +60,8 @@ impl Unread {
     }
 }
 
-/// The bytes in the socket buffers at both ends. For a viewer in a container or on another machine, only our end is known.
+/// Returns the number of bytes in the socket buffers at both ends of the connection. If the viewer is in a container or
+/// on another machine, only this process's end is known.
 fn in_kernel(own: SocketAddr, viewer: SocketAddr) -> u64 {
     let (_, unacknowledged) = queues(own, viewer).unwrap_or_default();
     let (received, _) = queues(viewer, own).unwrap_or_default();

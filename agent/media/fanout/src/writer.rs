@@ -31,7 +31,8 @@ const BATCH_BYTES: usize = 64 * 1024;
 /// data only when a third of its buffer is free, which takes a while for a slow viewer.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Tells a handover what has been written. The writer stays paused until the inner sender is dropped.
+/// A request to pause the writer for a handover. The writer replies with what it has written, and stays paused until
+/// the sender in its reply is dropped.
 type PauseRequest = oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>;
 
 /// An item in a viewer's queue.
@@ -41,7 +42,8 @@ pub(crate) enum Outgoing {
     Message(Vec<u8>),
     /// A frame, with the viewer's channels for its track. `with_report` sends the frame's sender report before it.
     Unit { rtp: u8, rtcp: u8, unit: Arc<Unit>, with_report: bool, is_video: bool },
-    /// An interleaved packet for this viewer only. It has the numbers of the track's latest packet.
+    /// An interleaved packet of filler data for this viewer only. It carries the sequence number and timestamp of the
+    /// track's latest packet.
     Filler { track: usize, packet: Vec<u8> },
     /// Pauses the writer after everything before this item has been written.
     Pause(PauseRequest),
@@ -93,7 +95,7 @@ impl IdleWriter {
         true
     }
 
-    /// Lends the writer out until `backlog` has an item or is closed.
+    /// Makes the writer available for direct writes by the channel, until `backlog` has an item or is closed.
     #[expect(clippy::expect_used, reason = "only this function removes the writer")]
     async fn park(&self, writer: Writer, backlog: &mut Backlog) -> (Writer, Option<Outgoing>) {
         let (mut writer, mut next) = (Some(writer), pin!(backlog.next()));
@@ -166,7 +168,7 @@ async fn write(socket: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> io::
             written => bytes = &bytes[written..],
         }
     }
-    // TLS buffers what the socket did not accept immediately.
+    // Flush, because TLS buffers the data that the socket did not accept immediately.
     with_timeout(socket.flush()).await
 }
 
@@ -194,7 +196,8 @@ impl Batch {
         self.bytes.extend_from_slice(&bytes);
     }
 
-    /// Returns the item with this viewer's channels and numbers, and records it as written.
+    /// Returns the bytes of the item, rewritten with this viewer's interleaved channels, sequence numbers and
+    /// timestamps. Also records the item as written.
     fn bytes_of<'a>(&mut self, outgoing: &'a Outgoing) -> Cow<'a, [u8]> {
         let (rtp, rtcp, unit, with_report) = match outgoing {
             Outgoing::Message(message) => return message.into(),

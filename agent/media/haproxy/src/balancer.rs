@@ -103,7 +103,7 @@ pub struct Balancer {
     /// The servers that HAProxy has, or had when it last ran.
     servers: Vec<Server>,
     description: String,
-    /// The certificate that `description` is based on, or an empty string without TLS.
+    /// The TLS certificate that is included in the `description` hash, or an empty string without TLS.
     certificate: String,
     /// The certificate that was on disk at the last poll.
     renewed: String,
@@ -113,7 +113,7 @@ pub struct Balancer {
     reloaded: Option<Instant>,
     /// The error from the last poll, so that a persistent error is logged only once.
     last_error: String,
-    /// Tells the RTSP process that the balancer has not been stopped.
+    /// Holds the file lock that tells the RTSP process that the balancer has not been stopped.
     _running: std::fs::File,
 }
 
@@ -185,8 +185,8 @@ impl Balancer {
             ticks.tick().await;
             let failed = self.follow().await.err();
             let message = failed.as_ref().map(ToString::to_string).unwrap_or_default();
-            // A HAProxy that has just stopped releases its ports before the next poll, so fail only on the second
-            // identical error.
+            // If HAProxy has just stopped, it releases its ports before the next poll. So fail only if the same error
+            // occurs twice in a row.
             if let Some(error) = failed.filter(|error| error.kind() == io::ErrorKind::AddrInUse && !self.has_run)
                 && message == self.last_error
             {
@@ -216,11 +216,11 @@ impl Balancer {
             let is_up = |name: &str| servers.iter().any(|server| server.name == name && server.is_up);
             self.known.fleet.forget(|id| is_up(&server_name(id)));
         }
-        // Update the RTSP process first, before HAProxy is reloaded without its RTSP frontends.
+        // Update the RTSP process first, because HAProxy may be about to be reloaded without its RTSP frontends.
         let has_other_settings = running.as_ref().is_some_and(|running| running.description != self.description);
         let rtsp = self.rtsp.ensure_running(has_other_settings).await;
         let are_ports_taken = rtsp.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
-        // Do not start HAProxy alongside another balancer, or reopen the ports that a drain has closed.
+        // Do not start HAProxy if another balancer has the ports, or if a drain has closed them.
         if running.is_none() && !self.rtsp.has_run() && are_ports_taken || DrainFile::read(&self.dir).is_some() {
             return rtsp;
         }
@@ -242,7 +242,8 @@ impl Balancer {
                 let error = mtxfleet_wire::with_causes(&error);
                 Err(io::Error::other(format!("no agent is responding, so HAProxy keeps its current servers: {error}")))
             }
-            // Report a certificate error last, so that HAProxy still follows the fleet with its old certificate.
+            // Report a certificate error only after everything else, so that HAProxy's servers are still updated while
+            // it uses its old certificate.
             _ => renewal,
         }
     }
@@ -269,8 +270,8 @@ impl Balancer {
         }
     }
 
-    /// Checks for a renewed certificate and updates the description. A new certificate is accepted only when two polls
-    /// read the same content, because the file may be partly written.
+    /// Checks for a renewed certificate and updates `description`, the hash that triggers a reload of HAProxy. A new
+    /// certificate is accepted only when two polls read the same content, because the file may be partly written.
     fn poll_certificates(&mut self) -> io::Result<()> {
         let found = certificate_of(&self.frontends).map(|found| {
             if found == self.renewed {
@@ -291,8 +292,8 @@ impl Balancer {
         let commands = self.known.following.step(now, fleet, &wanted, &running.servers);
         // Send the commands even if writing fails, so that a full disk does not keep clients from healthy nodes.
         let written = self.write();
-        // If the new worker rejects the settings, the old worker keeps running. Between reload attempts, it must still
-        // get commands.
+        // If the new HAProxy worker process rejects the settings, the old one keeps running. Between reload attempts,
+        // the old one must still get commands.
         if must_reload
             && written.is_ok()
             && self.reloaded.is_none_or(|reloaded| reloaded.elapsed() >= MIN_RELOAD_INTERVAL)

@@ -1,5 +1,7 @@
-//! Reads the TLS certificate that HAProxy presents. HAProxy loads the file only at startup and on reload, so the
-//! certificate is part of the description hash that triggers a reload.
+//! Reads the TLS certificate that HAProxy presents.
+//!
+//! HAProxy loads the file only at startup and on reload. The certificate is therefore included in the hash of HAProxy's
+//! settings, so that a new certificate triggers a reload.
 
 use std::io;
 use std::path::Path;

@@ -74,12 +74,14 @@ pub fn servers(table: &str) -> Vec<Server> {
     lines.map_while(|line| (!line.is_empty()).then(|| read(line))).flatten().collect()
 }
 
-/// HAProxy is reloaded when it has more than this many removed servers. They stay until a reload, and HAProxy still
-/// iterates over them.
+/// HAProxy is reloaded when more than this many of its servers belong to nodes that have left. Such servers cannot be
+/// deleted without a reload, and HAProxy still iterates over them.
 const MAX_RETIRED_SERVERS: usize = 200;
 
-/// Whether HAProxy must be reloaded. A running HAProxy cannot change a server's TLS setting or its ID, which determines
-/// its position in the consistent hash. A reload also removes retired servers.
+/// Whether HAProxy must be reloaded.
+///
+/// A running HAProxy cannot change a server's TLS setting or its ID. The ID determines the server's position in the
+/// consistent hash. A reload is also needed to remove the servers of nodes that have left.
 pub fn must_reload(live: &[Server], wanted: &[LiveServer]) -> bool {
     let differs = |live: &Server, wanted: &LiveServer| {
         let (same_name, same_id) = (live.name == wanted.name, live.id == wanted.id);
@@ -96,7 +98,8 @@ pub struct InitialState<'a> {
     pub server: &'a LiveServer,
     pub node: &'a Member,
     pub live: Option<&'a Server>,
-    /// Whether the server was closed because of the fleet's state and not by an operator.
+    /// Whether the server was put into drain or maintenance because of its node's state in the fleet, and not by an
+    /// operator.
     pub closed_by_fleet: bool,
 }
 
@@ -110,8 +113,9 @@ pub fn state_file(servers: &[InitialState<'_>]) -> String {
         let weight = live.map_or(100, |live| live.weight);
         let LiveServer { backend, name, id, address, agent, tls, .. } = server;
         let tls = u8::from(*tls);
-        // The constants say that the last check passed (15, 3) and that health and agent checks are enabled (6, 22). A
-        // health of 2 is full when one success is enough.
+        // The constants in this line are HAProxy's codes. `15 3` means that the last check passed, and `6 22` means
+        // that health checks and agent checks are enabled. A health value of 2 is the maximum when one successful check
+        // is enough.
         _ = writeln!(
             text,
             "1 {backend} {id} {name} {ip} {state} {admin} {weight} 100 0 15 3 {state} 6 22 0 1 - {port} - {tls} 0 - {agent_ip} {agent_port}",

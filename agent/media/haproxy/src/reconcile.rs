@@ -31,7 +31,8 @@ pub type Slot = (String, String);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Reconciler {
-    /// The servers that are closed because of the fleet's state. Any other closed server was closed by an operator.
+    /// The servers that are in drain or maintenance because of their node's state in the fleet. If any other server is
+    /// in those states, an operator put it there.
     closed: BTreeSet<Slot>,
     /// Since when each server's state has differed from the fleet's.
     #[serde(skip)]
@@ -48,8 +49,8 @@ impl Reconciler {
         let mut commands = Vec::new();
         for (place, (server, node)) in &wanted {
             match live.get(place) {
-                // Wait until it is known whether the node uses TLS, because that cannot be changed after the server is
-                // added.
+                // Do not add the server until it is known whether its node uses TLS, because HAProxy cannot change that
+                // setting afterwards.
                 None if node.tls.is_none() => {}
                 None => commands.extend(self.add(place, server)),
                 Some(live) if live.has_moved(server) => commands.extend(readdress(place, server)),
@@ -57,7 +58,8 @@ impl Reconciler {
             }
         }
         for (place, server) in live.iter().filter(|(place, _)| !wanted.contains_key(*place)) {
-            // Record that the fleet closed the server, so that it is reopened if its node returns.
+            // Record that the fleet's state, and not an operator, put the server into maintenance. The server is then
+            // enabled again if its node returns.
             self.closed.insert(place.clone());
             if !server.is_in_maintenance() {
                 commands.extend(retire(place));

@@ -131,9 +131,10 @@ pub fn trusted(settings: &Haproxy, fleet: &Fleet) -> String {
 }
 
 /// Returns a hash of the certificate and of the whole configuration except the list of servers. HAProxy must be
-/// reloaded when it changes.
+/// reloaded when the hash changes.
 ///
 /// # Errors
+///
 /// Fails if the settings are invalid.
 pub fn description(
     frontends: &Frontends,

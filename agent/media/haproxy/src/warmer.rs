@@ -1,6 +1,8 @@
-//! Opens HLS streams in advance while a node drains. An HLS player must wait for whole segments if the stream has not
-//! been played on that node for a minute. Requesting the draining node's streams through HAProxy prepares them on the
-//! nodes that will get its viewers.
+//! Opens HLS streams in advance while a node drains.
+//!
+//! If a stream has not been played over HLS on a node for a minute, a player on that node must wait until whole
+//! segments have been produced. This module requests the draining node's streams through HAProxy, which prepares them
+//! on the nodes that will get its viewers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

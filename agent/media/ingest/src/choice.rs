@@ -6,8 +6,8 @@ use std::cmp::Reverse;
 use mtxfleet_rtsp::node::Node;
 use mtxfleet_wire::{NodeId, Role, rendezvous_score};
 
-/// The bounded-load factor. Once a node has this multiple of its fair share of cameras, new cameras go to their next
-/// choice.
+/// The bounded-load factor. Once a node has this multiple of its fair share of cameras, a new camera goes to the next
+/// node in that camera's ranking.
 const MAX_LOAD_FACTOR: f64 = 1.25;
 
 /// Returns the nodes that accept new cameras in order of preference, using rendezvous hashing with bounded loads.

@@ -25,7 +25,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone)]
 pub(crate) struct Handshake {
     pub client: SocketAddr,
-    /// The user name that the first node accepted, which may be that of a ticket.
+    /// The user name that the first node accepted. It may be the user name of a ticket, which is a credential that the
+    /// balancer obtained in exchange for the camera's password.
     pub user: String,
     pub authenticated: Instant,
     pub path: String,
@@ -45,7 +46,7 @@ pub(crate) struct RtspRequests {
     /// The SETUP requests, rewritten to ask for the negotiated channels, each with its RTP channel.
     pub setups: Vec<(Request<Vec<u8>>, u8)>,
     pub record: Request<Vec<u8>>,
-    /// The camera sends SRTP, and would reject the unencrypted receiver reports of a node.
+    /// True if the camera sends SRTP. It would then reject the unencrypted receiver reports of a node.
     pub is_srtp: bool,
 }
 

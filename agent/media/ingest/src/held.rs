@@ -1,5 +1,6 @@
-//! The task that serves one held camera. It reads the camera's packets into the ring buffer and forwards them to the
-//! camera's node, or to two nodes during a move.
+//! The task that serves one held camera, which is a publishing camera whose connection ends at the balancer. The task
+//! reads the camera's packets into the ring buffer and forwards them to the camera's node, or to two nodes during a
+//! move.
 
 mod handover;
 
@@ -28,19 +29,19 @@ use crate::publishing::{Claim, Publishing};
 use crate::ring::{Ring, StartPoint};
 use crate::video::Video;
 
-/// How often the plan is re-evaluated against the current node list.
+/// How often the choice of nodes for the camera (its `Plan`) is re-evaluated against the current node list.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a node may take to record and forward a packet that it has read. After a failure, this much extra data is
-/// resent.
+/// How long a node may take to record and forward a packet that it has read. After a node fails, this much extra data
+/// is resent to the next node.
 const NODE_PROCESSING_DELAY: Duration = Duration::from_secs(1);
 
 /// A camera that sends nothing for this long is disconnected. This matches the MediaMTX timeout that `mtxfleet render
 /// mediamtx` sets.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// A camera that has sent no packet for this long is not published to another node. It may have reconnected elsewhere,
-/// and publishing this connection would replace the new one.
+/// A camera that has sent no packet for this long is not published to another node. The camera may have reconnected
+/// elsewhere, and publishing this old connection would replace its new one.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 /// How long the node has to read the remaining packets after the camera disconnects.
@@ -63,7 +64,7 @@ pub(crate) struct Held {
     tasks: JoinSet<Event>,
     /// The time at which the task last woke up.
     now: Mono,
-    /// After the node has failed, the arrival time of the oldest packet that it may not have processed.
+    /// After the camera's node has failed, the arrival time of the oldest packet that the node may not have processed.
     resend_from: Option<Mono>,
     /// The time at which the camera disconnected.
     disconnected_at: Option<Mono>,
@@ -77,9 +78,11 @@ enum Event {
     /// An event from the leg at this index.
     Leg(usize, LegEvent),
     Opened(LegId, NodeId, Result<Connection, OpenError>),
-    /// The owner's connection closed, and probing the node found the path in this state.
+    /// The connection to the camera's current node closed. The value is the state of the camera's path on that node, as
+    /// found by a DESCRIBE request.
     Closed(LegId, PathState),
-    /// A handover connection to the successor is ready. The number counts the earlier failed attempts.
+    /// A connection to the new balancer process is ready for handing over the camera. The number counts the earlier
+    /// failed attempts.
     HandoverReady(HandoverConnection, u32),
     Tick,
 }
@@ -211,7 +214,7 @@ impl Held {
         }
     }
 
-    /// Marks the camera as disconnected, and immediately probes whether its nodes have read everything.
+    /// Marks the camera as disconnected, and immediately asks each of its nodes whether the node has read all packets.
     fn finish(&mut self) {
         self.disconnected_at = Some(self.now);
         self.legs.iter_mut().for_each(Leg::probe_now);

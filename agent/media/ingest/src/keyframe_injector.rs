@@ -26,9 +26,11 @@ pub struct KeyframeInjector {
 }
 
 impl KeyframeInjector {
-    /// Builds a copy of the keyframe to send immediately before the packets in `next`. `replaced` starts with the
-    /// earlier frame that is last in display order. The copy takes that frame's timestamp and picture order count, so
-    /// the following frames are valid even if the stream has B-frames.
+    /// Builds a copy of the keyframe to send immediately before the packets in `next`.
+    ///
+    /// The copy stands in for an earlier frame: of all frames before `next`, the one that is displayed last. `replaced`
+    /// must start with the packets of that frame. The copy gets that frame's timestamp and picture order count, so the
+    /// following frames are valid even if the stream has B-frames.
     pub fn inject_before(&self, replaced: &[u8], next: &[u8]) -> Bytes {
         let [b'$', channel, _, _, _, _, high, low, a, b, c, d, ..] = *next else { return Bytes::new() };
         let following = u32::from_be_bytes([a, b, c, d]);

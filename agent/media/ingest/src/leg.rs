@@ -26,7 +26,8 @@ const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// A node that takes longer than this to read the data sent to it is frozen or too slow.
 const READ_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Replaces `READ_TIMEOUT` while a new node catches up on several seconds of buffered packets.
+/// The timeout that is used instead of `READ_TIMEOUT` while a new node catches up on several seconds of buffered
+/// packets.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The camera is not read while a working node is this far behind. A publisher that sends faster than real time is
@@ -130,8 +131,8 @@ impl Leg {
         self.waited_for(now) >= if self.acknowledged < self.backlog_end { CATCH_UP_TIMEOUT } else { READ_TIMEOUT }
     }
 
-    /// Whether the node is slow to respond but not yet stuck. The fleet may detect a frozen node before this leg times
-    /// out.
+    /// Whether the node is slow to respond but has not timed out yet. The fleet's failure detector may report a frozen
+    /// node before this leg times out.
     pub(crate) fn is_late(&self, now: Mono) -> bool {
         self.waited_for(now) >= PROBE_INTERVAL
     }
@@ -150,7 +151,8 @@ impl Leg {
     fn write(&mut self, cx: &mut Context<'_>, ring: &Ring, now: Mono) -> io::Result<()> {
         loop {
             if self.first.is_empty() && self.next < ring.begin() {
-                // The node has fallen behind the ring, so skip ahead to a keyframe.
+                // The ring buffer has already evicted data that the node has not been sent, so skip ahead to a
+                // keyframe.
                 let StartPoint { at, first } = ring.start(now, Mono::default());
                 self.skipped_bytes += at - self.next;
                 (self.next, self.first) = (at, first);
@@ -159,7 +161,8 @@ impl Leg {
                 (self.pending_probe, self.last_probe_at) = (Some((self.next, now)), now);
                 self.first = self.probe.clone();
             }
-            // Write only one chunk if a keyframe or a probe may have to follow it.
+            // Write only one chunk if an injected keyframe or a `GET_PARAMETER` probe may have to be sent directly
+            // after it.
             let max_pieces = if self.next < ring.begin() || self.is_probe_due(now) { 1 } else { usize::MAX };
             let first = (!self.first.is_empty()).then(|| IoSlice::new(&self.first));
             let pieces = first.into_iter().chain(ring.pieces(self.next)).take(max_pieces);

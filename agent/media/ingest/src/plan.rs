@@ -27,10 +27,11 @@ const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(1);
 /// How long the news of a drain may take to arrive. A node can close a connection for a drain before the balancer knows
 /// of the drain.
 const DRAIN_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
-/// A superseded leg on a node that stays in service is closed after this time. By then, all readers have switched to
-/// the new owner.
+/// How long the old leg stays open after the camera has moved to another node, if the old node stays in service. By
+/// then, all readers have switched to the new owner.
 const SUPERSEDED_LEG_TIMEOUT: Duration = Duration::from_secs(10);
-/// A superseded leg on a draining node is closed after this time if the node has not closed it.
+/// How long the old leg stays open after the camera has moved away from a draining node. Normally the draining node
+/// closes the leg sooner.
 const DRAINING_LEG_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub type LegId = u64;
@@ -101,7 +102,7 @@ pub struct Plan {
     /// Recent failures by node. Entries are kept until the camera has a healthy leg, so that retries rotate through the
     /// nodes.
     failed: BTreeMap<NodeId, Failure>,
-    /// The node that appears to have closed the owner leg deliberately, and when.
+    /// The node that appears to have deliberately closed the camera's newest leg, and when it did so.
     closed_by: Option<(NodeId, Mono)>,
 }
 

@@ -49,13 +49,13 @@ pub struct Status {
     pub lost_bytes: u64,
 }
 
-/// A held camera that is connected but sends no packets.
+/// A camera that is connected to the balancer but sends no packets.
 #[derive(Debug)]
 pub struct SilentCamera {
     pub path: String,
     /// The nodes to which it is published.
     pub nodes: Vec<NodeId>,
-    /// Cancelling it disconnects the camera.
+    /// Cancelling this token disconnects the camera.
     pub supersede: CancellationToken,
 }
 
@@ -81,7 +81,7 @@ pub struct Publishing {
     pub(crate) settings: PublishSettings,
     pub(crate) began: Instant,
     load: Load<NodeId>,
-    /// The connections that are passed to one node instead of being held.
+    /// The connections that are passed straight through to one node. A drain or failure of that node disconnects them.
     pub unprotected: Unprotected,
     /// The held cameras by path.
     cameras: Mutex<BTreeMap<String, Arc<CameraState>>>,
@@ -153,8 +153,8 @@ impl Publishing {
         lock(&self.counters)
     }
 
-    /// Returns the monotonic time, offset so that packets inherited from the previous process can have earlier
-    /// timestamps.
+    /// Returns the monotonic time plus a fixed offset. The offset leaves room for the earlier timestamps of packets
+    /// that were inherited from the previous balancer process.
     pub(crate) fn now(&self) -> Mono {
         Mono(self.began.elapsed() + 2 * RETENTION)
     }

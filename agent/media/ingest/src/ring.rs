@@ -37,7 +37,8 @@ impl Chunk {
     }
 }
 
-/// The start of a frame that is displayed after all earlier frames, which makes it a valid starting point for a node.
+/// The start of a frame that is displayed after all the frames that arrived before it. A new node can start at such a
+/// frame, but not at a B-frame.
 #[derive(Debug, Clone, Copy)]
 struct Frame {
     at: u64,

@@ -71,8 +71,9 @@ pub(crate) async fn serve(
                 return splice(client, node, &[&bytes, &read], Some(fallback)).await;
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                // RTSP over HTTP uses two connections that must reach the same node. They are not counted, because the
-                // first could push the node over its load limit and divert the second.
+                // RTSP over HTTP uses two connections that must reach the same node. Do not count them towards the
+                // node's load. The first could push the node over its load limit, and the second would then go to
+                // another node.
                 node._counted = ConnectionGuard::default();
                 let reason = "it tunnels RTSP to the port for cameras, or the balancer cannot parse its requests";
                 // The POST connection of a tunnel belongs to the same client as its GET connection.

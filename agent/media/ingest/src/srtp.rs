@@ -29,7 +29,8 @@ const PLAIN_PROFILE: &str = "RTP/AVP/TCP";
 const TAG_BYTES: usize = 10;
 const READ_SIZE: usize = 16 * 1024;
 
-/// A track has one SSRC for each of its formats. Packets of further ones are dropped.
+/// The maximum number of SSRCs per track. A track normally has one SSRC for each of its formats. Packets with further
+/// SSRCs are dropped.
 const MAX_SSRCS: usize = 256;
 
 /// Key derivation labels of the encryption keys (RFC 3711, section 4.3). The label of the salt is higher by two.
@@ -42,14 +43,14 @@ fn key_mgmt() -> HeaderName {
 
 /// A SETUP request for SRTP over the RTSP connection.
 pub(crate) struct SecureSetup {
-    /// The same request for plain RTP.
+    /// The same SETUP request, rewritten to ask for plain RTP. It is the one that is sent to the node.
     pub for_node: Request<Vec<u8>>,
     header: String,
     key: MasterKey,
 }
 
 impl SecureSetup {
-    /// Returns `None` for any other request, and for a key that is not supported.
+    /// Parses a SETUP request for SRTP. Returns `None` for any other request, and if the key is not supported.
     pub(crate) fn of(request: &Request<Vec<u8>>) -> Option<Self> {
         let transport = request.text(&headers::TRANSPORT).filter(|_| *request.method() == Method::Setup)?;
         let transport = transport.split(',').next()?.trim().strip_prefix(SECURE_PROFILE)?;
@@ -66,7 +67,8 @@ impl SecureSetup {
         tracks.push(Track::new(interleaved(transport)??, &self.key));
         let mut response = response.clone();
         response.insert_header(headers::TRANSPORT, transport.replacen(PLAIN_PROFILE, SECURE_PROFILE, 1));
-        // The camera requires a key for the reverse direction. The balancer encrypts nothing, so it can name the same key.
+        // The camera requires a key for the reverse direction. The balancer sends it no encrypted packets, so the
+        // response can simply repeat the camera's own key.
         response.insert_header(key_mgmt(), self.header);
         let mut bytes = Vec::new();
         response.write(&mut bytes).ok().map(|()| bytes)
@@ -102,7 +104,8 @@ pub(crate) struct Track {
     channels: (u8, u8),
     rtp: Cipher,
     rtcp: Cipher,
-    /// The master key identifier and the authentication tag.
+    /// The length in bytes of each packet's trailer, which consists of the master key identifier and the authentication
+    /// tag.
     trailer_bytes: usize,
     /// The rollover counter and the highest sequence number of each SSRC.
     positions: BTreeMap<u32, (u32, Option<u16>)>,
@@ -175,7 +178,8 @@ impl std::fmt::Debug for Decrypting {
 }
 
 impl Decrypting {
-    /// `received` was already read from the socket.
+    /// Wraps a camera's socket so that reads return plain RTP. `received` holds the bytes that were already read from
+    /// the socket.
     pub(crate) fn wrap(socket: Socket, tracks: Vec<Track>, received: BytesMut) -> Socket {
         Socket::Right(Box::new(Self { socket, tracks, received, plain: BytesMut::new() }))
     }

@@ -148,8 +148,10 @@ impl Demuxer {
     }
 }
 
-/// MediaMTX starts at the keyframe before the requested time, and gives the frames up to that time a duration of zero.
-/// This spaces them out again at the rate of the first regular frame.
+/// Restores the timing of pre-roll frames.
+///
+/// MediaMTX starts playback at the keyframe before the requested time, and gives the frames up to that time a duration
+/// of zero. This function spaces those frames out again at the rate of the first regular frame.
 fn restore_pre_roll(samples: &mut [MediaSample]) {
     let Some(first) = samples.iter().position(|sample| sample.duration > 0) else { return };
     if !samples[0].keyframe {

@@ -11,8 +11,10 @@ use crate::segment::Cut;
 /// Two one-second fragments of H.264 at 25 fps with B-frames, and AAC audio at 8 kHz.
 pub const TWO_SECONDS: &[u8] = include_bytes!("../tests/data/two-seconds.mp4");
 
-/// Adds the `mtxi` box with which MediaMTX marks a segment file. `run` is repeated to form the run's ID. `dts` and `ntp`
-/// are the segment's start in nanoseconds, since the start of the run and since the Unix epoch.
+/// Adds the `mtxi` box with which MediaMTX marks a segment file.
+///
+/// The byte `run` is repeated to form the ID of the recording run. `dts` is the segment's start in nanoseconds since
+/// the start of the run, and `ntp` is the same instant in nanoseconds since the Unix epoch.
 pub fn as_segment(file: &[u8], run: u8, number: u64, dts: i64, ntp: i64) -> Vec<u8> {
     let fields = [&[0; 4][..], &[run; 16], &number.to_be_bytes(), &dts.to_be_bytes(), &ntp.to_be_bytes()].concat();
     let (mut out, mut user_data) = (Vec::new(), Vec::new());

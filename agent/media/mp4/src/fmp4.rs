@@ -102,7 +102,8 @@ pub struct Parser {
     samples: VecDeque<Sample>,
     /// The file offset of the next box.
     at: u64,
-    /// A segment number and file offset. For that segment, the input jumps to the offset directly after the `moov` box.
+    /// A segment number and a file offset, for a partial download. In that segment, the input skips from the end of the
+    /// `moov` box to this offset.
     resumes_at: Option<(u64, u64)>,
     /// The file offset of the end of the last complete fragment.
     whole: u64,

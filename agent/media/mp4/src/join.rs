@@ -18,20 +18,22 @@ use mtxfleet_wire::UnixMillis;
 use crate::demux::{Demuxer, Init, MediaSample, NANOS};
 use crate::fmp4::Fmp4Error;
 
-/// How far before the end of one piece the next piece should start. It is also the largest clock difference between two
-/// sources that still gives an exact join.
+/// How far before the end of one piece of a recording the next piece should start. It is also the largest clock
+/// difference between two nodes at which the pieces can still be joined exactly.
 pub const OVERLAP: Duration = Duration::from_secs(10);
 
 /// The number of frame hashes that are remembered, which covers twice the [`OVERLAP`] at 100 frames per second.
 const HISTORY_FRAMES: usize = 2_000;
 
-/// The number of consecutive frames that must be equal. A still scene can repeat a single frame byte for byte.
+/// The number of consecutive frames that must be equal in two pieces to join them there. One frame is not enough,
+/// because a still scene can repeat a frame byte for byte.
 const MATCH_FRAMES: usize = 8;
 
 /// The number of frames at the end of a piece that may be damaged, because the camera's connection closed.
 const DAMAGED_FRAMES: usize = 3;
 
-/// The maximum amount of data that is held while looking for the join.
+/// The maximum number of bytes of a piece that are buffered while searching for the frame at which it continues the
+/// previous piece.
 const MAX_PENDING_BYTES: usize = 64 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +44,8 @@ pub enum JoinError {
     CodecChanged,
 }
 
-/// Feed it each piece in order: [`Joiner::begin`], [`Joiner::push`] for each chunk, then [`Joiner::finish`].
+/// Joins the pieces of a recording. For each piece in order, call [`Joiner::begin`], then [`Joiner::push`] for each
+/// chunk, then [`Joiner::finish`].
 #[derive(Debug, Default)]
 pub struct Joiner {
     /// The tracks of the first piece that has a frame. They are the tracks of the output.
@@ -63,9 +66,10 @@ struct Piece {
     requested: i128,
     /// The time from which the piece's samples are dropped, in nanoseconds since the Unix epoch.
     end: Option<i128>,
-    /// For each track of the piece, the output's track. Empty until the piece has a sample.
+    /// For each track of the piece, the index of the matching track in the output. Empty until the piece has a sample.
     tracks: Vec<Option<usize>>,
-    /// The samples that were read before the join was found. Their `track` is already the output's.
+    /// The samples that were read before the joining point was found. Their `track` field already holds the index of
+    /// the output track.
     pending: Vec<MediaSample>,
     /// The nanoseconds to add to the piece's times, once the join has been found.
     shift: Option<i128>,
@@ -144,12 +148,14 @@ impl Joiner {
         Ok(())
     }
 
-    /// Returns the shift that the two sources' clocks suggest, in nanoseconds.
+    /// Returns the offset between the current piece's timeline and the output's timeline according to their clocks, in
+    /// nanoseconds.
     fn shift_by_clock(&self) -> i128 {
         self.piece.demuxer.init().and_then(|init| init.origin).unwrap_or(self.piece.requested) - self.origin
     }
 
-    /// Whether the pending samples reach so far past the end of the output that they must contain the join.
+    /// Whether the pending samples reach so far past the end of the output that they must contain the frame at which
+    /// the piece continues the output.
     fn has_read_enough(&self) -> bool {
         let Some(init) = &self.init else { return false };
         let track = &init.tracks[init.main];
@@ -186,7 +192,8 @@ impl Joiner {
             }
             let end = &mut self.ends[sample.track];
             if sample.track == init.main {
-                // The archive starts with the whole fragment that contains the keyframe.
+                // A piece from the archive starts with the whole fragment that contains the keyframe, so skip the
+                // frames before that keyframe.
                 if end.is_none() && !sample.keyframe {
                     return false;
                 }
@@ -201,8 +208,8 @@ impl Joiner {
         samples
     }
 
-    /// Returns how many of the piece's `frames` to skip, and the shift in nanoseconds. Returns `None` if no frame can
-    /// continue the output.
+    /// Finds where the current piece continues the output. Returns how many of the piece's `frames` to skip, and the
+    /// nanoseconds to add to their times. Returns `None` if no frame can continue the output.
     fn find_join(&self, init: &Init, frames: &[&MediaSample]) -> Option<(usize, i128)> {
         let track = &init.tracks[init.main];
         let end = track.nanos(self.ends[init.main].unwrap_or_default());
@@ -221,13 +228,14 @@ impl Joiner {
             }
         }
 
-        // A piece can end before the output does.
+        // The piece may end before the output does, and then has no new frames.
         let known: HashSet<&u64> = self.history.iter().collect();
         let start = |index: &usize| track.nanos(frames[*index].dts) + by_clock;
         if frames.is_empty() || start(&0) < end && hashes.iter().all(|hash| known.contains(hash)) {
             return None;
         }
-        // Decoding must restart at a keyframe. If the times overlap, repeat a moment rather than lose one.
+        // No frame matches, so decoding must restart at a keyframe. If the times overlap, prefer repeating a few frames
+        // to losing some.
         let keyframes = || (0..frames.len()).filter(|index| frames[*index].keyframe);
         let first = keyframes().rfind(|index| start(index) <= end).or_else(|| keyframes().next())?;
         Some((first, by_clock + (end - start(&first)).max(0)))

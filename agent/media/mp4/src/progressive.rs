@@ -113,17 +113,19 @@ impl<W: Write + Seek> FileWriter<W> {
 /// The index of one track.
 struct Table<'a> {
     entries: &'a [Entry],
-    /// Each sample lasts until the next one, so a gap in the recording shows as a still image.
+    /// The duration of each sample. A sample lasts until the next one, so a gap in the recording shows as a still
+    /// image.
     durations: Vec<u32>,
     /// The duration in the track's ticks.
     ticks: u64,
-    /// The time before the first sample, and the duration, in the movie's ticks.
+    /// `delay` is the time before the track's first sample, and `duration` is the track's duration. Both are in the
+    /// movie's ticks.
     delay: u64,
     duration: u64,
 }
 
 impl<'a> Table<'a> {
-    /// `start` is the time of the movie's first sample, in nanoseconds.
+    /// Builds the index of one track. `start` is the time of the movie's first sample, in nanoseconds.
     fn new(track: &Track, entries: &'a [Entry], start: i128) -> Self {
         let step = |pair: &[Entry]| pair[1].dts.saturating_sub(pair[0].dts).clamp(1, i32::MAX.into()) as u32;
         let durations: Vec<u32> =

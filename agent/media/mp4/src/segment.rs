@@ -146,13 +146,15 @@ impl Index {
         Self::parse(Parser::default(), file)
     }
 
-    /// Indexes one minute on each side of `time`, because a file can hold an hour. If no keyframe precedes `time` in
-    /// that range, it indexes the whole file.
+    /// Indexes one minute on each side of `time`, because a whole file can hold an hour. If no keyframe precedes `time`
+    /// in that range, the whole file is indexed.
     ///
-    /// `head` is the file's header. `written` is the file's modification time on the same clock as `time`. It is needed
-    /// because the frames may use the camera's clock. `time` is clamped to the file's range.
+    /// `head` is the file's header. `written` is the file's modification time, on the same clock as `time`. `written`
+    /// is needed to relate `time` to the frames, whose times may come from the camera's clock. `time` is clamped to the
+    /// file's range.
     ///
     /// # Errors
+    ///
     /// See [`Self::read`].
     pub fn near(file: &mut (impl Read + Seek), head: &[u8], time: UnixMillis, written: UnixMillis) -> io::Result<Self> {
         let parts = parts(file, head.len() as u64)?;

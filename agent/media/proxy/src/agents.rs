@@ -21,10 +21,11 @@ const RETRY_UNRESPONSIVE_EVERY: u32 = 20;
 #[derive(Debug)]
 pub struct Agents {
     client: reqwest::Client,
-    /// The agent URLs from the command line. They always stay in the rotation, because every discovered address may
-    /// become stale.
+    /// The agent URLs from the command line (the seeds). They are always polled in turn with the others, because all
+    /// the addresses that were learned from the fleet may become stale.
     seeds: Vec<String>,
-    /// The API token. It is sent only to seed agents, because discovered addresses are not trusted.
+    /// The API token. It is sent only to the agents named on the command line, because addresses that were learned from
+    /// the fleet are not trusted.
     token: Option<String>,
     /// The URL of the most recently polled agent.
     last: String,
@@ -37,7 +38,8 @@ pub struct Agents {
 
 pub fn client() -> reqwest::ClientBuilder {
     let client = reqwest::Client::builder().no_proxy().pool_idle_timeout(mtxfleet_wire::CLIENT_IDLE_TIMEOUT);
-    // The connect timeout is divided among a host name's addresses, so one dead address does not use it all.
+    // The connect timeout is divided among all addresses of a host name, so that one dead address does not use up the
+    // whole timeout.
     client.connect_timeout(TIMEOUT / 2).timeout(TIMEOUT)
 }
 
@@ -76,13 +78,15 @@ impl Agents {
 
     fn next(&mut self, known: &Fleet) -> String {
         self.poll_count = self.poll_count.wrapping_add(1);
-        // Poll each seed once first, because nodes saved by an earlier run may belong to a different fleet.
+        // Poll each agent from the command line once first. The nodes that were saved before this process started may
+        // belong to a different fleet.
         if let Some(url) = self.seeds.get(self.poll_count.wrapping_sub(1) as usize) {
             return url.clone();
         }
         let mut all: BTreeSet<&String> = known.agents().chain(&self.seeds).collect();
         if all.iter().all(|url| self.unresponsive.contains(*url)) {
-            // No agent is responding, so none can report that an unreachable agent has recovered. Try them all.
+            // No agent is responding, so no agent can report that another one has recovered. Try the agents of all
+            // known nodes.
             all.extend(known.nodes.values().map(|node| &node.agent));
         }
         let (unresponsive, answering): (Vec<&String>, Vec<&String>) =

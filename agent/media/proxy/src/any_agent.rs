@@ -21,9 +21,11 @@ pub(super) async fn serve(listener: TcpListener, nodes: Arc<Nodes>) {
     }
 }
 
-/// Forwards one connection. Unresponsive agents are tried last, and the connection is closed if its agent stops
-/// responding. A frozen machine still accepts connections and keeps them open, and a stream waits only about two
-/// request timeouts for its recording.
+/// Forwards one connection to an agent.
+///
+/// Unresponsive agents are tried last, and the connection is closed if its agent stops responding. This is needed
+/// because a frozen machine still accepts connections and keeps them open, while a stream waits only about two request
+/// timeouts for its recording.
 async fn forward(mut client: TcpStream, mut known: watch::Receiver<Arc<Vec<Node>>>, turn: usize) {
     let mut nodes: Vec<Node> = known.borrow().iter().filter(|node| node.is_alive).cloned().collect();
     let first = turn.checked_rem(nodes.len()).unwrap_or_default();

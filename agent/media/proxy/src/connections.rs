@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Clones share the same connections.
+/// The open client connections of this process. Clones share the same connections.
 #[derive(Debug, Clone)]
 pub(crate) struct Connections {
     tasks: TaskTracker,
@@ -45,8 +45,8 @@ impl Connections {
         self.tasks.len()
     }
 
-    /// Returns a token for each connection, oldest first. Cancelling it closes the connection, and it is cancelled when
-    /// the connection ends.
+    /// Returns a cancellation token for each connection, oldest first. Cancelling a token closes its connection. A
+    /// token is also cancelled when its connection ends.
     pub(crate) fn list(&self) -> Vec<CancellationToken> {
         self.lock().by_id.values().cloned().collect()
     }

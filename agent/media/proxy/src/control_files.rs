@@ -16,14 +16,15 @@ const ANNOUNCEMENT_FILE: &str = "drain-announced";
 #[serde(default)]
 pub struct DrainFile {
     pub reason: String,
-    /// The time limit, which each process counts from when it reads this value.
+    /// The time limit for the drain. Each process counts it from the moment at which it reads this value.
     pub within: Option<Duration>,
     /// Set by `--drain-on-stop`. The supervisor removes such a file when it starts.
     pub until_restart: bool,
 }
 
 impl DrainFile {
-    /// A damaged file still means that the balancer is drained.
+    /// Reads the drain file, or returns `None` if it does not exist. A damaged file still means that the balancer is
+    /// drained.
     pub fn read(dir: &Path) -> Option<Self> {
         let path = dir.join(DRAIN_FILE);
         let parse = || serde_json::from_slice(&std::fs::read(&path).ok()?).ok();
@@ -59,20 +60,22 @@ pub(crate) fn set_announcing(dir: &Path, is_announcing: bool) {
     _ = if is_announcing { std::fs::write(path, []) } else { std::fs::remove_file(path) };
 }
 
-/// A kind of process that announces itself with a shared file lock. The kernel releases the lock however the process
-/// ends.
+/// A kind of balancer process. Each process shows that it is running by holding a shared file lock for its kind. The
+/// kernel releases the lock however the process ends.
 #[derive(Debug, Clone, Copy)]
 pub enum Presence {
     Supervisor,
     Proxy,
-    /// A proxy that has a successor but still has clients.
+    /// A proxy process that a newer process has replaced, but that still has clients.
     RetiredProxy,
 }
 
 impl Presence {
-    /// Announces this process until the returned file is dropped.
+    /// Takes the lock that shows that a process of this kind is running. The lock is held until the returned file is
+    /// dropped.
     ///
     /// # Errors
+    ///
     /// Fails if the lock file cannot be created.
     pub fn announce(self, dir: &Path) -> io::Result<File> {
         let file = self.open(dir)?;

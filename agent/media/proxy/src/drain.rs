@@ -93,7 +93,7 @@ impl Drain {
         }
     }
 
-    /// Follows the drain file. Never returns.
+    /// Starts or cancels the drain as the drain file appears or disappears. Never returns.
     pub(crate) async fn run(&self, clients: &impl Clients) {
         let mut closes = (!self.stage.borrow().accepts_connections()).then(Instant::now);
         let mut deadline: Option<Instant> = None;
@@ -126,7 +126,8 @@ impl Drain {
         }
     }
 
-    /// Never returns, because the supervisor may have started HAProxy just before the drain began.
+    /// Carries out the drain. It keeps running after the clients are gone, because the supervisor may have started
+    /// HAProxy just before the drain began.
     async fn drain(&self, clients: &impl Clients, closes: Instant, deadline: Option<Instant>) {
         if Instant::now() < closes {
             set_announcing(&self.dir, true);

@@ -21,11 +21,11 @@ const DEFAULT_AGENT_CHECK_PORT: u16 = 8790;
 const DOWN_AFTER_POLLS: u32 = 10;
 
 /// A node whose MediaMTX is down is removed after this many consecutive polls do not list it. One poll is not enough,
-/// because a partitioned agent eventually forgets all other nodes.
+/// because the polled agent may be partitioned, and a partitioned agent eventually forgets all other nodes.
 const REMOVE_AFTER_POLLS: u32 = 60;
 
-/// The balancer switches to a different fleet after seed agents report that fleet this many times in a row. A DNS name
-/// may resolve to both fleets for a while.
+/// The balancer switches to a different fleet after the agents named on its command line report that fleet this many
+/// times in a row. It waits because a DNS name may resolve to agents of both fleets for a while.
 const SWITCH_FLEET_AFTER_POLLS: u32 = 10;
 
 /// How long a poll result counts as current.
@@ -49,8 +49,8 @@ pub struct Member {
     /// Whether the node's RTSP server requires TLS. `None` until its agent has polled MediaMTX.
     #[serde(default)]
     pub tls: Option<bool>,
-    /// The TLS endpoints that the node advertises. Like `tls`, the MediaMTX endpoints are unknown until its agent has
-    /// polled MediaMTX.
+    /// The TLS endpoints that the node advertises. As with `tls`, the endpoints of its MediaMTX are unknown until the
+    /// node's agent has polled MediaMTX.
     #[serde(default)]
     pub offers: NodeTls,
     pub agent_check: SocketAddr,
@@ -99,8 +99,10 @@ impl Member {
         self.polls_since_alive < DOWN_AFTER_POLLS
     }
 
-    /// Whether the most recent poll reported the node as alive. The polled agent may itself be partitioned, so one miss
-    /// is tolerated if the node's own agent `is_responding`.
+    /// Whether the most recent poll reported the node as alive.
+    ///
+    /// The agent that was polled may itself be partitioned from the node. One poll without the node is therefore
+    /// tolerated if `is_responding` is true, which means that the node's own agent responds.
     pub const fn was_seen_recently(&self, is_responding: bool) -> bool {
         self.polls_since_alive == 0 || is_responding && self.polls_since_alive == 1
     }
@@ -181,8 +183,8 @@ impl Fleet {
         Self { nodes: [Role::Ingestion, Role::Distribution].into_iter().filter_map(node).collect(), ..Self::default() }
     }
 
-    /// Prepares a loaded fleet for the first polls. The balancer switches to a different fleet only if all seed agents
-    /// report that fleet.
+    /// Prepares a fleet that was loaded from disk for the first polls. The balancer switches to a different fleet only
+    /// if all agents named on its command line report that fleet.
     #[must_use]
     pub fn after_start(self, seed_count: usize) -> Self {
         Self {
@@ -191,8 +193,10 @@ impl Fleet {
         }
     }
 
-    /// Returns whether to accept a response from `agent`, which belongs to the fleet named `cluster`. Only seed agents
-    /// can make the balancer switch fleets. A discovered agent that belongs to a different fleet is removed.
+    /// Returns whether to accept a response from `agent`, which belongs to the fleet named `cluster`.
+    ///
+    /// Only the agents named on the command line (the seeds) can make the balancer switch fleets. Any other agent that
+    /// belongs to a different fleet is removed.
     pub fn accepts_response_from(&mut self, (agent, is_seed): (&str, bool), cluster: &str) -> bool {
         if !self.cluster.is_empty() && self.cluster != cluster {
             if !is_seed {
@@ -218,8 +222,8 @@ impl Fleet {
         &self.cluster
     }
 
-    /// Merges one agent's response. A known node is updated only if the agent currently sees it as alive, because the
-    /// agent's data is otherwise no newer than ours.
+    /// Merges one agent's response. A known node is updated only if that agent currently sees it as alive. Otherwise
+    /// the agent's data about the node is no newer than the balancer's.
     pub fn merge(&mut self, now: Mono, view: &FleetView) {
         self.last_response = Some(now);
         for node in self.nodes.values_mut() {

@@ -1,6 +1,9 @@
-//! Routes a connection on the viewer port. Its first requests are relayed to a node, which authenticates the client and
-//! whose refusals reach the client unchanged. Once the node has described the stream, the viewer is served from the
-//! stream that all viewers share. Workers, and viewers that cannot share, stay connected to that node.
+//! Routes a connection on the viewer port.
+//!
+//! The connection's first requests are relayed to a node. The node authenticates the client, and any refusal reaches
+//! the client unchanged. Once the node has answered DESCRIBE, the viewer is served from the balancer's single copy of
+//! the stream, which all viewers share. Workers, and viewers that cannot use the shared copy, stay connected to that
+//! node.
 
 mod admitted;
 
@@ -73,7 +76,7 @@ struct NodeLink {
     _counted: ConnectionGuard,
 }
 
-/// A viewer's place in a shared stream.
+/// The state that is needed to serve one viewer from a shared stream.
 struct Seat {
     joined: Joined,
     viewer: Viewer,
@@ -83,7 +86,8 @@ struct Seat {
 /// Where a client is served. Its buffer starts with the first request that has not been answered.
 enum Route {
     Shared(Box<Seat>),
-    /// Straight through to one node. A worker has no `fallback`, because it moves between nodes by itself.
+    /// The connection is forwarded straight to one node. `fallback` describes a viewer that a drain would disconnect.
+    /// It is `None` for a worker, because a worker moves between nodes automatically.
     Node {
         node: Box<NodeLink>,
         fallback: Option<Fallback>,
@@ -120,7 +124,8 @@ impl Gate {
         self.serve_requests(Client { socket, read, ends, slot: Slot::default() }).await
     }
 
-    /// A connection is routed again after TEARDOWN, and when it asks for another stream.
+    /// Routes and serves the client's requests. The connection is routed again after TEARDOWN, and when the client asks
+    /// for another stream.
     async fn serve_requests(&self, mut client: Client) -> io::Result<()> {
         loop {
             match timeout(HANDSHAKE_TIMEOUT, self.route(&mut client)).await?? {
@@ -325,7 +330,8 @@ fn describe_for(setup: &Request<Vec<u8>>, target: &Target) -> Request<Vec<u8>> {
     describe
 }
 
-/// Says why bytes that the balancer cannot parse are passed to a node. Returns `None` if a node would not accept them either.
+/// Returns the reason for passing bytes that the balancer cannot parse to a node. Returns `None` if a node would not
+/// accept them either.
 fn unparsed_reason(bytes: &[u8]) -> Option<&'static str> {
     if bytes.starts_with(b"GET /") || bytes.starts_with(b"POST /") {
         return Some("it tunnels RTSP through a WebSocket");

@@ -25,7 +25,7 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// Never returns.
+    /// Serves the health endpoints. Never returns.
     pub(crate) async fn serve(self, listener: TcpListener) {
         let (health, mut requests) = (Arc::new(self), JoinSet::new());
         loop {
@@ -38,8 +38,10 @@ impl Health {
         }
     }
 
-    /// Returns the reason why the balancer should get no new clients. The state of the nodes does not matter, because
-    /// every other balancer would fail its check too.
+    /// Returns the reason why the balancer should get no new clients, if there is one.
+    ///
+    /// The state of the nodes is deliberately ignored. If it counted, all balancers would fail their checks at the same
+    /// time.
     async fn not_ready(&self) -> Option<&'static str> {
         let stage = *self.drain.stage.borrow();
         match stage {

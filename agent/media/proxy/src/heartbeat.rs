@@ -46,7 +46,7 @@ impl<'a> Heartbeat<'a> {
         }
     }
 
-    /// Never returns.
+    /// Sends reports and carries out the agents' requests. Never returns.
     pub(crate) async fn run(&mut self) {
         let mut stage = self.drain.stage.subscribe();
         loop {
@@ -54,7 +54,8 @@ impl<'a> Heartbeat<'a> {
             if let Some(request) = self.report().await {
                 match self.carry_out(&request) {
                     Ok(()) => {
-                        // Confirm the request together with the state that results from it.
+                        // Wait briefly for the request to take effect, so that the next report confirms the request
+                        // together with the resulting state.
                         let has_effect = |stage: &Stage| (*stage != Stage::Serving) == request.drain;
                         _ = timeout(REPORT_INTERVAL, stage.wait_for(has_effect)).await;
                         self.last_request = Some(request.id);

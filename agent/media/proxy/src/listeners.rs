@@ -1,5 +1,5 @@
-//! Creates the proxy's listening sockets, and closes and reopens them for a drain. A closed socket stays bound, so that
-//! it can be handed to a successor like an open one.
+//! Creates the proxy's listening sockets, and closes and reopens them for a drain. A socket that has stopped listening
+//! stays bound, so that it can be handed to a new proxy process like an open one.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener as Listener};
@@ -87,7 +87,8 @@ pub(crate) async fn accept_while_open(
             loop {
                 let (client, peer) = accept(&listener).await;
                 serve(client, peer);
-                // Let a connection that was evicted for this one close its socket first.
+                // Admitting this connection may have evicted another. Yield so that the evicted connection closes its
+                // socket first.
                 tokio::task::yield_now().await;
             }
         };

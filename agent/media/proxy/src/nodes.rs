@@ -38,7 +38,8 @@ pub(super) struct Nodes {
     known: watch::Sender<Arc<Vec<Node>>>,
     cluster: watch::Sender<String>,
     agent_checks: watch::Sender<Vec<(NodeId, SocketAddr)>>,
-    /// The state that agent checks report. A retired process reports none.
+    /// The balancer's state, which is sent to the agents with each agent check. A process that has been replaced by a
+    /// newer one sends none.
     balancer_state: watch::Sender<Option<BalancerState>>,
     /// The time of the last failed connection attempt to each node.
     failed: Mutex<HashMap<SocketAddr, Instant>>,
@@ -224,7 +225,8 @@ impl Nodes {
             None => login,
         }
     }
-    /// Counts an inherited connection whose peer is a node's plain or TLS port.
+    /// Adds a connection that was inherited from the previous process to its node's load. `peer` is the node's plain or
+    /// TLS address.
     pub(super) fn count_connection_to(&self, peer: SocketAddr) -> Option<ConnectionGuard> {
         let has_peer = |node: &&Node| match &node.encryption {
             Encryption::Pinned(tls) if peer == SocketAddr::new(node.rtsp.ip(), tls.port) => true,
@@ -242,8 +244,8 @@ impl Nodes {
         self.send_proxy.then_some(client)
     }
 
-    /// Returns the encryption for the RTSP server at `address`. Fails for an unknown address, unless no known node uses
-    /// a pinned certificate.
+    /// Returns the encryption to use for the RTSP server at `address`. If the address is unknown and any known node
+    /// uses a pinned certificate, this fails.
     pub(super) fn encryption_of(&self, address: Option<SocketAddr>) -> io::Result<Encryption> {
         let known = self.known.borrow();
         match known.iter().find(|node| Some(node.rtsp) == address) {

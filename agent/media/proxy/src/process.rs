@@ -109,12 +109,13 @@ impl Process {
         Self { program, dir: dir.to_owned(), settings, child: None, started: None, has_run: false }
     }
 
-    /// Ensures that a proxy process is running with the current settings. It is needed even without listen
-    /// addresses, because it performs drains. The proxy process outlives its parent.
-    /// Set `has_ports` if HAProxy may still hold the ports, which it
-    /// does until it is reloaded.
+    /// Ensures that a proxy process is running with the current settings.
+    ///
+    /// The process is needed even if there are no RTSP listen addresses, because it performs drains. It outlives its
+    /// parent. Set `has_ports` if HAProxy may still hold the RTSP ports, which it does until it is reloaded.
     ///
     /// # Errors
+    ///
     /// Fails if the process cannot be started, or with [`io::ErrorKind::AddrInUse`] if another program listens on one
     /// of the addresses.
     pub async fn ensure_running(&mut self, has_ports: bool) -> io::Result<()> {
@@ -154,10 +155,13 @@ impl Process {
     }
 }
 
-/// Completes a stop of the supervisor, which must have released its [`Presence`]. With `drain_within`, it drains the
-/// balancer and waits for its processes to exit. Returns whether they have exited.
+/// Finishes stopping `mtxfleet balancer` (the supervisor), which must already have released its [`Presence`].
+///
+/// If `drain_within` is set, this drains the balancer and waits for its processes to exit. Returns whether they have
+/// exited.
 ///
 /// # Errors
+///
 /// Fails if the drain cannot be stored in `dir`.
 pub async fn finish_stop(dir: &Path, drain_within: Option<Duration>) -> io::Result<bool> {
     let earlier = DrainFile::read(dir);
@@ -175,17 +179,20 @@ pub async fn finish_stop(dir: &Path, drain_within: Option<Duration>) -> io::Resu
     };
     let has_exited = tokio::time::timeout(drain_within.unwrap_or(EXIT_TIME), exit).await.is_ok();
     if has_exited {
-        // The proxy has stopped HAProxy, unless the proxy itself was not running.
+        // Normally the proxy process has already stopped HAProxy. Terminate HAProxy here in case the proxy process was
+        // not running.
         haproxy::terminate(dir).await;
     }
     Ok(has_exited)
 }
 
-/// Checks that nothing listens on these addresses. HAProxy uses `SO_REUSEPORT` for seamless reloads, so it would
-/// silently share a port with an unrelated HAProxy. That one would receive half of the clients and would ignore this
-/// fleet's drains.
+/// Checks that nothing listens on these addresses.
+///
+/// HAProxy uses `SO_REUSEPORT` for seamless reloads, so it would silently share a port with an unrelated HAProxy. The
+/// unrelated HAProxy would receive half of the clients and would ignore this fleet's drains.
 ///
 /// # Errors
+///
 /// Fails if one of the addresses is in use.
 pub fn check_ports_free(binds: impl IntoIterator<Item = SocketAddr>) -> io::Result<()> {
     let taken = |bind: &SocketAddr| {

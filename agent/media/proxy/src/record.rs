@@ -1,5 +1,7 @@
-//! Reports the proxy's viewers and cameras to an agent. Nodes cannot work this out themselves, because they see only
-//! one reader per shared stream, and see cameras at the cameras' own addresses.
+//! Reports the proxy's viewers and cameras to an agent.
+//!
+//! Nodes cannot determine these themselves. A node sees only one reader for all viewers of a shared stream, and sees
+//! each camera under the camera's own address instead of the balancer's.
 
 use std::time::Duration;
 

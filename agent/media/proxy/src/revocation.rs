@@ -1,5 +1,8 @@
-//! Disconnects the balancer's cameras and viewers whose access was revoked. The balancer does not know the users, so it asks the
-//! agents in turn. It sends its sessions only to an agent whose revision has changed, and it never sends a password.
+//! Disconnects the balancer's cameras and viewers whose access was revoked.
+//!
+//! The balancer does not know the fleet's users, so it asks the agents in turn. Each agent reports a revision number
+//! that changes when access is revoked, and the balancer sends its session list only after that number has changed. It
+//! never sends a password.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,10 +19,12 @@ const CHECK_PATH: &str = "/v1/revocations/check";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An agent may be down or run an earlier release. One poll tries at most this many.
+/// The maximum number of agents that one poll tries. More than one may be needed, because an agent may be down or run
+/// an earlier release.
 const MAX_AGENTS_PER_POLL: usize = 4;
 
-/// The agent accepts 256 KiB. This leaves room for JSON escapes.
+/// The maximum size of the session list in one request. The agent accepts 256 KiB, so this leaves room for JSON
+/// escapes.
 const MAX_REQUEST_BYTES: usize = 40 * 1024;
 
 /// Approximate size of a session in JSON, without its names.
@@ -29,7 +34,8 @@ pub(super) struct RevocationPoller {
     balancer: String,
     sessions: Sessions,
     agents: AgentClient,
-    /// The revision of each agent when it last checked all sessions.
+    /// The revision number that each agent reported when it last checked all sessions. The number changes when access
+    /// is revoked.
     revisions: HashMap<NodeId, u64>,
 }
 
@@ -38,7 +44,7 @@ impl RevocationPoller {
         Self { balancer: balancer.to_owned(), sessions, agents, revisions: HashMap::new() }
     }
 
-    /// Runs for as long as the process.
+    /// Polls the agents for revoked sessions until the process exits.
     pub(super) async fn run(mut self, nodes: watch::Receiver<Arc<Vec<Node>>>) {
         let mut turn = 0_usize;
         loop {
@@ -97,7 +103,8 @@ impl RevocationPoller {
         {
             return Ok(revoked);
         }
-        // Revocation must not depend on a valid worker token. Without one, each session takes a request and is not counted.
+        // Revocation must work even without a valid worker token. Without one, each session is checked with its own
+        // unauthenticated request.
         let mut revoked = Vec::new();
         for (index, session) in sessions.iter().enumerate() {
             let result: SessionCheckResult = self.agents.get(node, CHECK_PATH, session, REQUEST_TIMEOUT).await?;

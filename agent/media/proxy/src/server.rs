@@ -49,8 +49,8 @@ const METRICS_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a shared stream stays open after its last viewer leaves.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// How long a node may take to open a stream. It can be slow while many viewers authenticate. A frozen node is detected
-/// much sooner, because it does not answer OPTIONS.
+/// How long a node may take to open a stream. A node can be slow while many viewers authenticate. A frozen node is
+/// detected much sooner than this, because it does not answer OPTIONS.
 const LEG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// File descriptors reserved for everything other than client connections.
@@ -59,7 +59,8 @@ const RESERVED_FDS: u64 = 256;
 /// A refused client gets this long to send its first request, so that the 503 can repeat the `CSeq`.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Further refused clients get their 503 immediately, without a `CSeq`.
+/// The maximum number of refused clients whose first request is being waited for. Further refused clients get their 503
+/// immediately, without a `CSeq`.
 const MAX_PENDING_REFUSALS: usize = 64;
 
 struct Server {
@@ -162,7 +163,8 @@ impl Clients for Server {
 
     fn media_clients(&self) -> Vec<MediaClient> {
         let mut sessions = self.gate.sessions.list();
-        // A camera and its viewers leave together, so that those viewers are interrupted only once.
+        // Sort by stream so that a camera and its viewers are disconnected together. Those viewers are then interrupted
+        // only once.
         sessions.sort_by(|(a, _), (b, _)| a.stream.cmp(&b.stream));
         let client = |(session, disconnect): (BalancerSession, _)| {
             let of_viewers = || self.gate.shared.keyframes(&StreamName::new(session.stream.as_str()).ok()?);

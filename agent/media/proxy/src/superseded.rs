@@ -8,9 +8,10 @@ use mtxfleet_wire::StreamView;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// `agents_url` is the URL of the local proxy to the agents. Never returns.
+/// Periodically disconnects the cameras that have reconnected elsewhere. Never returns. `agents_url` is the URL of the
+/// local proxy to the agents.
 pub(crate) async fn disconnect_superseded_cameras(publishing: &Publishing, agents_url: &str) {
-    // Without idle connections, each request reaches the next agent.
+    // Do not keep idle connections, so that each request opens a new one and reaches the next agent.
     let client = crate::agents::client().pool_max_idle_per_host(0).build().unwrap_or_default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -38,7 +38,7 @@ pub(super) struct Access {
 }
 
 impl Access {
-    /// A value that is equal for viewers with the same credentials and query.
+    /// Returns an ID that is equal for viewers with the same credentials and query.
     fn id(&self) -> u64 {
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         HASHER.hash_one((&self.login, &self.query))
@@ -96,7 +96,7 @@ pub(super) struct ViewerGuard {
 }
 
 impl ViewerGuard {
-    /// Also ends the viewer when its access is revoked.
+    /// Ties the viewer to its registration, so that the viewer is also disconnected when its access is revoked.
     pub(super) fn until_revoked(mut self, registration: Registration) -> Self {
         self.expired = registration.revoked.clone();
         let mut streams = self.viewers.lock();
@@ -200,7 +200,8 @@ impl Connector for Upstream {
         Some((access.pass(), access.client.ip()))
     }
 
-    /// A node disconnects a leg whose user is revoked, so a leg may only use the credentials of a current viewer.
+    /// Whether no current viewer uses these credentials. A node disconnects a leg whose user is revoked, so a leg
+    /// should use only the credentials of a current viewer.
     fn is_outdated(&self, pass: &LegCredentials) -> bool {
         let is_unused = |stream: &Stream| stream.viewers.iter().all(|viewer| viewer.access_id != pass.id);
         self.viewers.lock().get(&self.stream).is_some_and(is_unused)

@@ -1,6 +1,8 @@
-//! Hands out the balancer's connection slots. A connection is unauthenticated until a node has accepted its client. Until then it
-//! has one deadline for the whole handshake, and a new connection evicts it when the balancer is full. Viewers cannot take the
-//! slots that are reserved for cameras.
+//! Hands out the balancer's connection slots.
+//!
+//! A connection is unauthenticated until a node has accepted its client. An unauthenticated connection has one deadline
+//! for its whole handshake, and is evicted if a new connection arrives while the balancer is full. Viewers cannot take
+//! the slots that are reserved for cameras.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,7 +12,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-/// Covers TLS, every request up to authentication, and the 10 s that a node may wait for an on-demand stream.
+/// The time that a new connection has to get authenticated. It covers TLS, every request up to authentication, and the
+/// 10 s that a node may wait for an on-demand stream.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One slot in this many is reserved for cameras.
@@ -32,12 +35,13 @@ struct Slots {
     max: usize,
     max_viewers: usize,
     viewers: usize,
-    /// IDs grow, so the lowest is the oldest connection.
+    /// The ID of the next connection. IDs only increase, so the lowest ID belongs to the oldest connection.
     next_id: u64,
     taken: BTreeMap<u64, Entry>,
     /// The unauthenticated connections, indexed by [`ClientKind`].
     unauthenticated: [BTreeSet<u64>; 2],
-    /// The halves of HTTP tunnels, by their `x-sessioncookie`.
+    /// The connections that belong to RTSP-over-HTTP tunnels, keyed by their `x-sessioncookie` header. Each tunnel has
+    /// two connections.
     tunnels: BTreeSet<(String, u64)>,
 }
 
@@ -66,7 +70,8 @@ struct Taken {
 }
 
 impl Admission {
-    /// `has_cameras` says whether the balancer has a port for cameras. Without one, no slots are reserved.
+    /// Creates `max` slots. `has_cameras` says whether the balancer has a port for cameras. If it has none, no slots
+    /// are reserved for cameras.
     pub fn new(max: usize, has_cameras: bool) -> Self {
         let reserved = if has_cameras && max > 1 { max.div_ceil(RESERVED_ONE_IN) } else { 0 };
         Self(Arc::new(Mutex::new(Slots { max, max_viewers: max - reserved, ..Slots::default() })))
@@ -110,7 +115,8 @@ impl Slots {
         self.tunnels.range((cookie.to_owned(), 0)..=(cookie.to_owned(), u64::MAX)).map(|(_, id)| *id)
     }
 
-    /// Marks a connection and the other half of its tunnel.
+    /// Marks a connection as authenticated. If it belongs to an HTTP tunnel, the tunnel's other connection is marked
+    /// too.
     fn authenticate(&mut self, id: u64) {
         let cookie = self.taken.get(&id).and_then(|entry| entry.cookie.as_deref());
         let ids: Vec<u64> = cookie.map_or_else(|| vec![id], |cookie| self.tunnel(cookie).collect());

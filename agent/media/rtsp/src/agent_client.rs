@@ -14,7 +14,8 @@ use serde::de::DeserializeOwned;
 
 use crate::node::{Encryption, Node};
 
-/// A fleet has one agent certificate, or two while its key is replaced.
+/// The maximum number of cached HTTP clients, one for each pinned certificate. A fleet normally has one agent
+/// certificate, or two while its cluster key is being rotated.
 const MAX_CLIENTS: usize = 8;
 
 /// Keeps one HTTP client, with its open connections, for each pinned certificate.
@@ -36,7 +37,9 @@ impl AgentClient {
     /// Posts `body` as JSON with the worker token, and parses the response.
     ///
     /// # Errors
-    /// Fails without a token or the agent's address, and if the agent does not respond within `timeout` or returns an error status.
+    ///
+    /// Fails if there is no token or the agent's address is unknown. Also fails if the agent does not respond within
+    /// `timeout` or returns an error status.
     pub async fn post<T: DeserializeOwned>(
         &self,
         node: &Node,
@@ -55,7 +58,9 @@ impl AgentClient {
     /// Sends a GET request without a token, and parses the response.
     ///
     /// # Errors
-    /// Fails without the agent's address, and if the agent does not respond within `timeout` or returns an error status.
+    ///
+    /// Fails if the agent's address is unknown, or if the agent does not respond within `timeout` or returns an error
+    /// status.
     pub async fn get<T: DeserializeOwned>(
         &self,
         node: &Node,

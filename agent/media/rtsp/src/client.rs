@@ -188,8 +188,8 @@ impl Client {
         Ok(())
     }
 
-    /// Appends a relative control URL to the base as plain text, even after a query. FFmpeg does the same, so servers
-    /// expect it.
+    /// Resolves a control URL. A relative one is appended to the base URL as plain text, even if the base has a query.
+    /// FFmpeg does the same, so servers expect it.
     fn control_url(&self, control: Option<&str>) -> String {
         match control {
             None | Some("" | "*") => self.base_url.clone(),
@@ -238,7 +238,7 @@ impl Client {
         }
     }
 
-    /// `extra` holds complete header lines.
+    /// Formats a request. `extra` holds additional header lines, each complete with its line ending.
     fn format(&mut self, method: &str, url: &str, extra: &str) -> Result<String, ClientError> {
         self.cseq += 1;
         let (cseq, user_agent) = (self.cseq, self.user_agent);

@@ -47,9 +47,11 @@ type Waiting = HashMap<(IpAddr, Vec<u8>), oneshot::Sender<(Socket, BytesMut)>>;
 pub struct Tunnels(Mutex<Waiting>);
 
 impl Tunnels {
-    /// Reads the start of a new connection, of which `buffer` has been read already. The caller must bound the time.
+    /// Reads the start of a new connection to find out whether it is part of a tunnel. `buffer` holds the bytes that
+    /// were already read. The caller must apply a timeout.
     ///
     /// # Errors
+    ///
     /// Fails if the connection closes early, or if it is half of a tunnel whose other half does not arrive.
     pub async fn accept(&self, mut socket: Socket, mut buffer: BytesMut, client: IpAddr) -> io::Result<Accepted> {
         while buffer.len() < 4 {

@@ -12,7 +12,7 @@ const RECONNECT_TIME: Duration = Duration::from_millis(500);
 /// Keyframes that arrive closer together than this belong to a burst, such as a replayed recording.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Clones share the same state.
+/// Tracks one stream's keyframes in order to predict the next. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct KeyframeClock(Arc<Mutex<Keyframes>>);
 

@@ -141,7 +141,8 @@ fn make_room(buffer: &mut BytesMut, size: usize) {
     }
 }
 
-/// Some clients send blank lines or NUL bytes between messages.
+/// Returns the number of padding bytes at the start of `bytes`. Some clients send blank lines or NUL bytes between
+/// messages.
 fn padding_len(bytes: &[u8]) -> usize {
     bytes.iter().take_while(|byte| matches!(byte, b'\r' | b'\n' | b' ' | 0)).count()
 }
@@ -161,7 +162,8 @@ pub fn parse(bytes: &[u8]) -> io::Result<Option<(Message<Vec<u8>>, usize)>> {
     };
     match parsed {
         Ok(parsed) => Ok(Some(parsed)),
-        // The length field limits the size of an interleaved packet.
+        // `MAX_MESSAGE_LEN` does not apply to an interleaved packet, because its 16-bit length field already limits its
+        // size.
         Err(ParseError::Incomplete(_)) if bytes.len() < MAX_MESSAGE_LEN || bytes[0] == b'$' => Ok(None),
         Err(ParseError::Incomplete(_)) => invalid("the RTSP message is larger than 64 KiB"),
         Err(ParseError::Error) => invalid("the data is not an RTSP message"),

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use crate::node_tls::NodeTls;
 use crate::{Socket, threads};
 
-/// A machine that is down does not refuse connections, so only a timeout detects it. Connecting within a site takes
-/// milliseconds.
+/// The timeout for connecting to a node. A machine that is down does not refuse connections, so only a timeout detects
+/// it. Connecting within a site takes milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The kernel still accepts connections for a frozen server, so the TLS handshake needs its own timeout.

@@ -52,7 +52,8 @@ impl KeyLog for Secrets {
     }
 }
 
-/// The TCP connection under rustls. It keeps a copy of an incomplete record, which rustls buffers but does not return.
+/// The TCP connection under rustls. It keeps a copy of any incomplete TLS record, because rustls buffers such a record
+/// but does not give it back for a handover.
 #[derive(Debug)]
 pub(crate) struct Transport {
     tcp: TcpStream,
@@ -75,7 +76,7 @@ impl NodeTls {
         Ok(Self::Resumed(Box::new(RecordLayer::new(tcp, snapshot)?)))
     }
 
-    /// Only TLS 1.3 connections can be handed over.
+    /// Whether the connection can be handed over to another process. That is possible only with TLS 1.3.
     pub(crate) fn can_hand_over(&self) -> bool {
         match self {
             Self::Rustls(_, secrets) => secrets.client.get().is_some(),

@@ -95,7 +95,7 @@ impl Description {
         out
     }
 
-    /// Replaces or adds the `fmtp` attribute of one format. `format` counts as in [`Self::formats`].
+    /// Replaces or adds the `fmtp` attribute of one format. `format` is its position in [`Self::formats`].
     pub fn set_fmtp(&mut self, format: usize, fmtp: String) {
         let Some((media, payload_type)) = self.formats().nth(format).map(|(media, found)| (media, found.payload_type))
         else {
@@ -145,8 +145,11 @@ impl Format {
         Some((parts.next()?.to_ascii_lowercase(), parts.next()?.parse().ok()?))
     }
 
-    /// Describes what a decoder is configured with, in a form that does not depend on how a server writes it. Audio
-    /// frames do not carry their channel count (RFC 8866, section 6.6) or their AAC `config` (RFC 3640, section 4.1).
+    /// Returns a string that describes how a decoder must be configured for this format, independently of how a server
+    /// writes the SDP.
+    ///
+    /// It includes the channel count (RFC 8866, section 6.6) and the AAC `config` (RFC 3640, section 4.1), because
+    /// audio frames do not carry them.
     pub fn signature(&self, media_kind: &str) -> String {
         let (encoding, clock_rate) = self.encoding().unwrap_or_else(|| ("unknown".to_owned(), 0));
         let signature = format!("{media_kind} {encoding} at {clock_rate} Hz");

@@ -9,7 +9,7 @@ use mtxfleet_wire::BalancerSession;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Cheap to clone.
+/// The list of authenticated cameras and viewers. It is cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions(Arc<Mutex<Registry>>);
 
@@ -22,9 +22,10 @@ struct Registry {
 /// What a node checked when it accepted a client.
 #[derive(Debug, Clone)]
 pub struct SessionInfo {
-    /// The user name that was sent to the node, which may be that of a ticket. Empty for an anonymous client.
+    /// The user name that was sent to the node. It may be the user name of a ticket, which the balancer sends in place
+    /// of the client's password. Empty for an anonymous client.
     pub user: String,
-    /// The client's address, if the nodes are told it.
+    /// The client's address, if the balancer passes client addresses on to the nodes.
     pub address: Option<SocketAddr>,
     pub publishes: bool,
     pub stream: String,

@@ -29,7 +29,8 @@ const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node sends these headers only in response to a SETUP or PLAY that it accepted.
 const ACCEPTANCE_HEADERS: [&[u8]; 2] = [b"\r\nTransport: ", b"\r\nRTP-Info: "];
 
-/// How much of the start of each direction is searched for those headers and for the cookie of an HTTP tunnel.
+/// The number of bytes at the start of each direction that are searched for `ACCEPTANCE_HEADERS` and for the cookie of
+/// an HTTP tunnel.
 const MAX_INSPECTED_BYTES: usize = 64 * 1024;
 
 /// The pending bytes for the node and for the client, the TLS state of the connection to the node, and why the client is
@@ -48,9 +49,11 @@ pub struct Splice {
 }
 
 impl Splice {
-    /// Like [`Self::run`], for a client that may not be authenticated yet. The slot is marked when the node accepts the client.
+    /// Like [`Self::run`], for a client that may not be authenticated yet. When the node accepts the client, `slot` is
+    /// marked as authenticated.
     ///
     /// # Errors
+    ///
     /// Fails if either connection breaks.
     pub async fn run_in(
         mut self,

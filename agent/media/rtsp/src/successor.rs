@@ -32,8 +32,8 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// The peer process normally responds within a millisecond. The client connection is paused during its handover, so
-/// this must be short.
+/// The timeout for each response from the other process, which normally responds within a millisecond. The client
+/// connection is paused during its handover, so this must be short.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The delay before a connection's first handover attempt. It doubles with each retry.
@@ -81,8 +81,10 @@ impl Successor {
         Self { socket: Arc::new(socket), ..Self::default() }
     }
 
-    /// Waits for a successor to start and for this connection's stagger slot, then connects to the successor. `tries`
-    /// is the number of earlier failed handovers of this connection, and sets the backoff.
+    /// Waits for a new process to start, and then connects to it. Each connection waits for a different short delay, so
+    /// that the handovers do not all start together.
+    ///
+    /// `tries` is the number of earlier failed handovers of this connection, and sets the backoff.
     pub async fn connect(&self, kind: &HandoverKind, mut tries: u32) -> HandoverConnection {
         // This future is polled for every packet. A child token avoids contending with other connections for the parent
         // token's lock.

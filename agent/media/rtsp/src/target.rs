@@ -9,13 +9,15 @@ const TRACK_PREFIX: &str = "/trackID=";
 pub struct Target {
     /// The stream's path, without surrounding slashes.
     pub path: String,
-    /// The query as the viewer was given it, without anything that the viewer appended for SETUP or PLAY.
+    /// The query of the stream's URL, without the control suffix that the viewer appended for SETUP or PLAY.
     pub query: String,
     /// The text after `trackID=`, if a SETUP request has any.
     pub track: Option<String>,
 }
 
 impl Target {
+    /// Parses the URL of a request.
+    ///
     /// Clients append the control URL to `Content-Base` in one of two ways. FFmpeg appends it to the whole URL, which
     /// gives `/cam1?token=x/trackID=0`. GStreamer appends it to the path, which gives `/cam1/trackID=0?token=x`.
     pub fn of(request: &Request<Vec<u8>>) -> Self {

@@ -1,8 +1,11 @@
-//! Replaces a client's password with a ticket before a request goes to a node. The node's agent verifies the password once and
-//! caches the result, and MediaMTX verifies the ticket without Argon2. MediaMTX still decides on the path, action and address.
+//! Replaces a client's password with a ticket before a request goes to a node. A ticket is a credential that MediaMTX
+//! can verify without the slow Argon2 hash.
 //!
-//! The client's own credentials are sent whenever there is no ticket: the balancer has no worker token, or the agent is down, runs
-//! an earlier release or does not know the user.
+//! The node's agent verifies the password once, caches the result and returns the ticket. MediaMTX still decides
+//! whether the path, action and address are allowed.
+//!
+//! The client's own credentials are sent whenever there is no ticket. That happens if the balancer has no worker token,
+//! or if the agent is down, runs an earlier release or does not know the user.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -19,14 +22,17 @@ use tokio::time::{Instant, timeout};
 use crate::node::{Encryption, Node};
 use crate::{AgentClient, parse_basic_auth};
 
-/// Connections that open together share one request to the agent. The agent has the long-lived cache.
+/// How long the balancer caches a ticket. It only needs to let connections that open together share one request,
+/// because the agent has the long-lived cache.
 const CACHE_TTL: Duration = Duration::from_secs(2);
 const MAX_CACHED: usize = 1024;
 
-/// Includes the wait for a permit.
+/// The timeout for requesting a ticket from an agent. It includes the time spent waiting because
+/// `MAX_CONCURRENT_REQUESTS` requests are already running.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A flood of wrong passwords must not use up the connections that the agents' HTTP API accepts.
+/// The maximum number of concurrent ticket requests. A flood of wrong passwords must not use up the connections that
+/// the agents' HTTP API accepts.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 type Lookup = Arc<OnceCell<Option<BasicCredentials>>>;
@@ -53,7 +59,7 @@ impl Tickets {
     /// Returns the user name and password to send to `node` for a client that presented `login`.
     pub async fn credentials(&self, node: &Node, login: (String, String)) -> (String, String) {
         let own = BasicCredentials { user: login.0, password: login.1 };
-        // The password must not travel in clear to the agent of a node that receives it encrypted.
+        // If the node's RTSP connection is encrypted, do not send the password to its agent unencrypted.
         let agent_is_plain = node.agent.as_ref().is_none_or(|(_, encryption)| *encryption == Encryption::Plain);
         if !node.is_responding || !self.agents.has_token() || agent_is_plain && node.encryption != Encryption::Plain {
             return (own.user, own.password);

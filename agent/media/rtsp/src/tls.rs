@@ -41,7 +41,8 @@ pub struct Tls {
     connector: TlsConnector,
     /// The file that the trusted CA certificates came from, if any.
     authorities: Option<PathBuf>,
-    /// The name that every server certificate must have. Nodes are reached by address but share the stable URL's name.
+    /// The name that every server certificate must contain. Workers connect to nodes by address, but all nodes present
+    /// a certificate for the host name of the stable URL.
     name: ServerName<'static>,
 }
 

@@ -17,10 +17,11 @@ pub fn can_export(socket: &Socket) -> bool {
     }
 }
 
-/// Returns a duplicate of the file descriptor, and the TLS state if there is one. The socket stays usable, but using it
-/// makes the TLS state obsolete.
+/// Returns a duplicate of the file descriptor, and the TLS state if there is one. The original socket stays usable, but
+/// any further read or write on it makes the returned TLS state obsolete.
 ///
 /// # Errors
+///
 /// Fails unless [`can_export`] is true.
 pub fn export(socket: &mut Socket) -> io::Result<(OwnedFd, Option<TlsSnapshot>)> {
     let snapshot = match socket {

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ConnectionGuard, Load};
 
-/// Limits on what is reported, because clients choose the paths.
+/// The maximum length of a reported path, and the maximum number of reported entries. Limits are needed because clients
+/// choose the paths.
 const MAX_PATH_CHARS: usize = 256;
 const MAX_ENTRIES: usize = 200;
 

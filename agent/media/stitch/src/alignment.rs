@@ -1,12 +1,13 @@
-//! Finds the position of a new leg in the output by matching the units that both contain.
+//! Finds the position of a new leg in the output by matching the access units that both contain.
 //!
-//! Two relays of one source pass sequence numbers and timestamps through unchanged, so one unit with equal numbers,
-//! timestamp and content proves the position. The numbering differs if a camera is pulled twice or a relay splits
-//! packets. In that case the proof is a run of equal, equally spaced content hashes that allows only one offset.
+//! Two nodes that relay the same source pass its sequence numbers and timestamps through unchanged. One unit with equal
+//! sequence numbers, timestamp and content then proves the position. The numbering differs if a camera is pulled twice
+//! or a node splits packets. In that case the proof is a series of equal, equally spaced content hashes that fits at
+//! only one offset.
 //!
-//! A still scene repeats frames byte for byte, singly or in a cycle (`frame_num` wraps), and the leg's true position
-//! may not be in the output yet. Therefore only units with unique content support an offset, while any unit can refute
-//! it.
+//! A still scene repeats frames byte for byte, singly or in a cycle (`frame_num` wraps). The leg's true position may
+//! also not be in the output yet. Therefore only units with unique content count as evidence for an offset, while any
+//! unit can rule an offset out.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -42,7 +43,8 @@ impl Offsets {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Search {
     Proven(Offsets),
-    /// Exactly one offset fits, but the evidence is weak. The search should continue while time remains.
+    /// Exactly one offset between the leg and the output fits, but the evidence for it is weak. The search should
+    /// continue while time remains.
     Likely(Offsets),
     /// Several offsets fit, or the only one that fits has too little evidence.
     Ambiguous,
@@ -79,8 +81,10 @@ pub(crate) fn search(output: &[UnitSummary], leg: &[UnitSummary], max_skew: Dura
     }
 }
 
-/// Returns whether `leg` matches `output` when shifted by `offsets`, which are taken from another leg. This detects a
-/// second relay of a camera that was pulled again, and works even if the content is repetitive, such as silent audio.
+/// Returns whether `leg` matches `output` when shifted by `offsets`, which are taken from another leg.
+///
+/// This detects two legs that share the same new numbering, as happens after a camera was pulled again. It works even
+/// if the content is repetitive, such as silent audio.
 pub(crate) fn shares_numbers(
     output: &[UnitSummary],
     leg: &[UnitSummary],
@@ -120,8 +124,8 @@ fn same_packets(
 struct Candidate {
     /// The number of matching units.
     run: usize,
-    /// The number of matching units whose content occurs once in the output and once on the leg. `bytes` is their total
-    /// size.
+    /// `unique` is the number of matching units whose content occurs only once in the output and only once on the leg.
+    /// `bytes` is their total size.
     unique: usize,
     bytes: usize,
     /// True if the last unit of the output is one of the matching units.

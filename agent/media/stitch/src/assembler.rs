@@ -10,12 +10,12 @@ use mtxfleet_codec::{Codec, Keyframe, NalKind, RtpPacket, UnitStart};
 
 use crate::types::StitchConfig;
 
-/// The bytes charged for a buffered packet in addition to its payload: the `RtpPacket` and the allocation behind
-/// `Bytes`.
+/// The bytes that a buffered packet counts against the memory limit, in addition to its payload. This covers the
+/// `RtpPacket` and the allocation behind `Bytes`.
 const PACKET_OVERHEAD: usize = 96;
 
-/// A packet fewer than this many sequence numbers behind is a duplicate, not a restart. TCP does not reorder, but a
-/// server may resend packets.
+/// A packet whose sequence number is less than this far behind the previous one is treated as a duplicate, and not as a
+/// restart of the numbering. TCP does not reorder packets, but a server may resend them.
 const STALE_WINDOW: i16 = 64;
 
 /// After this many consecutive single-packet units without a marker bit (as in G.711 and Opus), every packet of a
@@ -28,7 +28,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A unit whose end cannot be recognized is emitted at this age, even if packets keep arriving.
 const MAX_UNIT_AGE: Duration = Duration::from_secs(2);
 
-/// After this many sequence gaps on one leg, the camera is assumed to cause them, so every leg has the same gaps.
+/// After this many sequence number gaps on one leg, the gaps are assumed to come from the camera. Every other leg would
+/// then have the same gaps.
 const HABITUAL_GAPS: u32 = 4;
 
 /// What the legs of a track have learned about how the sender packetizes access units.
@@ -38,7 +39,8 @@ pub(crate) struct PacketizationHints {
     /// Bit sets of the NAL unit types that have started complete units: index 0 for non-keyframes, index 1 for
     /// keyframes. After a gap, a unit that starts with any other type has lost its first packets.
     starts: [u64; 2],
-    /// Like `starts`, but for the first unit of a leg, whose start is uncertain. Used only while `starts` is empty.
+    /// Like `starts`, but recorded from the first unit of a leg, which may have lost its first packets. It is used only
+    /// while `starts` is empty.
     first_starts: [u64; 2],
     /// True if a [`Codec::Other`] track has had multi-packet units (MJPEG, metadata). Such payloads do not show whether
     /// a packet starts a unit.
@@ -69,7 +71,8 @@ pub(crate) enum UnitEnd {
 pub(crate) struct JoinContext {
     /// The extended sequence number and timestamp near which the packet's values are unwrapped.
     pub(crate) near: Option<(i64, i64)>,
-    /// True if the leg has been open for longer than a unit takes to arrive, so the packet must start a unit.
+    /// True if the leg had been open for longer than one unit takes to arrive before its first packet came. That packet
+    /// must then be the start of a unit.
     pub(crate) waited: bool,
 }
 
@@ -146,7 +149,8 @@ pub(crate) struct Assembler {
     ended_in_slice: bool,
     typical_packets: usize,
     lone_packets: u32,
-    /// The open unit is the one in which the leg started, so its first packets may have been sent earlier.
+    /// True if the leg joined the stream during the unit that is being assembled. The unit's first packets may then
+    /// have been sent before the leg opened.
     may_lack_start: bool,
     gaps: u32,
 }
@@ -213,7 +217,8 @@ impl Assembler {
                 Codec::Other if joining.begins(seq, time) => UnitStart::Sure,
                 _ => self.codec.unit_start(&packet.payload),
             };
-            // The first unit of an unknown codec is probably complete, and no other leg has it.
+            // With an unknown codec, assume that the first unit is complete if no other leg exists that could supply
+            // it. It probably is.
             self.may_lack_start = self.codec != Codec::Other || joining.near.is_some();
             self.begin(now, seq, time, packet, start);
             return self.end_with_packet(now, hints, &mut whole);
@@ -261,7 +266,8 @@ impl Assembler {
                 if step <= 0 {
                     self.whole_until = None;
                 }
-                // With the old timestamp it is the tail of a unit whose middle is missing.
+                // If the packet has the same timestamp as the one before the gap, it is the tail of a unit whose middle
+                // is missing.
                 let start = if time == last_time { UnitStart::No } else { self.codec.unit_start(&packet.payload) };
                 self.begin(now, seq, time, packet, start);
             }
@@ -269,17 +275,19 @@ impl Assembler {
         self.end_with_packet(now, hints, &mut whole);
     }
 
-    /// Whether `packet`, which has the timestamp of the unit that just ended, continues that unit.
+    /// Whether the sender set the marker bit too early, so that `packet` continues the unit that just ended. `packet`
+    /// has the same timestamp as that unit.
     ///
-    /// It starts a new unit if it starts a picture, which happens when the sender's clock stands still or steps back.
-    /// With other codecs the marker is always trusted, because metadata tracks often have a constant timestamp.
+    /// A packet that starts a picture begins a new unit instead. That happens when the sender's clock stands still or
+    /// steps back. For codecs other than H.264 and H.265, the marker is always trusted, because metadata tracks often
+    /// have a constant timestamp.
     fn was_marked_early(&self, packet: &RtpPacket) -> bool {
         let starts_picture = self.ended_in_slice && self.codec.unit_start(&packet.payload) != UnitStart::No;
         self.codec != Codec::Other && !starts_picture
     }
 
-    /// Emits the open unit if neither a marker nor a new timestamp can be expected to end it. The leg received its most
-    /// recent packet at `last_packet`.
+    /// Emits the unit that is being assembled if neither a marker bit nor a new timestamp can be expected to end it.
+    /// `last_packet` is the time at which the leg received its most recent packet.
     pub(crate) fn flush_overdue(
         &mut self,
         now: Duration,
@@ -293,7 +301,8 @@ impl Assembler {
         let expects_marker = hints.has_markers && hints.end == UnitEnd::Marker;
         let may_flush = match self.codec {
             Codec::Other => self.transparent || !expects_marker,
-            // An incomplete frame stays back where possible, because a recording may supply the complete one.
+            // Avoid emitting an incomplete video frame where possible, because a recording may supply the complete
+            // frame.
             Codec::H264 | Codec::H265 => self.transparent && !expects_marker,
         };
         if is_overdue && may_flush {

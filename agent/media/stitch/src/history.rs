@@ -18,8 +18,8 @@ pub(crate) struct History {
     /// entry has a hash only if the hash was already computed.
     packets: VecDeque<Arc<Vec<RtpPacket>>>,
     retained_bytes: usize,
-    /// The index of the last unit taken from a leg with its own numbering. Another leg's sequence numbers are
-    /// comparable with the output's only after that leg has matched this unit or a later one.
+    /// The index of the last unit that came from a leg with its own sequence numbering. Another leg's sequence numbers
+    /// can be compared with the output's only after that other leg has matched this unit or a later one.
     renumbered: Option<u64>,
     capacity: usize,
     retained: Duration,
@@ -64,7 +64,8 @@ impl History {
         self.packets.push_back(packets);
         self.retained_bytes += emitted.len;
         while let Some(oldest) = self.entries.get(self.entries.len() - self.packets.len()) {
-            // The age is relative to the newest unit, so that unit never expires. A leg opened later may start with it.
+            // Age is measured from the newest unit, so the newest unit never expires. It must be kept, because a leg
+            // that opens later may start with it.
             let old = emitted.received.saturating_sub(oldest.received) > self.retained;
             if !old && self.retained_bytes <= self.max_retained_bytes && self.packets.len() <= self.capacity {
                 break;
@@ -105,8 +106,10 @@ impl History {
         self.entries.clear();
     }
 
-    /// Returns the index of the newest unit after index `after` that satisfies `is`. `None` searches all units. The
-    /// position directly after `after` is checked first, because a leg without loss matches there.
+    /// Returns the index of the newest unit after index `after` for which the predicate `is` returns true. If `after`
+    /// is `None`, all units are searched.
+    ///
+    /// The position directly after `after` is checked first, because a leg without loss matches there.
     pub(crate) fn find(&self, after: Option<u64>, is: impl Fn(u64, &UnitSummary) -> bool) -> Option<u64> {
         let start = after.map_or(0, |index| index + 1);
         let is = |index: u64| self.get(index).is_some_and(|entry| is(index, entry));

@@ -34,11 +34,11 @@ pub(crate) struct LegTrack {
     /// Complete units in decode order that, as far as alignment shows, have not been emitted yet.
     pub(crate) queue: VecDeque<Unit>,
     queue_cost: usize,
-    /// The history index of the newest emitted unit that this leg delivered. The front of the queue is the leg's next
-    /// unit.
+    /// The history index of the newest emitted unit that this leg has also delivered. The front of `queue` is the unit
+    /// that follows it on this leg.
     pub(crate) met: Option<u64>,
-    /// The newest history index at the time this leg was aligned against units queued on other legs. Set only if those
-    /// legs' sequence numbers were comparable with the output's.
+    /// The newest history index at the time when this leg was aligned against units that were queued on other legs. It
+    /// is set only if the sequence numbers of those legs could be compared with the output's.
     pub(crate) placed: Option<u64>,
     /// The arrival time of the first unit that is waiting for alignment.
     pub(crate) searching_since: Option<Duration>,
@@ -117,7 +117,8 @@ impl LegTrack {
         self.clear();
     }
 
-    /// Restarts alignment. Called when the output that this leg was compared with has ended.
+    /// Restarts the search for this leg's position in the output. Called when the output has switched to another leg
+    /// without proof, so that the earlier output is no longer a valid reference.
     pub(crate) fn search_again(&mut self) {
         self.place = LegState::Searching;
         self.searching_since = None;
@@ -148,8 +149,8 @@ impl LegTrack {
         self.drop_emitted(history, self.queue.len(), counters);
     }
 
-    /// Looks up the last `newest` queued units in the history. If one was already emitted, drops it and all units
-    /// before it, and records the match.
+    /// Looks up the newest queued units in the history of emitted units. `newest` is the number of units to look up. If
+    /// one of them was already emitted, this drops it and all units before it, and records the match.
     pub(crate) fn drop_emitted(&mut self, history: &History, newest: usize, counters: &mut Counters) {
         let oldest = self.queue.len().saturating_sub(newest);
         self.take_hashes(oldest);
@@ -231,7 +232,8 @@ impl LegTrack {
     /// Returns whether the front of the queue directly follows the last emitted unit.
     #[inline]
     pub(crate) fn continues_from(&self, history: &History) -> bool {
-        // A damaged unit waits like one that follows a gap, because another leg may have it complete.
+        // A damaged unit does not count as the direct successor. It waits like a unit that follows a gap, because
+        // another leg may have a complete copy.
         let Some((front, offsets)) = self.front().filter(|(front, _)| !front.damaged) else { return false };
         if front.gap == Gap::None && self.met.is_some() && self.met == history.next_index().checked_sub(1) {
             return true;
@@ -255,8 +257,8 @@ impl LegTrack {
         }
     }
 
-    /// Returns whether the front of the queue is no newer than the last emitted unit. Both the sequence numbers and the
-    /// timestamp must agree, because dropping a unit by mistake would be an unreported loss.
+    /// Returns whether the front of the queue is no newer than the last emitted unit. Both its sequence numbers and its
+    /// timestamp must indicate that, because dropping a new unit by mistake would be an unreported loss.
     pub(crate) fn front_is_late(&self, history: &History) -> bool {
         let (Some((front, offsets)), Some(last)) = (self.front(), history.last()) else { return false };
         front.gap != Gap::Restart

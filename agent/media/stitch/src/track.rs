@@ -68,7 +68,7 @@ impl Track {
         }
     }
 
-    /// Emits units that have waited too long for their end, and applies the other time rules.
+    /// Emits the units that have waited too long for their last packet, and applies the track's other timeouts.
     pub(crate) fn tick(&mut self, now: Duration, sink: &mut Sink) {
         // `on_units` may remove closed legs, so the length is checked on each pass.
         let mut at = 0;
@@ -82,8 +82,8 @@ impl Track {
         self.advance(now, sink);
     }
 
-    /// Returns the context for a leg's first packet. The packet is unwrapped near the end of the output or, if nothing
-    /// was emitted yet, near another leg's last packet.
+    /// Returns the context for a leg's first packet. The packet's sequence number and timestamp are extended to the
+    /// values nearest to the end of the output. If nothing was emitted yet, another leg's last packet is the reference.
     fn joining(&self, at: usize, now: Duration) -> JoinContext {
         let near = match self.history.last() {
             Some(last) => Some((last.last_seq, last.time)),
@@ -117,7 +117,8 @@ impl Track {
         if leg.covers() {
             return true;
         }
-        // An idle track counts as covered: this leg has nothing queued, and no leg is receiving packets.
+        // If a track is idle, the leg counts as able to take it over. A track is idle if this leg has nothing queued
+        // and no leg is receiving packets.
         let may_be_cold = self.limits.transparent && leg.assembler.last().is_none() && self.history.last().is_some();
         let limit = self.limits.silent_track * if may_be_cold { COLD_LEG_FACTOR } else { 1 };
         let silent = |leg: &LegTrack| now.saturating_sub(leg.last_active) >= limit;
@@ -178,8 +179,8 @@ impl Track {
             let gap = Discontinuity { track: self.id, after, before: time, lost_packets, kind };
             sink.outputs.push_back(Output::Discontinuity(gap));
         }
-        // Without a gap, the output's sequence numbers continue and the leg's offset is recomputed from them. If only
-        // one leg remains, its numbering defines the output's.
+        // If no gap precedes this unit, the output's sequence numbers continue, and the leg's offset is recomputed from
+        // them. If only one leg remains, the output adopts that leg's numbering.
         let first_seq = match (break_before, expected_seq) {
             (None, Some(expected)) => expected,
             _ => unit.first_seq + offsets.seq,
@@ -227,8 +228,8 @@ impl Track {
         }
     }
 
-    /// Tries to align a searching leg against the output and the units queued on aligned legs. Applies a proven
-    /// alignment, and returns the search result in every case.
+    /// Tries to find the position of the unaligned leg at index `at`, by comparing it with the output and with the
+    /// units queued on aligned legs. A proven alignment is applied. The search result is returned in every case.
     fn search(&mut self, at: usize, sink: &mut Sink) -> Search {
         let Some(oldest) = self.legs[at].queue.front().map(|unit| unit.received) else { return Search::Nothing };
         let codec = self.config.codec;
@@ -256,8 +257,11 @@ impl Track {
         found
     }
 
-    /// For each other aligned leg, returns the offsets that leg `at` would have if both shared one numbering. The two
-    /// legs may have been unwrapped to different multiples of 2^16 (sequence numbers) and 2^32 (timestamps).
+    /// For each other aligned leg, returns the offsets that the leg at index `at` would have if both legs used the same
+    /// numbering.
+    ///
+    /// These can differ from the other leg's own offsets by multiples of 2^16 (sequence numbers) and 2^32 (timestamps),
+    /// because each leg unwraps its numbers separately.
     fn numbered_as_another(&self, at: usize) -> Vec<Offsets> {
         let Some((seq, time)) = self.legs[at].assembler.last() else { return Vec::new() };
         let whole_turns = |from: i64, to: i64, turn: i64| (to - from + turn / 2).div_euclid(turn) * turn;
@@ -273,8 +277,8 @@ impl Track {
         same.filter(|offsets| *offsets != Offsets::SAME).collect()
     }
 
-    /// Adopts a leg that has units but no proven alignment, once the other legs have stopped or `alignment_wait` has
-    /// expired.
+    /// Starts using a leg that has units but no proven alignment. This happens once the other legs have stopped or
+    /// `alignment_wait` has expired.
     fn adopt(&mut self, now: Duration, sink: &mut Sink) -> bool {
         for at in 0..self.legs.len() {
             let leg = &self.legs[at];
@@ -313,9 +317,11 @@ impl Track {
         self.switch_without_proof(at, now, others_ended, over, sink)
     }
 
-    /// Returns whether the numbering of a leg's first unit plausibly continues the output. The sequence number must be
-    /// ahead by no more than the elapsed time allows, and the timestamp must agree with the clock. With random initial
-    /// values (RFC 3550 section 5.1), both hold by chance for one in several million legs.
+    /// Returns whether the numbering of a leg's first unit plausibly continues the output.
+    ///
+    /// The sequence number must be ahead by no more than the elapsed time allows, and the timestamp must agree with the
+    /// elapsed time. An unrelated leg has random initial values (RFC 3550 section 5.1), and passes both checks by
+    /// chance only once in several million.
     fn continues_numbers(&self, at: usize) -> bool {
         let (Some(front), Some(last)) = (self.legs[at].queue.front(), self.history.last()) else { return false };
         // The timestamp of a metadata track may never change, which leaves only the sequence numbers to compare.
@@ -341,8 +347,9 @@ impl Track {
 
     /// Returns whether `ticks` is a plausible interval between consecutive frames.
     ///
-    /// Consecutive sequence numbers do not prove that no frame is missing. A held camera has the same timestamps on
-    /// every node, but its sequence numbers differ slightly if nodes split its packets.
+    /// This check is needed because consecutive sequence numbers do not prove that no frame is missing. A camera that
+    /// publishes through the balancer has the same timestamps on every node, but its sequence numbers differ slightly
+    /// if nodes split its packets.
     fn is_one_step(&self, ticks: i64) -> bool {
         let pairs = self.history.iter().zip(self.history.iter().skip(1)).filter(|(_, next)| next.contiguous);
         let longest = pairs.map(|(unit, next)| (next.time - unit.time).abs()).max();
@@ -379,7 +386,8 @@ impl Track {
             return false;
         };
         let since = if others_ended { end } else { now };
-        // The next keyframe may be far away or unrecognizable, and a viewer of MediaMTX would not have to wait for it.
+        // In transparent mode, switch at any unit once the other legs have ended. The next keyframe may be far away or
+        // unrecognizable, and a viewer that read directly from MediaMTX would not have to wait for it.
         let any_unit = self.limits.transparent && others_ended && over;
         let fits = |unit: &Unit| (unit.keyframe || any_unit) && unit.received >= since;
         let Some(keyframe) = self.legs[at].queue.iter().position(fits) else { return false };
@@ -410,7 +418,8 @@ impl Track {
         let Some(since) = self.legs.iter().filter_map(|leg| Some(leg.front()?.0.received)).min() else {
             return false;
         };
-        // A leg on a cold path can stay silent until the next keyframe. Waiting for it would delay viewers at every gap.
+        // A leg to a node that has only just started to pull the stream can send nothing until the next keyframe. In
+        // transparent mode, do not wait for such a leg, because that would delay viewers at every gap.
         let is_silent = |leg: &LegTrack| self.limits.transparent && leg.assembler.last().is_none();
         let may_fill = |leg: &LegTrack| !leg.closed && leg.front().is_none() && leg.place != LegState::Retired;
         let others = self.legs.iter().any(|leg| may_fill(leg) && !is_silent(leg));

@@ -41,7 +41,7 @@ pub struct StitchConfig {
     pub max_buffered_bytes: usize,
     /// The maximum difference in arrival time at which units on two legs can match.
     pub max_skew: Duration,
-    /// A track that receives no packets for this long counts as covered without proof of alignment.
+    /// If a track receives no packets for this long, a new leg may take it over without proof of alignment.
     pub silent_track: Duration,
     /// How long to search for a leg's alignment before switching to the leg at a keyframe without proof.
     pub alignment_wait: Duration,

@@ -109,7 +109,7 @@ fn leg_waiting_behind_a_gap_stays_within_the_limit() {
         scene.unit(Duration::ZERO, torn, number, u32::from(number));
         scene.unit(Duration::ZERO, hung, number, u32::from(number));
     }
-    // No time passes, so the loss is not declared.
+    // The clock does not advance, so the stitch keeps waiting for the missing data and never declares it lost.
     for number in 11..PACKETS {
         scene.unit(Duration::ZERO, torn, number, u32::from(number));
     }

@@ -38,9 +38,11 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::LoadBalancer;
 use super::players::{self, AnnouncedPage};
 
-/// How long to wait for a poller's identification. A poller that sends none gets its response only after this delay,
-/// plus 40 ms by which its kernel delays the end of the handshake. An `agent-inter` of 100 ms, which is also the poll's
-/// timeout, therefore requires `agent-send`.
+/// How long to wait for a poller to identify itself with `agent-send`.
+///
+/// A poller that sends nothing gets its response only after this timeout, plus 40 ms because the poller's kernel delays
+/// the end of the TCP handshake. HAProxy also uses `agent-inter` as the timeout of a poll, so an `agent-inter` of 100
+/// ms requires `agent-send`.
 const GREETING_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The maximum number of bytes to read from a poller.
@@ -60,8 +62,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct AgentCheckSettings {
     /// The listen address. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// The pollers that had already received `ready` before the agent restarted. They do not get it again, so an
-    /// operator's manual drain in HAProxy survives the restart.
+    /// The load balancers (pollers) that had already received the response `ready` before the agent restarted. They do
+    /// not receive it again, so an operator's manual drain in HAProxy survives the restart.
     pub ready_reported: BTreeSet<String>,
 }
 
@@ -75,13 +77,13 @@ pub struct AgentCheckError {
 /// A record of one answered agent check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Poll {
-    /// The poller's name, which is the first line of its `agent-send` without the weight marker, or else its IP
-    /// address. Each backend of a load balancer polls separately, and only `agent-send` tells them apart.
+    /// The poller's name: the first line of its `agent-send` text without the weight marker, or its IP address if it
+    /// sent no name. Each backend of a load balancer polls separately, and only `agent-send` tells the backends apart.
     pub poller: String,
-    /// The state that the poller received. It may differ from the current state if this record is read late.
+    /// The state that was sent to the poller. The node's state may have changed by the time this record is read.
     pub state: BackendState,
     pub from: IpAddr,
-    /// The state that `mtxfleet balancer` sent as its third line.
+    /// The balancer's own state, which `mtxfleet balancer` sends as the third line of its agent check.
     pub balancer: Option<BalancerState>,
 }
 
@@ -93,7 +95,7 @@ pub struct AgentCheckCounters {
     pub refused: u64,
     /// Polls that failed before a response was sent.
     pub broken: u64,
-    /// Polls that were answered but not reported, because the channel was full.
+    /// Polls that were answered, but whose `Poll` record was dropped because the `polls` channel was full.
     pub unreported: u64,
 }
 
@@ -116,12 +118,14 @@ struct Responder {
 }
 
 impl AgentCheck {
-    /// Starts responding with the current state, and reports each poll on `polls`.
+    /// Starts answering agent checks, and sends a record of each poll to `polls`.
     ///
     /// Until a state is set, a poll waits briefly and is then closed without a response, which changes nothing in the
-    /// load balancer. If `polls` is full, the report is dropped and counted, because the poller returns within seconds.
+    /// load balancer. If `polls` is full, the record is dropped and counted as unreported. That is harmless, because
+    /// the load balancer polls again within seconds.
     ///
     /// # Errors
+    ///
     /// Fails if the address cannot be bound.
     pub async fn start(settings: AgentCheckSettings, polls: mpsc::Sender<Poll>) -> Result<Self, AgentCheckError> {
         let AgentCheckSettings { listen, ready_reported } = settings;
@@ -284,7 +288,8 @@ impl Greeting {
         let printable = |c: char| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c };
         let first = String::from_utf8_lossy(lines.next().unwrap_or_default());
         let first = first.trim();
-        // A server that was added through HAProxy's runtime API can send only one line, so the marker follows the name.
+        // A server that was added through HAProxy's runtime API can send only one line. In that case the `HAS_WEIGHTS`
+        // marker follows the name on the same line.
         let name = first.strip_suffix(HAS_WEIGHTS).unwrap_or(first).trim_end();
         Self {
             name: name.chars().map(printable).collect(),

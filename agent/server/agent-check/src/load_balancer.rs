@@ -11,9 +11,10 @@ pub trait LoadBalancer: std::fmt::Debug + Send + Sync {
     /// Sets whether the load balancer should send new connections to this node.
     fn set_state(&self, state: BackendState);
 
-    /// For an unhealthy node, sets whether it should receive connections anyway because no healthy node is left.
+    /// Sets whether this node should receive connections although it is unhealthy, because no healthy node is left.
     fn set_needed(&self, _: Option<bool>) {}
 
-    /// Sets the zones whose load balancers have enough nodes in their own zone.
+    /// Sets the zones that have enough nodes of their own. Load balancers in those zones should prefer their local
+    /// nodes.
     fn set_served(&self, _: BTreeSet<String>) {}
 }

@@ -24,8 +24,8 @@ use mtxfleet_node::problems::names::Page;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
-/// A balancer's source address and the player page that it announced. The source address is used if the page listens on
-/// a wildcard address.
+/// The address from which a balancer connected, and the player page that it announced. If the page listens on a
+/// wildcard address, the balancer's address is used as the page's host.
 pub type AnnouncedPage = (IpAddr, Page);
 
 const PLAYER: &str = include_str!("../../../../players/mtxfleet.js");

@@ -1,5 +1,8 @@
-//! The routes for tickets and revocations. Balancers exchange passwords for tickets and ask which of their sessions are revoked.
-//! `mtxfleet user` asks how many sessions a change has ended.
+//! The API routes for tickets and revocations.
+//!
+//! A balancer exchanges a user's password for a ticket, which is a substitute credential that MediaMTX can verify
+//! cheaply. It also asks which of its sessions have lost their access. `mtxfleet user` asks how many sessions a change
+//! of the users has ended.
 
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ use serde::Deserialize;
 
 const MAX_CHECK_BYTES: usize = 256 * 1024;
 
-/// Clients choose the names that are recorded, so longer ones are cut.
+/// The maximum length of a recorded name. Clients choose these names, so longer ones are truncated.
 const MAX_NAME_CHARS: usize = 200;
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -72,7 +75,8 @@ pub(super) fn add_to(api: &mut Routes) {
 async fn ticket(app: AppState, JsonBody(credentials): JsonBody<BasicCredentials>) -> Json<TicketView> {
     let settings = &app.settings;
     let ticket = match settings.authenticator.ticket(&settings.key, &credentials).await {
-        // MediaMTX lacks the entry if its file is not written yet, is written by hand, or names an authentication server.
+        // Return the ticket only if MediaMTX knows the ticket's user. MediaMTX lacks that user if its configuration
+        // file has not been written yet, is maintained by hand, or uses an authentication server.
         Some(ticket) if settings.mediamtx.has_user(&ticket.user).await => Some(ticket),
         _ => None,
     };

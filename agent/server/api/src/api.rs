@@ -135,8 +135,8 @@ async fn guard(
         RequiredAuth::Reader => {
             let path = Path::<String>::from_request_parts(&mut head, &()).await;
             let Path(stream) = path.map_err(|refused| ApiError::new(refused.status(), refused.body_text()))?;
-            // Validate the name as a MediaMTX path. Otherwise `..` could select a different stream in the URL forwarded
-            // to another agent, which does not authorize the user again.
+            // Validate the stream name as a MediaMTX path. Otherwise a `..` in it could select a different stream when
+            // the request is forwarded to another agent. That agent does not authorize the user again.
             let stream = path_name(&stream).map_err(ApiError::bad)?;
             let from = head.extensions.get().map(|Remote(address)| *address);
             auth.recordings(&head.headers, from, &stream).await?;

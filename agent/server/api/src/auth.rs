@@ -244,7 +244,8 @@ impl Auth {
             asked.token = token.into_owned();
         }
         asked.rest.insert("query".to_owned(), query.into());
-        // The worker sends its credentials only after a challenge, so this first attempt does not count as a failure.
+        // A worker sends its user credentials only after it has been challenged. A first attempt without credentials
+        // therefore does not count as an authentication failure.
         let is_first = text(CREDENTIALS_HEADER) == Some("") && query.is_empty();
         if if is_first {
             authenticator.allows_local(&asked).await

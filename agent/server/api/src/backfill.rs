@@ -20,7 +20,8 @@ const DISCOVERY_DELAY: Duration = Duration::from_secs(3);
 /// The number of agents to fetch from. One is not enough, because it may have been partitioned when it started.
 const MAX_SOURCES: usize = 3;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Several times the size of the history of 4,000 streams.
+/// The size limit for another agent's response. It is several times the size of the availability history of 4,000
+/// streams.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
 /// Waits, without a timeout, until other agents are known, then sends their availability records to `learned`.

@@ -19,7 +19,7 @@ use super::commands::JsonBody;
 use super::error::ApiError;
 use super::routes::AppState;
 
-/// Balancers report once per second.
+/// A balancer that has not reported for this long counts as not responding. Balancers report once per second.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a balancer stays listed after its last report.
@@ -65,7 +65,8 @@ async fn drain(
     app: AppState,
     JsonBody(command): JsonBody<BalancerDrainCommand>,
 ) -> Result<Json<BalancerView>, ApiError> {
-    // Balancers of the previous release send only records of their clients.
+    // Balancers of the previous release do not report their state. They are known only from the records that they send
+    // about their clients.
     let found = app.workers.read().await.unwrap_or_default();
     let with_records: Vec<&str> = found.balancers.iter().map(|record| record.balancer.as_str()).collect();
     app.balancers.drain(command, &with_records).await.map(Json)
@@ -81,8 +82,8 @@ async fn undrain(
 #[derive(Debug, Default)]
 pub(super) struct Balancers {
     known: watch::Sender<BTreeMap<String, Entry>>,
-    /// Held from the check of a request until its confirmation, so that each check sees the previous request's effect.
-    /// The value counts the requests.
+    /// This lock is held from the validation of a request until the balancer confirms the request, so that each
+    /// validation sees the effect of the previous request. The value counts the requests.
     requests: tokio::sync::Mutex<u64>,
 }
 
@@ -172,11 +173,12 @@ impl Balancers {
         }
     }
 
-    /// Returns the kind of client that no other balancer would accept.
+    /// Returns `"cameras"` or `"viewers"` if no other balancer would accept those clients once `leaving` is drained.
     fn stranded_clients(&self, leaving: &BalancerStatus, with_records: &[&str]) -> Option<&'static str> {
         let known = self.known.borrow();
         if with_records.iter().any(|name| !known.contains_key(*name)) {
-            // A balancer of the previous release does not report its ports, so assume that it has both kinds.
+            // A balancer of the previous release does not report its ports, so assume that it accepts both cameras and
+            // viewers.
             return None;
         }
         let others = || {
@@ -226,7 +228,7 @@ mod tests {
         BalancerDrainCommand { balancer: name.to_owned(), ..Default::default() }
     }
 
-    /// Reports once per second and carries out every request.
+    /// Simulates a balancer that reports once per second and carries out every request.
     async fn obey(balancers: &Balancers, mut status: BalancerStatus) {
         loop {
             if let Some(request) = balancers.report(status.clone()).request {

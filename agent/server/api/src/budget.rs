@@ -42,7 +42,7 @@ impl Budget {
         }
         let before = self.used_bytes.fetch_add(body.len(), Ordering::Relaxed);
         let held = Counted { body, budget: self.clone() };
-        // A single response may exceed the budget if no other is held.
+        // A single response may exceed the budget if no other large response is in memory.
         if before > 0 && before + held.body.len() > self.max_bytes {
             return Err(ApiError::unavailable("too much memory is held by responses to slow clients, try again later"));
         }

@@ -33,7 +33,7 @@ pub(super) struct ResponseCache {
 
 #[derive(Debug)]
 struct Cached<S, A> {
-    /// Identifies the source of the cached responses. The reference is weak, so that outdated sources are freed.
+    /// The data from which the cached responses were built. The reference is weak, so that outdated data is freed.
     source: Weak<S>,
     responses: BTreeMap<&'static str, A>,
 }

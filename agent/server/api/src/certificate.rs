@@ -68,7 +68,8 @@ impl ResolvesServerCert for Current {
         if loaded.0 != modified {
             match self.files.read() {
                 Ok(key) => *loaded = (modified, Arc::new(key)),
-                // A renewal may have replaced only one of the two files so far.
+                // A certificate renewal may so far have replaced only one of the two files, so keep the previous
+                // certificate.
                 Err(fault) => {
                     tracing::warn!(fault, "cannot reload the HTTP API certificate, keeping the previous one")
                 }

@@ -131,7 +131,8 @@ impl ApiError {
     }
 }
 
-/// Leaves the body empty. [`render_errors`] fills it in, because the body needs the request path.
+/// Writes only the error's text. The response body is built later by [`render_errors`], because it needs the request
+/// path.
 impl std::fmt::Display for ApiError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.text)

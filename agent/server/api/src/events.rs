@@ -25,13 +25,14 @@ use super::feed::{REPLAY_CAPACITY, Replay, Subscription};
 use super::routes::AppState;
 use super::serve::Remote;
 
-/// After this long without contact with another node, the agent closes workers' event streams, because it cannot notify
-/// them of drains.
+/// How long the agent may be without contact with any other node before it closes the workers' event streams. An
+/// isolated agent cannot notify workers of drains.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The value of `workers` for a process that has too many workers to list.
+/// The value of the `workers` query parameter that selects all events. A process sends it if it has too many workers to
+/// list.
 const ANY: &str = "*";
 
 #[derive(Debug, Deserialize, JsonSchema)]

@@ -22,7 +22,7 @@ use super::client_limit::{ClientLimit, Permit};
 /// The number of recent events retained for clients that reconnect or connect late.
 pub const REPLAY_CAPACITY: usize = 256;
 
-/// Older events are not replayed to worker processes, because they cannot concern a leg that is still open.
+/// Events older than this are not replayed to worker processes, because they cannot concern a leg that is still open.
 const WORKER_REPLAY_WINDOW: Duration = Duration::from_secs(60);
 
 /// A client that lags by this many events is disconnected. It can reconnect with `Last-Event-ID` without missing any.
@@ -59,7 +59,8 @@ impl Default for EventFeed {
 /// Selects the past events to send to a new client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Replay {
-    /// The events after the one with this ID, or all retained events if that one is no longer retained.
+    /// The events that follow the event with this ID. If that event is no longer retained, all retained events are
+    /// sent.
     After(String),
     /// The given number of most recent events.
     Last(usize),
@@ -107,8 +108,8 @@ impl EventFeed {
             workers.as_ref().is_none_or(is_theirs)
         };
         let mut waiting: VecDeque<_> = ring.iter().skip(skip).filter(is_relevant).cloned().collect();
-        // Apply the count after filtering. Otherwise the events of a large drain elsewhere could displace all relevant
-        // ones.
+        // Filter the events first, and only then keep the last `count`. Otherwise the events of a large drain on
+        // another node could displace all events that concern this client.
         if let Replay::Last(count) = replay {
             waiting.drain(..waiting.len().saturating_sub(count));
         }
@@ -154,7 +155,8 @@ impl Client {
                 Some(frame) => frame,
                 None => match tokio::time::timeout_at(quiet, self.new.recv()).await {
                     Ok(Ok(frame)) => frame,
-                    // The client has lagged. The channel cannot be closed, because `self.feed` holds a sender.
+                    // The client has fallen too far behind. That is the only possible error here: the channel cannot be
+                    // closed, because `self.feed` holds a sender.
                     Ok(Err(_)) => {
                         self.feed.dropped.fetch_add(1, Ordering::Relaxed);
                         return None;

@@ -28,10 +28,12 @@ use super::routes::AppState;
 /// The size limit for the settings text. It is enough for several thousand cameras and users.
 pub const MAX_TEXT_BYTES: usize = 1 << 20;
 
-/// JSON escaping can double the size of the text.
+/// The size limit for the request body. It is twice the limit for the settings text, because JSON escaping can double
+/// the text's size.
 const MAX_BODY_BYTES: usize = 2 * MAX_TEXT_BYTES;
 
-/// Long enough to wait out a stalled disk write and then reload the configuration.
+/// How long to wait for the reply to a settings change. It is long enough to wait out a stalled disk write and then
+/// reload the configuration.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// A request to change the fleet settings, with the channel for the reply.
@@ -57,10 +59,12 @@ pub struct SettingsHandle {
     pub changes: mpsc::Sender<SettingsRequest>,
     /// The keys that this node's configuration file overrides.
     pub own: watch::Receiver<Vec<String>>,
-    /// Set if this node has declared settings.
+    /// The settings that are declared in this node's `settings.file`, if it has one. They override the replicated
+    /// settings.
     pub overlay: Option<Arc<dyn SettingsOverlay>>,
     pub key: ClusterKey,
-    /// Used with the authenticator to list connected clients that lack valid credentials.
+    /// The client for the local MediaMTX. Together with `authenticator`, it is used to list connected clients that lack
+    /// valid credentials.
     pub mediamtx: Arc<MediaMtx>,
     pub authenticator: Arc<Authenticator>,
     pub revocations: Arc<Revocations>,

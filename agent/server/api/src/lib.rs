@@ -117,7 +117,7 @@ pub struct Snapshot {
     pub decisions: Vec<Arc<DecisionView>>,
     /// The number of decisions that this agent has made since it started, by rule and outcome.
     pub decided: Vec<(String, &'static str, u64)>,
-    /// Recomputed once a minute.
+    /// The availability statistics, which are recomputed once a minute.
     pub availability: Arc<AvailabilityView>,
 }
 
@@ -202,7 +202,7 @@ pub enum HttpRequest {
 pub struct HttpServer {
     address: SocketAddr,
     tls_address: Option<SocketAddr>,
-    /// Allows the tokens to be replaced while the server runs.
+    /// The API's authentication state, through which the accepted tokens can be replaced while the server runs.
     pub auth: Arc<Auth>,
     /// The status records that workers publish.
     pub workers: WorkerRecords,

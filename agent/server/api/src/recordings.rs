@@ -60,8 +60,8 @@ pub(super) const MAX_CONCURRENT_PLAYBACKS: usize = 128;
 /// The timeout for a list request, and for the response headers of a playback request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for each node's list when a worker is asking. The worker waits 5 s in total, and another node's list may
-/// have what it needs.
+/// The timeout for fetching one node's list of recordings on behalf of a worker. The worker waits only 5 s in total, so
+/// a slow node must not hold back the lists of the other nodes.
 const WORKER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum gap between two chunks of a response body.
@@ -70,7 +70,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit for MediaMTX's list of one path. The list grows by about 100 bytes per gap in the recording.
 const MAX_LIST_BYTES: usize = 4 << 20;
 
-/// The size limit for another agent's list. Older releases list every file, which takes 10 MB for a month.
+/// The size limit for another agent's list of recordings. Agents of older releases list every file, which takes 10 MB
+/// for a month.
 const MAX_AGENT_LIST_BYTES: usize = 16 << 20;
 
 /// MediaMTX's playback server returns this text with status 400 for a stream that it has never recorded.
@@ -145,12 +146,14 @@ impl Recordings {
         let stream = stream.clone();
         let mut view = RecordingsView { stream, spans: Vec::new(), segments, clocks, unanswered: Vec::new() };
         if query.ago.is_some() && is_read {
-            // Skip the spans, because MediaMTX would open every file to list them.
+            // The segment files are enough for this request. Do not ask MediaMTX for the recorded time spans, because
+            // it would open every file to list them.
             return view;
         }
         match self.own_spans(&view.stream, query, own).await {
             Ok(spans) => view.spans = spans,
-            // Ignore the error if segments were found. A single empty file makes MediaMTX's list fail.
+            // Ignore MediaMTX's error if segment files were found on disk. A single empty file makes MediaMTX's list
+            // request fail.
             Err(_) if is_read => {}
             Err(why) => view.unanswered.push(UnansweredNode { node: own.clone(), why }),
         }
@@ -239,7 +242,8 @@ impl Recordings {
         }
         let entries: Vec<Entry> = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         let span = |entry: Entry| {
-            // Round the start up. Rounded down, it would lie before the span, where MediaMTX finds nothing.
+            // Round the span's start time up. A time that was rounded down would lie just before the span, and MediaMTX
+            // would find no recording there.
             let decimals = entry.start.split_once('.').map_or("", |(_, rest)| rest).bytes();
             let more = decimals.take_while(u8::is_ascii_digit).skip(3).any(|digit| digit != b'0');
             let start = UnixMillis(rfc3339::parse(&entry.start)?.0 + u64::from(more));
@@ -309,7 +313,7 @@ pub(super) async fn playback(
             None => None,
         },
     };
-    // If the lists have nothing, they may have failed, so try the current owner.
+    // If no node listed a recording, the list requests may have failed. Fall back to the stream's current owner.
     let node =
         node.or_else(|| Some(owner(&snapshot, &stream)?.to_string())).ok_or_else(|| recording_not_found(&stream))?;
     recordings.serve_from_node(source(&snapshot, &node)?, &stream, &wanted).await

@@ -32,7 +32,8 @@ pub(super) struct Limits {
     pub connections: usize,
     /// The timeout for receiving request headers. It is also the idle timeout between requests.
     pub header_timeout: Duration,
-    /// A client is disconnected if, within this time, it reads neither all pending data nor [`MIN_PROGRESS_BYTES`].
+    /// The stall timeout. A client is disconnected if, within this time, it has read neither all pending data nor at
+    /// least [`MIN_PROGRESS_BYTES`].
     pub stall: Duration,
     /// The memory budget in bytes for large responses, shared by all clients.
     pub response_budget: usize,
@@ -49,7 +50,7 @@ impl Default for Limits {
     }
 }
 
-/// The amount that a client must read per stall timeout. It corresponds to 35 kbit/s.
+/// The minimum number of bytes that a slow client must read within each stall timeout. It corresponds to 35 kbit/s.
 const MIN_PROGRESS_BYTES: usize = 64 * 1024;
 
 /// The size limit for request headers and read-ahead data.

@@ -70,7 +70,8 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
             None
         }
     };
-    // An invalid [node] section rejects the file, but callers may still need the listen address.
+    // `node` is `None` if the `[node]` section is invalid. The file is then rejected anyway, but callers may still need
+    // the listen address, so continue with that address as the host.
     let host = node.map_or_else(|| listen.to_string(), |node| host_port(node, listen.port()));
     let advertise = advertise.or_else(|| {
         let refuse = |error| {

@@ -24,7 +24,8 @@ pub async fn list(
 
 fn without_credentials(session: ClientSession, doorman: &Authenticator) -> Option<UnauthenticatedClientView> {
     let publishes = session.state == SessionState::Publish;
-    // MediaMTX does not list the `Authorization: Bearer` header, so a client over HTTP may always have sent a token.
+    // MediaMTX's session list does not show the `Authorization: Bearer` header. Assume that every HLS or WebRTC client
+    // may have sent a token in it.
     let unlisted_token = matches!(session.protocol, Protocol::Hls | Protocol::WebRtc).then(|| "unlisted".to_owned());
     let question = AuthRequest {
         ip: session.ip().map(|ip| ip.to_string()).unwrap_or_default(),

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 
 use mtxfleet_wire::{FleetView, Liveness, NodeId, StreamName, StreamReport, StreamView, UnixMillis};
 
-/// Merges the unreachable cameras that nodes report into `streams`. MediaMTX lists a path without a source only while a
-/// reader waits for it. `owned` marks the pulling node as the owner. API clients must not get that, because they would
-/// assume that the node has the stream.
+/// Adds the unreachable cameras that nodes report to `streams`. MediaMTX itself lists a path without a source only
+/// while a reader waits for it.
+///
+/// If `owned` is true, the node that tries to pull a camera is marked as its owner. It must be false in responses to
+/// API clients, because they would assume that the node has the stream.
 pub(super) fn merge_into(mut streams: Vec<StreamView>, fleet: &FleetView, owned: bool) -> Vec<StreamView> {
     let living = fleet.members.iter().filter(|member| member.liveness != Liveness::Dead);
     let reports = living.filter_map(|member| Some((&member.node, member.cameras.as_ref()?)));

@@ -27,17 +27,18 @@ const CACHE_TTL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// The maximum number of records returned, keeping the most recent. This allows for 200 cameras with ten workers each,
-/// which a browser can still display.
+/// The maximum number of records returned. The most recent ones are kept. The limit allows for 200 cameras with ten
+/// workers each, which a browser can still display.
 pub(super) const MAX_RETURNED: usize = 2_000;
 
 /// The maximum number of records that this agent stores, keeping the most recent. Each takes about 500 bytes.
 const MAX_STORED: usize = 5_000;
 
-/// Workers report every 3 s. A worker that stays quiet for this long has exited or reports to another agent.
+/// How long a worker's record is kept. Workers report every 3 s, so a worker that sends nothing for this long has
+/// exited or now reports to another agent.
 const RECORD_TTL: Duration = Duration::from_secs(60);
 
-/// Each balancer reports to one agent every 2 s.
+/// How long a balancer's record is kept. Each balancer reports to one agent every 2 s.
 const BALANCER_RECORD_TTL: Duration = Duration::from_secs(7);
 const MAX_BALANCER_RECORDS: usize = 32;
 
@@ -96,7 +97,8 @@ struct RecordTimes {
 }
 
 impl RecordTimes {
-    /// Corrects the timestamps. A record that has changed since the last read must have been written after that read.
+    /// Converts the records' timestamps to this agent's clock. No timestamp may lie in the future, and a record that
+    /// has changed since the last read must have been written after that read.
     fn correct(&mut self, now: UnixMillis, records: &mut [WorkerRecord]) {
         let (read, before) = (std::mem::replace(&mut self.read, now), std::mem::take(&mut self.times));
         for record in records {

@@ -41,7 +41,8 @@ const MAX_SEGMENTS: usize = 100_000;
 /// The period that is listed if the client gives no start time.
 const MONTH: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// How many times the default period is shortened if it has too many segments for one listing.
+/// The maximum number of times that the default listing period is shortened because it contains too many segments for
+/// one listing.
 const MAX_NARROWINGS: usize = 5;
 
 /// A handle to the archive. It is cheap to clone.
@@ -135,7 +136,8 @@ impl Archive {
         to: UnixMillis,
     ) -> Result<Segments, StorageError> {
         let (mut after, mut continues_at) = (format!("{stream}/{earliest:013}"), None);
-        // A segment that grew after its upload appears twice. The longer copy sorts last and wins.
+        // A segment that grew after its upload appears twice in the listing. The longer copy sorts last, so it replaces
+        // the shorter one in this map.
         let mut found: BTreeMap<(UnixMillis, String, u64), Segment> = BTreeMap::new();
         while continues_at.is_none() {
             let objects = self.storage.list(stream.as_str(), &after).await?;
@@ -156,11 +158,13 @@ impl Archive {
         Ok(Segments { found: found.into_values().collect(), continues_at })
     }
 
-    /// Returns the archived time spans of a stream, one for each gapless part of a recording run. If the list is
-    /// truncated, also returns the time at which it continues. Without `from`, lists the last [`MONTH`], or as much of
-    /// its end as fits.
+    /// Returns the archived time spans of a stream, one for each gapless part of a recording.
+    ///
+    /// If the list is truncated, the result also has the time at which the list continues. Without `from`, the list
+    /// covers the last [`MONTH`], or the most recent part of it that fits in one listing.
     ///
     /// # Errors
+    ///
     /// Fails if the storage cannot be listed.
     pub async fn spans(
         &self,
@@ -174,8 +178,8 @@ impl Archive {
         let mut listed = self.segments(stream, since, to).await.map_err(failed)?;
         for _ in 0..MAX_NARROWINGS {
             let (None, Some(next), Some(first)) = (from, listed.continues_at, listed.found.first()) else { break };
-            // Assume that segments are equally dense at the end of the period, and take 90 % so that the loop
-            // converges.
+            // The listing was truncated, so retry with a shorter period: 90 % of the duration that did fit. This
+            // assumes that the most recent segments are equally dense, and the 10 % margin makes the loop converge.
             since = before(next.since(first.begin) * 9 / 10);
             listed = self.segments(stream, since, to).await.map_err(failed)?;
         }
@@ -187,8 +191,8 @@ impl Archive {
                 Some(last) if segment.run == last.run && segment.begin.since(last.end) <= MAX_GAP => {
                     last.end = segment.end;
                 }
-                // Two runs can overlap when a camera moves between nodes. Start this span where the last one ends, so
-                // that a request for its start time plays this run.
+                // Two recording runs can overlap when a camera moves between nodes. Start the new span where the
+                // previous span ends, so that a request for the new span's start time plays the new run.
                 last => {
                     let begin = last.map_or(segment.begin, |last| segment.begin.max(last.end));
                     spans.push(Segment { begin, ..segment });

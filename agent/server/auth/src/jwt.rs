@@ -31,8 +31,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 /// The minimum delay before another fetch after a failed one.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The minimum interval between fetches that are triggered by an unknown key, because anyone can forge such tokens. A
-/// new key may be rejected for this long.
+/// The minimum interval between key set fetches that are triggered by a token with an unknown key. Anyone can forge
+/// such tokens, so these fetches must be limited. As a result, tokens signed with a new key may be rejected for this
+/// long.
 const UNKNOWN_KEY_DELAY: Duration = Duration::from_secs(2);
 
 /// The maximum size of a key set.
@@ -79,7 +80,8 @@ impl TokenVerifier {
         if known.read.is_none_or(|read| read.elapsed() >= after) {
             // Mark the fetch as failed until it completes, because this future is dropped if the client disconnects.
             (known.read, known.failed) = (Some(Instant::now()), true);
-            // All token holders wait for this fetch, so use a shorter timeout if cached keys are available.
+            // Every client with a token waits for this fetch, so use a shorter timeout if cached keys are available as
+            // a fallback.
             let within = if known.keys.is_empty() { AUTH_TIMEOUT } else { AUTH_TIMEOUT / 4 };
             let set = tokio::time::timeout(within, self.read()).await;
             let set = set.unwrap_or_else(|_| Err("timed out".to_owned()));

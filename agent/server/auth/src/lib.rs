@@ -50,8 +50,8 @@ pub use settings::{Access, JwtSettings};
 /// authentication.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long a failure of the authentication server is reported. Rejected clients retry sooner, which refreshes or
-/// clears the report.
+/// How long a failure of the authentication server stays in the health summary. Rejected clients retry sooner than
+/// this, and each retry either renews or clears the report.
 const FAILURE_REPORT_DURATION: Duration = Duration::from_secs(300);
 
 /// The maximum number of concurrent password checks for MediaMTX. Each takes a few milliseconds of CPU time and 4 MiB.
@@ -166,8 +166,11 @@ impl Authenticator {
         Arc::clone(&self.rules.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Returns true if this user would still be allowed once authentication is required, ignoring the password. With an
-    /// authentication server or tokens this cannot be checked, so any named user counts.
+    /// Returns true if the request's user would still be allowed once authentication is required. The password is not
+    /// checked.
+    ///
+    /// If an authentication server or JSON Web Tokens are configured, the user cannot be looked up here. Any request
+    /// with a user name or a token then returns true.
     pub fn knows(&self, request: &AuthRequest) -> bool {
         let rules = self.rules();
         let has_credentials = !request.user.is_empty() || !request.token.is_empty();
@@ -183,8 +186,8 @@ impl Authenticator {
         self.rules().users.iter().any(User::is_anonymous)
     }
 
-    /// Returns true if an `[access]` section exists. Without one, anyone may watch, but that does not include
-    /// recordings.
+    /// Returns true if an `[access]` section exists. Without that section, anyone may watch live streams, but that does
+    /// not grant access to recordings.
     pub fn has_access_section(&self) -> bool {
         self.rules().has_access_section
     }
@@ -244,7 +247,7 @@ impl Authenticator {
         let Rules { users, .. } = &*self.rules();
         let verifier = if is_local { &self.recordings_verifier } else { &self.verifier };
         let permitted = users.iter().filter(|user| user.may(request));
-        // An entry without a password admits the client immediately.
+        // If a matching user entry has no password, admit the client immediately.
 
         let Some(hashes) = permitted.map(|user| user.password.clone()).collect::<Option<Vec<_>>>() else { return true };
         if hashes.is_empty() && is_local && !request.password.is_empty() {
@@ -254,8 +257,10 @@ impl Authenticator {
         }
         !verifier.matching(hashes, &request.password).await.is_empty()
     }
-    /// Exchanges a password for a [`ticket`]. A wrong password gets a ticket that MediaMTX refuses. Returns `None` if only the
-    /// client's own credentials give the correct result at MediaMTX.
+    /// Exchanges a user's password for a [`ticket`], which is a substitute credential that MediaMTX can verify cheaply.
+    ///
+    /// A wrong password gets a ticket that MediaMTX refuses. Returns `None` if no ticket can stand in for these
+    /// credentials. The client's own credentials must then be sent to MediaMTX.
     pub async fn ticket(
         &self,
         key: &ClusterKey,
@@ -268,7 +273,8 @@ impl Authenticator {
         match &self.verifier.matching(hashes, password).await[..] {
             [] => Some(refused),
             [hash] => Some(ticket::issue(key, user, hash)),
-            // The same password is stored with several salts, and no single ticket has the permissions of all those entries.
+            // The password matches several of the user's entries, each hashed with a different salt. A ticket covers
+            // only one entry, so it would lack the permissions of the others.
             _ => None,
         }
     }
@@ -310,8 +316,8 @@ impl Authenticator {
         }
     }
 
-    /// Returns a finder that reports an unreachable authentication or key server, and clients that are rejected
-    /// repeatedly.
+    /// Returns a callback that reports problems for the health summary: an unreachable authentication or key server,
+    /// and clients that are rejected repeatedly.
     pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
         let authenticator = Arc::clone(self);
         Box::new(move || {

@@ -52,8 +52,8 @@ pub fn verify(hashed: &str, password: &str) -> bool {
 
 /// Returns `None` if the hash has invalid parameters.
 fn verify_argon2(hash: &PasswordHash, password: &str) -> Option<bool> {
-    /// A pool with one buffer per concurrent check. Allocating blocks of this size and alignment for each check
-    /// fragments the heap.
+    /// A pool of Argon2 work buffers, one per concurrent password check. Allocating a block of this size and alignment
+    /// for each check would fragment the heap.
     static MEMORY: Mutex<Vec<Vec<Block>>> = Mutex::new(Vec::new());
     let free = || MEMORY.lock().unwrap_or_else(PoisonError::into_inner);
     let algorithm = Algorithm::try_from(hash.algorithm.as_str()).ok()?;

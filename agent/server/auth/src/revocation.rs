@@ -1,8 +1,9 @@
 //! Decides which open sessions have lost their access. The same rule applies at MediaMTX and at balancers.
 //!
-//! MediaMTX lists a session's user name, but not its password. The [`Ledger`] therefore remembers the grants that were withdrawn.
-//! A session is revoked if a withdrawn grant may have admitted it, and no current grant is known to admit it. Clients that a token
-//! or an authentication server admitted match no user's grant, and stay connected.
+//! A grant is one permission of one `[[access.user]]` entry. MediaMTX lists a session's user name but not its password,
+//! so the [`Ledger`] remembers the grants that were withdrawn. A session is revoked if a withdrawn grant may have
+//! admitted it, and no current grant is known to admit it. Clients that were admitted by a token or an authentication
+//! server match no grant, and stay connected.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -18,18 +19,19 @@ use super::Access;
 use super::rules::path_matches;
 use super::ticket::password_tag;
 
-/// Sessions are ended once MediaMTX refuses the old credentials, so that clients cannot reconnect. If its file is not written
-/// within this time, they are ended anyway.
+/// How long to wait for the new users to reach MediaMTX's configuration file. Revoked sessions are normally ended only
+/// once MediaMTX refuses the old credentials, so that clients cannot reconnect. After this time they are ended anyway.
 const MAX_APPLY_WAIT: Duration = Duration::from_secs(3);
 
-/// A node ends a session that may belong to a balancer this much later. The balancer first disconnects the revoked client itself,
-/// and moves a shared stream to another viewer's credentials.
+/// How much longer a node waits before it ends a revoked session that may belong to a balancer. In that time the
+/// balancer disconnects the revoked client itself, and switches a shared stream to another viewer's credentials.
 pub const BALANCER_HEAD_START: Duration = Duration::from_millis(2500);
 
-/// Other nodes and `mtxfleet auth-fallback` may accept the old credentials for a little longer than this node.
+/// How much longer than this node the other nodes and `mtxfleet auth-fallback` may still accept withdrawn credentials.
 const PROPAGATION_MARGIN: Duration = Duration::from_secs(10);
 
-/// A balancer that reaches no agent for less than this time still learns of a revocation afterwards.
+/// How long a withdrawn grant is remembered. A balancer that cannot reach any agent for less than this time still
+/// learns of the revocation afterwards.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 const MAX_WITHDRAWN: usize = 10_000;
@@ -38,7 +40,8 @@ const MAX_ENDED: usize = 10_000;
 /// One permission of one `[[access.user]]` entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Grant {
-    /// The user's name and password tag. `None` if the entry admits clients by their address alone.
+    /// The user's name, and a short tag that identifies which of the user's passwords this grant belongs to. `None` if
+    /// the entry admits clients by their address alone.
     user: Option<(String, String)>,
     networks: Vec<String>,
     action: String,
@@ -58,12 +61,14 @@ impl Grant {
         })
     }
 
-    /// Whether this is what an open fleet grants. `mtxfleet require-auth` withdraws it without disconnecting anyone.
+    /// Whether this grant admits any client to any stream, as in a fleet that requires no authentication. `mtxfleet
+    /// require-auth` withdraws such grants without disconnecting anyone.
     const fn is_open_access(&self) -> bool {
         self.user.is_none() && self.networks.is_empty() && self.path.is_empty()
     }
 
-    /// Whether the grant admits the session, assuming that a session without a ticket used this grant's password.
+    /// Whether this grant may have admitted the session. Only a ticket reveals which password a session used, so a
+    /// session without a ticket is assumed to have used this grant's password.
     fn may_admit(&self, session: &Session<'_>) -> bool {
         let (name, tag) = split_ticket_user(session.user);
         let is_in =
@@ -84,7 +89,7 @@ struct Withdrawal {
 }
 
 impl Withdrawal {
-    /// When the first sessions are ended.
+    /// Returns the time from which sessions are ended because of this withdrawal.
     fn due(&self) -> UnixMillis {
         let latest = after(self.noticed, MAX_APPLY_WAIT);
         self.applied.map_or(latest, |applied| applied.min(latest))
@@ -94,7 +99,8 @@ impl Withdrawal {
 /// An open session.
 #[derive(Debug, Clone, Copy)]
 pub struct Session<'a> {
-    /// The user name that MediaMTX accepted, which may be that of a ticket.
+    /// The user name that MediaMTX accepted. For a client of a balancer, this may be the user name of a ticket (a
+    /// substitute credential).
     pub user: &'a str,
     pub address: Option<IpAddr>,
     pub publishes: bool,
@@ -102,7 +108,8 @@ pub struct Session<'a> {
     pub started: UnixMillis,
 }
 
-/// The current and the recently withdrawn grants. The agent saves the ledger, so a change during a restart is noticed as well.
+/// Tracks the permissions (grants) that users currently have and those that were recently withdrawn. The agent saves
+/// the ledger to disk, so it also notices a change that was made while it was restarting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     granted: BTreeSet<Grant>,
@@ -111,7 +118,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Records which grants `access` no longer contains. `None` means that the fleet is open.
+    /// Records which grants `access` no longer contains. `access` is `None` if the fleet requires no authentication.
     pub fn update(&mut self, access: Option<&Access>, now: UnixMillis) {
         if access.is_some_and(|access| access.is_provisional) {
             return;
@@ -131,14 +138,16 @@ impl Ledger {
         }
     }
 
-    /// Changes for as long as [`Self::is_revoked`] may find further sessions. Zero if nothing was withdrawn.
+    /// Returns a number that keeps changing for as long as [`Self::is_revoked`] may find more revoked sessions. Returns
+    /// zero if no grant was withdrawn.
     pub fn revision(&self, now: UnixMillis) -> u64 {
         let settled =
             |withdrawal: &Withdrawal| withdrawal.applied.map_or(now, |at| after(at, PROPAGATION_MARGIN).min(now));
         self.withdrawn.iter().map(settled).max().map_or(0, |at| at.0)
     }
 
-    /// Whether the session must be ended. Only withdrawals that have been due for at least `delay` count.
+    /// Whether the session must be ended. A withdrawn grant is considered only once `delay` has passed since the
+    /// withdrawal became due.
     pub fn is_revoked(&self, session: &Session<'_>, now: UnixMillis, delay: Duration) -> bool {
         if session.user == FLEET_USER {
             return false;
@@ -153,7 +162,8 @@ impl Ledger {
             if current.iter().any(|grant| has_ticket || grant.user.is_none() || grant.user == old.user) {
                 return false;
             }
-            // If the user has another password, only the start time tells which one the session used.
+            // If the user still has another valid password, only the session's start time tells which password it used.
+            // No margin is added in that case.
             let margin = if current.is_empty() { PROPAGATION_MARGIN } else { Duration::ZERO };
             // A start in the future means that the clock was set back.
             session.started > now || applied.is_none_or(|applied| session.started <= after(applied, margin))
@@ -192,7 +202,8 @@ impl Revocations {
         ended.push_back(session);
     }
 
-    /// Records that every session which was revoked at `began` has been ended.
+    /// Records a completed check of MediaMTX's sessions. Every session that was already revoked at `began`, the start
+    /// of the check, has now been ended.
     pub fn record_check(&self, began: UnixMillis) {
         self.progress().checked = began;
     }

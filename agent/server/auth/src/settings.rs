@@ -28,12 +28,12 @@ pub struct Access {
     pub tokens: Option<JwtSettings>,
     pub auth_listen: SocketAddr,
     pub balancers: Vec<Network>,
-    /// Additional web origins whose pages may play streams. If unset, a strict fleet allows none and any other fleet
-    /// allows all.
+    /// Additional web origins whose pages may play streams. If this is unset, a fleet in strict mode allows no other
+    /// origins, and any other fleet allows all origins.
     pub origins: Option<Vec<String>>,
     /// The time at which the next password expires.
     pub next_expiry: Option<UnixMillis>,
-    /// The node has not received the fleet settings yet, and admits no client until it has.
+    /// True if the node has not received the fleet settings yet. It admits no client until it has them.
     pub is_provisional: bool,
 }
 
@@ -241,7 +241,8 @@ fn user(section: &Section<'_>, balancers: &[Network], has_balancers_key: bool) -
         },
     );
     if until.is_some_and(|until| until <= Clock::wall()) {
-        // Record the expiry, so that a reload detects a change although the text is the same.
+        // Record that the password has expired, so that a reload detects a change although the text of the file is the
+        // same.
         section.note("until", "over");
     }
     let networks = section
@@ -300,8 +301,8 @@ fn user(section: &Section<'_>, balancers: &[Network], has_balancers_key: bool) -
     Some((user, until))
 }
 
-/// Removes the balancers' addresses from `networks`. A balancer that does not forward client addresses must not let
-/// every client in under its own address.
+/// Removes the balancers' addresses from `networks`. Otherwise a balancer that does not forward client addresses would
+/// get every client admitted under the balancer's own address.
 fn without(networks: &[Network], balancers: &[Network]) -> Vec<Network> {
     balancers.iter().fold(networks.to_vec(), |networks, balancer| {
         networks.iter().flat_map(|network| network.without(balancer)).collect()

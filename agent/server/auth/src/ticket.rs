@@ -1,10 +1,13 @@
-//! Tickets spare MediaMTX the Argon2 hashing of clients that connect through a balancer.
+//! Tickets are substitute credentials for clients that connect through a balancer. They spare MediaMTX the cost of
+//! Argon2 hashing.
 //!
-//! MediaMTX hashes the password for every DESCRIBE, SETUP and ANNOUNCE, one request at a time. The agent therefore writes a second
-//! entry for each user into `mediamtx.yml`, with the same permissions and networks. Its password is derived from the cluster key
-//! and has 128 bits, so SHA-256 protects it. A balancer that presents the user's password to the agent receives this ticket.
+//! MediaMTX hashes the password for every DESCRIBE, SETUP and ANNOUNCE, one request at a time. The agent therefore
+//! writes a second entry for each user into `mediamtx.yml`, with the same permissions and networks. The password of
+//! that entry is derived from the cluster key and has 128 bits, so the cheaper SHA-256 hash is enough to protect it. A
+//! balancer that presents the user's real password to the agent receives the ticket.
 //!
-//! MediaMTX still checks the path, action and address of every request, and a ticket leaves the file together with its password.
+//! MediaMTX still checks the path, action and address of every request. When a user's password is removed from the
+//! file, its ticket is removed too.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +16,8 @@ use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_wire::{BasicCredentials, ticket_user};
 use sha2::{Digest as _, Sha256};
 
-/// Identifies one of a user's passwords. MediaMTX lists only the user name of a session, so the tag is part of that name.
+/// Returns a short tag that identifies one of a user's passwords. MediaMTX lists only the user name of a session, so
+/// the tag is made part of the ticket's user name.
 pub(super) fn password_tag(hash: &str) -> String {
     Sha256::digest(hash)[..4].iter().map(|byte| format!("{byte:02x}")).collect()
 }

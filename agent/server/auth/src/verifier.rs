@@ -14,10 +14,12 @@ use tokio::time::Instant;
 
 use super::password;
 
-/// Long enough that cameras usually find their result after a network outage.
+/// How long a verified password stays cached. It is long enough that the entry usually still exists when a camera
+/// reconnects after a network outage.
 const CACHE_TTL: Duration = Duration::from_secs(12 * 3600);
 
-/// Only correct passwords are cached, so clients without one cannot fill the cache.
+/// The maximum number of cached results. Only correct passwords are cached, so clients without a valid password cannot
+/// fill the cache.
 const MAX_CACHED: usize = 20_000;
 
 /// A digest of the hashes and the password. The hashes contain the salts.

@@ -2,7 +2,8 @@
 //! same requests as MediaMTX, but stops before PLAY.
 //!
 //! **The probe must never run while MediaMTX is also connecting**, because some cameras accept only one connection.
-//! [`mtxfleet_node::cameras`] removes the camera's path first. The probe connects once and tries the credentials once.
+//! [`mtxfleet_node::cameras`] therefore removes the camera's path from MediaMTX before the probe starts. The probe
+//! connects once and tries the credentials once.
 
 mod conversation;
 
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 pub(crate) use self::conversation::track_of_response;
 use self::conversation::{Conversation, Transport};
 
-/// The same as MediaMTX's default `readTimeout` (v1.20.1).
+/// The timeout for a camera's response. It is the same as MediaMTX's default `readTimeout` (v1.20.1).
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

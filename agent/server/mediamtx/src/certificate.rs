@@ -7,7 +7,8 @@ use mtxfleet_rtsp::tls::Tls;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-/// MediaMTX logs every connection, so the handshake is not repeated on each poll.
+/// The minimum interval between two TLS handshakes with MediaMTX. The handshake is not repeated on each poll, because
+/// MediaMTX logs every connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -16,7 +16,7 @@ use url::Url;
 
 use super::Credentials;
 
-/// A page of 1,000 sessions takes about 1 MiB (v1.20.1).
+/// The size limit for a response body. For comparison, a page of 1,000 sessions takes about 1 MiB (v1.20.1).
 const MAX_BODY: usize = 16 * 1024 * 1024;
 
 /// Limits hyper's read buffer, which would otherwise grow to 400 KiB.
@@ -47,8 +47,8 @@ pub(super) struct Client {
     connection: Option<Connection>,
     /// The number of connections opened so far.
     connections: u64,
-    /// The response buffer. It keeps the capacity of the largest response, which recurs within a minute. Reallocating
-    /// would cost more than reading it.
+    /// The response buffer. It keeps the capacity of the largest response, because a response of that size recurs
+    /// within a minute. Allocating the buffer again would cost more than reading the response.
     body: Vec<u8>,
 }
 

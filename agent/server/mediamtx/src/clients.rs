@@ -13,7 +13,8 @@ use super::client::Client;
 use super::listing::{self, PROTOCOLS};
 use super::{MediaMtx, disabled, security};
 
-/// When many clients connect together, they share one reading of MediaMTX's configuration.
+/// How long MediaMTX's list of users is cached. When many clients connect together, MediaMTX's configuration is then
+/// read only once.
 const USERS_TTL: Duration = Duration::from_secs(1);
 
 /// A session of any protocol. It has no `Debug`, because the query can contain a password or a token.

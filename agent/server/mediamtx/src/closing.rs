@@ -14,11 +14,12 @@ use mtxfleet_wire::StreamName;
 
 use super::{MediaMtx, ServerProblem};
 
-/// A string setting that only RTSP sources use. Changing it makes MediaMTX close the path.
+/// The path setting that is changed to make MediaMTX close a path. It is a string that only RTSP sources use.
 const SETTING: &str = "rtspRangeStart";
 /// The value of [`SETTING`] in a temporary path.
 const ADDED: &str = "mtxfleet-closes-this-path";
-/// The prefix for the original value of [`SETTING`] in one of the operator's paths.
+/// The prefix that is put before the original value of [`SETTING`] while one of the operator's own paths is being
+/// closed.
 const CHANGED: &str = "mtxfleet-closes-this-path,which-had:";
 
 /// The number of retries for restoring a path.
@@ -64,8 +65,8 @@ impl MediaMtx {
         protocol: Protocol,
         session: &str,
     ) -> Result<(), ServerProblem> {
-        // Check whether the path exists first. If an `add` timed out, it would be unclear whether the path is ours or
-        // the operator's.
+        // Check first whether the path already exists. Otherwise, after an `add` request timed out, it would be unclear
+        // whether the agent or the operator had created the path.
         let (changed, cleanup) = match self.setting_of(stream).await? {
             None => (self.put_path("add", stream, &settings(ADDED)).await.map(|_| true), Cleanup::Delete),
             Some(left) if is_added(&left) => (Ok(true), Cleanup::Delete),

@@ -73,8 +73,8 @@ const DISABLED_PROTOCOL_RETRY: Duration = Duration::from_secs(60);
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const CONFIG_POLL_DELAY_PER_PATH: Duration = Duration::from_millis(50);
 
-/// For this long after an unexpected response, a timeout is reported as that same problem. After that, the server
-/// counts as unreachable.
+/// For this long after an unexpected response, a timeout is reported as that unexpected response again. After this
+/// time, a timeout means that MediaMTX is unreachable.
 const BAD_RESPONSE_MEMORY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
@@ -104,7 +104,8 @@ pub struct MediaMtx {
     pub dropped_paths: watch::Sender<BTreeSet<String>>,
     /// Changes whenever the server responds on a new connection, which means that it may have restarted.
     starts: watch::Sender<u64>,
-    /// The marks on MediaMTX's paths at the last comparison. Updated when a poll finds different ones.
+    /// MediaMTX's configured paths and their marks, as last seen. A mark is the setting value that identifies a path as
+    /// added by an agent. The field is updated when a poll finds a difference.
     marks: watch::Sender<Marks>,
     /// MediaMTX's RTSPS port if it accepts only TLS, or 0 if it accepts plain RTSP.
     pub tls_only_at: Arc<AtomicU16>,
@@ -195,8 +196,8 @@ impl MediaMtx {
                 }
                 sample
             }),
-            // MediaMTX delays its response to wrong credentials by up to 4 s, which must not count as being
-            // unreachable.
+            // The request timed out. MediaMTX delays its response to wrong credentials by up to 4 s, and such a timeout
+            // must not be reported as MediaMTX being unreachable.
             Err(_) => Err(match &self.poller.lock().await.bad_response {
                 Some((answered, why)) if at.since(*answered) < BAD_RESPONSE_MEMORY => {
                     ServerProblem::UnexpectedResponse(why.clone())
@@ -248,7 +249,8 @@ impl Poller {
                 "404 for /v3/paths/list: does mediamtx.api point at MediaMTX's control API?".to_owned(),
             )
         })?;
-        // A session count check may have opened a new connection too.
+        // Compare with the connection of the last poll, because a session count check may also have opened a new
+        // connection since then. A new connection may mean that MediaMTX has restarted.
         let connection = self.client.connections();
         if std::mem::replace(&mut self.connection, connection) != connection {
             self.off_until = Default::default();
@@ -284,8 +286,8 @@ impl Poller {
             Err(ServerProblem::UnexpectedResponse(_)) => Marks::new(),
             read => read?,
         };
-        // Once local time has been detected, remember it. In a zone such as London, winter timestamps look like UTC, so
-        // only a path created in summer reveals it, and that path may disappear.
+        // Once MediaMTX has been seen to use a local time zone, remember that. In a zone such as London, winter
+        // timestamps look like UTC. Only a path created in summer then reveals the zone, and that path may disappear.
         file.has_local_time |= self.own_file.has_local_time || paths.iter().any(|path| path.has_local_time);
         // Replace the `Arc` only on a change, so that consumers can compare pointers.
         if *self.own_file != file {

@@ -19,8 +19,9 @@ use super::closing::is_added;
 use super::paths_by_file::Marks;
 use super::rfc3339;
 
-/// MediaMTX accepts any page size (`internal/api/paginate.go`, v1.20.1). A single page is a consistent snapshot,
-/// whereas items can shift between pages. The size is therefore large enough that most lists fit on one page.
+/// The page size for MediaMTX's list requests. It is large enough that most lists fit on one page, because a single
+/// page is a consistent snapshot, whereas items can shift between pages. MediaMTX accepts any page size
+/// (`internal/api/paginate.go`, v1.20.1).
 const ITEMS_PER_PAGE: usize = 10_000;
 
 /// A list with more pages than this is rejected.
@@ -68,7 +69,8 @@ pub(super) async fn sessions(
     read_all_pages(client, list(protocol), |body| parse_sessions(protocol, body), |session| &session.id).await
 }
 
-/// With the login that each has shown. `None`: this protocol is off.
+/// Lists the sessions of one protocol, each with its user name and query string. Returns `None` if the protocol is
+/// disabled.
 pub(super) async fn clients(
     client: &mut Client,
     protocol: Protocol,
@@ -127,7 +129,8 @@ pub(super) async fn own_file(client: &mut Client, file: &mut OwnFile) -> Result<
     };
     let paths = configured(client).await?.unwrap_or_default();
     (file.version, file.has_local_time) = (version, is_local(&started));
-    // These are the operator's own paths, because inventory cameras are never pulled on demand.
+    // On-demand paths are always the operator's own, because the agent never configures a camera from the inventory as
+    // on-demand.
     file.on_demand = paths.iter().filter(|path| path.is_on_demand()).map(|path| path.name.clone()).collect();
     file.has_passwords_in_paths = paths.iter().any(ConfiguredPath::has_passwords);
     file.retentions = retentions(&paths);
@@ -142,7 +145,8 @@ fn retentions(paths: &[ConfiguredPath]) -> Retentions {
     for path in paths.iter().filter(|path| path.record.is_some()) {
         let Some(retention) = Retention::of_mediamtx(&path.record_delete_after) else { continue };
         match overridden_stream(&path.name) {
-            // A path with the stream's exact name takes precedence over its override.
+            // This path is a regular expression that overrides the recording settings of one stream. A path with the
+            // stream's exact name takes precedence over it.
             Some(stream) => _ = streams.entry(stream).or_insert(retention),
             None if is_wildcard(&path.name) => default = default.max(Some(retention)),
             None => _ = streams.insert(path.name.clone(), retention),
@@ -328,7 +332,8 @@ struct RawInfo {
 #[serde(rename_all = "camelCase")]
 pub(super) struct ConfiguredPath {
     pub(super) name: String,
-    /// The agent uses this setting to mark its paths, and `range_start` to close paths.
+    /// The setting with which the agent marks the camera paths that it has added. The agent changes the next field,
+    /// `range_start`, to make MediaMTX close a path.
     #[serde(rename = "rpiCameraTextOverlay", default)]
     mark: String,
     #[serde(rename = "rtspRangeStart", default)]

@@ -16,15 +16,19 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the session counts are checked between full polls.
 const COUNT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// One regular poll is skipped for every this many paths. Polling a thousand paths takes 10 ms of CPU time.
+/// For every this many paths, one regular poll is skipped between two polls. This saves CPU, because polling a thousand
+/// paths takes 10 ms of CPU time.
 const PATHS_PER_SKIPPED_POLL: usize = 200;
 const MAX_SKIPPED_POLLS: usize = 2;
-/// Metrics expire after 10 s, so three intervals must fit into that time.
+/// The maximum interval between polls. A node's metrics count as stale after 10 s, and three intervals must fit into
+/// that time.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Polls MediaMTX until the receiver of `samples` is dropped. Run this in its own task, so that a hung server blocks
-/// nothing else. While `check_counts` returns true, a change in the session counts triggers an immediate poll.
-/// Autoscaling needs that, and so do the viewers of a camera that has just disconnected.
+/// Polls MediaMTX until the receiver of `samples` is dropped. Run this in its own task, so that a hung MediaMTX blocks
+/// nothing else.
+///
+/// While `check_counts` returns true, a change in the session counts triggers an immediate poll. Autoscaling depends on
+/// that quick reaction, and so do the viewers of a camera that has just disconnected.
 pub async fn poll_server(
     mediamtx: Arc<MediaMtx>,
     clock: Clock,
@@ -34,7 +38,8 @@ pub async fn poll_server(
     samples: mpsc::Sender<Result<ServerSample, ServerProblem>>,
 ) {
     let mut starts = mediamtx.starts.subscribe();
-    // Another caller may already have polled, so treat the server as newly started.
+    // Another caller may already have polled MediaMTX, in which case its start was signalled before this subscription.
+    // Treat MediaMTX as newly started anyway.
     starts.mark_changed();
     loop {
         let every = match *pace.borrow_and_update() {

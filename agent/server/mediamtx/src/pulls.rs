@@ -28,20 +28,21 @@ use crate::camera;
 use crate::file::redact_urls;
 pub use mtxfleet_node::inventory::MARK_KEY;
 
-/// The prefix of the mark on every camera path.
+/// The prefix of the mark, which is the setting value that identifies a camera path as added by the agent.
 pub const MARK: &str = "mtxfleet camera ";
 
 /// The delay before retrying after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often to check whether an operator's path still has a camera's name. Such a conflict lasts until one of them is
-/// renamed.
+/// How often to check again if one of the operator's own paths has the same name as a camera. Such a conflict lasts
+/// until the path or the camera is renamed.
 const CONFLICT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long to wait for an acknowledged change to appear in MediaMTX's lists.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// When an unexpected camera path is found, the node has this long to decide to keep it while its readers move.
+/// How long a camera path that is not in the desired state is kept after it is found. In that time, the node can decide
+/// to keep the path until its readers have moved.
 const UNEXPECTED_PATH_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// The minimum time between two batches of probe results.
@@ -126,8 +127,8 @@ async fn reconcile_forever(
     let mut refused = BTreeMap::new();
     // The camera paths that have been reported to the node.
     let mut known = BTreeSet::new();
-    // Reconcile after every restart of MediaMTX, because it restores the cameras in its file, and some may have moved
-    // to other nodes since.
+    // Reconcile after every restart of MediaMTX. A restart restores the cameras in MediaMTX's configuration file, and
+    // some of them may have moved to other nodes since the file was written.
     let (mut starts, mut marks) = (mediamtx.starts.subscribe(), mediamtx.marks.subscribe());
     loop {
         starts.mark_unchanged();
@@ -186,7 +187,8 @@ fn retry_delay(report: &PullsReport) -> Option<Duration> {
 impl MediaMtx {
     pub(super) async fn marks(&self) -> Result<Marks, ServerProblem> {
         let marks = listing::marks(self.configured().await?);
-        // Update without notifying, because the reconciler is the caller and already has these paths.
+        // Store the paths without notifying subscribers. The subscriber is the reconciler, which is also the caller and
+        // receives the paths as the return value.
         self.marks.send_if_modified(|known| {
             known.clone_from(&marks);
             false
@@ -194,9 +196,11 @@ impl MediaMtx {
         Ok(marks)
     }
 
-    /// Compares MediaMTX's paths with the desired state and applies the differences. Only paths in `known`, which the
-    /// node has already been told about, are deleted. Returns `None` if the desired state changed before the work was
-    /// done. There is no overall timeout, because hundreds of paths take seconds.
+    /// Compares MediaMTX's paths with the desired state and applies the differences. Returns `None` if the desired
+    /// state changed before the work was done.
+    ///
+    /// A path is deleted only if it is in `known`, the set of paths that have already been reported to the node. There
+    /// is no overall timeout, because changing hundreds of paths takes seconds.
     async fn reconcile(
         &self,
         orders: Option<&DesiredPulls>,
@@ -305,7 +309,8 @@ impl MediaMtx {
     }
 }
 
-/// Extracts the two hashes from a mark. Older agents wrote only the first.
+/// Extracts the two hashes from a path's mark: the hash of the camera's inventory entry, and the hash of that entry
+/// without its credentials. Older agents wrote only the first hash.
 pub(super) fn parse_mark(mark: &str) -> Option<(&str, Option<&str>)> {
     let hashes = mark.strip_prefix(MARK)?;
     Some(hashes.split_once(' ').map_or((hashes, None), |(hash, rest)| (hash, Some(rest))))

@@ -18,14 +18,15 @@ use super::{MediaMtx, ServerProblem};
 /// The size of the first read. Most segment headers fit into it.
 const SHORT_HEAD: u64 = 4 << 10;
 
-/// For each configured path, whether the agent may delete its recordings. It may if the retention is [`ARCHIVE_BUFFER`],
-/// because an operator has set any other value.
+/// For each configured path, whether the agent may delete its recordings. The agent may do so only if the path's
+/// retention is [`ARCHIVE_BUFFER`], the default with an archive. Any other retention was set by an operator.
 #[derive(Debug, Clone, Default)]
 pub struct Deletable(BTreeMap<String, bool>);
 
 impl Deletable {
-    /// Whether the agent may delete this stream's recordings. As in MediaMTX, a path with the exact name takes
-    /// precedence. Regular expressions are not evaluated, so all of them must allow deletion.
+    /// Whether the agent may delete this stream's recordings. As in MediaMTX, a path for this exact stream takes
+    /// precedence. Without one, every wildcard path must allow deletion, because this code does not evaluate regular
+    /// expressions.
     pub fn has(&self, stream: &StreamName) -> bool {
         let is_general = |name: &str| is_wildcard(name) && overridden_stream(name).is_none();
         let mut general = self.0.iter().filter(|(name, _)| is_general(name)).map(|(_, is_ours)| *is_ours).peekable();

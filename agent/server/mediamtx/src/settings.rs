@@ -19,7 +19,8 @@ use self::file::server_file;
 pub use self::file::{FLEET_PEM, ServerFile};
 use super::{MediaMtx, MediaMtxSettings, SettingsError, Warmer, WarmerSettings};
 
-/// The maximum number of streams that this node opens in advance for draining nodes.
+/// The maximum number of streams that this node opens in advance, so that readers from draining nodes can move here
+/// without waiting.
 const MAX_WARM_STREAMS: usize = 200;
 
 /// The parsed `[mediamtx]` section.

@@ -1,5 +1,5 @@
-//! Takes stock of the recordings on this node's disk, so that the node knows what would be lost with it and whether the
-//! retention fits.
+//! Scans the recordings on this node's disk. The node uses the result to know which recordings would be lost with its
+//! machine, and whether the disk is large enough for the configured retention.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,11 @@ use tokio::time::Instant;
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The pause after a scan is this many times its duration, because a month of recordings is a million files.
+/// The pause after a scan, as a multiple of the scan's duration. Scans can be slow, because a month of recordings is a
+/// million files.
 const PAUSE_FACTOR: u32 = 200;
 
-/// The number of files per stream from whose sizes the total is estimated.
+/// The number of files per stream whose size is read. The stream's total size is estimated from this sample.
 const SAMPLED_FILES: usize = 16;
 
 /// The recordings of each stream. `None` if the directory cannot be read.
@@ -27,7 +28,8 @@ pub type Stored = Option<BTreeMap<StreamName, StoredStream>>;
 pub async fn watch(directory: PathBuf, results: mpsc::Sender<Stored>) {
     loop {
         let (started, directory, (done, scanned)) = (Instant::now(), directory.clone(), oneshot::channel());
-        // Not `spawn_blocking`: a network file system can block forever, which would keep the agent from exiting.
+        // Use a plain thread instead of `spawn_blocking`. A network file system can block forever, and a blocked
+        // `spawn_blocking` task would keep the agent from exiting.
         std::thread::spawn(move || done.send(scan(&directory).ok()));
         if results.send(scanned.await.ok().flatten()).await.is_err() {
             return;
@@ -43,7 +45,8 @@ fn scan(root: &Path) -> io::Result<BTreeMap<StreamName, StoredStream>> {
         let stream = name.and_then(|name| StreamName::new(name).ok());
         let entries = match fs::read_dir(&directory) {
             Ok(entries) => entries,
-            // MediaMTX removes empty directories, and `lost+found` is not readable.
+            // Skip two harmless cases: a directory that MediaMTX has just removed because it was empty, and an
+            // unreadable directory that belongs to no stream, such as `lost+found`.
             Err(error) if error.kind() == io::ErrorKind::NotFound || stream.is_none() && directory != root => continue,
             Err(error) => return Err(error),
         };

@@ -19,11 +19,12 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use super::WarmerSettings;
 use super::rtsp::{Connection, Response, WHOLE_STREAM, track_url};
 
-/// MediaMTX may hold a reader of an on-demand path for 10 s (`sourceOnDemandStartTimeout`). This adds a margin for the
-/// handshake.
+/// The timeout for opening a stream. MediaMTX may keep a reader of an on-demand path waiting for 10 s
+/// (`sourceOnDemandStartTimeout`), and the rest is a margin for the handshake.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// MediaMTX closes an idle connection after 60 s, which also ends its TCP session.
+/// The interval between keep-alive requests. MediaMTX closes a connection that is idle for 60 s, which also ends its
+/// RTSP session.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The stream is reopened if no data arrives for this long.

@@ -28,7 +28,7 @@ pub struct WarmerSettings {
     pub tls_only_at: Arc<AtomicU16>,
     /// The fleet's credentials, which may read every path.
     pub credentials: Option<Credentials>,
-    /// This node's ID. Warm readers identify themselves with the query `warm=NODE`.
+    /// This node's ID. The readers that keep streams open identify themselves to MediaMTX with the query `warm=NODE`.
     pub node: NodeId,
     /// The maximum number of streams kept open. Further ones are ignored.
     pub max: usize,

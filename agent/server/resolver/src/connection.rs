@@ -27,8 +27,8 @@ use super::relay::{Declined, can_be_relayed};
 /// The timeout for writing a response, which is only a few hundred bytes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The initial delay between probes of an owner that has lost the stream. It is short because a restarting camera
-/// returns quickly.
+/// The initial delay between probes of an owner that has lost the stream. It is short because a camera that restarts is
+/// back quickly.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
@@ -169,7 +169,8 @@ impl Connection {
             (found, presence) = self.hold(&stream).await?;
         }
         match found {
-            // Do not redirect to a dead owner that lacks the stream, because MediaMTX would keep trying its address.
+            // Do not redirect if the owner is dead and the probe did not find the stream there. MediaMTX would keep
+            // trying that owner's address.
             Found::At(owner) if !owner.dead || presence != Presence::Lacks => {
                 return self.send_to(&owner, presence, &stream, request).await;
             }
@@ -203,8 +204,9 @@ impl Connection {
         }
         let server = match pinned {
             Some(pinned) if owner.is_trusted => format!("rtsps://{}", pinned.address),
-            // MediaMTX trusts only one certificate, and changing it closes its streams. During a key rotation or a
-            // rolling switch to TLS, the agent therefore makes the TLS connection for it.
+            // MediaMTX trusts only one certificate, and changing that setting closes its streams. The owner's
+            // certificate can differ during a key rotation or a rolling switch to TLS. The agent then makes the TLS
+            // connection itself, and redirects MediaMTX to a local tunnel.
             Some(pinned) => match pinned.tunnel(shared.tunnels.token()).await {
                 Ok(tunnel) => format!("rtsp://{tunnel}"),
                 Err(error) => {
@@ -219,7 +221,8 @@ impl Connection {
         self.write(cseq, "302 Found", &location).await
     }
 
-    /// Waits until another node owns and has the stream, the hold times out, or the client disconnects.
+    /// Holds the request until another node owns the stream and has it available, the hold time elapses, or the client
+    /// disconnects.
     async fn hold(&mut self, stream: &StreamName) -> Result<(Found, Presence), End> {
         let deadline = Instant::now() + self.shared.settings.limits.hold;
         let (mut owners, mut backoff) = (self.owners.clone(), Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF));
@@ -251,7 +254,8 @@ impl Connection {
 }
 
 impl Shared {
-    /// Checks whether the owner has the stream. Relayed streams need no probe, because the relay follows its owner.
+    /// Checks whether the owner currently has the stream. A stream that is relayed needs no probe, because the relay
+    /// follows changes of owner itself.
     async fn presence(&self, found: &Found, stream: &StreamName) -> Presence {
         match found {
             Found::At(owner) if self.relay().is_some() && can_be_relayed(owner) && !owner.dead => Presence::Has,

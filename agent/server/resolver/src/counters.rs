@@ -9,9 +9,9 @@ pub struct ResolverCounters {
     pub relayed: u64,
     /// Requests that were redirected because the relay had reached its stream limit.
     pub relay_full: u64,
-    /// Requests that were held, whatever their final response.
+    /// Requests that had to wait for an owner, whatever their final response.
     pub held: u64,
-    /// Requests that are currently held.
+    /// Requests that are currently waiting for an owner.
     pub holding: u64,
     /// Requests that got a `404` because no owner was found in time or the stream name is invalid.
     pub unknown: u64,
@@ -19,7 +19,7 @@ pub struct ResolverCounters {
     pub own: u64,
     /// Connections that were closed because of the connection limit.
     pub refused_connections: u64,
-    /// Requests that got a `503` because too many were held.
+    /// Requests that got a `503` because too many requests were already waiting for an owner.
     pub refused_held: u64,
     /// Connections that were closed with a `400` because they did not speak RTSP.
     pub refused_garbage: u64,

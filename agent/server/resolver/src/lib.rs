@@ -61,16 +61,17 @@ pub struct ResolverSettings {
 
 #[derive(Debug, Clone, Copy)]
 pub struct ResolverLimits {
-    /// How long a request for a stream without an owner is held. MediaMTX waits 10 s for a source to respond.
+    /// How long a request waits if its stream has no known owner. For comparison, MediaMTX waits 10 s for a source to
+    /// respond.
     pub hold: Duration,
-    /// The maximum number of connections. Further ones are closed immediately. A quarter is reserved for requests that
-    /// are not held.
+    /// The maximum number of connections. Further connections are closed immediately. A quarter of the limit is
+    /// reserved for requests that do not have to wait for an owner.
     pub connections: usize,
     /// The size limit for one request in bytes, including headers and body.
     pub request: usize,
     /// The time allowed for a complete request, counted from the connection's start or the previous response.
     pub request_time: Duration,
-    /// The maximum number of held requests per stream. Further ones get a `503` immediately.
+    /// The maximum number of requests per stream that may wait for an owner. Further requests get a `503` immediately.
     pub held_per_stream: usize,
 }
 

@@ -66,7 +66,8 @@ impl Own {
     }
 }
 
-/// Limits the number of held requests, per stream and in total.
+/// Limits the number of held requests, which are waiting for their stream to get an owner. There is a limit per stream
+/// and one in total.
 #[derive(Debug)]
 pub(super) struct HeldRequests {
     per_stream: usize,

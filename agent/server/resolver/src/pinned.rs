@@ -10,7 +10,8 @@ use mtxfleet_wire::Rtsps;
 use tokio::net::TcpStream;
 use tokio_util::io::InspectReader;
 
-/// A machine that is down does not refuse connections, so only a timeout detects it.
+/// The timeout for connecting to an owner. A machine that is down does not refuse connections, so only a timeout
+/// detects it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]

@@ -17,10 +17,11 @@ use tokio::time::timeout;
 
 use super::pinned::PinnedServer;
 
-/// A server that lacks the stream responds immediately, so a short timeout is enough.
+/// The timeout for one probe. A short timeout is enough, because a server that lacks the stream responds immediately.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The errors that a client sees when the server dies. An untrusted certificate causes a different error.
+/// The errors that a client sees when the server dies. An untrusted certificate causes a different error, so it is not
+/// mistaken for a dead server.
 const DISCONNECT_ERRORS: [io::ErrorKind; 3] =
     [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset, io::ErrorKind::BrokenPipe];
 
@@ -32,7 +33,7 @@ static TRUSTED: LazyLock<Option<Tls>> = LazyLock::new(|| Tls::new(&Trust::Machin
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
     Lacks,
-    /// The owner has the stream, or may have it because it responded slowly or rejected the credentials.
+    /// The owner has the stream. This is also assumed if the owner responded too slowly or rejected the credentials.
     Has,
     /// Like `Has`, for an owner that accepts only TLS.
     HasThroughTls,
@@ -56,7 +57,8 @@ pub(super) async fn probe(
     };
     let pinned = PinnedServer::of(owner);
     let rtsp = pinned.as_ref().map_or(&owner.rtsp, |pinned| &pinned.address);
-    // MediaMTX could not connect either, so treat an unreachable owner as lacking the stream.
+    // Treat an unreachable owner as lacking the stream, because the local MediaMTX would be unable to connect to it
+    // too.
     let Ok(Ok(server)) = timeout(PROBE_TIMEOUT, TcpStream::connect(rtsp)).await else { return Presence::Lacks };
     if let Some(pinned) = &pinned {
         return probe_over_tls(server, rtsp, &describe, pinned.tls().ok().as_ref()).await;
@@ -66,7 +68,7 @@ pub(super) async fn probe(
     }
     match timeout(PROBE_TIMEOUT, responds_not_found(server, rtsp, &describe)).await {
         Ok(Ok(true)) => Presence::Lacks,
-        // Agents of older releases do not report that their server requires TLS.
+        // Test for TLS directly, because agents of older releases do not report that their MediaMTX requires TLS.
         Ok(Err(_)) if speaks_tls(rtsp).await => Presence::HasThroughTls,
         // The server died after the kernel had accepted the connection.
         Ok(Err(_)) => Presence::Lacks,
@@ -94,8 +96,8 @@ async fn responds_not_found(
     // Send OPTIONS first, so that a TLS-only server disconnects before the password is sent in plain text.
     server.request("OPTIONS", &format!("rtsp://{rtsp}/"), "").await?;
     let answer = server.request("DESCRIBE", &describe.url, &describe.headers).await?;
-    // MediaMTX returns 400 if no configured path matches. That happens with a hand-written file without `all_others`,
-    // while a camera's path is removed for a probe.
+    // MediaMTX returns 400 instead of 404 if no configured path matches the name. That happens if the owner has a
+    // hand-written file without `all_others`, and the camera's path is temporarily removed for a camera probe.
     Ok(matches!(answer.status, 404 | 400))
 }
 

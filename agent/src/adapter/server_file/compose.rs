@@ -16,8 +16,10 @@ use url::Url;
 use crate::adapter::mediamtx::Credentials;
 use crate::config::{Access, ClusterKey, ClusterTls, Config};
 
-/// With TLS, MediaMTX reserves this many bytes of each packet for the SRTP authentication tag. The payload limit is
-/// raised by the same amount. Otherwise a node with TLS would split and renumber the packets of a node without it.
+/// The number of bytes that MediaMTX reserves in each packet for the SRTP authentication tag when TLS is enabled.
+///
+/// The payload limit is raised by the same amount. Otherwise a node with TLS would split and renumber the packets that
+/// it pulls from a node without TLS.
 const SRTP_TAG_BYTES: u16 = 10;
 
 /// The default RTSPS port is this far below the RTSP port, as with MediaMTX's defaults of 8322 and 8554.
@@ -64,8 +66,11 @@ pub fn compose(config: &Config) -> anyhow::Result<Composed> {
 }
 
 impl Composed {
-    /// Keeps the long-term retentions of the current file, `old`, if nothing sets a retention any longer. That also
-    /// happens when a node has lost the fleet settings, and MediaMTX would then delete all but the last five minutes.
+    /// Keeps the long-term retentions from `old`, the current MediaMTX file, if the configuration no longer sets a
+    /// retention.
+    ///
+    /// A retention also disappears when a node loses the fleet settings. Without this step, MediaMTX would then delete
+    /// all but the last five minutes of recordings.
     pub fn keep_retentions_of(&mut self, old: &Document, config: &Config) {
         let policy = &config.recording;
         let is_set = policy.defaults.retention.or(self.own.retention()).is_some();
@@ -115,7 +120,8 @@ pub fn base_document(config: &Config) -> anyhow::Result<Document> {
         ..defaults
     };
     let auth = config.access.as_ref().unwrap_or(&Access::allow_all()).auth(config.node.role);
-    // Tickets must leave the file together with their passwords, so only a file that the agent maintains has them.
+    // Add tickets only to a file that the agent maintains. A ticket must be removed together with its user's password,
+    // and only the agent ensures that.
     let auth = ticket::add_entries(auth, config.cluster.accepted_keys().filter(|_| rendered.file.is_some()));
     let common = Common {
         fleet: fleet.clone(),

@@ -57,8 +57,8 @@ pub struct ServerFileWriter {
     own_settings: Option<String>,
     /// The number of consecutive polls that found MediaMTX down.
     down: u32,
-    /// True if the file was written while MediaMTX was not responding. MediaMTX only watches the file once it has
-    /// started, so it may have missed that write.
+    /// True if the file was written while MediaMTX was not responding. MediaMTX starts watching the file only once it
+    /// has started, so it may have missed that write.
     needs_rewrite: bool,
     /// True if the file had the configured users after the last sync, even if other settings were deferred.
     has_users: bool,
@@ -214,8 +214,9 @@ impl ServerFileWriter {
         };
         // Validate the complete file even if some settings will be deferred, so that errors are reported now.
         let complete = with_cameras(&document, &cameras)?;
-        // Users do not affect paths, so the paths that MediaMTX is running with need not be validated again. With
-        // thousands of cameras, that would take longer than everything else.
+        // If only the users have changed, skip validation of the paths that MediaMTX is already running with, because
+        // users do not affect paths. With thousands of cameras, validating the paths would take longer than everything
+        // else.
         let differs_in_users_only = |old: &&Document| {
             without_cameras(old).with_users_of(&document).is_some_and(|old| old.has_settings_of(&document))
         };
@@ -304,12 +305,14 @@ impl ServerFileWriter {
         let in_file = || old.map(|old| old.marked(MARK_KEY, MARK)).unwrap_or_default();
         let commands = pulls.borrow().clone();
         let Some(commands) = commands else {
-            // The node only assigns cameras once MediaMTX responds. If the file is missing or MediaMTX stays down,
-            // possibly because of the file, write it anyway with the cameras that it already has.
+            // The node assigns cameras only after MediaMTX has responded. If the file is missing, or MediaMTX stays
+            // down and the file may be the cause, write the file anyway. It then keeps the cameras that it already
+            // lists.
             return Ok((old.is_none() || self.down >= POLLS_UNTIL_DOWN).then(in_file));
         };
         let mut cameras: Vec<_> = commands.pull.iter().map(|camera| camera_path(camera)).collect();
-        // MediaMTX has the authoritative settings of kept cameras. If it is down, it will start with those in the file.
+        // The cameras in `commands.keep` keep their current path settings, which are normally read from MediaMTX. If
+        // MediaMTX is down, use the settings in the file, because MediaMTX will start with those.
         if matches!(server_state, ServerState::Down) {
             let is_kept = |name: &str| commands.keep.iter().any(|camera| camera.as_str() == name);
             cameras.extend(in_file().into_iter().filter(|(name, _)| is_kept(name)));

@@ -1,9 +1,11 @@
-//! Keeps a closed fleet closed. Settings without an `[access]` section mean that the fleet is open, so this module carries the
-//! section over wherever it would get lost. Only `open = true` opens a closed fleet.
+//! Keeps a fleet closed, which means that it continues to require authentication.
+//!
+//! Settings without an `[access]` section admit every client, so this module carries the section over wherever it would
+//! otherwise get lost. Only `open = true` turns authentication off in a closed fleet.
 
 use toml_edit::{DocumentMut, Item};
 
-/// Settings that admit no client.
+/// Fleet settings that require authentication and have no users, so that they admit no client.
 pub const NO_USERS: &str = "[access]\nopen = false\n";
 
 fn access(text: &str) -> Option<Item> {
@@ -19,7 +21,8 @@ pub fn is_closed(text: &str) -> bool {
     access(text).is_some_and(|access| access.get("open").and_then(Item::as_bool) != Some(true))
 }
 
-/// Returns `new`, with the `[access]` section of `current` if `new` has none and would therefore open the fleet.
+/// Returns `new`, with the `[access]` section of `current` added if `new` has none and would therefore turn
+/// authentication off.
 pub fn keep_closed(current: &str, new: String) -> String {
     if !has_access(&new) && is_closed(current) { with_access_of(current, &new).unwrap_or(new) } else { new }
 }

@@ -20,10 +20,11 @@ use crate::adapter::registry::SettingsCopy;
 use crate::config::ClusterKey;
 use crate::node::problems::kinds;
 
-/// Starts a copy. The rest is in the format that agents exchange.
+/// The header line at the start of a stored copy. The data after it has the format in which agents exchange settings
+/// versions.
 const FORMAT: &[u8] = b"mtxfleet settings 1\n";
 
-/// How soon a copy is written again after Redis was emptied.
+/// How often the stored copy is checked. This determines how soon it is written again after Redis has lost its data.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
@@ -139,7 +140,8 @@ impl Copier {
     }
 }
 
-/// Each cluster key has its own copy, so that a fleet that was started with the wrong key cannot destroy the only one.
+/// Returns the name under which the copy is stored. The name depends on the cluster key, so that a fleet that was
+/// started with the wrong key cannot overwrite the only copy.
 fn name(key: &ClusterKey) -> String {
     key.inventory_hash(b"settings copy")
 }

@@ -63,7 +63,8 @@ impl Declared {
     /// # Errors
     /// Fails if a file is unreadable or the text is not TOML. The error does not quote the text.
     pub fn load(file: &Path) -> Result<Self, String> {
-        // The replicated settings use the former names of renamed keys, and entries are matched by name.
+        // Convert renamed keys to their former names. The replicated settings use the former names, and entries are
+        // matched by name.
         let text = renamed::to_former(&read(file)?);
         let table = text.parse::<Table>().map_err(|error| {
             let line =
@@ -71,7 +72,7 @@ impl Declared {
             format!("{}:{}: invalid TOML", file.display(), line + 1)
         })?;
         let mut entries = entries(table);
-        // Otherwise a file without users would open the fleet.
+        // Default `access.open` to false. Otherwise a file without users would turn authentication off.
         entries
             .entry(EntryKey { path: vec!["access".to_owned(), "open".to_owned()], name: None })
             .or_insert(false.into());
@@ -99,11 +100,15 @@ impl Declared {
         }
     }
 
-    /// The inverse of [`Declared::apply`]. Returns the settings to replicate after an operator has edited the settings in
-    /// effect. Removing a declared entry removes the replicated entry that it hides, if there is one.
+    /// The inverse of [`Declared::apply`]. Given the settings in effect as an operator has edited them, returns the
+    /// settings to replicate.
+    ///
+    /// If the edit removes a declared entry that hides a replicated entry, the replicated entry is removed.
     ///
     /// # Errors
-    /// Fails with the names of the declared entries that `edited` changes, or removes without any other change.
+    ///
+    /// Fails with the names of the declared entries that `edited` changes. Also fails if `edited` only removes declared
+    /// entries, because that would have no effect.
     pub fn subtract(&self, edited: &str, replicated: &str) -> Result<String, Vec<String>> {
         // Validation reports syntax errors later.
         let Some(mut entries) = (!self.is_empty()).then(|| parse(&renamed::to_former(edited))).flatten() else {
@@ -121,8 +126,8 @@ impl Declared {
                 (None, None) => removed.push(key.to_string()),
             }
         }
-        // A text from elsewhere, such as a backup, need not contain the declared entries. But a request that only removes
-        // them must not appear to succeed.
+        // Missing declared entries are normally accepted, because a text such as a backup need not contain them. If
+        // their removal is the only change, report an error, so that the request does not appear to succeed.
         if entries == before {
             changed.extend(removed);
         }
@@ -153,8 +158,8 @@ fn resolve_password(table: &mut Table, directory: &Path, needs_hash: bool) -> Re
         Some(Value::String(password))
             if needs_hash && !["argon2:", "sha256:"].iter().any(|p| password.starts_with(p)) =>
         {
-            // The hash must be the same at every load, or the user would look changed. Every command loads the file, so
-            // it must also be fast.
+            // Use unsalted SHA-256. The hash must be the same at every load, or the user would appear to have changed.
+            // It must also be fast, because every command loads this file.
             *password = format!("sha256:{}", STANDARD.encode(Sha256::digest(password.as_bytes())));
             Ok(())
         }

@@ -15,7 +15,8 @@ pub const FILE: &str = "settings.json";
 /// then deletes it.
 pub const INITIAL_FILE: &str = "settings.toml";
 
-/// An empty file next to `agent.toml`. It records that the fleet was closed, and outlasts the loss of `node.state_dir`.
+/// The name of an empty file next to `agent.toml`. It records that the fleet required authentication, and it survives
+/// the loss of `node.state_dir`.
 pub const CLOSED_MARKER: &str = "starts-closed";
 /// The contents of the settings file. Only the agent's account may read it, because it contains passwords.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -64,7 +65,7 @@ pub fn texts(state_dir: &Path, config_dir: &Path, cluster: &Cluster) -> Vec<Stri
     texts.chain(saved.none.then(String::new)).collect()
 }
 
-/// Whether the fleet may have been closed by settings that this node has lost or cannot read.
+/// Whether this node may have had settings that required authentication, and has lost them or cannot read them.
 pub fn may_have_been_closed(state_dir: &Path, folder: &Path) -> bool {
     let by_settings = match std::fs::read(state_dir.join(FILE)) {
         Ok(content) => {

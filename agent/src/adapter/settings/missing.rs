@@ -14,8 +14,8 @@ use crate::adapter::http::Snapshot;
 use crate::command::settings_change::item_at;
 use crate::node::problems::kinds;
 
-/// A file next to `agent.toml`. It records that the node has had fleet settings, and outlasts the loss of
-/// `node.state_dir`. It lists the keys of [`TOKEN_FILES`] that those settings had.
+/// The name of a file next to `agent.toml`. It records that the node has had fleet settings, and it survives the loss
+/// of `node.state_dir`. The file lists which of the token keys in [`TOKEN_FILES`] those settings contained.
 pub const MARKER: &str = "had-settings";
 
 /// The token keys of `[http]`, and the files next to `agent.toml` to which the agent copies them.

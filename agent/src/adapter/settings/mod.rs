@@ -43,7 +43,7 @@ use crate::config::{Cluster, ClusterKey};
 use crate::node::event::Event;
 use crate::node::problems::kinds;
 
-/// How long gossip takes to reveal all peers once this node has found the first one.
+/// How long gossip takes to reveal all peers, counted from when this node finds its first peer.
 const GOSSIP_SETTLE_TIME: Duration = Duration::from_secs(3);
 /// The delay after a failed fetch before any peer is tried again. It matches the interval of fleet snapshots.
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often to retry settings that conflicted with this node's own file, which may have been corrected since.
 const RELOAD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The warning that this node stays closed is logged only once.
+/// Ensures that the warning that this node keeps refusing all clients is logged only once.
 static STAYS_CLOSED: Once = Once::new();
 /// Returns all errors that a settings text would cause on this node.
 pub type Check = Arc<dyn Fn(&str) -> Vec<String> + Send + Sync>;
@@ -78,7 +78,7 @@ pub struct SettingsReplicator {
     pub agent_credentials: AgentCredentials,
     /// True while MediaMTX's configuration file lacks the configured users.
     pub unwritten: watch::Receiver<bool>,
-    /// The last reported value of [`SettingsReport::waits`].
+    /// Whether this node last reported that it is waiting for the fleet settings ([`SettingsReport::waits`]).
     pub waits: bool,
     /// When the settings last failed to load together with this node's own file.
     pub refused: Option<Instant>,
@@ -104,7 +104,8 @@ impl SettingsReplicator {
         let mut fetches = JoinSet::<FetchResult>::new();
         // Peers that had nothing new. They are not queried again until either side's history changes.
         let mut fruitless = FruitlessFetches::new();
-        // The time since which a peer has had a different history, but no newer current version.
+        // The time since which some peer has had a different settings history, although its current version is not
+        // newer than this node's.
         let mut differ: Option<Instant> = None;
         let mut failed: Option<Instant> = None;
         let mut met: Option<Instant> = None;
@@ -151,7 +152,8 @@ impl SettingsReplicator {
             }
             let (newer, others) = self.fetch_candidates(&now, &fruitless);
             differ = others.is_some().then(|| differ.unwrap_or_else(Instant::now));
-            // Wait first, because most of these peers are only behind and are about to fetch from this node.
+            // Wait before fetching from a peer whose history merely differs. Most such peers are only behind, and are
+            // about to fetch from this node.
             let others = others.filter(|_| differ.is_some_and(|since| since.elapsed() >= GOSSIP_SETTLE_TIME));
             let may_fetch = fetches.is_empty() && failed.is_none_or(|failed| failed.elapsed() >= FETCH_RETRY_DELAY);
             if may_fetch && let Some((member, known)) = newer.or(others) {
@@ -176,7 +178,7 @@ impl SettingsReplicator {
             let mut is_saved = true;
             let (mut history, by) = (self.saved.history.clone(), "mtxfleet init".to_owned());
             let change = Change { text, by, why: "initial settings".to_owned(), ..Change::default() };
-            // This fails if a history already exists.
+            // This fails if the node already has a settings history. The initial settings are then not imported.
             if history.change(change, random(), Clock::wall()).is_ok() {
                 self.saved = Saved::of(history, false, &self.cluster.key);
                 is_saved = self.save().await;
@@ -193,7 +195,7 @@ impl SettingsReplicator {
             if std::mem::replace(&mut self.saved, of_this_key) != self.saved {
                 self.save().await;
             }
-            // The agent may have started with an older version.
+            // Reload, because the agent may have fallen back to an older version of the settings at startup.
             self.reload().await;
         }
         self.report().await;
@@ -221,7 +223,8 @@ impl SettingsReplicator {
             SettingsRefusal::Invalid(entries.into_iter().map(refusal).collect::<Vec<_>>().join("\n"))
         })?;
         if self.saved.text().is_none() {
-            // The first change after a loss must not revoke the token that authorized it.
+            // This node has no settings, possibly because they were lost. Add the saved API tokens, so that this change
+            // does not revoke the token that authorized it.
             text = missing::with_saved_tokens(text, &self.initial_file.with_file_name(""));
         }
         let mut history = self.saved.history.clone();
@@ -251,7 +254,8 @@ impl SettingsReplicator {
         self.saved.text().is_none() && self.cluster.starts_closed
     }
 
-    /// Whether these versions would open this node, although the other nodes are closed by their own configuration.
+    /// Whether adopting these versions would turn authentication off on this node, although the other nodes require it
+    /// through their own configuration.
     fn would_open(&self, versions: &[Arc<Version>]) -> bool {
         let mut history = History::default();
         history.merge(versions.iter().cloned());
@@ -270,7 +274,8 @@ impl SettingsReplicator {
         }
     }
 
-    /// Merges the versions from the Secret. If neither has any, the fleet is new, and this node need not wait for settings.
+    /// Merges the settings versions from the Kubernetes Secret. If neither the Secret nor this node has any versions,
+    /// the fleet is new. A node with declared settings then stops waiting for replicated ones.
     async fn restore(&mut self, versions: Vec<Arc<Version>>) {
         let mut history = self.saved.history.clone();
         if history.merge(versions) {
@@ -327,8 +332,8 @@ impl SettingsReplicator {
         let _ = self.node.send(Event::Settings(report)).await;
     }
 
-    /// Concludes that the fleet has no settings if no peer reports any. This happens in a fleet of older releases, and
-    /// the joining node then becomes as open as its peers.
+    /// Concludes that the fleet has no fleet settings if no peer reports any. This happens in a fleet of older
+    /// releases. The joining node then stops waiting for settings, and only its own `agent.toml` controls access.
     async fn detect_fleet_without_settings(&mut self, now: &Snapshot, met: &mut Option<Instant>) {
         // Ignore peers that are still waiting for the settings themselves.
         let reports = others(now).map(|member| member.settings.as_ref());
@@ -410,7 +415,8 @@ fn random() -> u32 {
     uuid::Uuid::new_v4().as_fields().0
 }
 
-/// Reports changes that lost to a concurrent change, until an operator restores or discards them.
+/// Returns a callback that reports settings changes that were overridden by a concurrent change. They are reported
+/// until an operator restores or discards them.
 pub fn finder(history: watch::Receiver<Arc<History>>) -> Finder {
     Box::new(move || {
         let history = history.borrow();

@@ -19,10 +19,12 @@ use crate::node::problems::kinds;
 /// The key of the Secret.
 pub const KEY: &str = "settings.json";
 
-/// A Secret holds at most 1 MiB. Older versions are left out to make room for JSON escapes and metadata.
+/// The size limit for the settings text in the Secret, which can hold at most 1 MiB. The limit leaves room for JSON
+/// escapes and metadata. Older versions that do not fit are left out.
 const MAX_TEXT_BYTES: usize = 512 << 10;
 
-/// Polling finds a Secret that was restored or emptied, and notices an unreachable API server.
+/// How often the Secret is read. Polling finds a Secret that was restored or emptied, and notices an unreachable API
+/// server.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -61,7 +63,7 @@ impl SecretStore {
             let local = Arc::clone(&self.history.borrow_and_update());
             let Some(bytes) = update(&stored, &local)? else { return Ok(()) };
             match self.secret.replace(&value, &bytes).await {
-                // Another agent has written, most likely the same versions.
+                // Another agent has just written the Secret, most likely with the same versions.
                 Err(error) if error.is_conflict() => {}
                 result => return Ok(result?),
             }

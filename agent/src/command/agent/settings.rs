@@ -86,7 +86,8 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
         },
         orchestrator: config.orchestrator(),
         controls,
-        // Without an orchestrator the driver only terminates drained instances, which a dry run must not do.
+        // If the orchestrator is disabled, the cloud driver's only job is to terminate drained instances. A dry run
+        // must not do that, so the node then gets no cloud settings.
         cloud: config
             .cloud
             .as_ref()
@@ -98,7 +99,8 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
         expected: Expected {
             resolver: config.resolver.listen,
             others: config.gossip.seeds.iter().any(|seed| *seed != config.gossip.advertise),
-            // Only IP addresses count, because a host name might resolve to this machine.
+            // A seed counts as another machine only if it is an IP address, because a host name might resolve to this
+            // machine.
             elsewhere: config
                 .gossip
                 .seeds

@@ -20,7 +20,8 @@ pub(super) struct StopSignals {
 }
 
 impl StopSignals {
-    /// Call this early. The first process of a container ignores a signal for which it has no handler.
+    /// Installs the signal handlers. Call this early, because the first process of a container ignores a signal for
+    /// which it has no handler.
     pub(super) fn install(drain_timeout: Option<Duration>) -> std::io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -37,8 +38,11 @@ impl StopSignals {
         }
     }
 
-    /// Runs `reloading`, which completes when the agent must restart, and returns when the event loop must stop. If
-    /// SIGTERM starts a drain, the node ends the event loop itself, and only SIGINT stops it sooner.
+    /// Waits until the event loop must stop, and runs the future `reloading` in the meantime. That future completes
+    /// when the agent must restart.
+    ///
+    /// If SIGTERM starts a drain, the node ends the event loop itself when the drain is done. Only SIGINT stops it
+    /// sooner.
     pub(super) async fn wait(mut self, node: mpsc::Sender<Duration>, reloading: impl Future<Output = ()>) -> Stop {
         let mut reloading = pin!(reloading);
         tokio::select! {
@@ -49,7 +53,8 @@ impl StopSignals {
         let Some(timeout) = self.drain_timeout else { return Stop::Exit };
         tracing::info!(?timeout, "received SIGTERM; draining the node before the agent exits");
         _ = node.send(timeout).await;
-        // A restart would return the node to service.
+        // Keep handling reloads during the drain, but do not restart the agent. A restart would return the node to
+        // service.
         let reloading_without_restart = async {
             reloading.await;
             std::future::pending().await

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 const FORMAT: &str = "mtxfleet-backup";
 const VERSION: u32 = 1;
 
-/// More than the largest settings and inventory together.
+/// The size limit for a backup file. It is more than the largest settings and the largest inventory together.
 pub const MAX_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

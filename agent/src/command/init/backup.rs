@@ -22,7 +22,7 @@ const LISTENERS: [&str; 5] = ["mediamtx.hls", "mediamtx.webrtc", "mediamtx.rtmp"
 pub fn portable_config(agent_toml: &Path) -> anyhow::Result<String> {
     let (mut keys, config) = invitation(agent_toml)?;
     keys.remove_section("gossip");
-    // The backup has the cameras of this file in its settings.
+    // Drop the inventory file's key, because the backup already has that file's cameras in its fleet settings.
     keys.remove("cameras.file");
     keys.set("node.role", config.node.role.as_str())?;
     let own = InitKeys::parse(&std::fs::read(agent_toml).and_then(decode_text)?)?;
@@ -35,8 +35,10 @@ pub fn portable_config(agent_toml: &Path) -> anyhow::Result<String> {
     keys.write()
 }
 
-/// Returns the keys for the first node of the rebuilt fleet. MediaMTX settings are specific to a role, so they are
-/// removed from `backup` if the node gets another role than the one that made it.
+/// Returns the `agent.toml` keys for the first node of the rebuilt fleet.
+///
+/// MediaMTX settings are specific to a role. They are therefore removed from `backup` if the new node's role differs
+/// from that of the node that made the backup.
 pub(super) fn keys(backup: &mut Backup, role: Option<&str>) -> anyhow::Result<InitKeys> {
     let Some(node) = &mut backup.node else {
         let mut keys = InitKeys::default();

@@ -109,7 +109,8 @@ fn adopt_file(dir: &Path, file: &File, path: &Path) -> std::io::Result<()> {
     let no_link = OFlags::NOFOLLOW.bits().cast_signed();
     let existing = std::fs::File::options().read(true).custom_flags(no_link).open(path)?;
     let me = rustix::process::geteuid();
-    // Only root can change owners. The systemd unit that sets up a cloud instance is killed if it attempts the call.
+    // Change the owner only as root. Other users cannot, and the systemd unit that sets up a cloud instance is killed
+    // if it attempts that system call.
     if me.is_root() {
         copy_owner(&existing, &std::fs::metadata(dir)?)?;
     }

@@ -56,7 +56,8 @@ impl OldServer {
     fn inspect(process: &Path, pid: u32, advertise: Option<&str>) -> Option<Self> {
         let read = |name: &str| fs::read_to_string(process.join(name)).ok();
         read("comm").filter(|name| name.trim() == "mediamtx")?;
-        // Any user can start a program with this name, and its file influences where the node records.
+        // Note whether a system account or the current user owns the process. Any user can start a program named
+        // `mediamtx`, and that program's configuration file would influence where the node records.
         let owner = fs::metadata(process).ok()?.uid();
         let is_trusted = owner < 1000 || owner == rustix::process::geteuid().as_raw();
         let (directory, command) = (fs::read_link(process.join("cwd")).ok()?, read("cmdline")?);
@@ -104,7 +105,8 @@ impl OldServer {
     pub(super) fn instructions(&self, start: &str, flags: &str, has_units: bool) -> String {
         let has_same_name = has_units && self.manager == Manager::Unit("mediamtx".to_owned());
         let (stop, resume) = match &self.manager {
-            // The operator's unit hides the packaged one, and `systemctl revert` would delete it.
+            // The operator's systemd unit has the same name as the packaged unit and hides it. Rename the operator's
+            // unit, because `systemctl revert` would delete it.
             Manager::Unit(_) if has_same_name => {
                 let mut stop = "systemctl disable --now mediamtx".to_owned();
                 for suffix in ["service", "service.d"]
@@ -151,7 +153,8 @@ impl Manager {
             let id = group.trim_start_matches("docker-").trim_end_matches(".scope");
             (id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| id[..12].to_owned())
         };
-        // A server that was started by hand can be inside the unit of a login service, which must not be stopped.
+        // Accept only a unit whose name suggests a video server. A MediaMTX that was started by hand can run inside the
+        // unit of a login service, which must not be stopped.
         let is_own_unit =
             |unit: &&str| ["mtx", "rtsp", "stream", "cam", "video", "nvr"].iter().any(|word| unit.contains(word));
         let unit = groups()

@@ -130,7 +130,8 @@ impl InitKeys {
     }
 }
 
-/// Renamed keys are kept under their former names, because a machine with an earlier release may read the result.
+/// Returns the name under which a key is stored. A renamed key is stored under its former name, because a machine with
+/// an earlier release may read the result.
 fn stored_name<'a>(section: &str, key: &'a str) -> &'a str {
     renamed::former_name(section, key).unwrap_or(key)
 }

@@ -40,11 +40,15 @@ impl SettingsFile {
         self.base.as_deref().filter(|base| *base != version_of(current))
     }
 
-    /// Returns the text to submit. Hidden secrets keep their current values. Those of entries that no longer exist come from
-    /// `base_text`, the text of the stale base version if the history still has it.
+    /// Returns the text to submit, with each hidden secret replaced by its current value.
+    ///
+    /// If a secret's entry no longer exists, the value comes from `base_text`. That is the text of the older version
+    /// from which the file was made, if the history still has it.
     ///
     /// # Errors
-    /// Fails if a hidden secret has no value, or if the file is stale, would change the settings, and `force` is not set.
+    ///
+    /// Fails if no value is found for a hidden secret. Also fails if the file is based on an older version and would
+    /// change the settings, unless `force` is set.
     pub(super) fn resolve(
         &self,
         current: &SettingsView,

@@ -85,7 +85,8 @@ fn find_origins(new: &[&dyn TableLike], old: &[&dyn TableLike]) -> Vec<Option<us
     };
     let (new, old) = (describe(new), describe(old));
     let (mut origins, mut used) = (vec![None; new.len()], vec![false; old.len()]);
-    // Unchanged entries are paired first, because a user has several entries while an old password is kept.
+    // Pair the unchanged entries first. Names alone are ambiguous, because a user has several entries while an old
+    // password is still valid.
     for must_be_unchanged in [true, false] {
         for (entry, origin) in new.iter().zip(&mut origins).filter(|(_, origin)| origin.is_none()) {
             *origin = (0..old.len())
@@ -99,7 +100,8 @@ fn find_origins(new: &[&dyn TableLike], old: &[&dyn TableLike]) -> Vec<Option<us
             [at] => Some(at),
             _ => None,
         };
-        // The entry is a second one for an existing name, or the only candidate for a rename.
+        // Match the entry to the only old entry with the same name. Failing that, assume a rename, and match it to the
+        // only unused old entry whose other fields are equal.
         *origin = only(&|at| old[at].0 == entry.0).or_else(|| only(&|at| !used[at] && old[at].1 == entry.1));
         origin.iter().for_each(|&at| used[at] = true);
     }

@@ -110,7 +110,8 @@ fn key_tables_name_only_existing_keys() {
     }
 }
 
-/// The settings replicator reads the first key only at startup, and the archive reads the second only at startup.
+/// The test changes two keys. The settings replicator reads `cluster.require_auth_at_start` only at startup, and the
+/// archive reads `mediamtx.min_disk_free` only at startup.
 #[test]
 fn startup_only_keys_trigger_a_self_restart() {
     let changes = config("starts_closed = true\n").change_to(&config("[mediamtx]\nmin_disk_free = \"5GiB\"\n"));

@@ -123,7 +123,8 @@ fn camera(path: &Path<'_>, options: Options) -> Result<CameraEntry, String> {
     if !["automatic", "tcp", "udp", "multicast"].contains(&transport(path)) {
         return Err(format!("rtspTransport {:?} is not valid; use tcp or udp", transport(path)));
     }
-    // The placeholder stands for a reader's query string, and the fleet pulls a camera without a reader.
+    // Remove `$MTX_QUERY`. It stands for a reader's query string, and the fleet pulls a camera even when there is no
+    // reader.
     let address = path.text("source").unwrap_or_default().replace("?$MTX_QUERY", "").replace("$MTX_QUERY", "");
     let CameraUrl { url, user, password } = CameraUrl::split(&address);
     let mut camera =
@@ -138,7 +139,8 @@ fn camera(path: &Path<'_>, options: Options) -> Result<CameraEntry, String> {
         "absolute_timestamp",
         flag(path.get("useAbsoluteTimestamp"), "useAbsoluteTimestamp")?.filter(|is_on| *is_on),
     );
-    // Ingestion nodes record by default. Leaving that implicit keeps `mediamtx.record = false` effective.
+    // Ingestion nodes record by default, so set `record` only to turn recording off. An explicit `true` would override
+    // `mediamtx.record = false`.
     let is_recorded = flag(path.get("record"), "record")?.unwrap_or(options.is_own_settings);
     camera.set("record", (!is_recorded).then_some(false));
     Ok(camera)

@@ -65,8 +65,9 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
             Err(problem) => source.errors.push(format!("paths.{}: {problem}", path.name)),
         }
     }
-    // Overrides need exact names, so streams that match a pattern can only get the fleet's policy. The longest one is
-    // chosen, because it deletes nothing early.
+    // A recording override needs an exact stream name, so streams that match a path pattern can only use the fleet's
+    // default policy. Choose the policy with the longest retention as that default, so that no recording is deleted
+    // early.
     let of_patterns = recorded.iter().filter(|(path, _)| path.is_pattern()).map(|(_, policy)| *policy);
     let default = Policy::of(&Path::defaults(root), options).ok();
     let default = default.filter(|default| recorded.iter().any(|(_, policy)| policy == default));

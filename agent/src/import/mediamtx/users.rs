@@ -96,7 +96,7 @@ fn accounts<'a>(root: &'a Map, paths: &[Path<'a>]) -> Result<Vec<Account<'a>>, S
             return Err("each entry must have the keys user, pass and permissions".to_owned());
         };
         let user = text(entry.get("user")).ok_or("an entry has no user")?;
-        // A misspelled `ips` or `path` would otherwise remove a restriction.
+        // Reject unknown keys. A misspelled `ips` or `path` would otherwise silently remove a restriction.
         only_keys(entry, &["user", "pass", "ips", "permissions"], user)?;
         let permission = |permission: &'a Yaml| match permission {
             Yaml::Map(permission) => {

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use super::rows::Row;
 use crate::import::camera::transliterate;
 
-/// The headings of each key, normalized. If a file has several headings for one key, the earlier one here wins.
+/// The accepted column headings for each camera key, in normalized form. If a file has several headings for one key,
+/// the heading that is listed first here wins.
 #[rustfmt::skip]
 const HEADINGS: [(&str, &[&str]); 11] = [
     ("name", &[
@@ -97,7 +98,8 @@ impl Header {
         let url_columns: Vec<usize> = (0..row.cells.len()).filter(holds_urls).collect();
         let mut columns = BTreeMap::new();
         for (key, spellings) in HEADINGS {
-            // Headings such as `Stream` and `Address` can mean several things, so the cells decide.
+            // Headings such as `Stream` and `Address` are ambiguous, so also check the cells. The `url` column must
+            // contain URLs, and the other columns must not.
             let fits = |column: &usize| url_columns.contains(column) == (key == "url");
             let ranked = (0..row.cells.len())
                 .filter(fits)

@@ -6,10 +6,12 @@ use mtxfleet_leader::simulation::{Comparison, Outcome, World};
 use serde_json::json;
 
 use crate::terminal::table::Table;
-/// The service levels at which frontiers are compared, as the fraction of viewer-seconds over capacity.
+/// The overload levels at which the autoscalers' costs are compared, each as the fraction of viewer-seconds over
+/// capacity.
 const LEVELS: [f64; 3] = [0.001, 0.0005, 0.0001];
 
-/// A cost difference below this fraction comes from the step size of the sweep, and is not significant.
+/// A cost difference below this fraction is not significant. It comes from the step size with which each autoscaler's
+/// parameter is varied.
 const COST_TOLERANCE: f64 = 0.0015;
 
 #[derive(Debug)]

@@ -104,7 +104,8 @@ impl ClusterKey {
         mac.finalize().into_bytes().into()
     }
 
-    /// Returns the 128-bit password of the ticket that replaces a user's password with the given hash.
+    /// Returns the 128-bit password of a ticket, which is the substitute credential that balancers use for a user.
+    /// `hash` is the hash of the user's real password.
     pub fn ticket_password(&self, user: &str, hash: &str) -> String {
         self.derived::<16>(&[TICKET_LABEL, user.as_bytes(), b":", hash.as_bytes()])
     }

@@ -57,7 +57,7 @@ impl ConfigErrors {
         self.errors.is_empty()
     }
 
-    /// Formats each error as `FILE:GREETING_TIMEOUT: KEY: PROBLEM`.
+    /// Formats each error as `FILE:LINE: KEY: PROBLEM`.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         self.errors.iter().map(|error| {
             let line = error.line.map(|line| format!(":{line}")).unwrap_or_default();

@@ -92,7 +92,8 @@ impl<'a> Reader<'a> {
 
     fn note(&self, at: Option<Range<usize>>, key: String, problem: String, missing: bool) {
         let in_fleet_settings = at.as_ref().is_some_and(|at| at.start > self.text.len());
-        // The padding before the fleet settings ends with a newline, which accounts for line 1.
+        // Count from 0 in the fleet settings. The padding before them ends with a newline, so their first line still
+        // gets the number 1.
         let (text, first) = if in_fleet_settings { (self.fleet_settings, 0) } else { (self.text, 1) };
         let line =
             at.map(|at| first + text.as_bytes()[..at.start.min(text.len())].iter().filter(|b| **b == b'\n').count());

@@ -74,15 +74,16 @@ pub enum ConnectError {
     TimedOut(Duration),
     #[error("Redis: {0}")]
     Redis(#[from] RedisError),
-    /// This happens, for example, when a cluster in a container advertises addresses that are only valid inside the
-    /// container.
+    /// The server that a cluster redirected to is unreachable. This happens, for example, when a cluster in a container
+    /// advertises addresses that are only valid inside the container.
     #[error("cannot reach {address}, the Redis cluster node that has the fleet's keys: {why}")]
     Cluster { address: String, why: String },
     #[error("the Redis cluster keeps redirecting requests for the fleet's keys")]
     TooManyRedirects,
     #[error("cannot get the Redis primary from any Sentinel: {0}")]
     Sentinels(Box<Self>),
-    /// The Sentinel's information is out of date, for example because it was partitioned during a failover.
+    /// The server that Sentinel named is not the primary. The Sentinel's information is out of date, for example
+    /// because it was partitioned during a failover.
     #[error("a Sentinel named {0} as the primary, but that server is a replica")]
     NotPrimary(String),
 }

@@ -62,8 +62,8 @@ pub struct StateDir {
 }
 
 impl Writer {
-    /// Returns true if both are the same node on the same machine. An unknown instance matches any instance, because it
-    /// may have been configured later.
+    /// Returns true if `self` and `other` are the same node on the same machine. An unknown instance ID matches any
+    /// instance ID, because the ID may have been configured after the state was written.
     fn is(&self, other: &Self) -> bool {
         self.node == other.node
             && (self.instance.is_none() || other.instance.is_none() || self.instance == other.instance)

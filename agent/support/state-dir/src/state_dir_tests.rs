@@ -156,8 +156,8 @@ async fn cloned_image_loads_no_state_from_another_node() {
 fn log_names_the_owner_of_ignored_state() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
-    // With only one dispatcher, tracing caches a call site's interest from the first thread that reaches it, and
-    // applies that to all threads.
+    // Create a second dispatcher. With only one, `tracing` caches whether a call site is enabled on the first thread
+    // that reaches it, and applies that result to all threads.
     let _another = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
     let _logging = tracing::subscriber::set_default(subscriber);
     StateDir::open(image_of(&signed()).path(), writer("dist-2", None)).unwrap();
@@ -192,7 +192,7 @@ async fn other_instance_loads_nothing_and_files_stay_backward_compatible() {
 async fn file_without_an_owner_belongs_to_the_directory_owner() {
     let dir = image_of(&released("dist-2"));
     load_state(dir.path(), writer("dist-2", None));
-    // Of the state files, only the generation has been rewritten.
+    // That start rewrote no state file except `generation`.
     let image = image_of(dir.path());
     assert_eq!(load_state(image.path(), writer("dist-9", None)), NOTHING);
     assert!(load_state(dir.path(), writer("dist-2", None)).controls.is_some_and(|controls| controls.protected));

@@ -122,8 +122,10 @@ pub fn restart_process(last: u64) -> io::Error {
     std::process::Command::new(program).args(arguments).env(LAST_START, last.to_string()).exec()
 }
 
-/// Returns the gossip generation for this start and saves it in `STATE_DIR/generation`. This is `now`, or one more than
-/// the last generation if the clock was set back. Peers reject a generation that is older than one they have seen.
+/// Returns the gossip generation for this start of the agent, and saves it in `STATE_DIR/generation`.
+///
+/// The generation is `now`, or one more than the last generation if the clock was set back. It must increase, because
+/// peers reject a generation that is older than one they have seen.
 pub fn next_generation(dir: &StateDir, now: UnixMillis) -> UnixMillis {
     let path = dir.path.join("generation");
     let on_disk = std::fs::read(&path).ok().and_then(|content| state_dir::state::<u64>(&content).ok());
@@ -148,7 +150,8 @@ fn write_all<T: Serialize>(path: &Path, jobs: &mpsc::Receiver<Job<T>>, behind: &
         };
         match job {
             Ok(job) => {
-                // If writes queued up while the disk hung, only the newest matters. The others have timed out.
+                // If writes queued up while the disk hung, only the newest one matters. The callers of the older writes
+                // have already timed out.
                 let job = jobs.try_iter().last().unwrap_or(job);
                 let result = put(path, job.saved.as_ref());
                 unwritten = result.is_err().then_some(job.saved);

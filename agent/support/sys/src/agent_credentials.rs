@@ -2,8 +2,8 @@
 
 use tokio::sync::watch;
 
-/// The credentials that an agent presents to other agents. Its token only allows reports and recordings, so a node that
-/// advertises a rogue address cannot capture the operator or worker token.
+/// The credentials that an agent presents to other agents. The agent token only allows reports and recordings. Using it
+/// means that a node that advertises a rogue address cannot capture the operator or worker token.
 #[derive(Clone)]
 pub struct AgentCredentials {
     /// The agent token, which is derived from the cluster key.

@@ -128,7 +128,8 @@ impl Group {
                     }
                 }
                 (Some(_), Some(_)) => self.swaps.push(swap),
-                // One of the two instances is gone, so the other now counts as an ordinary member.
+                // One of the two instances in this replacement is gone, so the remaining one now counts as an ordinary
+                // member of the group.
                 _ => {}
             }
         }

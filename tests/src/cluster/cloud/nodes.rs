@@ -39,7 +39,7 @@ impl TestCluster {
             return Ok(node.agent.api.clone());
         }
         for url in self.groups.iter().flat_map(CloudGroup::agent_urls) {
-            // The ID of the node in this slot is not known until it responds.
+            // The ID of the node at this address is not known until its agent responds.
             let api = Api { node: NodeId::new("unknown")?, url, token: self.token.clone() };
             if let Ok(member) = api.member().await {
                 return Ok(Api { node: member.node, ..api });

@@ -4,7 +4,7 @@ use base64::Engine;
 
 use super::super::media::{Codec, Track, aggregated};
 
-/// No real camera sends a larger access unit, so larger ones are dropped.
+/// The size limit for an access unit. Larger ones are dropped, because no real camera sends them.
 const MAX_UNIT_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

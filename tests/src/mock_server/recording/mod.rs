@@ -68,7 +68,7 @@ pub(super) struct Recorder {
 #[derive(Debug)]
 struct Recorded {
     unit: AccessUnit,
-    /// In ticks since the stream's first access unit.
+    /// The presentation time, in RTP clock ticks since the stream's first access unit.
     pts: i64,
     dts: i64,
     arrived: SystemTime,

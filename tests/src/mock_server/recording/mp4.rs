@@ -45,8 +45,8 @@ pub(super) fn description(header: &Header) -> Vec<u8> {
     [file_type(), movie(header, &[])].concat()
 }
 
-/// Builds the start of a segment file. `kept` goes into a `skip` box for the mock server to read back, and `own` is
-/// appended to `moov`.
+/// Builds the start of a segment file. The bytes in `kept` go into a `skip` box, from which the mock server reads them
+/// back. The bytes in `own` are appended to the `moov` box.
 pub(super) fn file_header(header: &Header, kept: &[u8], own: &[u8]) -> Vec<u8> {
     [file_type(), boxed(b"skip", |out| out.extend_from_slice(kept)), movie(header, own)].concat()
 }

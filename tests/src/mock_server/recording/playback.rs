@@ -133,8 +133,8 @@ impl Clip {
     }
 }
 
-/// Builds the response for a time range that starts `-offset` nanoseconds after the first sample. Returns `None` if the
-/// range has no samples.
+/// Builds the response for a time range. Returns `None` if the range has no samples. `offset` is the clip's start minus
+/// the range's start in nanoseconds, so it is negative if the range starts inside the clip.
 ///
 /// Like MediaMTX (`muxer_fmp4.go`), this starts at the preceding keyframe and gives decode-only samples a duration of
 /// zero. It also converts times to nanoseconds and back, which can lose a tick.

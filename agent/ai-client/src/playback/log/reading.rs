@@ -7,7 +7,8 @@ use crate::playback::piece::Cursor;
 use crate::resume::Entry;
 use crate::resume::alignment::FrameSignature;
 
-/// A response with less video than this indicates that the recording is being read as it is written.
+/// If a response contains less video than this, the reader has probably caught up with the recorder and is reading
+/// frames as they are written.
 const SHORT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -23,11 +24,12 @@ pub(super) struct Reading {
     pub hangs: bool,
     /// True if a frame has arrived since the last request started.
     has_frames: bool,
-    /// The capture time that the previous response reached. `short` counts consecutive responses that added less than
-    /// `SHORT`.
+    /// `got_to` is the capture time of the last frame in the previous response. `short` counts consecutive responses
+    /// that added less than `SHORT` of video.
     got_to: Duration,
     short: u32,
-    /// The number of consecutive failures to serve the recording. A "gone" response counts twice.
+    /// The number of consecutive failures to serve the recording. A response that the recording no longer exists counts
+    /// twice.
     broken: usize,
 }
 
@@ -60,7 +62,7 @@ impl Reading {
         self.short >= 2
     }
 
-    /// Records a failure and switches to the next of the `agents` agents.
+    /// Records a failure and switches to the next agent. `agents` is the number of agents.
     pub fn failed(&mut self, failure: ReadFailure, agents: usize) {
         self.cursor.agent = (self.cursor.agent + 1) % agents;
         self.hangs = failure == ReadFailure::Slow;

@@ -30,16 +30,18 @@ struct World {
     reports_clocks: bool,
     /// How long to wait for unresponsive nodes.
     timeout: Duration,
-    /// The frames missed in a second outage of all legs.
+    /// The frames that the worker misses when it loses all legs a second time.
     again: std::ops::Range<usize>,
-    /// The number of list requests per agent. `probes` and `reads` count the other requests over all agents.
+    /// `lists` counts the list requests per agent. `probes` and `reads` count the frame index requests and the
+    /// downloads over all agents.
     lists: Vec<usize>,
     probes: usize,
     reads: usize,
-    /// The number of initial probes that fail. `busy` is the number that find the agent busy.
+    /// `fails` is the number of frame index requests that fail at the start of the test. `busy` is the number that find
+    /// the agent busy.
     fails: usize,
     busy: usize,
-    /// Every nth read is interrupted at its start. Every `busy_every`th read finds the agent busy.
+    /// One in `breaks_every` downloads is interrupted at its start. One in `busy_every` downloads finds the agent busy.
     breaks_every: usize,
     busy_every: usize,
     /// The time at which the first node freezes.
@@ -55,7 +57,8 @@ const MAX_READS: usize = 400;
 #[derive(Debug, Default)]
 struct Got {
     items: Vec<Option<usize>>,
-    /// The time at which the end of the recording was reached. `live` is the time at which live frames resumed.
+    /// `caught_up` is the time at which the end of the recording was reached. `live` is the time at which live frames
+    /// resumed.
     caught_up: Option<Duration>,
     live: Option<Duration>,
     /// The first frame that a leg delivered after the outage.
@@ -121,7 +124,7 @@ impl World {
         self.agents[agent].contains(&at).then_some((at, files, file))
     }
 
-    /// Serves the planner's requests until it rests.
+    /// Serves the planner's requests until the planner has nothing more to request.
     fn read(&mut self, log: &mut ReadPlanner, splice: &mut Splice<usize>, now: Duration) {
         loop {
             let ask = log.next(now);
@@ -220,8 +223,8 @@ impl World {
         log.read(cursor, now, true);
     }
 
-    /// Simulates a leg that delivers frames before `until` and again from `from` onwards. With `starts_again`, the
-    /// worker restarts in between from a 16-frame checkpoint.
+    /// Simulates a leg that delivers the frames before frame `until`, and again from frame `from` onwards. If
+    /// `starts_again` is true, the worker restarts in between from a checkpoint of 16 frames.
     fn run(&mut self, until: usize, from: usize, end: usize, starts_again: bool) -> Got {
         (self.lists, self.probes, self.reads) = (vec![0; self.agents.len()], 0, 0);
         let (mut splice, mut got) = (Splice::new(0, RATE as u32), Got { live_from: from, ..Got::default() });
@@ -342,7 +345,8 @@ impl World {
             match item {
                 None => marked = true,
                 Some(number) => {
-                    // A gap may also be reported between two runs when no frame is missing.
+                    // A gap may also be reported where one recording ends and the next begins, even though no frame is
+                    // missing.
                     assert!(marked || *number == before + 1, "{what}: between {before} and {number}");
                     (before, marked) = (*number, false);
                 }
@@ -436,7 +440,8 @@ fn second_loss_is_filled_from_a_piece_that_ended_meanwhile() {
 
 #[test]
 fn interrupted_or_busy_read_skips_nothing() {
-    // This camera's recording has a gap after each bad timestamp, which the planner could wrongly skip to.
+    // The recording of this camera has a gap after each bad timestamp. After a failed download, the planner must not
+    // skip ahead to the frames behind such a gap.
     for (breaks_every, busy_every) in [(3, usize::MAX), (usize::MAX, 3), (5, 7)] {
         for agents in [1, 3] {
             for starts_again in [false, true] {
@@ -465,7 +470,7 @@ fn node_clock_hours_off_loses_nothing() {
 
 #[test]
 fn move_to_a_node_with_a_wrong_clock_loses_only_unrecorded_frames() {
-    // The clock is off by seconds or hours, and the two recordings have no frames in common.
+    // The second node's clock is off by seconds or hours, and the two nodes' recordings have no frames in common.
     for ahead in [2_000, 3 * 3_600_000, -3 * 3_600_000] {
         let (first, second) = (0..1_000, 1_030..FRAMES + 100);
         let [first, second] =
@@ -484,7 +489,8 @@ fn old_recording_of_a_looping_clip_is_not_matched() {
     let quirks = Quirks { loops: 1_000, ..PLAIN };
     let [old, mut new] =
         [0..600, 1_475..FRAMES + 100].map(|frames| record("i1", &quirks, frames, Duration::from_secs(30)));
-    // The camera's node dies, and a balancer publishes its buffered frames to the previous node.
+    // The camera's current node crashes. The balancer then publishes the frames that it has buffered to `i1`, which had
+    // the camera earlier.
     let taken = quirks.shot(1_560).sent;
     new.iter_mut().flat_map(|file| &mut file.frames).for_each(|written| written.at = written.at.max(taken));
     let mut world = World::new(quirks, vec![("i1", 0, [old, new].concat())], vec![vec![0]]);
@@ -497,7 +503,8 @@ fn replay_switches_away_from_a_frozen_node() {
     let [first, second] = [("i1", 0..1_000), ("i2", 950..FRAMES + 100)]
         .map(|(node, frames)| record(node, &PLAIN, frames, Duration::from_secs(30)));
     let mut world = World::new(PLAIN, vec![("i1", 0, first), ("i2", 0, second)], vec![vec![0, 1]; 3]);
-    // Some freezes directly follow a response with frames, so nothing indicates that the recording has ended.
+    // For some of these frames, the node freezes directly after a response that contained frames. Nothing then
+    // indicates that its recording has ended.
     for frame in 988..1_000 {
         world.freezes = PLAIN.shot(frame).sent;
         let got = world.run(900, 1_200, FRAMES, false);
@@ -559,7 +566,8 @@ fn damaged_segments_lose_only_their_own_frames() {
 fn run_ended_by_clock_drift_loses_only_the_gap_between_runs() {
     let (name, quirks) = ALL[2];
     assert_eq!(name, "25 % fast");
-    // The first run ends at frame 625, when its timestamps are 5 s ahead, and the next run begins 2 s later.
+    // The recorder stops at frame 625, when the camera's timestamps are 5 s ahead, and starts a new recording 2 s
+    // later.
     for (until, from) in [(500, 660), (600, 640), (663, 848)] {
         for starts_again in [false, true] {
             let got = one_node(quirks).run(until, from, FRAMES, starts_again);

@@ -47,7 +47,8 @@ fn common_frames_give_the_offset_for_any_camera() {
             let from = end - 30 - random.below(300) as usize;
             // The end of the recording may not be written yet.
             let to = end + random.below(300) as usize - 8;
-            // Use few gaps for a looping scene, where gaps could make another cycle match better.
+            // Use few gaps if the camera loops a clip, because gaps could make a different repetition of the clip match
+            // better.
             let holes = random.below(if quirks.loops < usize::MAX { 2 } else { 20 });
             let recording = recorded(&quirks, from, to, apart, holes, &mut random);
             let common = recording
@@ -85,7 +86,8 @@ fn accidental_matches_do_not_give_an_offset() {
     (theirs[3].hash, theirs[40].hash) = (ours[5].hash, ours[6].hash);
     assert_eq!(offset(&ours, &theirs, clocks(5 * RATE), ROUNDING), None);
     assert_eq!(offset(&[], &theirs, clocks(5 * RATE), ROUNDING), None);
-    // One frame is enough if the clocks agree, because a new stream has no more.
+    // One matching frame is enough if the capture times agree, because a stream that has just started has delivered
+    // only one frame.
     assert!(offset(&ours[..1], &ours, clocks(0), ROUNDING).is_some());
 }
 

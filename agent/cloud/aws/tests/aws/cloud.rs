@@ -26,8 +26,8 @@ pub struct MockState {
     pub tokens: u32,
     /// The queued responses for each action.
     pub answers: BTreeMap<String, VecDeque<(u16, String)>>,
-    /// The default response for each action, used when none is queued. An entry whose key is an access key ID is the
-    /// error that S3 returns for that key.
+    /// The default response for each action, used when none is queued. A key can also be an access key ID. Its value is
+    /// then the error that S3 returns for requests that are signed with that key.
     pub always: BTreeMap<String, String>,
     /// Every call received. The field `key` is the access key ID that signed it.
     pub calls: Vec<Call>,

@@ -118,8 +118,8 @@ pub(super) async fn forward(
             retry(async || aws.write_log(group, stream, lines).await).await?;
         }
         if let Some(file) = cursor {
-            // Ignore errors. On a full disk, duplicate entries after a restart are better than none, and a warning
-            // would itself create another entry.
+            // Ignore errors when saving the cursor. If the disk is full, sending some entries twice after a restart is
+            // better than sending none. Logging a warning would itself create another journal entry.
             _ = std::fs::write(file, &batch.cursor);
         }
     }

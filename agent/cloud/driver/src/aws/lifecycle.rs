@@ -14,8 +14,10 @@ use tokio::time::Instant;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The poll interval while the instance is in a warm pool.
 const WARM_POOL_INTERVAL: Duration = Duration::from_secs(5);
-/// How long to wait for a group to list an instance that may not belong to one. Such an instance is never listed and
-/// may lack permission to ask, whereas a group lists its instances before they boot.
+/// How long to wait for an Auto Scaling group to list this instance, if the instance may not belong to any group.
+///
+/// An instance outside a group is never listed, and may lack the permission to ask. A short wait is enough, because a
+/// group lists its instances before they boot.
 const GROUP_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often tags are fetched from the API if the metadata does not include them.
 const TAG_POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -89,7 +91,8 @@ pub(super) async fn leave_warm_pool(aws: &Aws) {
                 Err(error) => tracing::warn!(%error, "cannot answer the warm pool's lifecycle hook; retrying"),
             },
             Err(_) if may_be_alone && began.elapsed() >= GROUP_LOOKUP_TIMEOUT => return,
-            // Do not join yet. If the instance is in the pool after all, AWS would stop it while it has readers.
+            // Do not join the fleet yet. If the instance turns out to be in the warm pool, AWS would stop it while it
+            // serves clients.
             Err(error) if !is_logged => {
                 tracing::warn!(%error, "cannot determine whether this instance is in a warm pool; waiting before joining the fleet");
                 is_logged = true;
@@ -125,8 +128,8 @@ pub(super) async fn follow(aws: Aws, events: mpsc::Sender<Event>) {
     let (mut metadata_state, mut last_notice, mut is_protected, mut is_complete) =
         (LifecyclePoller::default(), None, false, true);
     let mut is_in_standby = None;
-    // Set once the group starts terminating the instance. The inner value is the deadline if no hook delays
-    // termination.
+    // Set once the Auto Scaling group starts terminating the instance. The inner value is the termination deadline, or
+    // `None` if a lifecycle hook delays the termination.
     let mut ends_by: Option<Option<UnixMillis>> = None;
     while !events.is_closed() {
         let asked = metadata_state.poll(aws.metadata()).await;
@@ -153,7 +156,8 @@ pub(super) async fn follow(aws: Aws, events: mpsc::Sender<Event>) {
                 is_protected = lifecycle.is_protected;
                 _ = events.send(Event::ProtectRequested { protected: is_protected }).await;
             }
-            // Call the API only after sending the notice, so that the drain does not wait for it.
+            // Call the AWS API only after the termination notice has been sent to the node, so that a slow API does not
+            // delay the drain.
             if lifecycle.is_terminating && ends_by.is_none() {
                 let now = Clock::wall();
                 let gone = UnixMillis(now.0 + WITHOUT_HOOK.as_millis() as u64);

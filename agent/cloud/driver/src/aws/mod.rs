@@ -37,8 +37,8 @@ pub(super) struct AwsDriver {
     target_groups: TargetGroups,
     /// True once the launch hook is complete, whether this agent or an earlier one completed it.
     launched: watch::Sender<bool>,
-    /// While the instance is out of service, the time until which load balancers may still send new connections. It is
-    /// `None` until they have been checked.
+    /// While the instance is out of service, the time until which load balancers may still send it new connections. It
+    /// is `None` until the target groups have been checked.
     new_connections_until: watch::Receiver<Option<Instant>>,
 }
 

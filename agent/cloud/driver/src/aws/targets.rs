@@ -1,10 +1,11 @@
-//! Registers this instance in the target groups of AWS load balancers according to the node's backend state. The
-//! instance is registered while in service and deregistered when a drain starts. It is then checked periodically,
-//! because an Auto Scaling group may register it again.
+//! Registers this instance in the target groups of AWS load balancers according to the node's backend state.
 //!
-//! An instance with a fault that health checks cannot see is also deregistered, provided that another node is healthy.
-//! It can take minutes for a re-registered target to receive traffic, so a briefly unreachable server stays registered,
-//! and so does the last node.
+//! The instance is registered while it is in service and deregistered when a drain starts. After that, the target
+//! groups are checked periodically, because an Auto Scaling group may register the instance again.
+//!
+//! An instance is also deregistered if it has a fault that health checks cannot see, provided that another node is
+//! healthy. A target that is registered again can take minutes to receive traffic. An instance therefore stays
+//! registered if its MediaMTX is only briefly unreachable, or if it is the last node.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ use tokio::time::Instant;
 
 /// The poll interval while a change is in progress.
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The poll interval once the groups are in the desired state. AWS is only queried while the instance is out of
-/// service.
+/// The poll interval once the target groups are in the desired state. These polls query AWS only while the instance is
+/// out of service.
 const SETTLED_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How often to check whether the group has finished launching this instance.
 const LAUNCH_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -72,7 +73,8 @@ pub(super) async fn follow(
     deadline: watch::Sender<Option<Instant>>,
     events: mpsc::Sender<Event>,
 ) {
-    // Wait for the launch, because the group does not register the instance before that either.
+    // Wait until the launch has finished. The Auto Scaling group does not register the instance in target groups before
+    // then either.
     if launched.wait_for(|is_launched| *is_launched).await.is_err() {
         return;
     }
@@ -87,7 +89,8 @@ pub(super) async fn follow(
         let outcome = targets.follow(desired.should_be_registered()).await;
         failures = if outcome.has_failed { failures + 1 } else { 0 };
         let until = drains_since.and_then(|since| targets.new_connections_until(since));
-        // Send the deadline before confirming the state, so that the drain does not finish its wait too early.
+        // Send the deadline for new connections before confirming the backend state. Otherwise the drain could stop
+        // waiting for the load balancers too early.
         if deadline.send_if_modified(|known| std::mem::replace(known, until) != until)
             && let Some(until) = until
         {
@@ -105,8 +108,8 @@ pub(super) async fn follow(
     }
 }
 
-/// Reports the target group to the node as a polling load balancer. It sends enough polls for the group to count
-/// immediately.
+/// Reports a target group to the node as if it were a load balancer that polls the agent. Several polls are sent at
+/// once, so that the node recognizes it as a load balancer immediately.
 async fn poll(group: &str, state: Option<BackendState>, events: &mpsc::Sender<Event>) {
     let Some(state) = state else { return };
     for _ in 0..MIN_POLLS {
@@ -131,7 +134,8 @@ struct SyncOutcome {
 
 impl Targets {
     async fn follow(&mut self, serves: Option<bool>) -> SyncOutcome {
-        // Report detached groups as confirmed. They send no traffic, so a drain must not wait for them.
+        // Report target groups that were detached as confirmed. They send no traffic, so a drain must not wait for
+        // them.
         let mut gone = Vec::new();
         // List the groups again when draining, because new ones may have been attached.
         if self.known.is_none() || serves == Some(false) {
@@ -167,11 +171,11 @@ impl Targets {
         outcome
     }
 
-    /// Returns the time until which new connections may arrive, for an instance that has been draining `since`. Returns
-    /// `None` if that is not known yet.
+    /// Returns the time until which new connections may arrive at an instance that started to drain at `since`. Returns
+    /// `None` if that time is not known yet.
     fn new_connections_until(&self, since: Instant) -> Option<Instant> {
-        // After the lag, no new connections arrive even if AWS does not respond. Count only groups that lag, because a
-        // drain never shortens its wait.
+        // After `DEREGISTRATION_LAG`, no new connections arrive even if AWS does not respond. Count only the target
+        // groups that have this lag, because a drain never shortens its wait once it has been given a deadline.
         let until = |target: &Target| target.group.lags.then(|| target.out_since.unwrap_or(since) + DEREGISTRATION_LAG);
         match &self.known {
             Some(known) => Some(known.iter().filter_map(until).max().unwrap_or(since)),
@@ -182,7 +186,7 @@ impl Targets {
 
 struct Target {
     group: TargetGroup,
-    /// True if the instance should be registered and was at the last check.
+    /// True if the instance should be registered, and the last check found it registered.
     is_in: bool,
     /// When the instance was first seen deregistered. A restarted agent counts from its first check.
     out_since: Option<Instant>,
@@ -196,7 +200,7 @@ impl Target {
             return Ok(true);
         }
         let is_registered = aws.registration(&self.group).await? == Registration::Registered;
-        // Never cache a deregistered state, because the group may register the instance again.
+        // Never cache a deregistered state, because the Auto Scaling group may register the instance again.
         self.is_in = serves && is_registered;
         self.out_since = if is_registered { None } else { self.out_since.or_else(|| Some(Instant::now())) };
         match (serves, is_registered) {

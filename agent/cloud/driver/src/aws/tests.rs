@@ -111,7 +111,7 @@ async fn warm_pool_instance_completes_its_hook_and_waits_to_join() {
 async fn instance_waits_while_its_warm_pool_state_is_unknown() {
     let cloud = Cloud::start().await;
     cloud.always("DescribeLifecycleHooks", hooks("mtxfleet-launch"));
-    // The metadata has no target state yet, so the driver asks the group.
+    // The instance metadata has no target lifecycle state yet, so the driver asks the Auto Scaling API.
     cloud.answer(INSTANCES, 400, "<Code>Throttling</Code><Message>Rate exceeded</Message>");
     cloud.answer(INSTANCES, 200, "");
     cloud.always(INSTANCES, instance("Warmed:Pending:Wait"));
@@ -302,7 +302,7 @@ async fn drain_does_not_wait_for_application_balancers_or_agent_port_groups() {
         cloud.always("DescribeTargetGroups", targets);
         cloud.always(TARGET_HEALTH, target("healthy"));
         driver.target_groups.set_state(BackendState::Drain);
-        // Only the first event matters, because a drain never shortens its wait.
+        // Only the first `NewClientsExpected` event matters, because a later event cannot shorten a drain's wait.
         let left = loop {
             if let Event::NewClientsExpected(left) = next(&mut events).await {
                 break left;

@@ -18,13 +18,16 @@ use super::client::{APPS, ApiError, CORE, Client};
 use crate::driver::Driver;
 
 pub(super) const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-/// Records on a pod which replica count its removal leads to, so that a repeated call does not lower the count twice.
+/// The pod annotation that holds the replica count after the pod's removal. It keeps a repeated termination request
+/// from lowering the count twice.
 const SCALE_TO: &str = "mtxfleet.io/scale-to";
 
-/// A Deployment has no maximum. This is the highest `max` of a scaling policy.
+/// The maximum group size that the driver reports. A Deployment has no maximum of its own, so this is the highest `max`
+/// that a scaling policy allows.
 const MAX_REPLICAS: u32 = 1_000;
 const PAGE_SIZE: &str = "250";
-/// The controller updates a Deployment's status often, so a conflict is common and worth an immediate retry.
+/// The maximum number of attempts to update a Deployment. The controller updates a Deployment's status often, so a
+/// conflict is common and is retried immediately.
 const MAX_ATTEMPTS: usize = 4;
 
 #[derive(Debug)]
@@ -127,8 +130,8 @@ impl Pod {
     }
 }
 
-/// Returns the reason why no pod can be removed now. During a rollout, the Deployment controller may take a lower
-/// replica count from another ReplicaSet than that of the drained pod.
+/// Returns the reason why no pod can be removed now, if there is one. During a rollout, lowering the replica count may
+/// shrink a different ReplicaSet from the one that contains the drained pod.
 fn termination_blocker(name: &str, pods: &[Pod]) -> Option<String> {
     let present = pods.iter().filter(|pod| pod.counts());
     let templates: BTreeSet<_> = present.map(|pod| pod.metadata.labels.get("pod-template-hash")).collect();
@@ -187,7 +190,8 @@ impl Deployments {
         Ok(Group {
             role,
             desired: deployment.spec.replicas,
-            // At its minimum, a group adopts surplus instances. That would turn a rollout's extra pod into a replica.
+            // Report a minimum of 0. The orchestrator adopts surplus instances of a group that is at its minimum, which
+            // would turn the extra pod of a rollout into a permanent replica.
             min: 0,
             max: MAX_REPLICAS,
             instances: pods.iter().map(|pod| pod.instance(now)).collect::<Result<_, _>>()?,
@@ -195,7 +199,8 @@ impl Deployments {
         })
     }
 
-    /// Raises the replica count. A lower number is a delayed request, and must not remove a pod that has not drained.
+    /// Raises the replica count to `desired`. A number below the current count must come from a delayed request. It is
+    /// ignored, because it would remove a pod that has not drained.
     async fn grow(&self, name: &str, desired: u32) -> Result<(), CloudError> {
         if desired > MAX_REPLICAS {
             return Err(CloudError::Refused(format!("the number of replicas must not exceed {MAX_REPLICAS}")));
@@ -239,7 +244,8 @@ impl Deployments {
         if let Some(blocker) = termination_blocker(name, pods) {
             return Err(CloudError::Refused(blocker));
         }
-        // An unready pod would be removed first, whatever the costs are. The drained pod fails its next probes.
+        // The ReplicaSet removes an unready pod first, regardless of deletion costs. So wait until the drained pod is
+        // unready too, which happens at its next readiness probes.
         if pod.is_ready() && pods.iter().any(|other| other.state() == InstanceState::InService && !other.is_ready()) {
             return Err(CloudError::Failed(format!("pod {} is still marked as ready", pod.metadata.name)));
         }
@@ -250,7 +256,8 @@ impl Deployments {
         let result = self.scale(deployment, replicas).await;
         let is_rejected = matches!(&result, Err(ApiError::Status { status, .. }) if status.is_client_error());
         if is_rejected || result == Ok(false) {
-            // The count is unchanged. Remove the marks, because another pod may lower it to the same number.
+            // The replica count was not changed. Remove the annotations, because removing another pod may lower the
+            // count to the same number.
             annotate(json!({DELETION_COST: null, SCALE_TO: null})).await?;
         }
         Ok(result?)

@@ -220,7 +220,7 @@ impl Cluster {
             if present.len() > self.replicas {
                 let cost =
                     |pod: &Pod| pod.annotations.get(DELETION_COST).map_or(0, |cost| cost.parse().expect("a cost"));
-                // Among equal pods, the newest is removed.
+                // If several pods rank equally, the newest is removed.
                 let victim = present.into_iter().rev().min_by_key(|pod| (pod.phase != "Pending", pod.ready, cost(pod)));
                 victim.expect("there is a surplus").terminating = true;
             } else {

@@ -77,7 +77,7 @@ fn older_generation_is_rejected_after_a_newer_one() {
     let from_old = [old.send(b"one"), old.send(b"two")].concat();
     let from_new = new.send(b"three");
     assert!(old.receive(&from_old[0]).is_ok());
-    // A new generation restarts its counter, which is not a replay.
+    // A restarted sender has a new generation and restarts its counter. That must not be rejected as a replay.
     assert!(old.receive(&from_new[0]).is_ok());
     assert_eq!(old.receive(&from_old[1]), Err(RejectReason::Replayed));
 }

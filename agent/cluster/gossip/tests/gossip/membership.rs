@@ -74,7 +74,7 @@ async fn restarted_node_appears_once_with_its_newest_generation() {
     nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("new")))).await.unwrap();
     nodes[0].until("n2 in the new zone", bound, is_in("new")).await;
     nodes[1].until("n1 only", bound, |peers| peers.len() == 1 && alive(peers) == 1).await;
-    // The node keeps gossiping and does not mistake its previous run for a duplicate ID.
+    // The restarted node keeps gossiping. It does not mistake its previous process for another agent with the same ID.
     let received = || nodes[1].gossip.metrics().datagrams_in;
     let enough = received() + 50;
     let gossips = async {
@@ -135,7 +135,8 @@ async fn departure_reaches_peers_that_are_stalled() {
     });
     on_all(&mut nodes, async |node| node.until("all others alive", TIMEOUT, |peers| alive(peers) == 2).await).await;
     go.send(()).unwrap();
-    // Block the other two nodes for longer than a departure would take without waiting for them.
+    // Block the other two nodes. The pause is longer than the departure would take if the leaving node did not wait for
+    // its peers.
     let _ = from_there.recv_timeout(Duration::from_secs(1));
     on_all(&mut nodes, async |node| {
         node.until("n3 gone", TIMEOUT, |peers| find(peers, "n3").is_none()).await;
@@ -219,7 +220,7 @@ async fn node_suspects_no_peer_after_a_two_second_stall() {
     let seed = from_there.recv_timeout(TIMEOUT).unwrap();
     let mut here = Node::start(settings("here", &[seed])).await;
     here.until("all others", TIMEOUT, |peers| alive(peers) == 3).await;
-    // Let chitchat collect enough samples to outweigh its prior.
+    // Let chitchat collect enough heartbeat samples to outweigh the interval that it assumes initially.
     here.gossip.set(OwnReport::Load(load(1))).await.unwrap();
     let _ = timeout(Duration::from_secs(1), here.until("nothing", Duration::from_secs(9), |_| false)).await;
     // Block the runtime, as SIGSTOP or an overloaded machine would.
@@ -243,8 +244,8 @@ async fn dead_node_is_forgotten_after_the_grace_period() {
     one.until("n2 forgotten", TIMEOUT, <[Peer]>::is_empty).await;
 }
 
-/// A node that joined recently remembers dead nodes longer than its peers do. `n2` plays that role here, and `n3`
-/// publishes enough data to stand for many dead nodes.
+/// A node that joined recently remembers dead nodes longer than its peers do. In this test, `n2` is that node. `n3`
+/// publishes as much data as many dead nodes would.
 #[tokio::test]
 async fn state_of_dead_nodes_does_not_crowd_out_live_updates() {
     let forgets_soon = GossipSettings { dead_node_grace: Duration::from_secs(2), ..settings("n1", &[]) };
@@ -301,7 +302,7 @@ async fn dead_node_is_not_passed_on_by_nodes_that_never_saw_it_alive() {
     second.until("n2 is known from n1", TIMEOUT, |peers| find(peers, "n2").is_some() && alive(peers) == 1).await;
     nodes.pop().expect("n1").gossip.stop().await;
 
-    // `second` lists n2 for a few seconds, so that it can receive its values.
+    // `second` lists `n2` in its digest for a few seconds, so that peers send it the values of `n2`.
     let starts_without_n2 = async {
         for number in 0.. {
             let mut new = Node::start(settings(&format!("new-{number}"), &[second.gossip.advertised()])).await;

@@ -66,7 +66,7 @@ fn stuck_worker_is_disconnected_at_the_deadline_without_delaying_other_cameras()
 fn adding_cameras_does_not_extend_an_earlier_deadline() {
     let mut world =
         World::moving_cameras(settings()).camera("cam0", Pulled, Some(0)).worker("cam0", Some("dist-1"), None);
-    // Another camera is added every 20 s and moves immediately.
+    // Every 20 s, another camera is added and moves immediately.
     for n in 1..10_u32 {
         world = world.camera(&format!("cam{n}"), Pulled, Some(n * 100));
     }

@@ -77,7 +77,8 @@ pub(super) struct World {
     pub(super) spare: u64,
     gossip_queue: VecDeque<(Vec<ObservedLeg>, BTreeMap<StreamName, Owner>)>,
     most_away: usize,
-    /// Set if more cameras were reconnecting concurrently than the successful reconnects so far allow.
+    /// Set if the drain had more cameras reconnecting concurrently than it was allowed to. The limit grows with each
+    /// successful reconnect.
     too_many_away: bool,
     /// If set, distribution nodes use relays, which switch this many polls after the next owner has the camera.
     relays: Option<Delay>,

@@ -15,7 +15,8 @@ impl Cameras {
     /// Advances the handover, or starts one if there are cameras to hand over.
     pub(super) fn step_handover(&mut self, view: View<'_>, out: &mut Outbox) {
         if view.state != NodeState::Active {
-            // The drain migrates the remaining readers. Workers that are bridging return without further commands.
+            // The node's drain takes over and migrates the remaining readers. Workers that read directly from a next
+            // owner return to a distribution node without further commands.
             return self.end_camera_move(view, out);
         }
         let leaving: Vec<StreamName> =

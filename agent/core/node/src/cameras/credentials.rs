@@ -23,10 +23,12 @@ use crate::event::PullsReport;
 use crate::inventory::{Camera, Inventory};
 use crate::outbox::Outbox;
 
-/// How long to wait for the node that probes a set of credentials first to gossip its result.
+/// One node probes a set of credentials before the others do. This is how long the other nodes wait for it to gossip
+/// its result.
 const PEER_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The period over which devices are assumed to count failed authentications.
+/// The period over which cameras and video recorders are assumed to count failed authentications towards an account
+/// lockout.
 const LOCKOUT_WINDOW: Duration = Duration::from_secs(30 * 60);
 
 /// The maximum number of rejected credentials that this node gossips.
@@ -46,14 +48,14 @@ pub(super) struct CredentialTracker {
     recently_rejected: BTreeMap<String, Mono>,
     /// Devices (host and port) that have rejected credentials, with the time of the last rejection.
     rejecting_devices: BTreeMap<(Option<String>, u16), Mono>,
-    /// Whether the last MediaMTX sample failed. Cameras that do not deliver in the next sample are then not treated as
-    /// having just disconnected.
+    /// Whether the last MediaMTX sample failed. If so, cameras that do not deliver in the next sample are not treated
+    /// as having just disconnected.
     last_sample_failed: bool,
 }
 
 impl CredentialTracker {
-    /// Returns the entry to pull the camera with. If only the credentials changed, the previous entry stays in effect
-    /// while it delivers or while the new credentials are rejected.
+    /// Returns the inventory entry to pull the camera with. If only the credentials have changed, the previous entry
+    /// stays in effect while the camera delivers with it, or while the new credentials are rejected.
     pub(super) fn effective<'a>(&'a self, listed: &'a Arc<Camera>) -> &'a Arc<Camera> {
         let is_refused = || self.refused.get(&listed.name).is_some_and(|(hash, _)| *hash == listed.hash);
         let holds = |proven: &&Arc<Camera>| {
@@ -91,7 +93,8 @@ impl CredentialTracker {
         self.proven.get(&camera.name).is_some_and(|proven| proven.differs_only_in_credentials(camera))
     }
 
-    /// Remembers the previous credentials of changed entries as a fallback, because they may have worked on some node.
+    /// Remembers the previous credentials of each changed inventory entry as a fallback, because they may have worked
+    /// on some node.
     pub(super) fn inventory_changes(&mut self, before: &Inventory, now: &Inventory) {
         for camera in before.cameras.values() {
             if now.cameras.get(&camera.name).is_some_and(|listed| camera.differs_only_in_credentials(listed)) {
@@ -100,8 +103,10 @@ impl CredentialTracker {
         }
     }
 
-    /// Records that the device rejected `login`, or rejected this camera if `login` is `None`. If the camera is not
-    /// delivering and has other credentials, returns the earliest time to try those.
+    /// Records a rejection. `login` identifies the credentials that were rejected, and is `None` if the rejection
+    /// applies only to this camera.
+    ///
+    /// If the camera is not delivering and has other credentials, returns the earliest time to try those.
     fn refuse(&mut self, now: Mono, listed: &Camera, login: Option<&String>, pause: Duration) -> Option<Mono> {
         let proven = self.proven.get(&listed.name).filter(|proven| proven.differs_only_in_credentials(listed))?;
         let (is_new, is_old) = (listed.credentials_hash.as_ref() == login, proven.credentials_hash.as_ref() == login);
@@ -131,7 +136,8 @@ impl Cameras {
         let Some(inventory) = self.inventory.clone() else { return };
         let Some(listed) = inventory.cameras.get(stream) else { return };
         let camera = Arc::clone(self.credentials.effective(listed));
-        // Searching all cameras is slow, and a camera that is merely down says nothing about the others.
+        // Search the other cameras only when necessary, because that is slow. A camera that is merely down reveals
+        // nothing about their credentials.
         let with_refused = answer.is_ok() && (!self.has_worked(&inventory, &camera) || self.probes.is_refused(stream));
         let concerns_others = matches!(answer, Ok(()) | Err(CameraFault::Password));
         let same_credentials = |other: &&Arc<Camera>| {
@@ -141,16 +147,17 @@ impl Cameras {
             inventory.cameras.values().take_while(|_| concerns_others).filter(same_credentials).collect();
         let was_forbidden = self.probes.is_forbidden(stream);
         let is_authenticated = |other: &&Arc<Camera>| {
-            // The other camera may be down briefly while the recorder restarts.
+            // The other camera may be down briefly while its video recorder restarts, so also accept that the
+            // credentials worked for it earlier.
             let worked = || was_forbidden && self.credentials.has_worked(other) && !self.probes.is_refused(&other.name);
-            // A camera can keep delivering with old credentials long after they changed, which proves nothing about
-            // these.
+            // A camera can keep delivering on an old connection long after its credentials changed. It is evidence for
+            // the probed credentials only if it is pulled with them.
             let delivers =
                 || other.shares_credentials(&camera) && (self.credentials.delivered.contains(&other.name) || worked());
             self.probes.just_authenticated(now, &other.name) || delivers()
         };
         let answer = match answer {
-            // The credentials work for other cameras, so the user lacks permission for this one.
+            // The credentials work for other cameras, so the account lacks permission for this camera only.
             Err(CameraFault::Password) if others.iter().any(is_authenticated) => Err(CameraFault::Forbidden),
             answer => answer,
         };
@@ -197,8 +204,10 @@ impl Cameras {
         }
     }
 
-    /// Switches cameras that use the rejected credentials to their other (old or new) credentials, and returns those
-    /// cameras. If `alone` is set, only `refused` is switched. The rejected credentials are not retried for `pause`.
+    /// Each camera has old and new credentials after a change. This switches the cameras that use the rejected ones to
+    /// the other set, and returns those cameras.
+    ///
+    /// If `alone` is set, only the camera `refused` is switched. The rejected credentials are not retried for `pause`.
     fn try_other_credentials<'a>(
         &mut self,
         now: Mono,
@@ -286,13 +295,14 @@ impl Cameras {
         for camera in std::mem::take(&mut orders.pull) {
             let before = self.last_pulled(&camera.name);
             let is_available = view.server.path(camera.name.as_str()).is_none_or(|path| path.available);
-            // The path predates this agent's start, so only MediaMTX knows its credentials.
+            // The path was added before this agent started, so only MediaMTX knows which credentials it uses.
             let has_old_credentials = before.is_none() && has_old_credentials(paths, &camera);
             if has_old_credentials && is_available {
                 orders.keep.insert(camera.name.clone());
                 continue;
             }
-            // A single-connection camera is not probed, because it may not accept MediaMTX right after the probe.
+            // A camera that accepts only one connection is not probed, because it may refuse MediaMTX's connection
+            // right after the probe.
             if camera.credentials_hash.is_none()
                 || self.is_known(view, &camera, paths)
                 || is_authenticated(&camera)
@@ -342,7 +352,7 @@ impl Cameras {
         pull.get(pull.binary_search_by(|camera| camera.name.cmp(stream)).ok()?)
     }
 
-    /// Returns the credentials that a device has accepted from this node, for any of its cameras.
+    /// Returns the credentials that any camera or video recorder has accepted from this node.
     fn accepted_credentials<'a>(&'a self, inventory: &'a Inventory) -> BTreeSet<&'a String> {
         let delivers = self.credentials.delivered.iter().filter_map(|stream| self.credentials.proven.get(stream));
         let answers = self.probes.authenticated().filter_map(|stream| inventory.cameras.get(stream));
@@ -371,7 +381,8 @@ impl Cameras {
         let (credentials, placed) = (&self.credentials, &self.placed);
         let camera = |stream: &StreamName| Some(credentials.effective(inventory.cameras.get(stream)?));
         let credentials_of = |stream: &StreamName| camera(stream)?.credentials_hash.as_deref();
-        // Each set of credentials is probed first by the node that has the first camera using them.
+        // For each set of credentials, find the first camera in the inventory that uses them. The node that has this
+        // camera probes the credentials before the other nodes do.
         let mut firsts: BTreeMap<&String, &StreamName> = BTreeMap::new();
         for listed in inventory.cameras.values() {
             listed.credentials_hash.iter().for_each(|login| _ = firsts.entry(login).or_insert(&listed.name));
@@ -434,8 +445,8 @@ impl Cameras {
         }
     }
 
-    /// Returns the camera to probe once despite a rejection on another node. This is needed only if that node has no
-    /// second camera with the same credentials.
+    /// Another node has reported the credentials `login` as rejected. Returns the camera that this node still probes
+    /// once with them. That is needed only if the other node has no second camera with the same credentials.
     fn second_camera_to_probe<'a>(&self, inventory: &'a Inventory, login: &String) -> Option<&'a StreamName> {
         let mut same_credentials =
             inventory.cameras.values().filter(|listed| listed.credentials_hash.as_ref() == Some(login));

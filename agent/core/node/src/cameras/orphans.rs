@@ -1,5 +1,6 @@
-//! Adopts cameras that are placed on a node that does not know them, usually because its inventory is outdated. A node
-//! that has the camera in its inventory pulls it, and later returns it through a normal handover.
+//! Adopts orphaned cameras. A camera is orphaned if its assigned node does not have it in its inventory, usually
+//! because that inventory is outdated. A node that does have the camera in its inventory pulls it, and later returns it
+//! through a normal handover.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +26,8 @@ impl Cameras {
         if others().all(|member| self.has_our_inventory(member)) {
             return;
         }
-        // Only eligible nodes count. A camera on a draining node still needs a next owner.
+        // Count only the streams of nodes that are eligible to take cameras. A camera on a draining node still needs a
+        // next owner.
         let alive = others().filter(|member| member.is_alive());
         let streams = alive.flat_map(|member| member.peer.streams.iter());
         let delivered: BTreeSet<&StreamName> =

@@ -1,6 +1,8 @@
 //! Handles MediaMTX's `alwaysAvailable` option, which plays placeholder video and keeps readers connected while a
-//! camera is down. A distribution node would keep reading the placeholder even after another node has the camera. This
-//! module disconnects such nodes so that they look up the owner again.
+//! camera is down.
+//!
+//! A distribution node would keep reading the placeholder even after another ingestion node has the camera. This module
+//! disconnects such distribution nodes, so that they look up the owner again.
 
 use mtxfleet_wire::StreamName;
 

@@ -25,8 +25,8 @@ use mtxfleet_wire::{CameraFault, Mono, StreamName};
 /// How long a camera may deliver nothing before it is probed. This is shorter than MediaMTX's 5 s retry interval, so a
 /// wrong password is detected before the retry.
 const PROBE_AFTER: Duration = Duration::from_secs(3);
-/// The maximum number of paths removed at a time. Each path change takes MediaMTX longer the more paths it has, and all
-/// cameras of a site may fail together.
+/// The maximum number of camera paths that are removed from MediaMTX for probing at one time. Each path change takes
+/// MediaMTX longer the more paths it has, and all cameras of a site may fail together.
 pub const MAX_CONCURRENT_REMOVALS: usize = 8;
 /// If more cameras than this deliver nothing, they are probed without removing their paths.
 const PROBE_IN_PLACE_ABOVE: usize = 100;
@@ -45,15 +45,15 @@ pub const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
 const BACKOFF_FACTOR: u32 = 4;
 const MAX_BACKOFF: Duration = Duration::from_secs(16 * 60);
 
-/// A camera that rejects credentials does so within this time. After it, other cameras with the same credentials stop
-/// waiting for the probe.
+/// A camera that rejects credentials does so within this time. If a probe takes longer, the other cameras with the same
+/// credentials stop waiting for its result.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const PEER_REJECTION_RECHECK: Duration = Duration::from_secs(5);
 /// Authentication failures reported by other nodes are honoured only for this long after a camera stops delivering.
 const PEER_REJECTION_TTL: Duration = Duration::from_secs(120);
 /// A probe without a result is abandoned after this long. Probes take at most 16 s.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
-/// MediaMTX reports a path as removed up to this long before it disconnects from the camera.
+/// MediaMTX may stay connected to a camera for up to this long after it has reported the camera's path as removed.
 const DISCONNECT_DELAY: Duration = Duration::from_millis(300);
 
 /// The probe state of each camera that delivers nothing, by stream name.
@@ -145,7 +145,8 @@ impl CameraProbes {
                 {
                     camera.state = Stage::MediaMtxTrying { since, until: until.max(now + PROBE_AFTER) };
                 }
-                // A restarting camera is still removed, because that makes MediaMTX reconnect sooner.
+                // If very many cameras are down, probe them without removing their paths. The path of a restarting
+                // camera is still removed (below), because that makes MediaMTX reconnect sooner.
                 Stage::MediaMtxTrying { until, .. }
                     if until <= sampled_at && are_many && !camera.is_restarting(now) && is_silent() =>
                 {
@@ -189,7 +190,8 @@ impl CameraProbes {
         self.0.contains_key(stream)
     }
 
-    /// Returns the cameras that are withheld from MediaMTX because their credentials are being probed or were rejected.
+    /// Returns the cameras whose paths are kept out of MediaMTX, because their credentials are being probed or were
+    /// rejected.
     pub fn held(&self) -> impl Iterator<Item = &StreamName> {
         let is_held = |camera: &SilentCamera| camera.is_held() && camera.why != Some(CameraFault::Forbidden);
         self.0.iter().filter(move |(_, camera)| is_held(camera)).map(|(stream, _)| stream)
@@ -217,9 +219,10 @@ impl CameraProbes {
         self.0.values().any(|camera| camera.is_restarting(now))
     }
 
-    /// Marks the cameras that are due as being probed, and returns each with the delay before its probe. A camera is
-    /// due once its path is gone from MediaMTX and no other probe uses the same credentials. `may_probe` receives the
-    /// time since the camera was last known to be down.
+    /// Marks the cameras that are due as being probed, and returns each with the delay before its probe.
+    ///
+    /// A camera is due once its path is gone from MediaMTX and no other probe uses the same credentials. The callback
+    /// `may_probe` can veto a probe. It receives the time since the camera was last known to be down.
     pub fn take_due<'a>(
         &mut self,
         now: Mono,
@@ -230,8 +233,8 @@ impl CameraProbes {
         let (mut asked, mut due) = (BTreeSet::new(), Vec::new());
         for (stream, camera) in &self.0 {
             match camera.state {
-                // Record `disconnected`, so that a recorder's empty channels do not delay cameras that were delivering
-                // until now.
+                // Track running probes by their credentials and by `disconnected`. Probes of a video recorder's empty
+                // channels then do not delay the probes of cameras that were delivering until now.
                 Stage::Probing { since } if now.since(since) < REJECTION_TIMEOUT => {
                     asked.extend(credentials_of(stream).map(|credentials| (credentials, camera.disconnected)));
                 }
@@ -273,8 +276,8 @@ impl CameraProbes {
                 let pause = MIN_RESTART_PROBE_DELAY.max(now.since(camera.since) / 2);
                 camera.state = Stage::Waiting { until: now + pause };
             }
-            // Hand the camera back. MediaMTX may succeed where the probe failed, and keeps retrying if this agent
-            // stops.
+            // Restore the camera's path in MediaMTX. MediaMTX may succeed where the probe failed, and it keeps retrying
+            // even if this agent stops.
             _ => {
                 camera.failures += 1;
                 camera.hand_to_mediamtx(now, backoff(camera.failures));
@@ -283,11 +286,12 @@ impl CameraProbes {
         answer.is_ok()
     }
 
-    /// Applies the authentication failure of `refused` to `others`, which use the same credentials. Each later attempt
-    /// probes a different camera, because a user may have access to some cameras and not to others.
+    /// Applies the authentication failure of the camera `refused` to the cameras in `others`, which use the same
+    /// credentials. Each later attempt probes a different camera, because an account may have access to some cameras
+    /// and not to others.
     ///
-    /// If `immediately` is set, a second camera is probed without delay, and further cameras follow if it does not
-    /// respond.
+    /// If `immediately` is set, a second camera is probed without delay. Further cameras follow if the second one does
+    /// not respond.
     pub fn share_refusal<'a>(
         &mut self,
         now: Mono,
@@ -311,7 +315,8 @@ impl CameraProbes {
             .filter(|(stream, _)| others.contains(*stream))
             .for_each(|(_, camera)| camera.in_place = false);
         let untried: Vec<&StreamName> = others.iter().filter(|other| !self.is_refused(other)).collect();
-        // Forbidden channels are often adjacent, so try the last and the middle one.
+        // The channels of a video recorder that an account may not read are often adjacent, so try the last channel and
+        // the middle one.
         let (last, middle) = (untried.last().copied(), untried.get(untried.len() / 2).copied());
         if immediately && last.is_some() {
             for stream in &others {
@@ -335,8 +340,8 @@ impl CameraProbes {
         }
     }
 
-    /// Hands `streams` back to MediaMTX because their credentials were accepted. Cameras that rejected the credentials
-    /// earlier are included only if `with_refused` is set.
+    /// Lets MediaMTX pull `streams` again, because their credentials were accepted. Cameras that rejected the
+    /// credentials earlier are included only if `with_refused` is set.
     pub fn try_again<'a>(&mut self, now: Mono, streams: impl Iterator<Item = &'a StreamName>, with_refused: bool) {
         for stream in streams {
             let is_meant = |camera: &&mut SilentCamera| {
@@ -376,8 +381,8 @@ impl CameraProbes {
         }
     }
 
-    /// Returns the cameras whose credentials were rejected in a probe by this agent, either of that camera or of
-    /// another on the same device.
+    /// Returns the cameras whose credentials were rejected in a probe by this agent. The probe was either of the camera
+    /// itself, or of another camera on the same video recorder.
     pub fn refused_here(&self) -> impl Iterator<Item = &StreamName> {
         let is_refused = |camera: &SilentCamera| camera.why == Some(CameraFault::Password) && !camera.reported_by_peer;
         self.0.iter().filter(move |(_, camera)| is_refused(camera)).map(|(stream, _)| stream)
@@ -396,7 +401,7 @@ impl CameraProbes {
         self.0.get(stream).is_some_and(|camera| camera.why.is_some())
     }
 
-    /// Whether the camera rejected credentials that other cameras on the device accept.
+    /// Whether the camera rejected credentials that other cameras on the same video recorder accept.
     pub fn is_forbidden(&self, stream: &StreamName) -> bool {
         self.0.get(stream).is_some_and(|camera| camera.why == Some(CameraFault::Forbidden))
     }

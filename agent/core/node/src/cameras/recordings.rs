@@ -15,17 +15,17 @@ use crate::publishing::balancers::Balancers;
 /// How long recordings are kept (`delete_after` in the `mediamtx-config` crate).
 const RETENTION: Duration = Duration::from_secs(300);
 
-/// How long a balancer's stream counts after its last leg has closed. It reconnects within this time or not at all,
-/// because it ends with its last viewer and has no checkpoint.
+/// How long the balancer counts as a reader of a stream after its last leg has closed. The balancer reconnects within
+/// this time or not at all, because it stops reading when the last viewer leaves and has no checkpoint to resume from.
 const BALANCER_RECONNECT_TIME: Duration = Duration::from_secs(5);
 
-/// The maximum number of worker and stream pairs to track. A drain does not wait for any beyond this.
+/// The maximum number of pairs of worker and stream to track. A drain does not wait for workers beyond this limit.
 const MAX_TRACKED: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub struct RecordingUse {
-    /// The last two counts of recording downloads in progress. Two are kept because a client that downloads in segments
-    /// is idle between them.
+    /// The number of recording downloads in progress, in each of the last two samples. Two are kept because a client
+    /// that downloads segment by segment is idle between segments.
     fetching: [u32; 2],
     last_read: BTreeMap<(WorkerId, StreamName), Mono>,
     /// When `last_read` was last updated.

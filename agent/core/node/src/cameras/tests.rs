@@ -43,7 +43,8 @@ struct Site {
     hashes: BTreeMap<StreamName, (String, String)>,
     /// The result of probing a camera in `silent`.
     fault: CameraFault,
-    /// The only password that the devices accept, if any. Other passwords get `refusal`.
+    /// The only password that the simulated cameras accept, if any. A probe with another password gets the result
+    /// `refusal`.
     password: Option<&'static str>,
     refusal: CameraFault,
     /// Channels that reject the correct credentials because the user lacks permission.

@@ -111,8 +111,8 @@ impl OwnDrain {
 
     pub(super) fn admission_answered(&mut self, drain: &DrainId, answer: Admission, view: View<'_>, out: &mut Outbox) {
         let Some(pending) = self.pending.take_if(|pending| pending.order.drain == *drain) else {
-            // No request waits for this answer, so release the drain slot that it granted. Keep the slot if a drain is
-            // running or pending: a forced drain starts without waiting for its admission.
+            // No request is waiting for this admission any more, so release the drain slot that Redis granted. Keep the
+            // slot if a drain is running or pending, because a forced drain starts without waiting for its admission.
             if answer == Admission::Admitted && self.drain.is_none() && self.pending.is_none() {
                 out.push(Effect::ReleaseAdmission { node: view.settings.id.clone() });
             }

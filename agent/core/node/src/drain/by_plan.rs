@@ -19,14 +19,16 @@ use super::DrainRequest;
 /// running.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// After being refused for this long, the node declines the plan, and the orchestrator chooses another node.
+/// If the drain that a scaling plan requests keeps being refused for this long, the node declines the plan. The
+/// orchestrator then chooses another node.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(20);
 
-/// How long the node declines plans. By then the orchestrator has removed it from the plan.
+/// How long the node declines scaling plans that ask it to drain. This gives the orchestrator time to remove the node
+/// from its plan.
 const DECLINED_FOR: Duration = Duration::from_secs(5 * 60);
 
-/// How long the node declines plans after an aborted drain. This is longer because the attempt took minutes and
-/// interrupted some cameras for a minute.
+/// How long the node declines scaling plans after an aborted drain. This is longer than `DECLINED_FOR`, because the
+/// aborted drain took minutes and interrupted some cameras for a minute.
 const DECLINED_AFTER_ABORT_FOR: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, Default)]
@@ -36,9 +38,9 @@ pub struct ByPlan {
     declined: Option<Declined>,
     /// The newest plan for this node's role.
     newest: Option<PlanId>,
-    /// Plans up to and including this one can no longer drain this node.
+    /// Scaling plans up to and including this one have been handled, and can no longer drain this node.
     done_with: Option<PlanId>,
-    /// The version of the last command to replace the role's instances.
+    /// The version of the last operator command to replace all instances of this node's role.
     renewal: u64,
 }
 
@@ -49,8 +51,8 @@ struct Declined {
 }
 
 impl ByPlan {
-    /// Returns what the plan requires of this node, if anything. `drain` is the current drain. `is_idle` means that the
-    /// node is in service and has no pending request.
+    /// Returns the drain request that follows from the scaling plan, if any. `drain` is the current drain. `is_idle` is
+    /// true if the node is in service and has no pending drain request.
     pub fn request(
         &self,
         now: Mono,
@@ -78,7 +80,8 @@ impl ByPlan {
     /// Records that the registry or this node's own rules refused the plan's drain.
     pub fn refused(&mut self, now: Mono, refusal: &DrainRefusal) {
         if let DrainRefusal::PlanSuperseded { .. } = refusal {
-            // The newer term's plan will arrive by gossip and decide whether this node drains.
+            // The plan came from an earlier orchestrator term. The current orchestrator's plan will arrive by gossip
+            // and decide whether this node drains.
             self.refused = Some((now, now));
             return;
         }
@@ -90,12 +93,12 @@ impl ByPlan {
         }
     }
 
-    /// Declines drains by plan for a while, and reports `why` to the orchestrator.
+    /// Declines the drains that scaling plans request for `DECLINED_FOR`, and reports `why` to the orchestrator.
     pub fn decline(&mut self, now: Mono, why: &str) {
         self.decline_for(now, why, DECLINED_FOR);
     }
 
-    /// Declines drains by plan for a longer time because a drain was aborted.
+    /// Declines the drains that scaling plans request for `DECLINED_AFTER_ABORT_FOR`, because a drain was aborted.
     pub fn give_up(&mut self, now: Mono, why: &str) {
         self.decline_for(now, why, DECLINED_AFTER_ABORT_FOR);
     }
@@ -112,9 +115,10 @@ impl ByPlan {
         self.done_with = self.done_with.max(self.newest);
     }
 
-    /// Expires old refusals and declines. `plan` is the plan that this node (`me`) follows, which may be older than
-    /// `newest`. `renewal` is the version of the last command to replace instances. A new such command ends a decline
-    /// early.
+    /// Expires old refusals, and ends the period in which this node declines scaling plans when it is over.
+    ///
+    /// `plan` is the plan that this node (`me`) follows, which may be older than `newest`. `renewal` is the version of
+    /// the last operator command to replace instances. A new such command ends the period early.
     pub fn pass_time(&mut self, now: Mono, plan: Option<&Plan>, newest: Option<PlanId>, me: &NodeId, renewal: u64) {
         self.newest = newest;
         let is_ordered = std::mem::replace(&mut self.renewal, renewal) < renewal;
@@ -124,7 +128,8 @@ impl ByPlan {
         }
     }
 
-    /// Returns why this node currently declines drains by plan, if it does.
+    /// Returns why this node currently declines the drains that the orchestrator's scaling plans request, or `None` if
+    /// it accepts them.
     pub fn declines(&self) -> Option<&str> {
         self.declined.as_ref().map(|declined| declined.why.as_str())
     }

@@ -28,7 +28,8 @@ impl OwnDrain {
     pub(crate) fn step(&mut self, seen: &Observation, view: View<'_>, terminates_when_drained: bool, out: &mut Outbox) {
         let Some(drain) = &mut self.drain else { return };
         let actions = drain.observe(seen);
-        // Apply the deadline after `observe`, which tells the drain whether this is an ingestion node.
+        // Apply the termination deadline after `observe`, because the drain needs to know whether this is an ingestion
+        // node, and learns that from the observation.
         if let Some(gone) = self.terminates_at.take() {
             drain.limit_time(view.now.mono, gone.since(view.now.mono));
         }
@@ -49,12 +50,14 @@ impl OwnDrain {
         let (now, readers) = (view.now.mono, &view.server.readers);
         let cut = self.strays.disconnect_strays(now, readers, view.settings.drain.pace());
         out.extend(cut.into_iter().filter_map(|session| readers.disconnect(session)));
-        // On an ingestion node, workers leave when their camera is disconnected.
+        // Drain again only on a distribution node. On an ingestion node, workers leave when their camera is
+        // disconnected.
         let has_workers = view.role() == Role::Distribution && self.strays.has_workers(now, readers);
         has_workers.then_some(DrainRequest::DrainAgain)
     }
 
-    /// Starts a new drain with the options of the previous one. Workers ignore commands from a drain that has ended.
+    /// Starts a new drain with the options of the previous one. The previous drain cannot be reused, because workers
+    /// ignore commands from a drain that has ended.
     pub(super) fn drain_again(&mut self, view: View<'_>, out: &mut Outbox) {
         let Some(last) = &self.last_record else { return };
         let order =

@@ -125,7 +125,8 @@ impl OwnDrain {
             DrainRequest::DrainByPlan { .. } if constraints.is_protected => {
                 self.by_plan.decline(now.mono, "the node is protected");
             }
-            // The load report already declines plans, so the orchestrator is about to withdraw this one.
+            // This node's load report already says that it declines scaling plans, so the orchestrator is about to
+            // withdraw this plan.
             DrainRequest::DrainByPlan { .. } if constraints.holds_recordings => {}
             DrainRequest::DrainByPlan { plan, token, reason } => {
                 self.request_drain(None, because(reason), Some((plan, token)), view, out);
@@ -173,7 +174,8 @@ impl OwnDrain {
             }
             DrainRequest::TerminationRefused { why } => {
                 let why = format!("the cloud refused to terminate the instance: {why}");
-                // Otherwise the next plan would drain the node again, with the same result.
+                // Decline scaling plans for a while. Otherwise the next plan would drain the node again, and the cloud
+                // would refuse the termination again.
                 self.by_plan.decline(now.mono, &why);
                 tracing::info!("back in service: {why}");
                 self.change_state(NodeState::Active, &why, out);

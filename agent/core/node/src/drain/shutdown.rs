@@ -13,7 +13,8 @@ use crate::outbox::Outbox;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Shutdown {
     deadline: Mono,
-    /// Whether an operator had drained the node before the shutdown. Such a drain still survives a restart.
+    /// Whether an operator had drained the node before the shutdown. Unlike a drain for a shutdown, such a drain is
+    /// still saved and survives a restart.
     is_saved: bool,
 }
 

@@ -66,7 +66,8 @@ fn sentence(counts: &[(u32, &str)], verb: &str) -> Option<String> {
     })
 }
 
-/// Only workers and load balancers report losses, so nothing is claimed about clients that were disconnected.
+/// Describes how many frames the moved legs lost. Only workers and load balancers report losses, so the text says
+/// nothing about clients that were disconnected.
 fn losses(legs: &[LegOutcome], any_disconnected: bool) -> Option<String> {
     let reported: Vec<(u64, u64)> = legs.iter().filter_map(|leg| lost_by(leg, legs)).collect();
     let packets: u64 = reported.iter().map(|(packets, _)| packets).sum();
@@ -89,8 +90,8 @@ fn lost_by(leg: &LegOutcome, legs: &[LegOutcome]) -> Option<(u64, u64)> {
     if let Some(packets) = leg.lost_packets {
         return Some((packets, leg.missed_frames.unwrap_or(0)));
     }
-    // When a camera changes owner, its readers move twice. The second leg has no baseline of its own, but the reader's
-    // counters continue from its first move.
+    // When a camera changes owner, each of its readers moves twice. The second leg has no loss counters from before its
+    // move, so use the reader's counters from the end of its first move.
     let after = leg.counters?;
     let same_reader = legs.iter().filter(|other| other.worker == leg.worker && other.stream == leg.stream);
     let earlier = same_reader.filter_map(|other| other.counters).filter(|before| before.handovers < after.handovers);

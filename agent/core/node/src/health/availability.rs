@@ -39,8 +39,8 @@ const MAX_SAMPLE_GAP: Duration = Duration::from_secs(15);
 const RECOMPUTE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the history is written to disk. An agent that is killed loses up to this much history.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// If the agent was down for less than this, as in a restart or an upgrade, subjects keep their `up_since` time. The
-/// value allows for a saved record that is up to [`SAVE_INTERVAL`] old.
+/// If the agent was down for less than this, as in a restart or an upgrade, each monitored node and stream keeps its
+/// `up_since` time. The value allows for a saved record that is up to [`SAVE_INTERVAL`] old.
 const SHORT_GAP: Duration = Duration::from_secs(90);
 /// For this long after startup, no samples are taken while the wall clock is earlier than the saved record. A machine
 /// without a clock battery starts years in the past until it has synchronised.
@@ -50,8 +50,8 @@ const MIN_MISSING_SECONDS: u32 = 600;
 /// A stream that was available for fewer seconds than this is treated as a test and never reported as missing. Some
 /// agents will not even have seen it.
 const MIN_UPTIME_SECONDS: u32 = 15;
-/// The maximum number of subjects in the history. Beyond this, the least recently available ones are evicted, streams
-/// before nodes.
+/// The maximum number of nodes, clusters and streams in the history. Beyond this, those that have been unavailable the
+/// longest are evicted, streams before nodes.
 const MAX_KEPT: usize = 4_000;
 
 const HOUR: u64 = 3_600;
@@ -113,7 +113,8 @@ impl Availabilities {
         let downtime = Duration::from_millis(wall.0.abs_diff(record.at.0));
         let mut kept: BTreeMap<AvailabilitySubject, History> = record.kept.into_iter().take(MAX_KEPT).collect();
         for history in kept.values_mut() {
-            // After a longer gap, it is unknown whether the subject stayed up.
+            // If the agent was down for `SHORT_GAP` or longer, it is unknown whether the node or stream stayed up in
+            // the meantime.
             history.up_since = history.up_since.filter(|_| downtime < SHORT_GAP);
         }
         Self { kept, sampled_wall: record.at, ..Self::default() }
@@ -205,9 +206,11 @@ impl Availabilities {
         self.kept.values().any(|history| history.published && !history.forgotten)
     }
 
-    /// Returns the published streams that are down now but are usually up at this hour. A stream is reported for as
-    /// long as it was available during the last month, subject to [`MIN_UPTIME_SECONDS`] and [`MIN_MISSING_SECONDS`]. A
-    /// test stream is therefore soon dropped, while a real camera is not.
+    /// Returns the published streams that are down now but are usually up at this hour.
+    ///
+    /// A stream is reported as missing for as much time as it was available in total during the last month, subject to
+    /// [`MIN_UPTIME_SECONDS`] and [`MIN_MISSING_SECONDS`]. A short test stream therefore soon stops being reported,
+    /// while a real camera does not.
     pub fn missing_streams(&self) -> impl Iterator<Item = StreamName> {
         // Nothing is known before the first sample.
         let (has_sampled, hour) = (self.sampled_at.is_some(), self.sampled_wall.0 / 1_000 / HOUR);

@@ -131,7 +131,7 @@ fn missing_stream_is_unavailable_and_dropped_after_a_month() {
 #[test]
 fn daytime_camera_is_reported_only_in_its_usual_hours() {
     let (mut world, gate) = (World::new(), [(stream("gate"), true)]);
-    // From midnight on: eight hours without it, ten with it, six without.
+    // Each day starts at midnight. The camera is down for eight hours, up for ten hours, and down for six hours.
     let mut missed_at = |days: u64, comes: bool| {
         let mut missed = Vec::new();
         for hour in 0..days * 24 {
@@ -390,7 +390,7 @@ fn unset_clock_at_startup_does_not_erase_history() {
     let month = |kept: &Availabilities| kept.view().lines[0].month.watched_seconds;
     assert!(month(&kept) > 3 * DAY - 60, "{}", month(&kept));
     assert_eq!(kept.view().lines[0].up_since, Some(wall(3 * DAY + 300)), "the time in between is unknown");
-    // If the record's own clock was ahead, the current clock is trusted after a while.
+    // If the saved record was written while the clock was ahead, the agent trusts the current clock after a while.
     let mut kept = Availabilities::new(Some(world.kept.record()), wall(0));
     kept.sample(mono(HOUR), wall(HOUR), seen());
     assert!(month(&kept) <= DAY, "{}", month(&kept));

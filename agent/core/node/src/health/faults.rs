@@ -27,13 +27,14 @@ const BOOT_GRACE: Duration = Duration::from_secs(60);
 const API_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of consecutive failed RTSP checks that make a fault. A single check can fail on a busy machine.
 const RTSP_FAILURES: u32 = 2;
-/// The grace period for stalled streams. MediaMTX closes a stalled source itself within 25 s (the rendered
-/// `readTimeout`).
+/// How long all streams may be stalled before that counts as a health fault. MediaMTX closes a stalled source itself
+/// within 25 s, which is the `readTimeout` in the generated `mediamtx.yml`.
 const STREAMS_GRACE: Duration = Duration::from_secs(30);
 const DISK_GRACE: Duration = Duration::from_secs(10);
 /// The maximum number of restarts before the agent gives up.
 const MAX_RESTARTS: u32 = 3;
-/// Without a restart command, the node asks for replacement after this multiple of the restart back-off.
+/// If no command to restart MediaMTX is configured, an unhealthy node asks to be replaced after this multiple of the
+/// restart back-off.
 const REPLACE_AFTER_BACKOFFS: u32 = 4;
 /// The restart count is reset once the node has been healthy for this long.
 const RESET_RESTARTS_AFTER: Duration = Duration::from_secs(300);
@@ -54,7 +55,7 @@ pub struct HealthSignals {
     pub server: Option<bool>,
     /// Whether the API responds with something unexpected.
     pub unexpected_response: bool,
-    /// Whether at least one stream delivers data. `None` if there are no streams to go by.
+    /// Whether at least one stream delivers data. `None` if the node has no streams from which to judge that.
     pub streams: Option<bool>,
     /// Whether the recording disk has enough free space.
     pub disk: Option<bool>,

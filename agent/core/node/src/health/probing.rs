@@ -1,10 +1,10 @@
 //! Detects a distribution node that cannot get any stream, and an ingestion node that the rest of the fleet cannot
 //! find.
 //!
-//! MediaMTX closes a source that sends no data. A node that cannot reach any owner therefore has no streams and looks
-//! idle, while its readers get errors. If no data flows some time after MediaMTX was directed to an owner, the node
-//! reads a few streams itself until one delivers. That distinguishes a real fault from a slow start or a reader that
-//! gave up.
+//! MediaMTX closes a source that sends no data. A distribution node that cannot reach any owner therefore has no
+//! streams and looks idle, while its readers get errors. If no data flows some time after the resolver has sent
+//! MediaMTX to an owner, the agent reads a few streams itself until one delivers. That distinguishes a real fault from
+//! a slow start, or from a reader that disconnected early.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ const PROBED_STREAMS: usize = 3;
 
 #[derive(Debug, Default)]
 pub struct Probing {
-    /// When MediaMTX was first directed to an owner since data last flowed.
+    /// When the resolver first sent MediaMTX to a stream's owner, counting only requests since data last flowed.
     sent: Option<Mono>,
     /// The streams that this node is reading as probes.
     pub streams: Vec<StreamName>,
@@ -39,8 +39,8 @@ pub struct Probing {
     pub has_seen_other_host: bool,
     /// The number of peers whose gossip this node cannot decrypt.
     other_keys: usize,
-    /// The highest value of `other_keys` so far. The current value drops because those peers eventually forget this
-    /// node.
+    /// The highest value of `other_keys` so far. It is kept because `other_keys` drops again when the peers with a
+    /// different key forget this node and stop sending to it.
     peak_other_keys: usize,
 }
 
@@ -52,15 +52,16 @@ impl Probing {
         }
     }
 
-    /// Whether new readers can get streams here or, on an ingestion node, whether the fleet can find its cameras.
-    /// Returns `None` if the node has just started and no data flows yet.
+    /// On a distribution node, returns whether new readers can get streams. On an ingestion node, returns whether the
+    /// fleet can find its cameras. Returns `None` if the node has just started and no data flows yet.
     ///
-    /// A distribution node that has lost contact with all owners cannot serve. One that has never seen an owner serves
-    /// after a delay anyway, or clients would be locked out after a power cut.
+    /// A distribution node that has lost contact with all ingestion nodes cannot serve. A distribution node that has
+    /// never seen an ingestion node serves after a delay anyway. Otherwise clients would be locked out after a power
+    /// cut.
     ///
-    /// An ingestion node serves even when alone, unless its cluster key differs from that of several peers. With only
-    /// two nodes it is unknown whose key is wrong. The first node of a fleet has no seeds, and its key is always taken
-    /// to be right.
+    /// An ingestion node serves even when it is alone, unless its cluster key differs from that of several peers. With
+    /// only two nodes, it is unknown which key is wrong. The first node of a fleet has no seeds, and its key is always
+    /// assumed to be correct.
     pub fn finds_streams(&self, view: View<'_>) -> Option<bool> {
         let now = view.now.mono;
         match self.owner_last_seen {
@@ -75,8 +76,8 @@ impl Probing {
         }
     }
 
-    /// Whether this machine appears to have the wrong cluster key. On a reinstalled machine, all nodes share the wrong
-    /// key and still see each other.
+    /// Whether this machine appears to have the wrong cluster key. Contact with a peer on the same machine does not
+    /// rule that out, because all nodes on a reinstalled machine share the wrong key.
     fn has_wrong_key(&self, view: View<'_>) -> bool {
         let serves = view.role() == Role::Distribution && view.server.flows();
         view.settings.expected.elsewhere && !self.has_seen_other_host && self.peak_other_keys >= 2 && !serves

@@ -16,8 +16,8 @@ use super::kinds::{self, Kind};
 use crate::View;
 use crate::publishing::Parts;
 
-/// A clock offset of at least this many milliseconds is reported. Smaller offsets trouble neither agents nor people
-/// reading logs.
+/// A clock offset of at least this many milliseconds is reported as a problem. Smaller offsets do not affect the
+/// agents, and do not confuse people who read the logs.
 const MAX_CLOCK_OFFSET_MS: i64 = 10_000;
 
 /// The detected problems, keyed by problem ID and subject name. Each value holds the kind, the subject and the remedy.
@@ -52,7 +52,7 @@ impl Detected {
     }
 }
 
-/// `more` are problems that the caller has already detected.
+/// Returns all current problems of the fleet. `more` lists problems that the caller has already detected.
 pub fn all(view: View<'_>, of: Parts<'_>, more: &[ProblemReport]) -> Found {
     let mut detected = Detected(Found::new());
     detected.add_reports(more);
@@ -223,7 +223,8 @@ fn clocks(view: View<'_>, detected: &mut Detected) {
 fn inventories(view: View<'_>, detected: &mut Detected) {
     let alive = || view.fleet.everyone_alive();
     let inventory = |member: &Member| member.peer.cameras.as_ref()?.inventory.clone();
-    // The same inventory has a different hash under each cluster key.
+    // While the cluster key is being rotated, two hashes are normal, because the same inventory has a different hash
+    // under each key.
     let keys = if view.settings.expected.two_keys { 2 } else { 1 };
     if alive().filter_map(inventory).collect::<BTreeSet<_>>().len() > keys {
         alive().for_each(|member| {

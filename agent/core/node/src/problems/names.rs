@@ -53,7 +53,7 @@ pub enum Resolution {
 }
 
 pub fn misdirected(view: View<'_>, names: &StableNames) -> Vec<ProblemReport> {
-    // Include dead nodes, because a load balancer that polled only them still exists.
+    // Include dead nodes, because a load balancer that polled only those nodes still exists.
     let loads = || view.fleet.everyone().filter_map(|member| member.peer.load.as_ref());
     // Nodes that run an older release do not report their load balancers' addresses.
     let all_report = !loads().any(|load| load.balancers.is_some_and(|count| count > 0) && load.balancers_at.is_empty());
@@ -100,8 +100,10 @@ pub fn hiding_clients(view: View<'_>, names: &StableNames) -> Vec<ProblemReport>
     names.pollers.iter().filter(lets_in).map(found).collect()
 }
 
-/// Whether the two addresses have the same family and scope. A load balancer that polls from a private address may also
-/// have a public address, or one of the other family, that agents never see.
+/// Whether both addresses have the same IP version and are both private or both public.
+///
+/// Other addresses cannot be compared. A load balancer that polls from a private address may also have a public
+/// address, or one of the other IP version, that agents never see.
 fn are_comparable(poller: IpAddr, address: IpAddr) -> bool {
     let is_private = |address: IpAddr| match address {
         IpAddr::V4(address) => address.is_private() || address.is_loopback() || address.is_link_local(),

@@ -20,8 +20,8 @@ use crate::server::sample::AnonymousAccess;
 use crate::server::version::{Support, Version};
 use crate::tracking::present_since;
 
-/// How long after a drain a worker that did not acknowledge it is reported. Whether the worker was fixed is unknown
-/// until the next drain.
+/// If a worker did not acknowledge a drain notice, it is reported as a problem for this long after the drain. A time
+/// limit is needed because only the next drain shows whether the worker was fixed.
 const UNRESPONSIVE_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 
 /// The maximum length of a reason, which may quote external text such as a cloud error. An oversized report would not
@@ -142,8 +142,8 @@ fn silent_paths(
     present_since(before, view.now.mono, silent.filter(|stream| !manages(stream) && !delivers(stream)))
 }
 
-/// Reports cameras from MediaMTX's own file that send no data. They may fill only half of the report, to leave room for
-/// other problems.
+/// Reports the cameras in MediaMTX's own configuration file that send no data. They may use only half of the problem
+/// entries in the load report, to leave room for other problems.
 fn silent_path_reports(view: View<'_>, silent: &BTreeMap<StreamName, Mono>) -> impl Iterator<Item = ProblemReport> {
     let lasts = silent.iter().filter(move |(_, since)| view.now.mono.since(**since) >= UNREACHABLE_AFTER);
     let unit = match view.settings.facts.unit.as_str() {
@@ -201,7 +201,8 @@ fn missing_path(view: View<'_>, cameras_publish: bool) -> Option<String> {
     }
 }
 
-/// Whether all other nodes have left service. Once gossip has forgotten them, the previous result (`before`) is kept.
+/// Whether all other nodes have left service. Once gossip has forgotten those nodes, this returns the previous result,
+/// `before`.
 fn is_last(view: View<'_>, before: bool) -> bool {
     let mut others = view.fleet.others().peekable();
     if others.peek().is_none() {
@@ -218,7 +219,8 @@ pub fn host(address: &str) -> &str {
 
 /// Returns the workers that did not acknowledge the drain notice although they had the whole first phase to do so.
 fn unresponsive_workers<'a>(drain: &'a DrainView, view: View<'_>) -> BTreeSet<&'a WorkerId> {
-    // A finished drain that lists only one phase was cancelled during that phase.
+    // A finished drain that lists only one phase was cancelled during phase 1, so its workers may not have had time to
+    // acknowledge.
     let had_time = drain.phase.map_or(drain.phases.len() > 1, |phase| phase > Phase::PreNotification);
     let is_of_now =
         drain.record.as_ref().is_none_or(|record| view.now.wall.since(record.ended) < UNRESPONSIVE_REPORTED_FOR);

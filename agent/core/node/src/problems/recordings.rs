@@ -86,7 +86,8 @@ fn different_retentions(view: View<'_>) -> Vec<ProblemReport> {
 
 /// Reports the nodes whose `own.yml` differs from the most common one in their role.
 fn different_files(view: View<'_>, role: Role) -> Vec<ProblemReport> {
-    // The same file has a different hash under each cluster key.
+    // Skip the comparison while the cluster key is being rotated, because the same file has a different hash under each
+    // key.
     if view.settings.expected.two_keys {
         return Vec::new();
     }
@@ -96,7 +97,8 @@ fn different_files(view: View<'_>, role: Role) -> Vec<ProblemReport> {
             groups.entry(hash).or_default().insert(&member.peer.node);
         }
     }
-    // In a tie, a node without a file is the one that is reported, because its hash is empty.
+    // If the groups are equally large, the nodes without an `own.yml` are the ones that are reported, because their
+    // empty hash sorts first.
     let Some((common, nodes)) = groups.iter().max_by_key(|(_, nodes)| nodes.len()) else { return Vec::new() };
     let Some(example) = nodes.first() else { return Vec::new() };
     let others = groups.iter().filter(|(hash, _)| *hash != common).flat_map(|(hash, nodes)| {

@@ -74,7 +74,8 @@ fn compose(remedy: &str, intent: Intent<'_>) -> String {
     }
 }
 
-/// A node has the name of its pod. A replacement pod also gets the current configuration and Secrets.
+/// Returns the `kubectl` arguments for a remedy. A node has the same name as its pod. To restart a node, its pod is
+/// deleted, and the replacement pod also gets the current configuration and Secrets.
 fn kubectl(intent: Intent<'_>) -> String {
     match intent {
         Intent::RestartAgent | Intent::RestartMediaMtx | Intent::RestartBoth => "delete pod NAME".to_owned(),

@@ -365,7 +365,8 @@ fn missing_orchestrator_is_not_reported_for_a_role_that_needs_none() {
         fleet.iter_mut().filter(|peer| peer.node != id("d")).for_each(|peer| peer.terms = Some(terms.clone()));
         fleet
     };
-    // The node under test has the other role and is not a candidate itself.
+    // The node under test is a distribution node, so it is not itself a candidate for the ingestion role's
+    // orchestrator.
     for (candidate, cannot_grow, is_missed) in [(false, true, false), (true, true, true), (false, false, true)] {
         let mut world = world();
         advance(&mut world, 25, &fleet_with_terms(candidate, cannot_grow));

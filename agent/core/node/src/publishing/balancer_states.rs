@@ -8,22 +8,26 @@ use mtxfleet_wire::{BalancerState, Mono, ProblemReport, WorkerId};
 
 use crate::problems::kinds;
 
-/// A balancer polls twice per second. With the delay of `balancer_down`, a dead one is reported within 15 s.
+/// A balancer counts as down after this long without a poll. It normally polls twice per second. Including the delay of
+/// the `balancer_down` problem, a dead balancer is reported within 15 s.
 const DOWN_AFTER: Duration = Duration::from_secs(6);
 
 /// How long a balancer is remembered after its last poll.
 const REMEMBERED_FOR: Duration = Duration::from_secs(86_400);
 
-/// A new balancer replaces one that had been running for this long. Balancers that start together are peers.
+/// A new balancer counts as the replacement of another only if the other had already been running for this long.
+/// Balancers that start at about the same time are meant to run together.
 const MIN_AGE_DIFFERENCE: Duration = Duration::from_secs(60);
 
-/// An operator who replaces a balancer runs both for a few minutes. If they overlap for longer, both are needed.
+/// The maximum time for which a balancer and its replacement both run. An operator who replaces a balancer runs both
+/// for a few minutes. If they overlap for longer, both are assumed to be needed.
 const MAX_OVERLAP: Duration = Duration::from_secs(600);
 
 /// A balancer that fails soon after another was added looks like one that was replaced. It is reported for this long.
 const UNCERTAIN_REPORT_DURATION: Duration = Duration::from_secs(600);
 
-/// Pollers choose their own names, so their number must be bounded.
+/// The maximum number of balancers to remember. A limit is needed because any client that polls the agent can choose
+/// its own name.
 const MAX_BALANCERS: usize = 64;
 
 #[derive(Debug, Clone, Copy)]
@@ -78,7 +82,7 @@ impl BalancerStates {
     }
 
     pub fn problems(&self, now: Mono) -> Vec<ProblemReport> {
-        // Each new balancer replaces only one, so a second failure is still reported.
+        // Each new balancer counts as the replacement of only one old balancer, so a second failure is still reported.
         let mut replacements: Vec<&Reported> = self.0.values().filter(|known| known.is_polling(now)).collect();
         let mut found = Vec::new();
         for (name, known) in &self.0 {
@@ -95,7 +99,8 @@ impl BalancerStates {
     }
 }
 
-/// Whether `worker` is a stream that the balancer `name` reads for its viewers. Their names start with `NAME-PID`.
+/// Whether `worker` identifies a connection on which the balancer `name` reads a stream for its viewers. Such worker
+/// IDs start with `NAME-PID`.
 pub fn is_stream_of(name: &str, worker: &WorkerId) -> bool {
     let rest = worker.as_str().strip_prefix(name).and_then(|rest| rest.strip_prefix('-'));
     rest.and_then(|rest| rest.split_once(['.', '~'])).is_some_and(|(pid, _)| pid.parse::<u32>().is_ok())

@@ -14,23 +14,26 @@ use crate::View;
 use crate::effect::BackendState;
 use crate::health::Health;
 
-/// A poller is dropped if it has not polled for this long while another load balancer has.
+/// A client of the agent-check port (a poller) is forgotten if it has not polled for this long while another load
+/// balancer has.
 const POLLER_GONE: Duration = Duration::from_secs(30);
 /// How long MediaMTX must be down before the node reports `down`. A single timed-out sample is not enough.
 const DOWN_AFTER: Duration = Duration::from_secs(3);
 /// A poller that has been silent for this long has stopped. Load balancers poll every second or two.
 pub const POLL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Replaces `POLL_TIMEOUT` for a balancer that is draining or drained, because its pollers are expected to stop.
+/// The timeout that is used instead of `POLL_TIMEOUT` for a balancer that is draining or drained. It is shorter because
+/// such a balancer is expected to stop polling.
 const LEAVING_POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of consecutive polls that identify a load balancer, as opposed to a manual test or a monitoring probe.
+/// The number of consecutive polls after which a client of the agent-check port counts as a load balancer, and not as a
+/// manual test or a monitoring probe.
 pub const MIN_POLLS: u32 = 3;
 /// A load balancer that has polled for this long is treated as permanent rather than as a test.
 const PERMANENT_AFTER: Duration = Duration::from_secs(60);
 /// The maximum overlap between an old load balancer and its replacement. If both poll for longer than this, both are
 /// expected to stay.
 const REPLACED_WITHIN: Duration = Duration::from_secs(600);
-/// The maximum time for which a silent load balancer is reported while others still poll, since it may have been
-/// removed. It is never reported for longer than it had been polling.
+/// The maximum time for which a load balancer that has stopped polling is reported while others still poll. There is a
+/// limit because it may have been removed deliberately. It is also never reported for longer than it had been polling.
 const MAX_MISSING_TIME: Duration = Duration::from_secs(86_400);
 /// The maximum number of poller names to remember, because clients choose their own names. A load balancer uses one
 /// name per backend.
@@ -39,7 +42,7 @@ const MAX_POLLERS: usize = 64;
 /// A client that has connected to the agent-check port.
 #[derive(Debug, Clone, Copy)]
 struct Poller {
-    /// When the current run of polls began.
+    /// When the current uninterrupted series of polls began.
     since: Mono,
     last: Mono,
     consecutive_polls: u32,
@@ -65,8 +68,8 @@ impl Poller {
         now.since(self.last) < POLL_TIMEOUT
     }
 
-    /// Whether this load balancer should be polling. One that polled for under a minute is expected only for as long
-    /// again. One that polled for longer is expected indefinitely.
+    /// Whether this load balancer should be polling. If it polled for less than a minute, it is expected to poll again
+    /// only within the same amount of time. If it polled for longer, it is expected indefinitely.
     fn is_expected(&self, now: Mono) -> bool {
         let polled_for = self.last.since(self.since);
         self.is_balancer()
@@ -96,7 +99,8 @@ fn is_named(poller: &str, name: &str) -> bool {
 #[derive(Debug, Default)]
 pub struct Balancers {
     pollers: BTreeMap<String, Poller>,
-    /// The same history keyed by load balancer name, because poller names can change when a load balancer reloads.
+    /// The same polling history, keyed by load balancer name. The name of an individual poller can change when its load
+    /// balancer reloads.
     balancers: BTreeMap<String, Poller>,
     states: BalancerStates,
     pub polls_since_drain: BTreeMap<String, Polls>,
@@ -141,7 +145,7 @@ impl Balancers {
         self.states.problems(now)
     }
 
-    /// Whether `worker` is a stream that a balancer reads for its viewers.
+    /// Whether `worker` identifies a connection on which a balancer reads a stream for its viewers.
     pub fn owns_worker(&self, worker: &WorkerId) -> bool {
         self.balancers.keys().any(|name| is_stream_of(name, worker))
     }
@@ -218,9 +222,11 @@ impl Balancers {
         self.pollers.iter().filter(counts).map(|(poller_name, _)| poller_name.clone()).collect()
     }
 
-    /// Returns the state to report to load balancers. Returns `None` before the first MediaMTX sample, and while it is
-    /// unknown whether streams can be found, so that an agent restart changes nothing. [`super::ready_tracker`] decides
-    /// when to send `ready` instead of `up`.
+    /// Returns the backend state to report to load balancers.
+    ///
+    /// Returns `None` before the first MediaMTX sample, and while it is unknown whether this node can find streams.
+    /// Load balancers then keep their previous state, so an agent restart changes nothing. [`super::ready_tracker`]
+    /// decides when to send `ready` instead of `up`.
     pub fn backend_state(view: View<'_>, health: &Health) -> Option<BackendState> {
         if view.state != NodeState::Active {
             return Some(BackendState::Drain);
@@ -228,8 +234,8 @@ impl Balancers {
         if view.server.health == ServerHealth::Unknown {
             return None;
         }
-        // A joining node has no fleet settings yet and would refuse clients. A node that only lost its state directory
-        // keeps its streams.
+        // A node that is still waiting for the fleet settings would refuse clients, so a new node reports `down`. A
+        // node that already has streams has only lost its state directory, and stays as it is.
         if view.fleet.me().peer.settings.as_ref().is_some_and(|settings| settings.waits) {
             return view.server.streams.is_empty().then_some(BackendState::Down);
         }
@@ -245,9 +251,11 @@ impl Balancers {
     }
 }
 
-/// Whether this node and at least half of its role get unexpected API responses, for example after a password change.
-/// Reporting `down` on all of them would overload the rest although the servers work. Load balancers check the RTSP
-/// ports themselves.
+/// Whether this node and at least half of the nodes of its role get unexpected responses from the MediaMTX API, for
+/// example after a password change.
+///
+/// These nodes then do not report `down`. That would overload the remaining nodes, although the MediaMTX servers still
+/// work. Load balancers check the RTSP ports themselves.
 fn api_fails_on_most_nodes(view: View<'_>) -> bool {
     let is_odd = |member: &&Member| {
         let server = member.peer.load.as_ref().map(|load| &load.server);
@@ -258,8 +266,11 @@ fn api_fails_on_most_nodes(view: View<'_>) -> bool {
         && view.fleet.others_serving(view.role()).count() <= odd
 }
 
-/// Returns the node's weight in percent. Distribution backends are hashed and would move streams at every change, so
-/// their weight is fixed. Ingestion backends use `leastconn`, and are weighted by spare capacity in steps of 10 %.
+/// Returns the node's load balancer weight in percent.
+///
+/// Load balancers choose a distribution node by hashing, so every weight change would move streams. The weight of a
+/// distribution node is therefore fixed. Ingestion nodes are chosen by `leastconn`, and are weighted by spare capacity
+/// in steps of 10 %.
 fn weight(view: View<'_>) -> u8 {
     match (view.role(), view.server.traffic.inbound()) {
         (Role::Distribution, _) | (_, None) => 100,

@@ -39,7 +39,7 @@ impl Forwarded {
 
     /// Forwards the notices and move commands that have not been forwarded yet.
     fn forward(&mut self, report: &DrainReport, legs: Vec<LegNotice>, node: &NodeId, out: &mut Outbox) {
-        // A worker that is bridging a change of owner has already been notified.
+        // Skip the legs that read temporarily from a camera's next owner. Their workers have already been notified.
         let news = legs.iter().filter(|leg| leg.reason != MoveReason::OwnerChanged);
         let fresh: Vec<LegNotice> = news.filter(|leg| self.noticed.insert(leg.leg.clone())).cloned().collect();
         // Forget legs that are no longer moving, so that a retry of a failed move is forwarded again.
@@ -99,8 +99,10 @@ impl Neighbours {
         }
     }
 
-    /// Announces a cancellation when a peer's drain report is gone and the peer is in service, so that workers may use
-    /// it again. The report and the state are separate gossip keys, so the report may disappear first.
+    /// Announces that a peer's drain was cancelled, so that workers may use that peer again.
+    ///
+    /// This waits until the peer's drain report is gone and the peer is also back in service. The report and the state
+    /// are separate gossip keys, so the report may disappear first.
     fn forward_cancellations(&mut self, view: View<'_>, out: &mut Outbox) {
         self.drains.retain(|node, forwarded| {
             let Some(Member { peer, .. }) = view.fleet.get(node) else { return false };
@@ -114,8 +116,8 @@ impl Neighbours {
     }
 }
 
-/// Returns the streams to keep open: those for which a draining node has chosen this node first, plus the `probed`
-/// streams.
+/// Returns the streams that this node should keep open. These are the `probed` streams, and the streams for which a
+/// draining node has ranked this node as the first successor.
 pub fn wanted_warm(view: View<'_>, probed: &[StreamName]) -> Vec<StreamName> {
     if view.state != NodeState::Active {
         return Vec::new();

@@ -1,15 +1,15 @@
 //! Tracks which load balancers have been sent `ready` since this node returned to service.
 //!
-//! Only `ready` ends HAProxy's drain state, but it also ends a drain that an operator set in HAProxy. It is therefore
-//! sent for a limited time, to load balancers that are new or last received `drain`. A load balancer that was
-//! unreachable when the node returned receives it when it next polls.
+//! Only `ready` makes HAProxy stop treating a node as draining. However, `ready` also ends a drain that an operator set
+//! in HAProxy itself. It is therefore sent for a limited time, and only to load balancers that are new or that last
+//! received `drain`. A load balancer that was unreachable when the node returned receives `ready` when it next polls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::effect::BackendState;
 
-/// How many times each poller receives `ready`. A response may be lost, and several backends that poll at different
-/// rates may share a name.
+/// How many times each polling load balancer receives `ready`. It is repeated because a response may be lost, and
+/// because several backends that poll at different rates may share one name.
 const READY_REPEATS: u8 = 24;
 
 /// The maximum number of poller names to remember, because clients choose their own names. A load balancer uses one

@@ -52,8 +52,8 @@ impl Node {
         let is_known = server.sampled_at.is_some();
         let age = server.sampled_at.map(|sampled_at| now.mono.since(sampled_at)).unwrap_or_default();
         let (state, protected, declines, leaves) = self.status(now);
-        // If MediaMTX delegates authentication to the agent, only `[access]` shows whether anonymous publishing is
-        // allowed.
+        // If MediaMTX delegates authentication to the agent, only the `[access]` settings show whether anonymous
+        // publishing is allowed.
         let by_access = settings.expected.open.filter(|open| open.publish);
         LoadReport {
             state,
@@ -96,7 +96,7 @@ impl Node {
     fn tls(&self) -> NodeTls {
         let (facts, file) = (&self.settings.facts, &self.server.own_file);
         let port = |address: &str| address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-        // Apply the same offset to the RTSPS port as between the advertised and the local RTSP port.
+        // The advertised RTSP port may differ from the local one. Shift the RTSPS port by the same amount.
         let shift =
             port(&facts.rtsp).zip(port(&self.settings.own_rtsp)).map_or(0, |(far, near)| far.wrapping_sub(near));
         let rtsps = file.rtsps.clone().filter(|_| facts.tls.agent.is_some() || file.tls_only_at.is_some());
@@ -113,13 +113,14 @@ impl Node {
         let leaves = drain.state == NodeState::Active && self.machine.vacate_reason(now.wall).is_some()
             || drain.state == NodeState::Draining && self.is_shutting_down();
         let is_protected = self.sizing.controls.is_protected() || is_kept;
-        // Orchestrators of every release skip a node that declines.
+        // Decline scaling plans while this node must keep recordings. Orchestrators of every release, including older
+        // ones, do not drain a node that declines.
         let declines = drain.declines().or_else(|| self.must_keep_recordings().then_some(HOLDS_RECORDINGS));
         (drain.state, is_protected, declines.map(str::to_owned), leaves)
     }
 
-    /// Returns the number of cameras that count as this node's load. Cameras that another node has taken over count
-    /// there.
+    /// Returns the number of cameras that count as this node's load. A camera that another node has taken over counts
+    /// as that node's load instead.
     fn carried_cameras(&self) -> Option<u32> {
         let server = &self.server;
         server.sampled_at.map(|_| server.carried.cameras + self.cameras.unreachable_count(&self.settings.id))

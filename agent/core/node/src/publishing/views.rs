@@ -102,8 +102,8 @@ impl Node {
         self.drain.state == NodeState::Offline
     }
 
-    /// Whether the node leaves the member list when its agent stops. It does after a shutdown drain, and after any other
-    /// drain that did not keep its machine.
+    /// Whether the node leaves the member list when its agent stops. That happens after a drain for a shutdown, and
+    /// after any other drain that was not asked to keep the machine running.
     pub fn is_leaving_permanently(&self) -> bool {
         self.is_shutting_down() || self.is_offline() && !self.drain.keeps_machine()
     }
@@ -117,7 +117,8 @@ impl Node {
         if self.drain.state != NodeState::Active {
             reasons.push(format!("the node is {}", self.drain.state));
         }
-        // A rollout must not continue while the new pod lacks the users that were added with the command line.
+        // A pod that is still waiting for the fleet settings is not ready. A Kubernetes rollout must not continue while
+        // the new pod lacks the users that were added with the command line.
         let lacks_settings = self.fleet.me().peer.settings.as_ref().is_some_and(|settings| settings.waits);
         if lacks_settings && matches!(self.settings.supervisor, crate::problems::Supervisor::Kubernetes { .. }) {
             reasons.push("the node has not applied the fleet settings yet".to_owned());

@@ -1,15 +1,15 @@
 //! Keeps traffic within its availability zone while that zone has capacity, because traffic between zones costs money.
 //!
-//! A load balancer named `NAME.ZONE` belongs to that zone. Nodes in other zones report a minimal weight to it, so it
-//! sends almost all clients to its own zone. Each stream then enters a zone once rather than once per reader. If a
-//! zone's nodes are full or down, all other nodes accept its clients.
+//! A load balancer named `NAME.ZONE` belongs to the zone `ZONE`. Nodes in other zones report a minimal weight to that
+//! load balancer, so it sends almost all clients to its own zone. Each stream then enters a zone once rather than once
+//! per reader. If a zone's nodes are full or down, the nodes in all other zones accept its clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_leader::Member;
 use mtxfleet_leader::engine::Metric;
 
-/// A zone that has overflowed counts as full until its load drops below this share of its capacity.
+/// Once a zone has exceeded its capacity, it counts as full until its load drops below this share of the capacity.
 const RECOVERY_SHARE: f64 = 0.8;
 
 /// Returns the zones other than `own` that have enough capacity for their own clients. `serving` lists the other nodes

@@ -16,7 +16,7 @@ pub struct Claims(BTreeMap<StreamName, Claim>);
 #[derive(Debug, Clone, Copy)]
 struct Claim {
     number: u64,
-    /// When the stream became available in the local MediaMTX. A different value means that the camera has reconnected.
+    /// When the stream became available in the local MediaMTX. If this time changes, the camera has reconnected.
     since: UnixMillis,
     /// Whether the stream is in the current sample.
     is_held: bool,

@@ -43,7 +43,8 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
              mediamtx.rtsp to that port, or set `rtspEncryption: optional`"
         ));
     }
-    // If the agent has its own message about the file, that is added below instead.
+    // If the agent has its own status message about MediaMTX's configuration file, that message is added below instead
+    // of this warning.
     if settings.facts.tls.agent.is_some() && file.open.is_some() && file.rtsps.is_none() && file.status.text.is_empty()
     {
         notes.push(

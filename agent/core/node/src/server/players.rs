@@ -1,13 +1,16 @@
-//! Counts each web player once across the fleet. A player whose video stalls, or whose node drains, opens a new session
-//! before it closes the old one, often on another node. Its URL contains `player=NAME.NUMBER`. The node with the newer
-//! session gossips that, and the other node stops counting the player.
+//! Counts each web player only once across the fleet.
+//!
+//! A player whose video stalls, or whose node drains, opens a new session before it closes the old one, often on
+//! another node. The session's URL contains `player=NAME.NUMBER`. The node with the newer session gossips the name and
+//! number, and the node with the older session then stops counting the player.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_wire::{Mono, fnv1a};
 
-/// A new session counts only after this delay, by which time the previous node has reported one viewer fewer.
+/// A player's new session counts as a viewer only after this delay. By then, the node with the player's previous
+/// session has stopped counting it.
 const COUNTED_AFTER: Duration = Duration::from_secs(2);
 /// How long a new session is gossiped. A player keeps its old session for at most 40 s while it waits for video on the
 /// new one.

@@ -1,6 +1,8 @@
-//! Detects cameras that connect directly to this node with wrong credentials. MediaMTX does not report these. However,
-//! it delays each rejection by up to 4 s, and lists the client as a session without a path during that time (v1.20.1).
-//! A client that sends no credentials is rejected immediately and is not seen.
+//! Detects cameras that connect directly to this node with wrong credentials.
+//!
+//! MediaMTX does not report failed authentications. However, it delays each rejection by up to 4 s, and lists the
+//! client as a session without a path during that time (v1.20.1). A client that sends no credentials is rejected
+//! immediately and is not detected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,8 +14,8 @@ use crate::problems::kinds;
 
 /// Failed attempts older than this are forgotten.
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(300);
-/// The number of attempts that makes a problem. Fewer may be a typing error, or a client that was sampled while it was
-/// being accepted.
+/// The number of failed attempts from one address at which a problem is reported. Fewer may come from a typing error,
+/// or from a valid client that was sampled while it was being accepted.
 const MIN_ATTEMPTS: usize = 4;
 const MAX_TRACKED: usize = 4000;
 
@@ -48,8 +50,8 @@ impl Refused {
         }
     }
 
-    /// Reports addresses with repeated failures. The subject is each missing stream that the address used to publish,
-    /// or the address itself if it never published.
+    /// Reports the addresses that repeatedly fail to authenticate. If an address used to publish streams that are now
+    /// missing, the problem names each of those streams. If it never published, the problem names the address.
     pub fn reports(&self, node: &NodeId, is_there: impl Fn(&str) -> bool) -> Vec<ProblemReport> {
         let mut times = BTreeMap::<&str, usize>::new();
         self.tries.values().for_each(|(from, _)| *times.entry(from).or_default() += 1);

@@ -10,16 +10,18 @@ use mtxfleet_wire::{KeptRecordings, Mono, RecordingReport, Role, StreamName, Uni
 use super::Server;
 use crate::NodeSettings;
 
-/// Why a node with [`Server::kept`] declines to be drained by a plan.
+/// The reason that a node gives for declining a scaling plan's drain while it holds recordings ([`Server::kept`]).
 pub(crate) const HOLDS_RECORDINGS: &str = "it holds recordings that are not in an archive";
 
-/// Recordings that are kept forever fill any disk. That is reported when the free space lasts less than this.
+/// Recordings that are kept forever eventually fill any disk. A problem is reported when the free space will last less
+/// than this long.
 const FOREVER_WARNING: Duration = Duration::from_secs(7 * 86_400);
 
 /// The retentions in MediaMTX's running configuration, whoever set them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Retentions {
-    /// The retention of streams without a path of their own. With several regular expressions, it is the longest.
+    /// The retention of streams that have no path of their own. If several regular expression paths have different
+    /// retentions, this is the longest.
     pub default: Option<Retention>,
     /// The streams whose retention differs from the default.
     pub streams: BTreeMap<String, Retention>,

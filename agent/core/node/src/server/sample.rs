@@ -31,7 +31,8 @@ pub struct OwnFile {
     pub accepts: Option<AcceptedSources>,
     /// What clients may do without credentials. `None` if unknown.
     pub open: Option<AnonymousAccess>,
-    /// Whether the user list lacks the fleet's own user, which every rendered file contains.
+    /// Whether MediaMTX's user list lacks the fleet's own user. Every `mediamtx.yml` that mtxfleet generates contains
+    /// that user.
     pub lacks_fleet: bool,
     /// The RTSPS port, if `rtspEncryption: strict` makes it the only RTSP port.
     pub tls_only_at: Option<u16>,

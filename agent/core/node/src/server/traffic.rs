@@ -8,15 +8,17 @@ use mtxfleet_wire::{Bitrate, Mono};
 
 use super::sample::{Protocol, ServerSample, SessionSample};
 
-/// A stream that receives no bytes for this long is stalled. Some cameras send one frame every 20 s, or 5 s of video in
-/// one burst. They may pause for up to [`PAUSE_FACTOR`] times their usual gap.
+/// A stream that receives no bytes for this long is stalled.
+///
+/// Some cameras send one frame every 20 s, or 5 s of video in one burst. Such a camera counts as stalled only after
+/// [`PAUSE_FACTOR`] times its usual gap.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 const PAUSE_FACTOR: f64 = 2.5;
-/// An idle HLS session stops counting as load after this long. Players fetch at least once per segment, and a stalled
-/// page opens a new session immediately.
+/// An HLS session that has been idle for this long no longer counts as load. Players fetch at least once per segment,
+/// and a web player that stalls opens a new session immediately.
 const LEFT_AFTER: Duration = Duration::from_secs(2);
-/// A longer gap is not learned as a camera's usual gap. MediaMTX closes an idle source after 25 s (the rendered
-/// `readTimeout`).
+/// The longest gap that is learned as a camera's usual gap between bursts. MediaMTX closes an idle source after 25 s,
+/// which is the `readTimeout` in the generated `mediamtx.yml`.
 const MAX_USUAL_PAUSE: Duration = Duration::from_secs(45);
 /// The minimum period over which a rate is measured, so that fast sampling during a drain does not make it jump.
 const MIN_RATE_PERIOD: Duration = Duration::from_millis(900);
@@ -118,7 +120,8 @@ impl Traffic {
             // `u64::MAX` makes the next sample look like a counter reset.
             *path = Flow { pause: path.pause, ..Flow::new(path.sampled_at, u64::MAX) };
         }
-        // Sessions survive a failed sample, so keep their counts to avoid adding them twice.
+        // Sessions outlive a failed sample. Keep their counts of discarded packets, so that those packets are not added
+        // to the total twice.
         let discarded = std::mem::take(&mut self.discarded);
         *self = Self { discarded, discarded_total: self.discarded_total, paths, ..Self::default() };
     }
@@ -145,8 +148,8 @@ impl Traffic {
         self.players.get(&session.id).is_none_or(|player| player.flows(now))
     }
 
-    /// Whether the session counts as load. The timeout is shorter than in `plays`, because a wrong answer here
-    /// disconnects no client.
+    /// Whether the session counts as load. The idle timeout is shorter than the one in `plays`, because a wrong result
+    /// here affects only the reported load and disconnects no client.
     pub fn counts(&self, session: &str, now: Mono) -> bool {
         self.players.get(session).is_none_or(|player| player.flows_within(now, LEFT_AFTER))
     }
@@ -188,8 +191,8 @@ impl Flow {
         }
     }
 
-    /// Measures the rate from one increase to the next, so that a camera that sends in bursts has a steady rate. One
-    /// burst may span two samples.
+    /// Measures the bit rate from one increase of the byte counter to the next, so that a camera that sends in bursts
+    /// has a steady rate. One burst may span two samples.
     fn count(&mut self, at: Mono, flowed: bool, silent: Duration) {
         // The stream has resumed, so its rate is unknown rather than zero.
         self.bitrate = self.bitrate.filter(|reported| reported.0 > 0);

@@ -71,8 +71,8 @@ impl Cloud {
         self.growing.launching(view.now.mono, &known_instances(view))
     }
 
-    /// Whether the cloud may refuse to terminate this instance. That is assumed if the instance is not in the group's
-    /// listing, or there is no complete listing.
+    /// Whether the cloud may refuse to terminate this instance. That is assumed if the scaling group's list of
+    /// instances does not contain it, or if no complete list is available.
     pub fn keeps(&self, now: Mono, instance: &InstanceId) -> bool {
         let is_listed = self.growing.group(now).is_some_and(|group| group.instance(instance).is_some());
         !is_listed || self.growing.termination_blocker(instance).is_some()
@@ -205,7 +205,7 @@ impl Cloud {
     }
 }
 
-/// Returns the authority under which this node may resize the group, if any.
+/// Returns the mandate that permits this node to resize the scaling group, or `None` if it may not.
 fn mandate(now: Mono, duty: &ElectionStatus) -> Option<Mandate> {
     match duty {
         ElectionStatus::Acting { token, valid_for } => Some(Mandate::Term { token: *token, until: now + *valid_for }),

@@ -1,8 +1,8 @@
 //! Operator overrides of autoscaling: pausing a role, replacing all its instances, and protecting a node.
 //!
-//! Pause and replacement are versioned registers. Every agent saves them to disk and gossips them, and the newest
-//! version wins. They therefore survive a change of orchestrator and a restart of the whole fleet, and do not need
-//! Redis.
+//! The pause state and the replacement command each carry a version number. Every agent saves them to disk and gossips
+//! them, and the newest version wins. They therefore survive a change of orchestrator and a restart of the whole fleet,
+//! and do not need Redis.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,20 +19,21 @@ use crate::outbox::Outbox;
 /// The maximum length of an operator's reason, which is gossiped and saved. Longer text is truncated.
 const MAX_REASON_BYTES: usize = 500;
 
-/// The maximum number of old images carried over from earlier replacement commands, which limits the size of the
-/// gossip.
+/// The maximum number of outdated machine images that are carried over from earlier commands to replace instances. The
+/// limit keeps the gossip value small.
 const IMAGES_KEPT: usize = 100;
 
-/// The time that gossip needs to bring a new node all earlier operator commands, such as `pause` and `protect`. It
-/// counts from the first contact with a peer.
+/// The time that gossip needs to deliver all earlier operator commands, such as `pause` and `protect`, to a new node.
+/// It is counted from the node's first contact with a peer.
 const JOINED_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct Controls {
     registers: BTreeMap<Role, Control>,
-    /// Whether this node is protected from drains by plan.
+    /// Whether an operator has protected this node, so that scaling plans do not drain it.
     protected: bool,
-    /// The version of the last replacement command when this node joined. `None` until the node has joined.
+    /// The version of the last command to replace instances (`mtxfleet renew`) at the time when this node joined the
+    /// fleet. `None` until the node has joined.
     joined_after: Option<u64>,
     in_contact_since: Option<Mono>,
     changed: bool,
@@ -78,13 +79,14 @@ impl Controls {
         self.of(role)?.renewal.as_ref()
     }
 
-    /// Returns the last replacement version that predates this node. A node that has not joined yet counts as newer
-    /// than any command.
+    /// Returns the version of the last command to replace instances that was issued before this node joined. A node
+    /// that has not joined yet counts as newer than any command.
     pub fn joined_after(&self) -> u64 {
         self.joined_after.unwrap_or(u64::MAX)
     }
 
-    /// Whether an operator has forced a renewal that applies to this node, accepting the loss of its recordings.
+    /// Whether an operator has forced the replacement of this node's instance (`mtxfleet renew --force`), and so
+    /// accepted the loss of its recordings.
     pub fn is_renewed_by_force(&self, facts: &mtxfleet_wire::NodeFacts) -> bool {
         self.renewal(facts.role).filter(|renewal| renewal.force && !renewal.stopped).is_some_and(|renewal| {
             let has_old_image =
@@ -97,8 +99,8 @@ impl Controls {
         self.renewal(role).map_or(0, |renewal| renewal.version)
     }
 
-    /// Merges a control. Pause and replacement are merged separately, because older agents forward a pause without the
-    /// replacement.
+    /// Merges a role's operator overrides into the known ones. The pause state and the replacement command are merged
+    /// separately, because older agents forward only the pause state.
     fn merge(&mut self, control: &Control) {
         let Some(known) = self.registers.get_mut(&control.role) else {
             self.registers.insert(control.role, control.clone());
@@ -132,7 +134,7 @@ impl Controls {
     /// Starts, stops or continues the replacement of all instances of a role. `own` is this node's role.
     pub fn renew(&mut self, now: Now, me: &NodeId, own: Role, order: RenewalCommand, fleet: &Fleet) {
         let RenewalCommand { role, step, image, force, why } = order;
-        // The node that receives the command predates it.
+        // This node received the command, so it joined the fleet before the command was issued.
         let last = self.last_renewal(own);
         self.joined_after.get_or_insert(last);
         let known = self.renewal(role);
@@ -140,7 +142,8 @@ impl Controls {
         let (since, old_images) = match step {
             RenewalStep::Begin => {
                 let seen = fleet.everyone_of(role).filter_map(Member::image);
-                // Keep the images that were already old, because instances in a warm pool are not visible.
+                // Keep the machine images that earlier commands marked as old. Instances in a warm pool may still use
+                // them, and those instances are not visible here.
                 let before = known.and_then(|known| known.old_images.as_ref()).into_iter().flatten().take(IMAGES_KEPT);
                 (version, image.map(|new| seen.chain(before).filter(|image| **image != new).cloned().collect()))
             }

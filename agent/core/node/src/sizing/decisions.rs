@@ -1,7 +1,7 @@
 //! A log of this node's decisions as orchestrator, which lets operators see why it did or did not scale.
 //!
-//! Most decisions repeat the previous one. A run of repeats is stored as one entry with a count, its first and last
-//! times, and the latest metrics.
+//! Most decisions repeat the previous one. Consecutive identical decisions are stored as one entry with a count, the
+//! first and last times, and the latest metrics.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::Discriminant;

@@ -1,10 +1,15 @@
-//! Replaces the dead instances of a role that has no node left to orchestrate it. The orchestrator of the other role
-//! does this by the usual rules until one of the role's nodes is alive. It makes no other decisions for that role.
+//! Replaces the dead instances of a role that has no live node left to act as its orchestrator.
 //!
-//! It first takes the role's lease. Healthy nodes that are merely invisible to it would either hold that lease or be
-//! unable to reach the registry. Such nodes could still be serving in a partition, so a partition is suspected while
-//! half of this node's own role is silent too. Otherwise all silent nodes count as dead, even if this node is the only
-//! survivor, because the lease replaces confirmation by a peer. Like any orchestrator, it checks that its term is the
+//! The orchestrator of the other role does this by the usual rules, until a node of the leaderless role is alive again.
+//! It makes no other decisions for that role.
+//!
+//! This node first acquires the leaderless role's lease. If that role had healthy nodes that this node merely cannot
+//! see, they would either hold the lease or be unable to reach the registry. Nodes that cannot reach the registry could
+//! still be serving in a network partition. A partition is therefore suspected while half of this node's own role is
+//! unresponsive too.
+//!
+//! Otherwise all unresponsive nodes of the leaderless role count as dead, even if this node is the only survivor,
+//! because the lease replaces confirmation by a peer. Like any orchestrator, this node checks that its term is the
 //! latest before it terminates an instance.
 
 use std::time::Duration;
@@ -33,8 +38,8 @@ const TERMINATE_INTERVAL: Duration = Duration::from_secs(60);
 pub struct LeaderlessRole {
     pub role: Role,
     replacer: Replacer,
-    /// Whether the role has lost all its nodes. This is latched because gossip may forget the dead nodes before their
-    /// instances are replaced.
+    /// Whether the other role has lost all its nodes. The flag stays set, because gossip may forget the dead nodes
+    /// before their instances are replaced.
     is_lost: bool,
     /// Whether half of this node's own role went silent too, which suggests a network partition.
     is_split: bool,
@@ -57,7 +62,8 @@ struct Lease {
 }
 
 impl LeaderlessRole {
-    /// Creates the state with which a node of role `own` covers the other role.
+    /// Creates the state for a node of role `own`, which replaces the other role's dead instances if that role has no
+    /// live node.
     pub fn new(own: Role, settings: ReplaceSettings) -> Self {
         let role = match own {
             Role::Ingestion => Role::Distribution,
@@ -98,7 +104,8 @@ impl LeaderlessRole {
         };
     }
 
-    /// Handles the result of a term check. Results of other components' checks are ignored.
+    /// Handles Redis's answer to whether this node's term is still the latest. Answers to other components' requests
+    /// are ignored.
     pub fn term_checked(&mut self, now: Mono, number: u64, answer: &FencedResponse) {
         if self.term.answered(now, number, answer) && matches!(answer, FencedResponse::Superseded { .. }) {
             self.lease = None;
@@ -114,9 +121,10 @@ impl LeaderlessRole {
         self.next_listing = now + LIST_INTERVAL;
     }
 
-    /// Issues the next lease or cloud request for the other role. `may` means that this node orchestrates its own role,
-    /// is not in dry-run mode, and the other role is not paused. `seen` returns the orchestrator's assessment of all
-    /// members.
+    /// Issues the next lease or cloud request for the other role.
+    ///
+    /// `may` is true if this node is the orchestrator of its own role, dry-run mode is off, and the other role is not
+    /// paused. `seen` returns the orchestrator's assessment of all members.
     pub fn issue_requests<'a>(
         &mut self,
         view: View<'a>,
@@ -163,11 +171,12 @@ impl LeaderlessRole {
         out.push(Effect::Cloud(calls.make(now, Caller::OtherRole, self.role, call, Some(until))));
     }
 
-    /// Whether the role has no live node that could orchestrate it, and had an orchestrator that was not in dry-run
-    /// mode.
+    /// Whether the other role has no live node that could be its orchestrator. It must also have had an orchestrator
+    /// before, and that orchestrator must not have been in dry-run mode.
     fn is_leaderless(&mut self, fleet: &Fleet) -> bool {
         let of_role = || fleet.others().filter(|member| member.has_role(self.role));
-        // A node without peers cannot get deaths confirmed, and relies on the lease instead.
+        // A node without peers cannot get a death confirmed by another node. It relies on holding the other role's
+        // lease instead.
         let is_alone = !fleet.has_live_peer();
         let is_gone = |member: &Member| member.liveness == Liveness::Dead || is_alone;
         let leads = |member: &Member| {
@@ -185,8 +194,8 @@ impl LeaderlessRole {
         self.is_lost
     }
 
-    /// Takes or renews the role's lease. The lease is never released, so the role's first new node waits until it
-    /// expires.
+    /// Acquires or renews the lease of the role that has no orchestrator. The lease is never released, so the first new
+    /// node of that role waits until the lease expires.
     fn hold_lease(&mut self, view: View<'_>, settings: &LeadershipSettings, terms: Terms, out: &mut Outbox) {
         let now = view.now.mono;
         if self.lease_asked.is_some_and(|(_, asked)| now.since(asked) < settings.lease_ttl / 4) {

@@ -14,7 +14,7 @@ use crate::tracking::update_if_changed;
 
 #[derive(Debug, Clone, Copy)]
 pub struct LeadershipSettings {
-    /// A random ID for this run of the agent.
+    /// A random ID that identifies this agent process. It changes on every start.
     pub run: RunId,
     /// The terms loaded from disk at startup.
     pub terms: Terms,

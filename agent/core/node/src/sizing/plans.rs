@@ -17,7 +17,8 @@ impl Plans {
         self.0.get(&role)
     }
 
-    /// Returns the role's plan, unless a later term than the plan's is known.
+    /// Returns the role's newest scaling plan, unless this node knows of a later orchestrator term than the one that
+    /// made the plan.
     pub fn obeyed(&self, role: Role, election: &Election) -> Option<&Arc<Plan>> {
         self.of(role).filter(|plan| election.accepts(role, plan.token()))
     }
@@ -37,8 +38,8 @@ impl Plans {
             election.observe_token(plan.role, plan.token());
             // A plan from a new term is accepted once that term has been saved to disk, a few events later.
             let is_obeyed = election.accepts(plan.role, plan.token());
-            // A draining node gossips the plan that started its drain, even from a past term. A restarted orchestrator
-            // continues from that plan.
+            // A draining node gossips the plan that started its drain, even if that plan is from a past term. Accept
+            // such a plan if no other is known, so that a restarted orchestrator can continue from it.
             let is_past = election.terms().of(plan.role).is_some_and(|token| token.epoch > plan.id.epoch);
             if is_obeyed || is_first && is_past && drains_by(member, plan) {
                 self.0.insert(plan.role, Arc::clone(plan));

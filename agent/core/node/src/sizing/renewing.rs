@@ -1,9 +1,10 @@
-//! Selects the instances to replace in a rolling replacement. These are instances that the cloud is retiring, instances
-//! that existed when an operator requested the replacement, and later instances with an old image, for example from a
-//! warm pool.
+//! Selects the instances to replace in a rolling replacement.
 //!
-//! The last group is replaced only once an instance with another image has appeared. If the scaling group still
-//! launches the old image, replacement would otherwise never end.
+//! Three groups are selected: instances that the cloud is retiring, instances that existed when an operator requested
+//! the replacement, and instances that started later but have an old image, for example from a warm pool.
+//!
+//! The third group is replaced only once an instance with a different image has appeared. Otherwise the replacement
+//! would never end if the scaling group still launches the old image.
 
 use std::collections::BTreeSet;
 

@@ -29,8 +29,8 @@ impl Replacing {
         Self { replacer: Replacer::new(settings), evaluated_at: None, replacements: Replacements::default() }
     }
 
-    /// Records the replacements that other orchestrators ordered and the nodes that operators protect. Every node does
-    /// this, since it may become the orchestrator.
+    /// Records the replacements that other orchestrators ordered, and the nodes that operators have protected. Every
+    /// node does this, because any node may become the orchestrator.
     pub fn update_from_peers(&mut self, now: Mono, role: Role, fleet: &Fleet) {
         let of_role = fleet.others().filter(|member| member.has_role(role));
         let reported = of_role.filter_map(|member| Some((member.sampled_at, member.health()?.replaced.as_slice())));
@@ -80,7 +80,8 @@ pub fn announce_replacement(view: View<'_>, instance: &InstanceId, why: &Replace
     out.announce_of(about, EventKind::NodeReplaced { instance: instance.clone(), why: why.to_string() });
 }
 
-/// Logs each postponed replacement once per kind of reason, ignoring the numbers in the reason, which keep changing.
+/// Logs why a replacement is postponed, once for each kind of reason. Numbers in the reason are ignored in that
+/// comparison, because they keep changing.
 fn log_postponed(
     before: &BTreeMap<String, (ReplaceReason, Postponed)>,
     now: &BTreeMap<String, (ReplaceReason, Postponed)>,

@@ -1,14 +1,15 @@
 //! Handles members that gossip considers dead while their MediaMTX still runs, for example because the agent is being
 //! upgraded or cannot start.
 //!
-//! Readers of such a node still get frames. An orchestrator with a cloud therefore probes the RTSP server of each dead
-//! member, and treats a member that responds as only suspect. If that lasts, another node is launched. The instance is
-//! terminated only after the boot deadline. Instances of the other role are never terminated while their server
-//! responds, because this orchestrator launches nothing for that role.
+//! Readers of such a node still get frames. An orchestrator with a cloud driver therefore probes the RTSP server of
+//! each dead member, and treats a member that responds as suspect instead of dead. If the member stays in that state,
+//! another node is launched. The member's instance is terminated only after the boot deadline. Instances of the other
+//! role are never terminated while their server responds, because this orchestrator launches no replacements for that
+//! role.
 //!
-//! Only the agent uploads recordings, so such a node's recordings are lost when its instance is terminated. Gossip does
-//! not remember a dead node for long enough to wait indefinitely. The risk is therefore reported while there is still
-//! time to start the agent.
+//! Only the agent uploads recordings, so such a node's recordings are lost when its instance is terminated. The
+//! orchestrator cannot wait indefinitely for the agent, because gossip eventually forgets a dead node. The risk is
+//! therefore reported while an operator still has time to start the agent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,7 +59,7 @@ impl SilentAgents {
             let facts = member.peer.facts.as_ref()?;
             member.is_missed().then(|| (member.peer.node.clone(), facts.rtsp.clone()))
         };
-        // If a live node now has the same address, a response would come from that node.
+        // Do not probe an address that a live node now uses, because the response would come from that node.
         let lives_at = |rtsp: &String| {
             let has = |member: &Member| member.peer.facts.as_ref().is_some_and(|facts| facts.rtsp == *rtsp);
             fleet.others().any(|member| member.liveness != Liveness::Dead && has(member))

@@ -154,7 +154,8 @@ fn drain_notifies_and_moves_a_worker_then_ends() {
     assert!(effects.iter().any(|effect| matches!(effect, Effect::ReleaseAdmission { .. })));
 }
 
-/// The event loop can then combine the writes for all reports that arrive between two ticks.
+/// Nothing else is published for a partial acknowledgement. The event loop can therefore combine the disk writes for
+/// all worker reports that arrive between two ticks.
 #[test]
 fn partial_acknowledgement_only_persists_and_gossips_the_drain() {
     let mut world = World::draining(Role::Distribution);
@@ -258,7 +259,8 @@ fn dry_run_counts_readers_on_other_nodes() {
     assert_eq!(view.outlook.as_ref().map(|outlook| outlook.readers_elsewhere), Some(3));
 }
 
-/// Drains an ingestion node. Worker `w` bridges from node `d` to the camera's next owner `b`, which then dies.
+/// Drains an ingestion node. Worker `w` moves temporarily from node `d` to the camera's next owner `b`, and then `b`
+/// dies.
 fn after_the_next_owner_died_under_a_bridge() -> World {
     let mut world = World::draining(Role::Ingestion);
     let has = |name, role, legs: &[(&str, &str)]| Peer {

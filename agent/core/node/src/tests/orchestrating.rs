@@ -271,7 +271,7 @@ fn when_half_of_the_cluster_looks_dead_nothing_shrinks() {
         let silent = fleet.others[at].node.clone();
         fleet.others[2].load.as_mut().expect("set").suspects.push(silent);
     }
-    // A drained node counts towards neither half.
+    // Half of the cluster appears dead. A drained node counts towards neither the dead half nor the live half.
     let mut drained = peer("e", Role::Distribution);
     drained.load.as_mut().expect("set").state = NodeState::Offline;
     fleet.others.push(drained);

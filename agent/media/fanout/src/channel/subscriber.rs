@@ -1,4 +1,4 @@
-//! One viewer as its channel sees it. This module decides which frames fit into the viewer's queue, and when the viewer
+//! A channel's state for one viewer. This module decides which frames fit into the viewer's queue, and when the viewer
 //! gets sender reports and keepalives.
 
 use std::sync::Arc;
@@ -22,13 +22,15 @@ pub(super) const QUEUE_BYTES: usize = 16 << 20;
 /// The time between two sender reports of a track. The first report precedes the first packet.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time after a report with an estimated time, so that the upstream's time replaces it soon.
+/// The delay until the next sender report if the last report carried an estimated time. It is short so that the real
+/// time from the node soon replaces the estimate.
 const ESTIMATED_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long one viewer may delay a stream that is catching up. The node buffers only a few seconds of live packets.
+/// How long one slow viewer may delay a stream that is catching up from a recording. The limit is needed because the
+/// node buffers only a few seconds of live packets in the meantime.
 const MAX_BACKPRESSURE: Duration = Duration::from_secs(5);
 
-/// A viewer that needs filler data gets it after this many keepalive intervals without a frame.
+/// A viewer that needs filler data to stay connected gets it after this many keepalive intervals without a frame.
 const FILLER_INTERVALS: u32 = 4;
 
 /// The packet counts of one viewer.
@@ -57,7 +59,7 @@ pub(crate) struct Sink {
     pub queue: mpsc::Sender<Outgoing>,
     pub counters: Arc<Counters>,
     pub idle: Arc<IdleWriter>,
-    /// The viewer disconnects when video stops, even if RTCP packets continue.
+    /// True if the viewer needs filler data, because it disconnects when video stops even if RTCP packets continue.
     pub wants_fillers: bool,
 }
 
@@ -81,7 +83,7 @@ struct SubscribedTrack {
     is_video: bool,
     /// A video frame was discarded, so the frames up to the next keyframe would not decode.
     skips_to_keyframe: bool,
-    /// See [`Audience::MediaMtx`].
+    /// True if the parameter sets must be sent before the first frame. See [`Audience::MediaMtx`].
     needs_parameter_sets: bool,
     report_due: Instant,
 }
@@ -143,7 +145,8 @@ impl Subscriber {
         }
         track.skips_to_keyframe = false;
         self.idle_intervals = 0;
-        // A permanently slow viewer gets a few frames now and then, which should not be logged each time.
+        // Clear `is_behind` only when the viewer has really caught up. A permanently slow viewer gets a few frames now
+        // and then, and should not be logged as falling behind each time.
         if self.is_behind && self.tracks.iter().all(|track| !track.skips_to_keyframe) && !self.is_half_full() {
             self.is_behind = false;
             let discarded = self.sink.counters.discarded.load(Relaxed);
@@ -151,7 +154,8 @@ impl Subscriber {
         }
     }
 
-    /// Audio resumes with the next frame that fits, and video with the next keyframe.
+    /// Discards a frame that does not fit into the viewer's queue. Audio resumes with the next frame that fits, and
+    /// video with the next keyframe.
     fn discard(&mut self, unit: &Unit) {
         self.sink.counters.discarded.fetch_add(unit.packets, Relaxed);
         let track = &mut self.tracks[unit.track];
@@ -161,7 +165,8 @@ impl Subscriber {
         }
     }
 
-    /// Errors from the queue are ignored, because a viewer with a full queue needs no keepalive.
+    /// Queues keepalives for an idle viewer. Errors from the queue are ignored, because a viewer with a full queue
+    /// needs no keepalive.
     pub(super) fn keep_alive(&mut self, tracks: &mut [TrackState], main_track: Option<usize>, send_rtcp: bool) {
         self.idle_intervals = self.idle_intervals.wrapping_add(1);
         let Sink { channels, queue, wants_fillers, .. } = &self.sink;

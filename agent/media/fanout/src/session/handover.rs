@@ -25,16 +25,18 @@ use crate::packet::Unit;
 use crate::shift::{Position, Written};
 use crate::writer::{Inherited, Outgoing};
 
-/// Both processes read the stream for this long before the old one stops, because the old one may be behind.
+/// How long the old and the new process both read the stream before the old process stops. The overlap is needed
+/// because the old process may be behind the new one.
 const OVERLAP: Duration = Duration::from_secs(1);
 
-/// How long the new process waits for the viewer's last frames, in case it is behind. The viewer gets nothing meanwhile.
+/// How long the new process waits to receive the last frames that the viewer got from the old process. This is needed
+/// if the new process is behind. The viewer gets no data in the meantime.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A viewer whose queue takes longer than this to empty stays with the old process until a later attempt.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is needed to hand a viewer over.
+/// The state that is needed to hand a viewer over to a new balancer process.
 #[derive(Debug)]
 pub(crate) struct Movable {
     pub successor: Successor,
@@ -52,7 +54,7 @@ pub(super) struct Snapshot {
 }
 
 impl Movable {
-    /// Waits until a new process exists and receives the same frames as the viewer.
+    /// Waits until a new balancer process exists and is receiving the same frames as this viewer.
     pub(super) async fn prepare(
         &self,
         snapshot: Snapshot,

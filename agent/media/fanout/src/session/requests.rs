@@ -58,7 +58,8 @@ impl Reply {
 }
 
 impl Session {
-    /// Whether a restricted connection without a session asks for a stream that it is not authorized for.
+    /// Whether the request needs a new authorization. That is the case if the connection is authorized for only one
+    /// stream, has no RTSP session, and asks for a different stream.
     pub(super) fn needs_new_authorization(&self, request: &Request<Vec<u8>>) -> bool {
         self.is_restricted
             && self.session_id().is_none()
@@ -107,7 +108,8 @@ impl Session {
             Ok(channel) => channel,
             Err(reply) => return reply,
         };
-        // The base keeps the query, so that a token in it reaches SETUP even on a new connection.
+        // Keep the query string in `Content-Base`, so that a token in the query reaches the SETUP request even if that
+        // uses a new connection.
         let base = format!("{}/", request.request_uri().map_or("", Url::as_str).trim_end_matches('/'));
         let reply =
             Reply::new(StatusCode::Ok, &[(headers::CONTENT_BASE, &base), (headers::CONTENT_TYPE, "application/sdp")]);
@@ -141,14 +143,16 @@ impl Session {
         let Some((rtp, rtcp)) = chosen.filter(is_free) else { return StatusCode::BadRequest.into() };
         tracks.iter().for_each(|track| self.sink.channels[*track] = Some((rtp, rtcp)));
         let mut transport = format!("RTP/AVP/TCP;unicast;interleaved={rtp}-{rtcp}");
-        // The header can name only one SSRC, and each format has its own.
+        // The `Transport` header can name only one SSRC, and each format has its own. Include it only if the media
+        // section has a single format.
         if let [track] = tracks[..] {
             transport += &format!(";ssrc={:08X}", channel.tracks[track].ssrc);
         }
         Reply::new(StatusCode::Ok, &[(headers::TRANSPORT, &transport)])
     }
 
-    /// On success the channel has queued the response, so that it precedes the first packet.
+    /// Handles PLAY. On success, the channel has already queued the response, so that the response precedes the first
+    /// packet.
     fn play(&mut self, request: &Request<Vec<u8>>) -> Result<(), Reply> {
         let Some(lease) = self.lease.as_ref().filter(|_| self.session_id().is_some()) else {
             return Err(StatusCode::MethodNotValidInThisState.into());
@@ -213,15 +217,18 @@ impl Session {
         self.sink.channels.iter().any(Option::is_some).then_some(self.id.as_str())
     }
 
-    /// The `Session` header is optional, because a connection has only one session.
+    /// Whether the request's `Session` header names a different session. The header is optional, because a connection
+    /// has only one session.
     fn names_other_session(&self, request: &Request<Vec<u8>>) -> bool {
         let named = request.text(&headers::SESSION).and_then(|value| value.split(';').next()).map(str::trim);
         named.is_some_and(|named| !named.is_empty() && named != self.id)
     }
 }
 
-/// VLC 3.0 treats 10 s without media as the end of the stream (`live555.cpp`), so it needs filler data. Other clients
-/// get none, because some of them report it as a damaged frame.
+/// Whether the client is VLC, which needs filler data while no video arrives.
+///
+/// VLC 3.0 treats 10 s without media as the end of the stream (`live555.cpp`). Other clients get no filler data,
+/// because some of them report it as a damaged frame.
 fn is_vlc(request: &Request<Vec<u8>>) -> bool {
     request.text(&headers::USER_AGENT).is_some_and(|agent| agent.contains("LibVLC"))
 }

@@ -292,7 +292,8 @@ async fn changed_parameter_sets_appear_in_the_stream_and_in_the_sdp() {
     let mut early = Client::play(&source).await;
     assert!(early.sdp.contains(SPROP), "{}", early.sdp);
     let received = early.more(CHANGES_AT as usize + 2 * GOP as usize).await;
-    // The first parameter sets are those that precede the stream for MediaMTX. The camera sends only the new ones.
+    // The first parameter sets are the ones that the relay sends to MediaMTX before the stream starts. The camera
+    // itself sends only the changed ones.
     let sets: Vec<&[u8]> =
         received.iter().filter_map(|c| if let Received::Set(set) = c { Some(&set[..]) } else { None }).collect();
     assert!(sets.len() > 2 && sets[2..].chunks(2).all(|sets| sets == CHANGED), "{sets:?}");

@@ -299,8 +299,8 @@ impl Harness {
     }
 }
 
-/// Creates a wrapper script that makes HAProxy exit with the test. The kernel sends the signal when the thread that
-/// started HAProxy ends, which is the test's thread.
+/// Creates a wrapper script that makes HAProxy exit with the test. The kernel sends HAProxy a parent-death signal when
+/// the thread that started it ends, and that thread is the test's.
 fn ending_with_the_test(dir: &Path, haproxy: &Path) -> PathBuf {
     use std::os::unix::fs::PermissionsExt as _;
     let script = dir.join("haproxy");

@@ -23,7 +23,7 @@ use crate::input::{Buffers, Input, RtmpInput, RtspInput};
 #[derive(Serialize, Deserialize)]
 struct Handover {
     client: SocketAddr,
-    /// Absent when a process of an earlier release hands the camera over.
+    /// The user name that the node accepted. It is absent if a process of an earlier release hands the camera over.
     user: Option<String>,
     /// Partially received input from the camera, and unsent output to it.
     read: Vec<u8>,
@@ -63,8 +63,10 @@ struct RtmpState {
     node_chunks: Option<ChunkReader>,
 }
 
-/// The unparsed bytes from the node. A process of an earlier release accepts only the plain form, so it never takes over
-/// a connection that it cannot decrypt.
+/// The unparsed bytes from the node, with the TLS state if the connection is encrypted.
+///
+/// A process of an earlier release can parse only the `Plain` variant. It therefore never takes over a connection that
+/// it cannot decrypt.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum NodeInput {

@@ -1,5 +1,6 @@
-//! Cuts a time range out of the segments of one run and produces a single file. Like MediaMTX's playback server, it
-//! starts at the last keyframe before the range. The caller feeds the segments in order, each from its first byte.
+//! Cuts a time range out of the segments of one uninterrupted recording (a run) and produces a single file. Like
+//! MediaMTX's playback server, it starts at the last keyframe before the range. The caller feeds the segments in order,
+//! each from its first byte.
 
 use std::io;
 
@@ -19,8 +20,8 @@ pub struct Cut {
     /// The unconsumed bytes of the current segment. `at` is their file offset.
     raw: BytesMut,
     at: u64,
-    /// The first segment's header. `held` has the complete fragments since the last keyframe, with which the output may
-    /// start.
+    /// `head` is the first segment's header. `held` has the complete fragments since the last keyframe, which are kept
+    /// because the output may have to start with them.
     head: BytesMut,
     held: Vec<Fragment>,
     /// The start of the output, in nanoseconds on the run's timeline.
@@ -31,8 +32,8 @@ pub struct Cut {
 #[derive(Debug)]
 struct Fragment {
     bytes: BytesMut,
-    /// The origin of the fragment's timestamps, in nanoseconds on the run's timeline. `begin` is its start on that
-    /// timeline.
+    /// `base` is the time from which the fragment's timestamps are counted, and `begin` is the fragment's start. Both
+    /// are in nanoseconds since the start of the recording run.
     base: i128,
     begin: i128,
     /// The fragment's start in nanoseconds since the Unix epoch.

@@ -1,5 +1,7 @@
-//! Disconnects a draining balancer's clients at a limited rate, so that the other balancers are not flooded. Cameras
-//! and viewers go first, each shortly before a keyframe. Forwarded connections and HAProxy's connections follow.
+//! Disconnects a draining balancer's clients at a limited rate, so that the other balancers are not flooded.
+//!
+//! The cameras and viewers whose streams the proxy handles itself go first, each shortly before a keyframe. The
+//! connections that are forwarded straight to a node, and HAProxy's connections, follow.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -29,7 +31,7 @@ pub(crate) trait Clients {
 #[derive(Debug)]
 pub(crate) struct MediaClient {
     pub keyframes: KeyframeClock,
-    /// Cancelling it disconnects the client, and it is cancelled when the client leaves.
+    /// Cancelling this token disconnects the client. The token is also cancelled when the client leaves.
     pub disconnect: CancellationToken,
 }
 
@@ -50,7 +52,8 @@ impl Drain {
         let at_haproxy = if has_haproxy { haproxy::sessions(&self.dir).await.len() } else { 0 };
         self.haproxy_sessions.store(at_haproxy, Relaxed);
 
-        // With a time limit, half of the remaining time is for pacing and a quarter for keyframes.
+        // If the drain has a time limit, spread the disconnects over half of the remaining time, and wait for keyframes
+        // for at most a quarter of it.
         let left = deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
         let total = u32::try_from(connections.count() + at_haproxy).unwrap_or(u32::MAX).max(1);
         let interval = (Duration::from_secs(1) / self.settings.rate.max(1)).min(left / 2 / total);

@@ -19,7 +19,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Returns false if the session had already ended.
+    /// Closes the session. Returns false if it had already ended.
     pub(super) async fn close(&self, dir: &Path) -> bool {
         let response = request(dir, &format!("@!{} shutdown session {}", self.worker, self.id)).await;
         response.is_ok_and(|error| error.trim().is_empty())

@@ -26,7 +26,7 @@ impl Drop for RecordEnd {
 }
 
 impl MockClients {
-    /// `keyframes` is `None` for forwarded connections.
+    /// Creates `count` clients. `keyframes` is `None` for connections that are forwarded straight to a node.
     fn new(count: usize, keyframes: Option<&KeyframeClock>) -> Self {
         let mut clients = Self::default();
         for _ in 0..count {

@@ -24,12 +24,14 @@ pub(super) struct Admitted {
     pub access: Access,
     pub own: SocketAddr,
     pub latest: Option<Duration>,
-    /// The user name of the ticket that the node accepted in place of the viewer's password.
+    /// The user name of the ticket that the node accepted. A ticket is a credential that the balancer sends in place of
+    /// the viewer's password.
     pub ticket_user: Option<String>,
 }
 
 impl Admitted {
-    /// Returns the reason if the client cannot share a stream. `ends` holds the local and the remote address.
+    /// Checks whether the client can be served from a shared stream, and returns the reason if it cannot. `ends` holds
+    /// the local and the remote address.
     pub(super) fn new(
         request: &Request<Vec<u8>>,
         target: &Target,
@@ -38,7 +40,8 @@ impl Admitted {
         if !is_viewer(target) {
             return Err("it is a worker or a node");
         }
-        // A Digest response is valid for one node only, so the upstream could not move with it.
+        // A Digest response is valid for one node only. The balancer could not reuse it to move the shared stream to
+        // another node.
         let login = request.header(&headers::AUTHORIZATION).map(|header| parse_basic_auth(header.as_str()));
         let login = login.map(|login| login.ok_or("it does not use Basic authentication")).transpose()?;
         let stream = StreamName::new(target.path.as_str()).map_err(|_| "its path is not a valid stream name")?;
@@ -52,8 +55,10 @@ pub(super) fn is_viewer(target: &Target) -> bool {
     !parameters(target).any(|(name, _)| NON_VIEWER_PARAMETERS.contains(&name))
 }
 
-/// The key that selects a node. It is the path, so that all clients of a stream meet at one node, unless a worker asks
-/// to read apart from them.
+/// Returns the key that is hashed to choose a node.
+///
+/// Normally the key is the path, so that all clients of a stream reach the same node. If a worker adds `&apart` to ask
+/// for a different node, the key includes the query.
 pub(super) fn node_key(target: &Target) -> String {
     if target.query.ends_with("&apart") { format!("{}?{}", target.path, target.query) } else { target.path.clone() }
 }

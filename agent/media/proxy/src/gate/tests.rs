@@ -96,7 +96,8 @@ async fn viewer_that_starts_with_setup_is_authenticated_through_describe() {
     let setup = "SETUP rtsp://lb/cam1?a=b/trackID=0 RTSP/1.0\r\nTransport: RTP/AVP/TCP";
     ask(&mut client, setup, REFUSAL).await;
     assert_eq!(gate.totals.passed.load(Relaxed), 0);
-    // The stream cannot be shared here, so the node gets the SETUP, and the client must not see the description.
+    // The stream cannot be shared in this test, so the node gets the SETUP. The client must not receive the response to
+    // the DESCRIBE that the balancer sent on its behalf.
     ask(&mut client, &format!("{setup}\r\nAuthorization: Basic YW5uOnM="), OTHER).await;
     assert_eq!(gate.unprotected.list()[0].stream, "cam1");
 }

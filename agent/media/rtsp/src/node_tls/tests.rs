@@ -56,7 +56,8 @@ async fn data_in_flight_survives_handovers_and_key_updates_with_every_cipher() -
                 client.write_all(&sent).await?;
                 client.flush().await?;
                 let mut received = vec![0; sent.len()];
-                // Stop in the middle of a record. Skip the first round, so that rustls has updated its keys.
+                // Stop reading in the middle of a TLS record. No handover happens in the first round, so that rustls
+                // has updated its keys by the first handover.
                 client.read_exact(&mut received[..20_000]).await?;
                 match round {
                     0 => {}

@@ -1,5 +1,5 @@
-//! Tests a camera that moves to a new owner. A bridging leg with the new owner's numbering takes over first, and a
-//! third leg with the same numbering follows it.
+//! Tests a camera that moves to a new owner. First a temporary leg directly to the new owner (a bridge) takes over,
+//! with the new owner's numbering. Then a third leg with the same numbering replaces the bridge.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ struct Numbers {
 }
 
 const OLD: Numbers = Numbers { sequence: 0, timestamp: 0 };
-/// Sequence numbers and timestamps wrap between the bridge and its successor.
+/// The new owner's numbering. Its sequence numbers and timestamps wrap around between the second and the third leg.
 const NEW: Numbers = Numbers { sequence: 65_350, timestamp: 0_u32.wrapping_sub(200 * TICKS) };
 const FOREIGN: Numbers = Numbers { sequence: 30_000, timestamp: 7 };
 

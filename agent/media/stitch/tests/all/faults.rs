@@ -102,7 +102,7 @@ proptest! {
         dies in 2_000..9_000_u64,
     ) {
         let source = camera(VIDEO_AND_AUDIO, seed);
-        // No two legs lose anything within half a second of each other.
+        // Space the losses so that no two legs lose packets within half a second of each other.
         let losses: Vec<Loss> = lost_units
             .into_iter()
             .filter(|(leg, unit, _)| unit / 15 % 3 == *leg && unit % 15 < 8)

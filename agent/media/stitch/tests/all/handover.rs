@@ -101,7 +101,8 @@ proptest! {
         let skew = ms(legs.windows(2).map(|pair| pair[1].delay.abs_diff(pair[0].delay)).max().unwrap_or_default().as_millis() as u64);
         for (track, config) in source.tracks.iter().enumerate() {
             let times: Vec<Duration> = run.units(track).map(|(at, _)| at).collect();
-            // The first unmarked packets wait for the next one's timestamp.
+            // Skip the first units. Without marker bits, the stitch initially holds each packet until the next packet's
+            // timestamp shows that its unit has ended.
             let pause = times.windows(2).skip(6).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
             let most = skew + config.kind.interval() * 2 + crate::model::worker::SPREAD;
             prop_assert!(pause <= most, "track {} paused {:?}, at most {:?}", track, pause, most);

@@ -56,8 +56,8 @@ fn leg_with_a_pending_gap_does_not_cover() {
     assert!(covered_at > Some(torn), "covered in unit {covered_at:?}, torn in {torn}");
 }
 
-/// The splitting relay numbers packets differently. Comparing its numbers with the old leg's would wrongly suggest that
-/// unit 173 was already emitted.
+/// The node that splits packets numbers them differently. Comparing its sequence numbers with the old leg's would
+/// wrongly suggest that unit 173 was already emitted.
 #[test]
 fn splitting_relay_does_not_hide_a_loss_on_another_leg() {
     let source = camera(8_501_063_580_097_518_481, &[Kind::H265], 300);

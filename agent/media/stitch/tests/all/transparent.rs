@@ -7,7 +7,7 @@ use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfi
 const FRAMES: u32 = 200;
 const FRAME_INTERVAL: Duration = Duration::from_millis(40);
 
-/// The second leg opens at this frame. The first one is closed as soon as the second covers it.
+/// The number of the frame at which the second leg opens. The first leg is closed as soon as the second leg covers it.
 const HANDOVER_AT: u32 = 100;
 
 /// Sends each frame from `camera` on all open legs, and checks that the output equals the input.
@@ -16,7 +16,7 @@ fn assert_forwarded(codec: Codec, transparent: bool, mut camera: impl FnMut(u32)
     let mut stitch = Stitch::new(vec![TrackConfig { codec, clock_rate: 90_000 }], config);
     let mut legs = vec![stitch.open_leg(Duration::ZERO)];
     let (mut sent, mut emitted) = (Vec::new(), Vec::new());
-    // The last ticks flush a frame whose end is not marked.
+    // Run for 25 extra ticks. They flush a final frame whose last packet has no marker bit.
     for frame in 0..FRAMES + 25 {
         let now = FRAME_INTERVAL * frame;
         if frame == HANDOVER_AT {

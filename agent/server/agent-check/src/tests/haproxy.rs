@@ -59,7 +59,7 @@ async fn balancer_in_a_self_sufficient_zone_gets_a_low_weight() {
 async fn states_use_haproxy_syntax() {
     let (check, _polls) = start(DRAIN).await;
     let up = BackendState::Up { weight: 70 };
-    // A poller receives `ready` for a while when it is new or after it received `drain`.
+    // The response includes `ready` for a while if the poller is new, or if it has previously received `drain`.
     for (state, expected) in [
         (up, "ready up 70%\n"),
         (up, "up 70%\n"),
@@ -196,8 +196,8 @@ async fn dropped_report_is_counted_and_the_poller_still_answered() {
     );
 }
 
-/// HAProxy with a generated configuration, plus two old-style backends without the weight marker. One of those
-/// identifies itself to the agent, and the other does not.
+/// An HAProxy process with a generated configuration, plus two backends in the style of earlier releases. Those two do
+/// not send the `HAS_WEIGHTS` marker. One of them identifies itself to the agent, and the other does not.
 struct Haproxy {
     dir: tempfile::TempDir,
     _process: Process,
@@ -306,8 +306,8 @@ async fn haproxy_applies_each_state_and_backends_poll_under_their_own_names() {
     check.set_state(BackendState::Drain);
     haproxy.becomes("DRAIN (agent)", "10").await;
 
-    // `ready` ends the agent's drain. A plain `up` leaves an operator's manual drain in place, even after the agent
-    // restarts.
+    // The response `ready` ends a drain that the agent set in HAProxy. A plain `up` leaves an operator's manual drain
+    // in place, even after the agent restarts.
     let file = state_file(haproxy.dir.path());
     check.persist_to(state_file(haproxy.dir.path()));
     let up = BackendState::Up { weight: 60 };

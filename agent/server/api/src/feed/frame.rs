@@ -7,8 +7,8 @@ use axum::body::Bytes;
 use mtxfleet_wire::{EventId, EventKind, FleetEvent, LegNotice, WorkerId};
 use tokio::time::Instant;
 
-/// An event with more legs than this is split into several. Workers disconnect if an event reaches 1 MiB, and a leg
-/// with maximum-length names takes 2.3 KiB.
+/// The maximum number of legs in one event. An event with more legs is split into several events. Workers disconnect if
+/// an event reaches 1 MiB, and a leg with maximum-length names takes 2.3 KiB.
 const MAX_LEGS_PER_EVENT: usize = 400;
 
 /// A serialized event, shared by all clients.
@@ -20,7 +20,8 @@ pub(super) struct Frame {
     /// The event without its legs, which are stored in `legs`.
     event: FleetEvent,
     legs: HashMap<WorkerId, Vec<LegNotice>>,
-    /// The message for a worker process that owns none of the legs. `None` if such a process does not need the event.
+    /// The serialized event without any legs, for a worker process that owns none of the event's legs. `None` if such a
+    /// process does not need the event.
     bare: Option<Bytes>,
 }
 
@@ -46,7 +47,8 @@ impl Frame {
     fn new(mut event: FleetEvent, legs: &[LegNotice]) -> Option<Self> {
         let whole = with_legs(&event, legs.to_vec())?;
         let goes_to_all_workers = match &mut event.what {
-            // Workers without a leg on the node need these events too, so that they never move to a draining node.
+            // These events also go to workers that have no leg on the draining node, so that they never move to that
+            // node.
             EventKind::DrainNotice(_)
             | EventKind::DrainCancelled { .. }
             | EventKind::CamerasHandedOver { .. }

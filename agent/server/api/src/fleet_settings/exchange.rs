@@ -18,7 +18,7 @@ use crate::recordings::fetch;
 
 pub const ADDRESS: &str = "/v1/settings/versions";
 
-/// The amount of settings text per response. A single larger version is still sent.
+/// The maximum amount of settings text in one response. A single version that exceeds this limit is still sent.
 const BATCH_BYTES: usize = 1 << 20;
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -30,7 +30,7 @@ pub use day::Days;
 use lines::Line;
 use moves::Moves;
 
-/// Matches the interval at which workers publish their records.
+/// How often the worker records are read. Workers publish their records at the same interval.
 const WORKERS_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 const WORKERS_MAX_AGE: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum time between rebuilds of the lines. During a drain, the snapshot changes about twenty times per second.
 const MIN_REBUILD_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The number of line removals that are remembered. A client that has missed more gets a full response.
+/// How many removed lines are remembered. A client that has missed more removals than this gets a full response.
 const MAX_TOMBSTONES: usize = 10_000;
 
 /// The number of responses cached per version. Most clients ask for the changes since the previous version.
@@ -59,7 +59,8 @@ pub(crate) struct UpdateQuery {
 
 #[derive(Debug)]
 pub(crate) struct Live {
-    /// Identifies this run of the agent. Version numbers from other runs are meaningless.
+    /// Identifies this agent process. A version number that the page received before the agent restarted is
+    /// meaningless.
     run: u64,
     state: Mutex<VersionedLines>,
     workers: Mutex<Workers>,
@@ -78,7 +79,7 @@ struct VersionedLines {
     lines: BTreeMap<String, StoredLine>,
     moves: Moves,
     gone: VecDeque<(u64, String)>,
-    /// The version of the newest removal that has been evicted from `gone`.
+    /// The version of the most recent line removal that no longer fits in `gone`, the list of remembered removals.
     forgotten: u64,
     /// Cached responses for the current version, keyed by the request's `since` and `all`.
     answers: BTreeMap<(u64, bool), Bytes>,
@@ -104,7 +105,8 @@ struct Current {
     answer: Result<Bytes, ApiError>,
     /// Whether the response contains changes.
     has_changes: bool,
-    /// Set if the response does not yet reflect the latest snapshot. The lines can be rebuilt at this time.
+    /// The time at which the lines can next be rebuilt. It is set only if the response does not yet reflect the latest
+    /// snapshot.
     retry_at: Option<Instant>,
 }
 
@@ -187,7 +189,7 @@ impl Live {
         if workers.asked.is_some_and(|asked| now < asked + WORKERS_POLL_INTERVAL) {
             return;
         }
-        // The page has not been open for a while, so discard the stale records.
+        // No status page has requested the worker records for a while, so discard the stale ones.
         if workers.asked.is_some_and(|asked| now > asked + WORKERS_MAX_AGE) {
             workers.found = None;
         }

@@ -42,9 +42,11 @@ impl Recordings {
         (spans, why.map(|why| UnansweredNode { node: node(), why }))
     }
 
-    /// Plays a time range from the archive, with up to `overlap` of the same run before it. Returns `None` if the
-    /// archive has nothing for that range. Requests by segment number are not served, because workers use them only for
-    /// streams that are still being recorded.
+    /// Plays a time range from the archive. Returns `None` if the archive has nothing for that range.
+    ///
+    /// The response starts up to `overlap` before the range, within the same recording run (a series of segments
+    /// without gaps). Requests by segment number also return `None`, because workers use them only for streams that are
+    /// still being recorded.
     pub(super) async fn archived(
         &self,
         stream: &StreamName,

@@ -29,10 +29,11 @@ use crate::error::ApiError;
 /// The maximum number of items in a header. Proxies commonly limit all headers to 8 kB.
 const MAX_HEADER_ITEMS: usize = 60;
 
-/// MediaMTX has not written the most recent frames yet, so this much time before now is not reported as a gap.
+/// MediaMTX writes frames to disk with a short delay. Missing video that is more recent than this is therefore not
+/// reported as a gap.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
-/// The sources of one clip.
+/// The nodes and the archive from which the pieces of one clip are fetched.
 struct Sources {
     recordings: Arc<Recordings>,
     snapshot: Arc<Snapshot>,
@@ -40,7 +41,7 @@ struct Sources {
     end: UnixMillis,
 }
 
-/// The state of a response that is being joined.
+/// The state of a response that joins several pieces into one MP4 while it is being sent.
 struct Joining {
     sources: Sources,
     /// The pieces that have not been opened yet.
@@ -103,7 +104,8 @@ impl Sources {
 }
 
 impl Joining {
-    /// Returns the next fragment. An error aborts the response, so that the client cannot take it for complete.
+    /// Returns the next MP4 fragment. An error aborts the response, so that the client cannot mistake a partial clip
+    /// for a complete one.
     async fn next(mut self) -> Result<Option<(Bytes, Self)>, BoxError> {
         match self.next_fragment().await {
             Ok(fragment) => Ok(fragment.map(|fragment| (fragment, self))),
@@ -153,13 +155,16 @@ fn with_overlap(piece: &Piece, end: UnixMillis, overlap: Duration) -> Range<Unix
     UnixMillis(start)..UnixMillis((end.0 + overlap).min(start + longest))
 }
 
-/// A span can extend slightly past its last frame, and its source has nothing to send for that remainder.
+/// Returns true if the error only means that a very short piece contains no frames. A listed span can extend slightly
+/// past its last frame, and a request for that remainder fails with "not found".
 fn is_empty_remainder(piece: &Piece, error: &ApiError) -> bool {
     error.is_not_found() && piece.time.end.since(piece.time.start) < WRITE_DELAY
 }
 
-/// Returns the sources that may have recordings which the timeline lacks. This includes a node that has files in the
-/// range but lists no spans, as MediaMTX does when one of the files is empty.
+/// Returns the sources whose recordings may be missing from the timeline.
+///
+/// These are the sources that did not respond, and the nodes that have files in the range but list no time spans.
+/// MediaMTX lists no spans if one of the files is empty.
 fn unanswered(listed: &RecordingsView, range: &Range<UnixMillis>) -> std::collections::BTreeSet<String> {
     let has_files =
         listed.segments.iter().filter(|segment| range.contains(&segment.start)).map(|segment| &segment.node);

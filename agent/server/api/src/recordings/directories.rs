@@ -1,6 +1,6 @@
-//! Finds the segment files of a recording, by time or by run. A month of one camera is 86,400 files, so this module
-//! opens only files near the requested position, caches their headers, and lists a directory only if it may have
-//! changed.
+//! Finds the segment files of a recording, by time or by recording run (a series of segments without gaps). A month of
+//! one camera is 86,400 files, so this module opens only files near the requested position, caches their headers, and
+//! lists a directory only if it may have changed.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -17,15 +17,15 @@ use tokio::time::Instant;
 /// The maximum number of cached headers across all directories, which take about 20 MB.
 const MAX_CACHED_HEADS: usize = 100_000;
 
-/// The number of segments returned on each side of a time, which is two hours of 30 s segments. That also covers files
-/// whose local-time names are out of order after the clocks were set back.
+/// The number of segments returned before and after a requested time, which is two hours of 30 s segments. File names
+/// use local time, so this margin also covers names that are out of order after the clocks were set back.
 const NEIGHBOR_SEGMENTS: usize = 256;
 
 /// The number of newest segments returned if no time is given, which is one day of 30 s segments.
 const MAX_NEWEST_SEGMENTS: usize = 2_880;
 
-/// Two changes within this time may get the same modification time, because file system clocks may tick as rarely as
-/// 100 times per second.
+/// The assumed resolution of a directory's modification time. Two changes within this time may get the same
+/// modification time, because file system clocks may tick as rarely as 100 times per second.
 const MTIME_GRANULARITY: Duration = Duration::from_millis(100);
 
 /// An apparently unchanged directory is listed again after this time, because some file systems do not update directory
@@ -56,7 +56,8 @@ struct Directory {
     heads: HashMap<OsString, Head>,
     /// The directory's modification time, and when that value was first observed.
     changed: Option<(SystemTime, Instant)>,
-    /// Segments known to be the last of their run. Valid only while the directory is unchanged.
+    /// The run ID and number of each segment that is known to be the last of its recording run. The list is valid only
+    /// while the directory is unchanged.
     last: Vec<(String, u64)>,
 }
 
@@ -65,7 +66,7 @@ struct Directory {
 struct Files<'a> {
     names: Vec<OsString>,
     heads: &'a mut HashMap<OsString, Head>,
-    /// Reads a file's header. `None`, for a corrupt or newly created file, is not cached.
+    /// Reads a file's header. It returns `None` for a corrupt or newly created file, and that result is not cached.
     read: &'a mut dyn FnMut(&OsStr) -> Option<Head>,
 }
 
@@ -86,8 +87,8 @@ impl Directories {
         known.or_else(|| first().map(|(path, _)| path))
     }
 
-    /// Returns the segments of `run` from `number` onwards, in order. The result includes at least the next existing
-    /// segment.
+    /// Returns the segments of the recording run `run`, from segment `number` onwards and in order. The result includes
+    /// at least the next existing segment.
     pub(super) fn of_run(&self, path: &Path, run: &str, number: u64) -> Vec<(PathBuf, Head)> {
         let read = &mut |name: &OsStr| read(path, name);
         let found = self.with_directory(path, |directory| directory.of_run(path, (run, number), Instant::now(), read));
@@ -205,7 +206,7 @@ impl<'a> Files<'a> {
         let (mut from, mut to) = (0, self.names.len());
         while from < to {
             let middle = from.midpoint(to);
-            // Use the next readable file in place of a corrupt one.
+            // If the file in the middle is corrupt, use the next readable file for this step of the binary search.
             let probe = (middle..to).find_map(|at| Some((at, self.head(at)?.start)));
             match probe {
                 Some((at, start)) if start <= time => from = at + 1,
@@ -244,8 +245,8 @@ impl<'a> Files<'a> {
         found
     }
 
-    /// Returns the segments of `run` from `number` onwards. Searches near the file `own` if it is known, otherwise
-    /// among the newest files.
+    /// Returns the segments of the recording run `run`, from `number` onwards. If the file name `own` is given, the
+    /// search covers the files around it. Otherwise it covers the newest files.
     fn of_run(&mut self, own: Option<OsString>, run: &str, number: u64) -> Vec<(OsString, Head)> {
         let all = self.names.len();
         let near = match own {

@@ -1,5 +1,7 @@
-//! Serves this node's recordings directly from the segment files that MediaMTX writes. Each file records its run and
-//! its sequence number, so neither file names nor clocks matter, and an empty or corrupt file affects no others.
+//! Serves this node's recordings directly from the segment files that MediaMTX writes.
+//!
+//! Each file records its recording run (a series of segments without gaps) and its number within that run. Neither file
+//! names nor clocks therefore matter, and an empty or corrupt file affects no others.
 
 use std::fs::File;
 use std::io;
@@ -23,7 +25,7 @@ use crate::budget::json;
 /// The number of bytes read from disk at a time.
 const READ_SIZE: u64 = 256 << 10;
 
-/// A position within a run of segments.
+/// A position within a recording run, which is a series of segments without gaps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Position {
     pub run: String,
@@ -36,7 +38,8 @@ pub(super) struct Position {
     pub near: Option<UnixMillis>,
 }
 
-/// The data after a position: the remainder of that segment, or else the next segment.
+/// The recorded data that follows a position: the rest of that position's segment, or the next segment if nothing is
+/// left.
 #[derive(Debug)]
 struct Remainder {
     /// The MP4 initialization data that must precede the fragments.
@@ -47,7 +50,8 @@ struct Remainder {
 }
 
 impl Recordings {
-    /// Returns the stream's directory. Rendered configurations record each path to its own directory.
+    /// Returns the stream's recording directory. The MediaMTX configurations that mtxfleet generates record each stream
+    /// to its own directory.
     fn directory(&self, stream: &StreamName) -> Option<PathBuf> {
         self.settings.directory.as_ref().map(|directory| directory.join(stream.as_str()))
     }
@@ -66,7 +70,8 @@ impl Recordings {
         found.into_iter().map(to_view).collect()
     }
 
-    /// Serves a segment. Returns `None` if neither this segment nor a later one of its run exists.
+    /// Serves a segment file. Returns `None` if neither this segment nor a later segment of the same recording run
+    /// exists.
     pub(super) async fn own_segment(
         &self,
         stream: &StreamName,
@@ -110,8 +115,8 @@ fn index(directories: &Directories, directory: &Path, position: &Position) -> io
 fn rest(directories: &Directories, directory: &Path, position: &Position) -> io::Result<Option<Remainder>> {
     let (mut found, mut number) = (None, position.segment);
     loop {
-        // Look for later segments before finding the end of this one. MediaMTX finishes a segment before starting the
-        // next, so this order misses no data.
+        // List the later segments before reading where this segment ends. MediaMTX finishes a segment before it starts
+        // the next one, so this order misses no data.
         let of_run = directories.of_run(directory, &position.run, number);
         let last = of_run.last().map_or(number, |(_, head)| head.number);
         for (path, of) in of_run {

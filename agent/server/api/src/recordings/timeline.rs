@@ -13,10 +13,12 @@ pub const GAPS_HEADER: &str = "mtxfleet-gaps";
 /// The response header that lists the nodes whose recordings could not be considered for a clip.
 pub const UNANSWERED_HEADER: &str = "mtxfleet-unanswered";
 
-/// The response header with the time that corresponds to time 0 in a clip, unless the MP4 states another.
+/// The response header that gives the wall-clock time of timestamp 0 in a clip. A start time inside the MP4 takes
+/// precedence.
 pub const START_HEADER: &str = "mtxfleet-start";
 
-/// Spans that are closer than this are continuous, because their times are rounded and audio and video end separately.
+/// Two spans count as continuous if the gap between them is shorter than this. Small gaps arise because span times are
+/// rounded, and because audio and video end at different times.
 const GAP_TOLERANCE: Duration = Duration::from_millis(100);
 
 /// A part of the timeline that one source provides.
@@ -25,7 +27,8 @@ pub struct Piece {
     /// The node that has the recording, or [`Archive::NAME`].
     pub source: NodeId,
     pub time: Range<UnixMillis>,
-    /// When the source's span starts. This is before `time` if the span overlaps the previous piece.
+    /// The start of the recorded span from which this piece is taken. It is earlier than the start of `time` if that
+    /// span overlaps the previous piece.
     pub available_from: UnixMillis,
 }
 
@@ -45,7 +48,7 @@ impl Timeline {
         let (mut timeline, mut position, mut rest) = (Self::default(), range.start, &spans[..]);
         while let Some(next) = rest.first().filter(|_| position < range.end) {
             let from = position.max(next.start);
-            // A node's start times are rounded up, and the archive's are rounded down.
+            // Allow 1 ms of tolerance, because nodes round their start times up and the archive rounds them down.
             let (started, later) = rest.split_at(rest.partition_point(|span| span.start.0 <= from.0 + 1));
             rest = later;
             // A node is preferred to the archive, which is slower and may charge for downloads.

@@ -340,8 +340,8 @@ fn documented_stream_name_pattern_matches_validation() {
     });
 }
 
-/// The router and the document come from the same declaration, so comparing them cannot detect a forgotten `needs`.
-/// This test lists the public routes explicitly.
+/// Lists the routes that need no credentials explicitly. The router and the OpenAPI document come from the same
+/// declaration, so comparing the two cannot detect a route whose `needs` (required credentials) was forgotten.
 #[test]
 fn only_listed_read_routes_are_public() {
     let shown = "availability availability/record balancers decisions drain events fleet health node openapi.json orchestrators \

@@ -135,7 +135,8 @@ async fn worker_token_is_sent_only_to_older_agents() {
     before.keys.agents.clear();
     before.playback.server = Some(playback_server().await);
     let before = api_with(before, Limits::default()).await;
-    // This agent has a worker token. Its only peer is an older agent, which accepts no agent token.
+    // This agent has a worker token. Its only peer is an agent of an older release, which does not accept the token
+    // that agents use with each other.
     let seen = api_with(tokens(), Limits::default()).await;
     for (knows_agents, spans) in [(false, 1), (true, 0)] {
         let mut snapshot = (**distribution.snapshot.borrow()).clone();

@@ -10,7 +10,8 @@ use crate::feed::REPLAY_CAPACITY;
 
 const CLIENTS: usize = 24;
 
-/// Larger than the kernel's socket buffers for a client that does not read.
+/// The size of a test response. It is larger than what the kernel's socket buffers can hold for a client that does not
+/// read.
 const LARGE_BYTES: usize = 8 << 20;
 
 #[test]
@@ -54,7 +55,7 @@ async fn hold_responses() {
     );
 }
 
-/// Starts a mock playback server whose list has the given number of spans.
+/// Starts a mock playback server that lists the given number of recorded time spans.
 async fn recorded(spans: usize) -> url::Url {
     let list = format!("[{}]", vec![r#"{"start":"2026-11-23T15:22:33Z","duration":1}"#; spans].join(","));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");

@@ -73,7 +73,7 @@ async fn newest_records_are_returned_sorted_and_invalid_ones_skipped() {
 #[tokio::test]
 async fn cancelled_requests_share_one_redis_read() {
     let Some(redis) = TestRedis::start().await else { return };
-    // Do not start a registry, because its background connections would distort the count.
+    // Do not start a registry, because its background connections to Redis would distort this test's count.
     let workers = alone(Some(RecordsInRedis::open(&settings_with_long_timeout(redis.url())).expect("a URL")));
     let mut connection = redis.connection().await;
     let mut accepted = async || -> u64 {

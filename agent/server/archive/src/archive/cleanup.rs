@@ -1,5 +1,7 @@
-//! Deletes local recordings once they are archived. Without an archive, MediaMTX deletes its files after a few minutes.
-//! With one, it keeps them long enough to outlast a storage outage, and this task deletes the uploaded files earlier.
+//! Deletes local recordings once they are archived.
+//!
+//! Without an archive, MediaMTX deletes its files after a few minutes. With an archive, MediaMTX keeps them long enough
+//! to outlast a storage outage, and this task deletes the uploaded files earlier.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,8 +18,8 @@ use super::upload::ENDED_AFTER;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Below this multiple of [`Cleanup::min_free`], the oldest files are deleted even if they have not been uploaded. A
-/// storage outage must not fill the disk and stop live video.
+/// If the free disk space falls below this multiple of [`Cleanup::min_free`], the oldest files are deleted even if they
+/// have not been uploaded. A storage outage must not fill the disk and stop live video.
 const LOW_SPACE_FACTOR: u64 = 2;
 
 #[derive(Debug)]

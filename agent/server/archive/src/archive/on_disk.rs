@@ -21,7 +21,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// directory times.
 const MAX_LISTING_AGE: Duration = Duration::from_secs(60);
 
-/// MediaMTX may still append to a file that it modified within this time. It may always append to the newest file.
+/// MediaMTX may still append to a file that it modified within this time. The newest file counts as open regardless of
+/// its age.
 const OPEN_FILE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The disk index that the upload and cleanup tasks share. It is cheap to clone.

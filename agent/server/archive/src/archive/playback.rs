@@ -12,8 +12,9 @@ use reqwest::Response;
 
 use super::Archive;
 
-/// The overlap to include when playback continues after a camera changed nodes. The client aligns the second run with
-/// the last frames of the first, and that video may end slightly before its audio.
+/// How much earlier video to include when playback continues in a new recording run, after a camera changed nodes. The
+/// client aligns the new run with the last video frames of the previous run, and that video may end slightly before the
+/// previous run's audio.
 const RUN_OVERLAP: Duration = Duration::from_secs(1);
 
 struct Playback {
@@ -26,13 +27,14 @@ struct Playback {
 }
 
 impl Archive {
-    /// Returns an MP4 that starts at the keyframe before `start`, as MediaMTX's playback server does. It ends with the
-    /// recording run, so request again for what follows.
+    /// Returns an MP4 that starts at the keyframe before `start`, as MediaMTX's playback server does. Returns `None` if
+    /// the archive has nothing in the range.
     ///
-    /// `start` selects the run, and `overlap` adds earlier frames of that run. Returns `None` if the archive has nothing
-    /// in the range.
+    /// The MP4 covers only one recording run, which is a series of segments without gaps. Make another request for what
+    /// follows. `start` selects the run, and `overlap` adds earlier frames of that run.
     ///
     /// # Errors
+    ///
     /// Fails if the storage cannot be listed.
     pub async fn play(
         &self,

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use super::Archive;
 
-/// No stream can have objects here, because a segment's key always contains a slash.
+/// Returns the object key of a settings copy. It cannot collide with a segment's key, because those always contain a
+/// slash.
 fn key(name: &str) -> String {
     format!("mtxfleet-settings-{name}")
 }

@@ -122,7 +122,8 @@ async fn restarted_agent_does_not_read_uploaded_files() {
         let mut events = archive.upload_by(folder.path().to_owned(), Duration::from_secs(5));
         until(&mut events, |archived| archived.left == 0).await;
         assert_eq!(store.bucket().puts, 5);
-        // Replace the files with new segments of the same size. They would be uploaded if they were read.
+        // Replace the files with different segments of the same size. If the uploader read these files, it would upload
+        // them and the count of `puts` would rise.
         (1..5).for_each(|number| write(number, segment(number + 10)));
     }
 }
@@ -185,7 +186,8 @@ async fn unreadable_file_blocks_nothing_and_streams_upload_concurrently() {
         std::fs::write(stream_dir.join("1.mp4"), segment(1)).expect("a file");
     }
     store.bucket().waits_for = 3;
-    // All files must be finished at the first scan, or the storage would wait forever for three concurrent uploads.
+    // Wait until all files count as finished before the first scan. The mock storage responds only once three uploads
+    // are in progress, so it would otherwise wait forever.
     tokio::time::sleep(SOON * 2).await;
     let mut events = archive.upload_by(folder.path().to_owned(), SOON);
     let is_reported = |archived: &Archived| archived.why.as_ref().is_some_and(|why| why.contains("/0.mp4: "));

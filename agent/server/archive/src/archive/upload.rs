@@ -25,18 +25,21 @@ use super::cleanup::Cleanup;
 use super::on_disk::{Disk, Recorded};
 use super::{Archive, Segment};
 
-/// A file that has not been modified for this long is finished, since MediaMTX writes several times per second. The
-/// disk is scanned at half this interval, or at three times this interval while the storage is failing.
+/// A recording file counts as finished once it has not been modified for this long, because MediaMTX writes several
+/// times per second.
+///
+/// The disk is scanned at half this interval, or at three times this interval while the storage is failing.
 pub(super) const ENDED_AFTER: Duration = Duration::from_secs(3);
 
 /// The maximum number of concurrent uploads. If this many fail in one round and none succeeds, the storage is
 /// considered down until the next round.
 const MAX_CONCURRENT_UPLOADS: usize = 8;
 
-/// The maximum duration of a round, as a multiple of [`ENDED_AFTER`]. Slower uploads continue during later rounds.
+/// The maximum duration of a round of uploads, as a multiple of [`ENDED_AFTER`]. Uploads that take longer continue
+/// during later rounds.
 const ROUND_FACTOR: u32 = 10;
 
-/// The sizes in bytes of a stream's segments, by run and sequence number.
+/// The size in bytes of each segment of a stream, keyed by recording run ID and segment number.
 type Sizes = BTreeMap<(String, u64), u64>;
 
 #[derive(Debug)]
@@ -131,8 +134,8 @@ impl Uploads {
             let pause = if taken == 0 && storage_error.is_some() { ended_after * 3 } else { ended_after / 2 };
             self.refused = refused;
             let disk = self.disk.known().await;
-            // Count an unreadable directory as one pending recording, so that a drain does not terminate the machine
-            // while its contents are unknown.
+            // Count an unreadable directory as one recording that is left to upload. A drain then does not terminate
+            // the machine while the directory's contents are unknown.
             let unlisted = disk.unlisted();
             let left = (disk.all().filter(|file| !file.is_saved).count() + unlisted.len()) as u32;
             drop(disk);
@@ -149,10 +152,11 @@ impl Uploads {
     }
 
     async fn round(&mut self, ended_after: Duration) -> Round {
-        // Judge files by the time of the scan. A round can be long, and a file that was open at the scan may still be
-        // open.
+        // Use the time of the scan, not the current time, to decide whether a file is finished. A round can be long,
+        // and MediaMTX may still be writing to a file that was open during the scan.
         let scanned_at = Clock::wall();
-        // Scan fully during a drain, because the machine may be terminated as soon as nothing is left.
+        // List every directory during a drain, because the machine may be terminated as soon as no file is left to
+        // upload.
         let is_draining = *self.pace.borrow() == Pace::Fast;
         let mut disk = self.disk.scan(scanned_at, is_draining).await;
         for path in disk.take_lost() {
@@ -178,7 +182,8 @@ impl Uploads {
             let Ok((_, StreamUpload { stream, archived, .. })) = done else { continue };
             self.archived.extend(archived.map(|archived| (stream, archived)));
         }
-        // Limit the round, so that progress is reported while a backlog of several hours is uploaded.
+        // Limit the duration of the round. Progress is reported after each round, and uploading a backlog can take
+        // several hours.
         let (began, until) = (Instant::now(), Instant::now() + ended_after * ROUND_FACTOR);
         let mut pending = of_streams.len();
         for (stream, files) in of_streams {
@@ -206,8 +211,8 @@ struct StreamUpload {
     shared: Arc<Shared>,
     stream: StreamName,
     archived: Option<Sizes>,
-    /// The run and number of the previous file, if it was already archived. The next file is skipped without being read
-    /// if its size matches the next archived segment.
+    /// The recording run ID and segment number of the previous file, if the archive already had that file. If the next
+    /// file has the size of the next archived segment, it is skipped without being read.
     last: Option<(String, u64)>,
 }
 
@@ -216,11 +221,13 @@ impl StreamUpload {
     async fn upload(mut self, files: Vec<Recorded>, until: Instant) -> Self {
         let (shared, mut before) = (Arc::clone(&self.shared), None);
         for file in files {
-            // A previously rejected file is out of order, so the shortcut through `last` does not apply.
+            // Files that the storage rejected earlier are tried last, so this file may be older than the previous one.
+            // `self.last` only predicts files that are in order, so clear it.
             if before.replace(file.written) > Some(file.written) {
                 self.last = None;
             }
-            // Leave files that have not started by the deadline to the next round, or both rounds would upload them.
+            // If an upload has not started by the deadline, leave the file to the next round. Otherwise both rounds
+            // would upload it.
             let Ok(_permit) = tokio::time::timeout_at(until, shared.free.acquire()).await else { break };
             if Instant::now() >= until || lock(&shared.round).is_storage_down() {
                 break;

@@ -12,7 +12,7 @@ use url::Url;
 
 use crate::rtsp::{Connection, RequestError, Response, track_url};
 
-/// Some cameras never respond to TEARDOWN.
+/// The timeout for the response to TEARDOWN. It is short because some cameras never respond to that request.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,8 +123,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
     }
 }
 
-/// Handles an unsupported challenge. No credentials were sent, so this is not a password fault and MediaMTX may keep
-/// trying.
+/// Handles a camera that requires an unsupported authentication scheme. No credentials were sent, so this is not
+/// reported as a wrong password, and MediaMTX may keep trying to connect.
 fn unsupported_challenge(why: String) -> CameraFault {
     tracing::warn!(why, "camera requires an unsupported authentication scheme");
     CameraFault::Other

@@ -14,7 +14,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-/// Validation normally takes milliseconds, but much longer on a machine that serves a thousand cameras.
+/// The timeout for validating a configuration file. Validation normally takes milliseconds, but takes much longer on a
+/// machine that serves a thousand cameras.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,10 +30,13 @@ pub enum Refusal {
     NotValidated(String),
 }
 
-/// Validates `text` by starting a second MediaMTX with it. The first address that this process binds is one that we
-/// already occupy, so it exits after parsing the file, before it pulls a camera, runs a hook or deletes a recording.
+/// Validates `text` by starting a second MediaMTX with it.
+///
+/// The first address that the second MediaMTX tries to bind is one that the agent already occupies. It therefore exits
+/// right after parsing the file, before it pulls a camera, runs a hook or deletes a recording.
 ///
 /// # Errors
+///
 /// See [`Refusal`].
 pub async fn accepts(program: &str, text: &str) -> Result<(), Refusal> {
     let untried = |error: io::Error| Refusal::NotValidated(format!("{program}: {error}; check mediamtx.program"));
@@ -100,8 +104,8 @@ fn with_wildcard_host(address: &str) -> String {
     if address.starts_with(':') { format!("[::]{address}") } else { address.to_owned() }
 }
 
-/// Interprets the result of a test bind. Other errors are ignored, because the agent may have fewer privileges than
-/// MediaMTX.
+/// Interprets the result of a test bind. Errors that do not show the address to be unavailable are ignored, because the
+/// agent may have fewer privileges than MediaMTX.
 fn is_free<T>(address: &str, bound: io::Result<T>) -> Result<(), String> {
     match bound {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
@@ -138,8 +142,8 @@ fn is_forbidden(error: &pem::Error) -> bool {
     matches!(error, pem::Error::Io(error) if error.kind() == io::ErrorKind::PermissionDenied)
 }
 
-/// Rejects a key that MediaMTX cannot read. If the configuration directory belongs to another group, MediaMTX runs as a
-/// different user and cannot read a key that is private to root or the agent.
+/// Rejects a private key file that MediaMTX would be unable to read. If the configuration directory belongs to another
+/// group, MediaMTX runs as a different user. It then cannot read a key that only root or the agent may read.
 fn may_be_read(key: &Path, file: &Path) -> Result<(), String> {
     let of = |path: &Path| std::fs::metadata(path).ok();
     let directory = file.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));

@@ -117,7 +117,7 @@ async fn reader_that_arrives_before_the_owner_is_known_gets_media() {
     assert_eq!(site.resolver.counters(), ResolverCounters { redirects: 1, held: 1, ..Default::default() });
 }
 
-/// A premature redirect would make MediaMTX wait 5 s before it retries.
+/// A redirect before the camera is back would make MediaMTX wait 5 s before it retries.
 #[tokio::test]
 async fn reader_is_redirected_only_after_its_camera_has_restarted() {
     let Some(site) = Site::start("a camera that restarts, at the real MediaMTX").await else { return };
@@ -139,8 +139,8 @@ async fn reader_is_redirected_only_after_its_camera_has_restarted() {
 #[tokio::test]
 async fn own_stream_does_not_cause_a_loop() {
     let Some(site) = Site::start("a loop of the real MediaMTX").await else { return };
-    // Simulate a wrong report that names the distribution node as the owner. The address differs from the one that the
-    // resolver knows as its own, so only the node ID reveals the loop.
+    // Simulate a wrong report that names the distribution node itself as the owner. The resolver does not recognize the
+    // reported address as its own, so only the node ID reveals the redirect loop.
     site.resolver.set_owners(vec![owner("cam1", "d1", &site.distribution.rtsp.to_string())]);
     let mut reader = site.distribution.read("cam1");
     wait_for("a held request", async || site.resolver.counters().holding == 1).await;

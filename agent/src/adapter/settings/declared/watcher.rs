@@ -13,7 +13,8 @@ use crate::adapter::http::fleet_settings::SettingsOverlay;
 use crate::adapter::settings::Check;
 use crate::node::problems::kinds;
 
-/// The kubelet updates a mounted Secret by replacing a symlink, which polling detects more reliably than inotify.
+/// How often the file is polled. The kubelet updates a mounted Secret by replacing a symlink, which polling detects
+/// more reliably than inotify.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The file in `settings.file`, and its last valid contents.
@@ -84,7 +85,8 @@ impl DeclaredFile {
         LastPoll { inputs: Some(inputs), problems }
     }
 
-    /// Makes `declared` the current settings, unless it causes errors that the current ones do not.
+    /// Makes `declared` the current declared settings, unless it causes validation errors that the current ones do not
+    /// cause.
     fn adopt(&self, declared: Declared, check: &Check, replicated: &str) -> Result<(), String> {
         if declared == **self.current.borrow() {
             return Ok(());

@@ -35,7 +35,8 @@ impl Key<'_, '_> {
             self.optional(example, &parse).into_iter().collect()
         };
         let from_file = self.in_file(file_key, "a file with one value per line", |lines| {
-            // Ignore invalid lines after the first, because they may be comments.
+            // Only the first line of the file must be valid. Invalid lines after it are ignored, because they may be
+            // comments.
             let parsed = lines.iter().map(|line| parse(line)).enumerate();
             parsed.filter(|(at, one)| *at == 0 || one.is_ok()).map(|(_, one)| one).collect::<Result<Vec<T>, _>>()
         });

@@ -74,7 +74,8 @@ pub(super) fn record(node: &str, quirks: &Quirks, frames: std::ops::Range<usize>
     }
     for file in &mut files {
         for part in file.frames.chunk_by_mut(|before, after| before.part == after.part) {
-            // A part becomes readable when the frame after it is written, which requires one further frame.
+            // A part of the file becomes readable when the first frame after that part is written. The recorder writes
+            // that frame only when one more frame has arrived.
             let last = part.iter().map(|written| written.shot.number).max().unwrap_or_default();
             part.iter_mut().for_each(|written| written.at = quirks.shot(last + 2).sent);
         }

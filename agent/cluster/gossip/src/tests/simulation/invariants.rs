@@ -42,8 +42,8 @@ const STRAINED: Micros = 4 * SECOND;
 const NEVER_SEEN: Micros = 35 * SECOND;
 /// A gap between two outages that is shorter than this is too brief to be noticed.
 const UNNOTICED: Micros = SECOND;
-/// A node that is unreachable for less than this must not be declared dead. It covers a one-second stall plus earlier
-/// delays.
+/// A node that is unreachable for less than this must not be declared dead. The value covers a one-second stall plus
+/// the delays that preceded it.
 pub const STALL: Micros = 3 * SECOND;
 
 impl Bounds {
@@ -98,7 +98,8 @@ impl Pair {
         is_silent || self.last_silence.is_some_and(|(from, to)| to >= from + STALL && now <= to + bounds.cleared)
     }
 
-    /// Returns the invariant that `liveness` violates, if any. Nothing has changed for either node since `calm_since`.
+    /// Returns the invariant that `liveness` violates, if any. `calm_since` is the time of the last change that
+    /// affected the observer or the observed node.
     pub fn check(
         &self,
         now: Micros,

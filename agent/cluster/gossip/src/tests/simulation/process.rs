@@ -28,7 +28,7 @@ const PARTNER_FOR: Micros = 2 * SECOND;
 /// One round in this many carries an update that wakes this node from the idle mode.
 const ROUNDS_PER_UPDATE: u64 = 200;
 pub const SEEDS: usize = 3;
-/// The same value as in the seeder.
+/// The number of rounds between contacts with a seed. It matches the constant in `seeds.rs`.
 const ROUNDS_BETWEEN_SEEDS: u32 = 10;
 /// The intervals at which `report_peers` sends the peer list.
 const METRICS_INTERVAL: Micros = SECOND;
@@ -54,7 +54,7 @@ pub enum Message {
     Probe(Sender, Probe),
 }
 
-/// The suspects in each report, indexed by node and report number.
+/// The nodes that each gossiped report lists as suspected, indexed by the reporting node and the report number.
 pub type Reports = Vec<Vec<Rc<[NodeId]>>>;
 
 pub struct Process {

@@ -99,8 +99,8 @@ pub struct Outcomes {
     /// How often a live, reachable node was suspected.
     pub suspicions: u64,
     pub crashes: u64,
-    /// For each undisturbed crash, the time until all nodes suspected the node. `dead_after` is the time until all
-    /// declared it dead.
+    /// For each crash that no other fault overlapped, `suspected_after` holds the time until all nodes suspected the
+    /// crashed node. `dead_after` holds the time until all declared it dead.
     pub suspected_after: Vec<Micros>,
     pub dead_after: Vec<Micros>,
 }
@@ -430,7 +430,8 @@ impl World {
                     format!("n{node:02} is dead to n{observer:02}, and {pair:?}")
                 })?;
                 let is_alone = (0..nodes).all(|other| other == observer || self.is_partitioned(observer, other));
-                // A node that was already unreachable before the partition may have been confirmed by another node.
+                // If a node was already unreachable before the partition, a third node may have confirmed its death by
+                // then.
                 let is_since = matches!(pair.truth, Truth::Silent { since } if since >= self.split_at);
                 let no_third_node = self.machines[observer].process.as_ref().is_some_and(|it| it.knows_only(node));
                 self.require(
@@ -493,8 +494,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether the node, the observer and a confirming node were all running early enough to have seen each other
-    /// before `by`.
+    /// Returns whether three nodes all started early enough to have seen each other before `by`. They are `node`,
+    /// `observer`, and a third node that can confirm a death.
     fn was_seen(&self, observer: usize, node: usize, by: Micros) -> bool {
         let ran = |of: usize| self.machines[of].lives == 1 || self.machines[of].listens_since <= by;
         let confirms =

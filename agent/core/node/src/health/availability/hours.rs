@@ -1,10 +1,10 @@
-//! Learns the hours at which a camera is usually up, so that a camera that is switched off at night or at weekends is
-//! not reported as missing then.
+//! Learns the hours at which a camera is usually up. A camera that is switched off at night or at weekends is then not
+//! reported as missing at those times.
 //!
-//! A camera is usually down at an hour if it was down then at least twice, and more often than it was up. This is
-//! evaluated over its last active days and over the same weekday in recent weeks. A whole day of downtime is an outage
-//! unless it recurs on that weekday. Adjacent hours are tolerated too, because switching times vary and clocks change
-//! for daylight saving.
+//! A camera counts as usually down at an hour if it was down at that hour at least twice, and more often than it was
+//! up. This is evaluated over the last days on which the camera was up, and over the same weekday in recent weeks. A
+//! whole day of downtime is an outage unless it recurs on that weekday. The hours next to a usual downtime are
+//! tolerated too, because switching times vary and clocks change for daylight saving.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +56,8 @@ impl Hours {
     fn is_usually_down(&self, hour: u64) -> bool {
         let Some((last, _)) = self.0.last_key_value() else { return false };
         let was_up = |day: u64| self.0.get(&day).is_some_and(|hours| (hours >> (hour % HOURS)) & 1 == 1);
-        // Exclude the last active day. The current outage began on that day, so it is not evidence of a pattern.
+        // Exclude the last day on which the camera was up. The current outage began on that day, so that day is not
+        // evidence of a pattern.
         let days = self.0.range(..*last).rev().take(WEEK as usize).map(|(day, _)| was_up(*day));
         let was_used = |days: std::ops::Range<u64>| self.0.range(days).next().is_some();
         let is_usual =

@@ -80,7 +80,7 @@ fn planned_drain_is_not_aborted_on_a_terminating_instance() {
         settings.drain.camera_deadline = Duration::from_secs(5);
         let mut fleet = Fleet::with(settings, ["b", "c", "d"].map(|name| peer(name, role)).into());
         fleet.receive_plan(Plan { role, ..plan(3, 1, &["me"]) });
-        // A notice without a time that does not come from the scaling group is only advisory.
+        // A termination notice is only advisory if it has no deadline and does not come from the scaling group.
         let notice = mtxfleet_leader::lifecycle::TerminationNotice { why: "it has to go".into(), by: None, by_group };
         fleet.apply(Event::TerminationNotice(Some(notice)));
         fleet.pass(10);
@@ -131,7 +131,7 @@ fn restarted_orchestrator_continues_its_earlier_drain() {
     let first = fleet.plans().remove(0);
     assert_eq!((drained(&first), first.parent), (vec!["b"], Some(PlanId { epoch: 0, number: 7 })));
 
-    // If the node is serving again, the old plan is not adopted.
+    // If the drained node is in service again, the orchestrator does not adopt the old plan.
     let mut others: Vec<Peer> = ["b", "c", "d"].map(|name| with_readers(name, 5)).into();
     others[0].plan = Some(Arc::new(plan(0, 7, &["b"])));
     let mut fleet = Fleet::with(orchestrating(quick()), others);

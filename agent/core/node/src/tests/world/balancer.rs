@@ -17,8 +17,8 @@ pub(super) struct Balancer {
     servers: BTreeMap<NodeId, Backend>,
 }
 
-/// A balancer's view of one node. As in HAProxy, only `ready` clears a `drain`, while `up` and `down` change a separate
-/// flag.
+/// A balancer's view of one node. As in HAProxy, only the reply `ready` clears the drain state. The replies `up` and
+/// `down` change a separate flag.
 #[derive(Default, Clone, Copy)]
 struct Backend {
     up: bool,

@@ -23,7 +23,8 @@ pub(super) struct Group {
     pub(super) desired: u32,
     pub(super) instances: BTreeMap<InstanceId, LaunchedInstance>,
     pub(super) launched: u32,
-    /// The number of accepted `SetDesired` calls. The next field counts the successful `Describe` calls.
+    /// `set_desired_calls` counts the accepted `SetDesired` calls. `describe_calls` counts the successful `Describe`
+    /// calls.
     pub(super) set_desired_calls: u32,
     pub(super) describe_calls: u32,
     pub(super) faults: Faults,
@@ -40,7 +41,7 @@ pub(super) struct Faults {
     pub(super) listing_incomplete: bool,
     pub(super) launches_nothing: bool,
     pub(super) launches_twice: bool,
-    /// The number of upcoming calls that fail. After those, the next field's number of calls are throttled.
+    /// The next `calls_to_fail` calls fail. The `calls_to_throttle` calls after those are throttled.
     pub(super) calls_to_fail: u32,
     pub(super) calls_to_throttle: u32,
     /// An instance that the cloud refuses to terminate.

@@ -70,8 +70,8 @@ impl World {
     /// Removes a machine whose instance has been terminated.
     pub(super) fn remove_machine(&mut self, node: &NodeId) {
         self.stop_agent(node);
-        // A drained node should have no clients left, so any disconnect counts as deliberate and is checked by the
-        // invariants.
+        // A drained node should have no clients left. Any client that is disconnected now therefore counts as
+        // deliberately disconnected, which the invariants check.
         let cause = if self.state(node) == NodeState::Offline { Cause::Kicked } else { Cause::Fault };
         self.lose_server(node, cause);
         self.machines.remove(node);

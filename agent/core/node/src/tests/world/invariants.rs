@@ -34,8 +34,8 @@ pub(super) enum Invariant {
 const DEATH_IS_KNOWN_WITHIN: Millis = 20_000;
 /// After Redis goes down, the leader may act for this long: the rest of its lease plus any calls in flight.
 const LEASE_ENDS_WITHIN: Millis = 8_000;
-/// The minimum time between a worker's notice and the disconnect of its leg. The deadline is 30 s, less an allowance
-/// for delivering the notice.
+/// The minimum time between a worker's drain notice and the disconnection of its leg. It is the drain's deadline of 30
+/// s, minus an allowance for delivering the notice.
 const MIN_WORKER_NOTICE: Millis = 25_000;
 /// The minimum notice for a worker whose leg ends because its camera is disconnected.
 const MIN_SOURCE_NOTICE: Millis = 500;

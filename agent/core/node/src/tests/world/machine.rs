@@ -38,7 +38,7 @@ pub(super) struct Agent {
     start: u64,
     booted: Millis,
     pub(super) pace: Pace,
-    /// Incremented when the pace changes, which cancels the previous MediaMTX polling loop.
+    /// Incremented when the interval between MediaMTX polls changes. That cancels the previous polling loop.
     poll_generation: u64,
     wake: Option<Millis>,
     /// The reply to load balancers' agent checks, or `None` before the first poll of MediaMTX.

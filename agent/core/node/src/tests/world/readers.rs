@@ -32,7 +32,8 @@ pub(super) struct Worker {
     legs_opened: u32,
     /// The number of times that the worker lost its last leg.
     pub(super) interruptions: u32,
-    /// The notices (`false`) and move commands (`true`) already handled. Each can arrive over several channels.
+    /// The drain notices and move commands that the worker has already handled. The flag is false for a notice and true
+    /// for a command. Each can arrive over several channels.
     handled: BTreeSet<(DrainId, LegId, bool)>,
 }
 
@@ -40,7 +41,8 @@ pub(super) struct Leg {
     pub(super) at: NodeId,
     /// When the worker was first notified that this leg must move.
     pub(super) notified_at: Option<Millis>,
-    /// Set if the leg temporarily reads from the camera's next owner, until this drain moves the leg back or ends.
+    /// Set while the leg temporarily reads from the camera's next owner. It holds the ID of the drain, and stays set
+    /// until that drain moves the leg back or ends.
     bridges: Option<DrainId>,
 }
 

@@ -23,7 +23,7 @@ use words::{Entry, Streams, words};
 #[derive(Default)]
 pub(super) struct Transcript {
     text: String,
-    /// The last value recorded for each node and effect name.
+    /// The last value that was recorded for each pair of node and effect name.
     last: BTreeMap<(NodeId, &'static str), String>,
     streams: BTreeMap<NodeId, Streams>,
     left_out: BTreeMap<NodeId, BTreeMap<&'static str, u32>>,

@@ -61,7 +61,8 @@ fn check_track(source: &Source, run: &Run, track: usize, exact: bool) {
                         .map(|packets| packets - units[before].packets.len() as u64);
                     match (expected_loss, announced.take()) {
                         (None, None) => {}
-                        // Legs that number differently cannot always prove that nothing lies between.
+                        // If the legs number their packets differently, the stitch cannot always prove that nothing is
+                        // missing between two units. It may then report a gap of unknown size.
                         (None, Some(announced)) if !exact && announced.lost_packets.is_none() => {}
                         (Some(lost), Some(announced)) => {
                             assert_eq!(announced.after, Some(units[before].time - shift));
@@ -83,7 +84,8 @@ fn check_track(source: &Source, run: &Run, track: usize, exact: bool) {
     }
     let first = emitted.iter().position(Option::is_some).expect("at least one unit was emitted");
     for index in first..units.len() {
-        // Until the stitch has learned that each unmarked packet is a unit, it drops such a packet before a gap.
+        // On a track without marker bits, the stitch must first learn that each packet is a whole unit. Until then, it
+        // drops the packet that precedes a gap.
         let unlearned = source.tracks[track].kind == Kind::UnmarkedAudio && index < first + 12;
         if emitted[index].is_some() || unlearned {
             continue;

@@ -17,7 +17,8 @@ pub enum Kind {
     Audio,
     /// Audio without marker bits, like G.711 and Opus.
     UnmarkedAudio,
-    /// Multi-packet units whose first packet is not recognizable. This is how the stitch sees MJPEG and metadata.
+    /// Access units that span several packets, with nothing that identifies the first packet. MJPEG and metadata tracks
+    /// look like this to the stitch.
     Opaque,
 }
 
@@ -57,7 +58,7 @@ pub struct SourceConfig {
     pub first_timestamp: u32,
     /// Decode order differs from display order: timestamps run backwards.
     pub b_frames: bool,
-    /// The percentage of frames that are followed by up to eight exact repeats.
+    /// The percentage of frames that are followed by up to eight identical copies, as in a still scene.
     pub stills_percent: u64,
     /// If true, a keyframe's access unit delimiter and parameter sets share one STAP-A. Otherwise each parameter set
     /// has its own packet.
@@ -77,14 +78,14 @@ pub struct SourceTrack {
 }
 
 pub struct SourceUnit {
-    /// The extended timestamp on the camera's timeline.
+    /// The access unit's RTP timestamp on the camera's timeline, extended so that it does not wrap.
     pub time: i64,
-    /// When its first packet leaves the camera.
+    /// The time at which the access unit's first packet leaves the camera.
     pub sent: Duration,
     pub nals: Vec<Vec<u8>>,
     /// The packets as the camera sent them.
     pub packets: Vec<RtpPacket>,
-    /// Extended number of the first packet.
+    /// The sequence number of the access unit's first packet, extended so that it does not wrap.
     pub first_seq: i64,
 }
 
@@ -181,7 +182,8 @@ fn frame_nals(config: &SourceConfig, kind: Kind, key: bool, random: &mut Random)
         }
     }
     if !config.aggregate && key && kind.codec() != Codec::Other {
-        // Without the delimiter, a unit that lost its first packet looks complete.
+        // Remove the access unit delimiter. Without it, an access unit that has lost its first packet still looks
+        // complete.
         nals.remove(0);
     }
     nals

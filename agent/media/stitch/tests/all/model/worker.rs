@@ -21,14 +21,14 @@ pub enum Numbering {
 #[derive(Clone, Debug)]
 pub struct Leg {
     pub opened: Duration,
-    /// How long packets take to travel from the camera over this leg.
+    /// How long packets take to travel from the camera to the worker over this leg.
     pub delay: Duration,
     pub spaces: Numbering,
     /// The time at which the connection fails, if it does.
     pub dies: Option<Duration>,
 }
 
-/// A run of `count` packets that one leg loses on one track, starting at packet `packet` of unit `unit`.
+/// A loss of `count` consecutive packets on one track of one leg. It starts at packet `packet` of access unit `unit`.
 #[derive(Clone, Copy, Debug)]
 pub struct Loss {
     pub leg: usize,
@@ -42,9 +42,9 @@ pub struct Loss {
 pub struct Run {
     pub outputs: Vec<(Duration, Output)>,
     pub counters: Counters,
-    /// For each leg and track, how many packets of each unit were pushed.
+    /// The number of packets that were pushed into the stitch, indexed by leg, track and access unit.
     pub pushed: Vec<Vec<BTreeMap<usize, usize>>>,
-    /// For each leg and track, the total number of packets in each unit.
+    /// The total number of packets in each access unit, indexed by leg and track.
     pub packets: Vec<Vec<Vec<usize>>>,
     pub keys: Vec<LegKey>,
     pub opened: Vec<Duration>,
@@ -68,7 +68,7 @@ impl Run {
     }
 }
 
-/// The time over which the camera sends the packets of one unit.
+/// The time over which the camera spreads the packets of one access unit.
 pub const SPREAD: Duration = Duration::from_millis(8);
 pub const TICK: Duration = Duration::from_millis(50);
 
@@ -80,7 +80,8 @@ struct Delivery {
     packet: RtpPacket,
 }
 
-/// Reads all of `source` over `legs`. Older legs are closed `close_after` after a newer leg covers them.
+/// Simulates a worker that reads all of `source` over `legs`. Once the stitch reports that a newer leg covers an older
+/// one, the worker waits for `close_after` and then closes the older leg.
 pub fn run(source: &Source, legs: &[Leg], losses: &[Loss], config: StitchConfig, close_after: Duration) -> Run {
     let mut packets = Vec::new();
     let mut deliveries = Vec::new();
@@ -171,7 +172,8 @@ impl Worker {
     }
 }
 
-/// Schedules every packet that a leg delivers after it opens. Returns the packet count of each unit on each track.
+/// Schedules the delivery of every packet that a leg carries after it opens. Returns the packet count of each access
+/// unit on each track.
 fn deliver(
     source: &Source,
     index: usize,
@@ -221,7 +223,8 @@ fn deliver(
     counts
 }
 
-/// Lists the (unit, packet) positions that a loss covers, counted in the camera's packets.
+/// Lists the packets that `loss` affects, as pairs of access unit index and packet index. The indexes refer to the
+/// packets as the camera sent them.
 fn following(source: &Source, loss: &Loss) -> Vec<(usize, usize)> {
     let units = &source.tracks[loss.track].units;
     let mut lost = Vec::new();

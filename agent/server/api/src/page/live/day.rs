@@ -21,7 +21,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const STEP: u64 = 5 * 60 * 1_000;
 const DAY: u64 = 24 * 60 * 60 * 1_000;
 
-/// The number of decisions kept. If a cluster scales more often, the node counts still show it.
+/// The maximum number of scaling decisions kept. If a cluster scales more often, the node counts in the time slots
+/// still show the changes.
 const MAX_DECISIONS: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -97,8 +98,8 @@ fn sample(days: &mut BTreeMap<Role, Day>, now: &Snapshot) {
     }
 }
 
-/// Counts the cameras, or the connections of viewers and workers. The nodes' own counts cannot be added up, because
-/// whatever is moving between two nodes is on both.
+/// Counts the cameras for the ingestion role, or the connections of viewers and workers for the distribution role.
+/// Adding up the nodes' own totals would count a camera or worker twice while it moves between two nodes.
 fn carried(role: Role, now: &Snapshot) -> u64 {
     let streams = now.streams.iter().flat_map(|(_, streams)| streams.iter());
     match role {
@@ -115,8 +116,8 @@ fn carried(role: Role, now: &Snapshot) -> u64 {
     }
 }
 
-/// Returns the number of nodes that the load needed at the last decision, or `None` if that decision is older than one
-/// slot.
+/// Returns the number of nodes that the load required at the last scaling decision. Returns `None` if that decision is
+/// older than one time slot (`STEP`).
 fn needed(last: &DecisionView, now: UnixMillis) -> Option<f32> {
     let is_of_now = now.since(last.last).as_millis() < u128::from(STEP);
     let nodes = last.inputs.loads.iter().filter(|load| load.per_node > 0.0).map(|load| load.known / load.per_node);
@@ -129,7 +130,8 @@ impl Day {
         let from = now.0 / STEP * STEP;
         match self.slots.last_mut().filter(|slot| slot.0 >= from) {
             Some((_, nodes, peak, need)) => {
-                // Keep the latest count, unless that would hide a shortage of nodes.
+                // Store the latest number of serving nodes. If the slot had fewer nodes than needed, keep the lower
+                // number, so that the shortage stays visible.
                 let was_short = need.is_some_and(|need| need > *nodes as f32);
                 *nodes = if was_short { serving.min(*nodes) } else { serving };
                 *peak = carried.max(*peak);

@@ -1,5 +1,5 @@
-//! Remembers recently finished drains for the status page. Every agent sees a drain end in gossip, and then asks the
-//! drained node for its record. Without the record, the page still lists the drain.
+//! Remembers recently finished drains for the status page. Every agent sees in gossip that a drain has ended, and then
+//! asks the drained node for the drain's record. If that request fails, the page lists the drain without details.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -84,7 +84,8 @@ impl FinishedDrains {
         }
     }
 
-    /// Imports the drains that another agent saw before the first one that this agent saw.
+    /// Imports finished drains from another agent. Only drains that ended before the oldest drain known to this agent
+    /// are added.
     pub(super) fn import(&self, others: Vec<FinishedDrain>) {
         let first = self.lock().last().map(|drain| drain.at);
         self.add(others.into_iter().filter(|drain| first.is_none_or(|first| first.since(drain.at) > REQUEST_TIMEOUT)));

@@ -17,15 +17,15 @@ use super::day::Days;
 use super::moves::Moves;
 use crate::Snapshot;
 
-/// Up to this many streams or workers are always sent. Beyond it, healthy ones are sent only when the page asks for all
-/// of them.
+/// Streams and workers are all sent to the page as long as there are no more than this many. In a longer list, healthy
+/// ones are sent only when the page asks for all of them.
 const MAX_ALWAYS_SENT: usize = 200;
 
 /// The maximum number of names listed, both for the streams in a drain and for the nodes that serve a stream.
 const MAX_NAMES: usize = 5;
 
-/// Nodes report every second. A report older than this is shown as stale, with its age rounded down to a multiple of
-/// this value.
+/// The age in milliseconds from which a node's report is shown as stale. Nodes report every second. The displayed age
+/// is rounded down to a multiple of this value.
 const STALE_REPORT_MS: u64 = 5_000;
 /// Workers publish a record every 3 s. A worker whose record is older than this is shown as not responding.
 const STALE_WORKER_MS: u64 = 10_000;
@@ -121,8 +121,8 @@ impl Lines {
         };
         let lost = || problems.iter().filter(|problem| problem.problem == FRAMES_LOST.id);
         let named: BTreeSet<&str> = lost().flat_map(|problem| &problem.concerns).map(|who| who.name.as_str()).collect();
-        // The health summary lists only the first affected workers. If it omits some, any worker that has ever lost
-        // frames may be one of them.
+        // The health summary names only the first few workers that lose frames. If its list is truncated, any worker
+        // that has ever lost frames may be among the omitted ones.
         let has_more = lost().any(|problem| problem.more > 0);
         let to_entry = |record: &WorkerRecord| {
             let name = format!("{}/{}", record.worker, record.stream);
@@ -202,8 +202,11 @@ fn load(load: &LoadReport, at: UnixMillis) -> Value {
     })
 }
 
-/// Returns the metrics that change every second, which get a line of their own. The order is: cameras, workers,
-/// viewers, inbound bit/s, outbound bit/s, CPU percent, memory percent, free disk bytes, discarded packets.
+/// Returns the node's metrics that change every second. They are sent as a separate line, so that the node's other data
+/// is not sent again.
+///
+/// The order is: cameras, workers, viewers, inbound bit/s, outbound bit/s, CPU percent, memory percent, free disk
+/// bytes, discarded packets.
 fn metrics(load: &LoadReport) -> [Option<u64>; 9] {
     let percent = |share: f32| (share * 100.0).round() as u64;
     [
@@ -221,7 +224,7 @@ fn metrics(load: &LoadReport) -> [Option<u64>; 9] {
 
 fn drain(report: &DrainReport) -> Value {
     let first = |order: &[u8]| report.nodes.get(usize::from(*order.first()?));
-    // The first few streams being moved, each with its preferred target node.
+    // List the first few streams that the drain moves, each with its preferred target node.
     let streams: Vec<_> = report.streams.iter().take(MAX_NAMES).map(|(name, order)| (name, first(order))).collect();
     json!({
         "id": report.id,
@@ -268,7 +271,8 @@ impl<'a> Stream<'a> {
         // Count distinct workers, because one worker may have legs on two nodes.
         let legs = views.iter().flat_map(|view| &view.stream.legs).map(|leg| &leg.worker);
         let workers: BTreeSet<_> = legs.clone().filter(|worker| worker.balancer_among(balancers).is_none()).collect();
-        // A balancer that sends no records reads a stream only while it has at least one viewer.
+        // Find the balancers that read the stream but send no records of their clients. Each has at least one viewer,
+        // because a balancer reads a stream only while a viewer watches it.
         let unreported: BTreeSet<_> = legs
             .filter_map(|worker| worker.balancer())
             .filter(|name| balancers.iter().all(|record| record.balancer != *name))
@@ -304,8 +308,8 @@ struct Worker {
     behind_ms: Option<u64>,
     /// The time in milliseconds since the worker's last record, if that record is stale.
     silent: Option<u64>,
-    /// Whether the health summary reports, or may report, this worker as losing frames. The lifetime loss counters
-    /// alone do not indicate a current problem.
+    /// True if the health summary lists this worker as losing frames, or may have omitted it from a truncated list. The
+    /// worker's lifetime loss counters alone do not indicate a current problem.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     loses: bool,
 }

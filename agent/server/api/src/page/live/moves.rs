@@ -12,8 +12,8 @@ const MAX_MOVES: usize = 20;
 const GROUP_WINDOW_MS: u64 = 60_000;
 /// The maximum number of cameras listed by name in one move.
 const MAX_NAMES: usize = 5;
-/// The number of vanished streams whose last owner is remembered, because their cameras may soon reconnect to another
-/// node.
+/// The maximum number of vanished streams whose last owner is remembered. Their cameras may soon reconnect to another
+/// node, which counts as a move.
 const MAX_VANISHED: usize = 1_000;
 
 #[derive(Debug, Default)]

@@ -238,7 +238,7 @@ fn client_that_missed_too_many_removals_gets_a_full_response() {
     let mut page = Page::new();
     page.ask(fleet(1, 1, 0), false);
     let long_ago = page.since.clone();
-    // Two rounds of 4,000 removals fit in the tombstone list, but three do not.
+    // The list of removed lines (`MAX_TOMBSTONES`) has room for two rounds of 4,000 removals, but not for three.
     for (times, whole) in [(2, false), (1, true)] {
         for _ in 0..times {
             page.ask(fleet(1, 4_001, 0), false);

@@ -116,7 +116,8 @@ fn cluster_reaches_the_right_size_despite_cloud_faults_and_a_frozen_leader() {
     world.freeze_machine(frozen.node.as_str(), false);
     world.wait("the resumed node to follow the new leader", 30, |world| {
         let Some(view) = world.orchestrator(&frozen.node, DISTRIBUTION) else { return false };
-        // The resumed node is idle if it is the first node to be drained.
+        // The election status of the resumed node is `Idle` instead of `Following` if it is the first node to be
+        // drained.
         let follows = matches!(view.standing, ElectionStatusView::Following | ElectionStatusView::Idle);
         follows && view.epoch == Some(other.epoch) && view.plan.is_some_and(|plan| plan.id.epoch > old_plan.epoch)
     });

@@ -1,4 +1,4 @@
-//! Tests renewal, the rolling replacement of every machine in a cluster while the cluster keeps serving.
+//! Tests renewal, the rolling replacement of every machine of one role while the fleet keeps serving.
 
 use std::collections::BTreeSet;
 
