@@ -100,8 +100,8 @@ impl Config {
         let HttpSection { tokens, worker_tokens, .. } = &self.http;
         let have_own = worker_tokens.iter().any(|token| !tokens.contains(token));
         let worker_token = (!tokens.is_empty() && !have_own).then_some(
-            "workers have no token of their own, so they must use http.token, which also allows them to \
-             drain nodes. Set http.worker_token.",
+            "AI workers have no token of their own, so they must use http.token, which also allows them to drain \
+             nodes. Set http.worker_token.",
         );
         let rendered = &self.mediamtx.rendered;
         let has_players = rendered.hls.is_some() || rendered.webrtc.is_some();
@@ -123,8 +123,9 @@ impl Config {
                  impersonate a camera. Add users to [access].",
             ),
             Some(access) if access.allows_anonymous(Action::Publish) => Some(
-                "anyone who can reach MediaMTX's ports can publish or impersonate a camera, because an \
-                 [[access.user]] with publish permission has neither a name nor networks. Set one of them.",
+                "anyone who can reach MediaMTX's ports can publish or impersonate a camera, because an [[access.user]] \
+                 with publish permission has neither a name nor networks. Give that user a name and password, or \
+                 restrict its networks.",
             ),
             Some(_) => None,
         }

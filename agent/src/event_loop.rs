@@ -63,7 +63,8 @@ pub(crate) struct EventLoop {
 /// The gossip task has stopped. The agent must exit, because an isolated agent must not hold a lease or appear healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "gossip has stopped, so this agent cannot reach other nodes; exiting so that systemd can restart it. See the log above for the cause"
+    "gossip has stopped, so this agent cannot reach other nodes; exiting so that systemd can restart the agent. See \
+     the log above for the cause"
 )]
 pub struct GossipEnded;
 

@@ -26,7 +26,8 @@ pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, cluster_min
     let under = |min: u32| cluster_min.filter(|cluster_min| min < *cluster_min);
     if let Some(cluster_min) = under(policy.min) {
         let problem = format!(
-            "{} is below {cluster_min_key} ({cluster_min}), the number of nodes that must stay in service; raise it",
+            "{} is below {cluster_min_key} ({cluster_min}), the number of nodes that must stay in service; raise min \
+             to at least that number",
             policy.min
         );
         section.refuse("min", problem);
@@ -35,7 +36,8 @@ pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, cluster_min
     for schedule in &policy.schedules {
         if let Some(cluster_min) = schedule.min.and_then(under) {
             let problem = format!(
-                "{:?}: its min is below {cluster_min_key} ({cluster_min}), the number of nodes that must stay in service; raise it",
+                "{:?}: its min is below {cluster_min_key} ({cluster_min}), the number of nodes that must stay in \
+                 service; raise the schedule's min to at least that number",
                 schedule.name
             );
             section.refuse("schedule", problem);

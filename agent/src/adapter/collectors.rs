@@ -12,11 +12,12 @@ use mtxfleet_sys::metrics;
 
 metrics! {
     METRICS;
-    counter DATAGRAMS = "mtxfleet_gossip_datagrams_total", "Gossip datagrams received and sent. Labels: `direction`: `in`, `out`.";
-    counter BYTES = "mtxfleet_gossip_bytes_total", "Gossip bytes received and sent. Labels: `direction`: `in`, `out`.";
+    counter DATAGRAMS = "mtxfleet_gossip_datagrams_total",
+        "Gossip datagrams received and sent. Labels: `direction` (`in`, `out`).";
+    counter BYTES = "mtxfleet_gossip_bytes_total", "Gossip bytes received and sent. Labels: `direction` (`in`, `out`).";
     counter REFUSED = "mtxfleet_gossip_refused_datagrams_total",
-        "Gossip datagrams rejected before parsing. Labels: `reason`: `forged`, `other_cluster`, `replayed`, `truncated`, \
-         `oversize`, `own_name`, `id_twice`, `reassembly`, `unreadable`.";
+        "Gossip datagrams rejected before parsing. Labels: `reason` (`forged`, `other_cluster`, `replayed`, \
+         `truncated`, `oversize`, `own_name`, `id_twice`, `reassembly`, `unreadable`).";
     counter PROBES = "mtxfleet_gossip_probes_total",
         "Liveness probes and probe responses.";
     counter DOUBTS = "mtxfleet_gossip_indirect_probes_total",
@@ -24,15 +25,17 @@ metrics! {
     counter OLD_KEY = "mtxfleet_gossip_opened_with_old_key_total",
         "Gossip datagrams that could only be decrypted with `cluster.next_key`. The count increases until a key rotation is complete.";
     counter FAILURES = "mtxfleet_gossip_failures_total",
-        "Gossip errors. Labels: `kind`: `send`, `receive`, `unreadable_value`, `oversize_value`, \
-         `seed_lookup`.";
-    counter REDIRECTS = "mtxfleet_resolver_redirects_total", "Stream requests from the local MediaMTX that the agent redirected to the ingestion node that has the stream.";
+        "Gossip errors. Labels: `kind` (`send`, `receive`, `unreadable_value`, `oversize_value`, `seed_lookup`).";
+    counter REDIRECTS = "mtxfleet_resolver_redirects_total",
+        "Number of times that the agent redirected the local MediaMTX to the ingestion node that has a requested \
+         stream.";
     counter UNKNOWN = "mtxfleet_resolver_unknown_total",
-        "Stream requests from the local MediaMTX that timed out because no ingestion node had the stream.";
+        "Number of requests from the local MediaMTX that timed out because no ingestion node had the requested stream.";
     counter RESOLVER_REFUSED = "mtxfleet_resolver_refused_total",
-        "Connections and requests that the resolver rejected. Labels: `reason`: `own_address`, `connections`, `held_questions`, \
-         `garbage`, `oversize`, `slow`.";
-    counter RELAYED = "mtxfleet_relay_opened_total", "Stream requests from the local MediaMTX that the agent served by relaying the stream.";
+        "Connections and requests that the resolver rejected. Labels: `reason` (`own_address`, `connections`, \
+         `held_questions`, `garbage`, `oversize`, `slow`).";
+    counter RELAYED = "mtxfleet_relay_opened_total",
+        "Number of requests from the local MediaMTX that the agent served by relaying the requested stream.";
     counter RELAY_FULL = "mtxfleet_relay_overflow_total",
         "Streams that were redirected instead of relayed because `relay_max_streams` was reached.";
     counter RELAY_NOT_OPENED = "mtxfleet_relay_not_opened_total", "Streams that the relay could not open on their ingestion node.";
@@ -40,14 +43,17 @@ metrics! {
     counter RELAY_DISCARDED = "mtxfleet_relay_discarded_packets_total",
         "RTP packets dropped because MediaMTX read too slowly.";
     counter RELAY_HANDOVERS = "mtxfleet_relay_handovers_total",
-        "Moves of a relayed stream to another ingestion node. The label is `false` if packets may have been lost in the move. Labels: `proven`.";
+        "Number of times that a relayed stream moved to another ingestion node. The label `proven` is `false` if \
+         packets may have been lost in the move.";
     counter RELAY_LOST = "mtxfleet_relay_lost_packets_total", "RTP packets that the relay never received from any ingestion node, for example after a crash.";
     counter POLLS = "mtxfleet_agent_check_polls_total",
-        "Agent checks received from load balancers. Labels: `outcome`: `answered`, `refused`, `broken`.";
+        "Number of health checks (HAProxy `agent-check`) received from load balancers. Labels: `outcome` (`answered`, \
+         `refused`, `broken`).";
     gauge NOT_GOSSIPED = "mtxfleet_gossip_streams_not_gossiped",
-        "Streams that are omitted from this node's gossip report, or listed without all of their workers, \
-         because the report is full.";
-    gauge HOLDING = "mtxfleet_resolver_pending_requests", "Stream requests from the local MediaMTX that are waiting for an ingestion node to have the stream.";
+        "Number of streams that do not fit in this node's gossip report. They are omitted, or listed without some of \
+         their AI workers.";
+    gauge HOLDING = "mtxfleet_resolver_pending_requests",
+        "Number of requests from the local MediaMTX that are waiting for a stream to appear on an ingestion node.";
     gauge RELAY_PROCESSES = "mtxfleet_relay_processes",
         "Relay processes that respond to this agent. There is more than one while a replaced relay still has streams.";
     gauge RELAY_STREAMS = "mtxfleet_relay_streams",

@@ -130,8 +130,10 @@ impl UnreportingWorkers {
                 }
                 let (_, since) = before.get(&name).filter(|(known, _)| *known == last).copied().unwrap_or((last, now));
                 if now.duration_since(since) >= REPORT_TIMEOUT {
-                    let why =
-                        format!("reads {stream} on {node}, but none of its reports arrive through Redis or an agent");
+                    let why = format!(
+                        "this AI worker reads {stream} on {node}, but none of its reports arrive through Redis or an \
+                         agent"
+                    );
                     found.entry(&leg.worker).or_insert_with(|| kinds::WORKER_DEAF.found(&leg.worker, why));
                 }
                 self.0.insert(name, (last, since));

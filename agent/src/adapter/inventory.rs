@@ -108,7 +108,11 @@ async fn read(path: &Path) -> Result<String, String> {
     let text = decode_text(bytes).map_err(unreadable)?;
     // Reject an empty file. A full disk or a power failure can leave one behind, and that must not remove all cameras.
     if text.trim().is_empty() {
-        return Err(format!("{} is empty; to pull no cameras, put a comment in the file", path.display()));
+        return Err(format!(
+            "{} is empty, so it was not loaded; if you want an inventory without cameras, put a comment line in the \
+             file",
+            path.display()
+        ));
     }
     Ok(text)
 }

@@ -32,7 +32,8 @@ const MAX_ADDRESSES: usize = 16;
 metrics! {
     METRICS;
     gauge NAMES = "mtxfleet_stable_names",
-        "Number of DNS names in `balancer.names`, by whether this node can resolve them to an address. Labels: `leads`: `somewhere`, `nowhere`, `unknown`.";
+        "Number of DNS names in `balancer.names`, by whether this node can resolve them to an address. Labels: `leads` \
+         (`somewhere`, `nowhere`, `unknown`).";
 }
 
 /// The values of `balancer.names` and `balancer.addresses`.

@@ -53,8 +53,8 @@ pub fn webhook(section: &Section<'_>) -> Option<WebhookSettings> {
              `echo whsec_$(openssl rand -base64 32)`.",
         )
         .required("whsec_...", |text| {
-            let wrong = "must be whsec_ followed by 24 to 64 bytes in base64; generate one with: echo \
-                 whsec_$(openssl rand -base64 32)";
+            let wrong = "must be whsec_ followed by 24 to 64 bytes in base64; generate one with \
+                         `echo whsec_$(openssl rand -base64 32)`";
             key_of(text).map(|_| Secret::new(text)).ok_or_else(|| wrong.to_owned())
         });
     let events = section

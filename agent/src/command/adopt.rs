@@ -62,7 +62,7 @@ impl Adopt {
             }
             ensure!(
                 differing.is_empty(),
-                "the fleet settings have different values for: {}. Remove these keys from {file_name}, or \
+                "the fleet settings already have different values for {}. Remove these keys from {file_name}, or \
                  change the fleet settings with `mtxfleet settings edit`",
                 differing.join(", ")
             );

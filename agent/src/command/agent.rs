@@ -117,7 +117,8 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal, signa
     tokio::select! {
         ended = EventLoop::new(clock, config.cluster.name.to_string(), node, edges, pace).run(first, stop) => ended?,
         last = gossip.later_start.wait() => {
-            tracing::warn!("other nodes remember a later start time for this agent, which means that this machine's clock has jumped backwards; restarting the agent");
+            tracing::warn!("restarting the agent because this machine's clock has jumped backwards (other nodes have \
+                            recorded a later start time for this agent)");
             restart_after = Some(*last);
         }
         address = moves => {

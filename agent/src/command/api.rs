@@ -273,8 +273,8 @@ impl Api {
                 client = self::client(Some(certificate))?;
             } else if self.needs_tls && !is_https(&self.agent) {
                 bail!(
-                    "refusing to send the token unencrypted to {}, the address that this agent advertises; \
-                     connect to the node's http.tls_listen address with --agent https://HOST:PORT",
+                    "refusing to send the token unencrypted to the agent at {}; pass `--agent https://HOST:PORT` with \
+                     that node's http.tls_listen address",
                     self.agent
                 );
             }
@@ -347,7 +347,7 @@ async fn read_drain_response(response: Response) -> anyhow::Result<Result<DrainV
         return Ok(Err(response
             .json()
             .await
-            .context("the agent refused the request, and its reason cannot be parsed")?));
+            .context("the agent refused the request, and this command cannot parse the agent's error response")?));
     }
     Ok(Ok(read(response).await?))
 }

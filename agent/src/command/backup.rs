@@ -49,8 +49,8 @@ impl BackupArgs {
         if node.is_none() {
             let own = current.own.iter().map(|key| format!(", {key}")).collect::<String>();
             notes.push(format!(
-                "The backup lacks what is set in agent.toml (the cluster key, Redis, the archive{own}). To include it, run \
-                 this command on a node."
+                "The backup does not include the settings in agent.toml (the cluster key, Redis, the archive{own}). To \
+                 include them, run this command on a node."
             ));
         }
         let backup = Backup {
@@ -134,9 +134,12 @@ fn inventory_tables(file: &Path, config: &Config) -> anyhow::Result<Vec<Table>> 
 /// Replaces `file` atomically with one that only its owner can read.
 fn write_private(file: &Path, text: &str) -> anyhow::Result<()> {
     if let Ok(existing) = std::fs::metadata(file) {
-        ensure!(existing.is_file(), "it is not a regular file; give a file name, or `-` for standard output");
+        ensure!(
+            existing.is_file(),
+            "the destination is not a regular file; give a file name, or `-` for standard output"
+        );
         if existing.len() > 0 && !input::text(file, format::MAX_BYTES).is_ok_and(|old| format::is_backup(&old)) {
-            bail!("it exists and is not a backup; choose another name");
+            bail!("the file already exists and is not a backup; choose another name");
         }
     }
     let directory = std::path::absolute(file)?.with_file_name("");

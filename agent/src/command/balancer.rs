@@ -138,13 +138,14 @@ impl Balancer {
             refused = balancer.run() => return Err(refused.into()),
         }
         let has_exited = finish_stop(&dir, drain_within).await;
-        match has_exited.with_context(|| format!("cannot store the drain in {}", dir.display()))? {
-            true => tracing::info!("stopped, together with HAProxy and the RTSP proxy"),
+        match has_exited.with_context(|| format!("cannot save the balancer's drain state in {}", dir.display()))? {
+            true => tracing::info!("the balancer, HAProxy and the RTSP proxy have stopped"),
             false if drain_within.is_some() => {
                 anyhow::bail!("the RTSP proxy did not exit within the time given by --drain-on-stop")
             }
             false => tracing::info!(
-                "stopping; HAProxy and the RTSP proxy continue to serve clients until the balancer is drained"
+                "this process is exiting, but HAProxy and the RTSP proxy continue to serve clients until the balancer \
+                 is drained"
             ),
         }
         Ok(())

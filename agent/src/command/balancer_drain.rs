@@ -44,8 +44,8 @@ impl Balancer {
         }
         if is_balancer || api.balancers().await.iter().any(|record| record.balancer == name.as_str()) {
             bail!(
-                "no balancer named {name} reports its state; a balancer can be drained only if it has \
-                 --worker-token-file, and if it and the agents run this release"
+                "cannot drain balancer {name}, because it does not report its state to the agents; start it with \
+                 --worker-token-file, and check that the balancer and the agents run this release"
             );
         }
         Ok(None)
@@ -96,7 +96,8 @@ impl Balancer {
             if !json && printed.is_none_or(is_due) {
                 printed = Some((accepts_connections, Instant::now()));
                 print_text(if accepts_connections {
-                    "  the readiness check fails; the ports stay open until the load balancer in front has noticed\n"
+                    "  the balancer now reports that it is not ready; its ports stay open until the load balancer in \
+                     front of it has noticed\n"
                         .to_owned()
                 } else {
                     format!("  the ports are closed; {} left\n", counted(connections, "connection"))

@@ -100,12 +100,16 @@ impl Add {
     fn entry(&self) -> anyhow::Result<CameraEntry> {
         check_name(&self.name).map_err(anyhow::Error::msg)?;
         let CameraUrl { url, user, password } = CameraUrl::split(&self.url);
-        ensure!(user.is_none() || self.user.is_none(), "the URL already has a user; remove it or --user");
+        ensure!(
+            user.is_none() || self.user.is_none(),
+            "the URL already has a user name; remove the name from the URL, or omit --user"
+        );
         let mut entry =
             CameraEntry { place: format!("camera {}", self.name), name: self.name.clone(), fields: Vec::new() };
         entry.set("url", Some(url));
         if let Some(user) = user.or(self.user.clone()) {
-            let advice = "pass it on standard input, or put USER:@ in the URL for an empty password";
+            let advice =
+                "pass the password on standard input, or write the URL as rtsp://USER:@HOST if the password is empty";
             let prompt = || input::hidden_password(&format!("Password for {user} on {}: ", self.name), advice);
             let password = password.map_or_else(prompt, Ok)?;
             entry.set("user", Some(user));

@@ -53,7 +53,9 @@ impl CheckConfig {
 fn conclusion(config: &Config) -> String {
     let node = format!("{} node {} in the fleet \"{}\"", config.node.role, config.node.id, config.cluster.name);
     if !config.mixed_families(None).is_empty() {
-        return format!("parses, but {node} and its peers cannot reach each other; correct the addresses noted above");
+        return format!(
+            "has valid syntax, but {node} and its peers cannot reach each other; correct the addresses noted above"
+        );
     }
     let orchestrates = match (config.orchestrator.enabled, config.orchestrator.dry_run) {
         (false, _) => "does not take part in autoscaling",
@@ -81,6 +83,6 @@ mod tests {
             conclusion("10.0.0.7"),
             "is valid: ingestion node a in the fleet \"a\", which does not take part in autoscaling"
         );
-        assert!(conclusion("2001:db8::7").starts_with("parses, but ingestion node a"));
+        assert!(conclusion("2001:db8::7").starts_with("has valid syntax, but ingestion node a"));
     }
 }

@@ -108,7 +108,8 @@ impl Clip {
         outcome.with_context(incomplete)?;
         ensure!(
             recorded.end.since(end) < MAX_SHORTFALL,
-            "{}; agents of an older release do not join recordings, so pass an upgraded one to --agent",
+            "{}; an agent of an older release cannot combine recordings into one clip, so use --agent to choose an \
+             upgraded agent",
             incomplete()
         );
 

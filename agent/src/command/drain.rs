@@ -133,7 +133,9 @@ fn describe_preview(view: &DrainView, preview: &DrainPreview, balancers: &[Balan
     let is_held = |stream: &StreamName| balancers.iter().any(|record| record.cameras.contains(stream));
     for camera in &view.cameras {
         let how = match camera.source {
-            CameraSource::Pulled => "would move to another node, which connects to it first",
+            CameraSource::Pulled => {
+                "would move to another node, which connects to the camera before this node disconnects"
+            }
             CameraSource::Pushed if is_held(&camera.stream) => "would be moved by its balancer and stay connected",
             CameraSource::Pushed => "would have to reconnect, unless `mtxfleet balancer` can move it",
         };
@@ -141,11 +143,11 @@ fn describe_preview(view: &DrainView, preview: &DrainPreview, balancers: &[Balan
     }
     if preview.readers > 0 {
         let readers = counted(preview.readers, "other RTSP reader");
-        text += &format!("  {readers} would be disconnected after the workers have moved\n");
+        text += &format!("  {readers} would be disconnected after the AI workers have moved\n");
     }
     if preview.readers_elsewhere > 0 {
         let readers = counted(preview.readers_elsewhere, "reader");
-        text += &format!("  {readers} of these cameras on distribution nodes would have to reconnect\n");
+        text += &format!("  {readers} watching these cameras through distribution nodes would have to reconnect\n");
     }
     if view.viewers > 0 {
         let (viewers, seconds) = (counted(view.viewers, "viewer"), preview.viewer_window);
@@ -235,9 +237,9 @@ fn summary(record: &DrainRecord, balancers: &[BalancerRecord]) -> String {
     let clients = clients(record, balancers);
     let balancer_phase = record.phases.iter().find(|phase| phase.phase == Phase::LoadBalancer);
     let removal = match (record.out_of_balancer_seconds, balancer_phase) {
-        (Some(seconds), _) => format!("Load balancers removed the node after {seconds:.1} s."),
+        (Some(seconds), _) => format!("Load balancers stopped sending new clients to the node after {seconds:.1} s."),
         (None, Some(phase)) if !phase.timed_out => "No load balancer polls this node.".to_owned(),
-        (None, _) => "Load balancers did not confirm that they removed the node.".to_owned(),
+        (None, _) => "Load balancers did not confirm that they stopped sending new clients to the node.".to_owned(),
     };
     let cameras: String = record.cameras.iter().map(camera_line).collect();
     format!("{} {outcome} after {seconds:.1} s. {clients}\n{removal}\n{cameras}", record.node)
@@ -255,7 +257,8 @@ fn camera_line(camera: &CameraOutcome) -> String {
                 (Some(not_sent), Some(missed)) => {
                     let (not_sent, missed) = (counted(not_sent, "frame"), counted(missed, "frame"));
                     format!(
-                        "; the camera did not send {not_sent} while disconnected, and workers missed {missed} before resuming"
+                        "; the camera did not send {not_sent} while disconnected, and AI workers missed {missed} \
+                         before resuming"
                     )
                 }
                 _ => String::new(),

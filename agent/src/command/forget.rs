@@ -40,7 +40,7 @@ impl Forget {
         print_result(self.json, &answered, if knew > 0 { done } else { String::new() })?;
         ensure!(
             failed.is_empty(),
-            "these agents may still report {name} as missing; run the command again:\n{}",
+            "run the command again, because these agents may still report {name} as missing:\n{}",
             failed.join("\n")
         );
         ensure!(

@@ -164,9 +164,9 @@ impl Import {
         if !limited.is_empty() {
             changes.extend(self.add_balancers(document)?);
             notes.push(format!(
-                "Limited to a network: {}. Behind a load balancer, nodes see the balancer's address instead of the client's. \
-                 Add each balancer to access.balancers (or pass --balancer ADDRESS), run `mtxfleet apply`, and then start the \
-                 balancer with --send-proxy.",
+                "These users may connect only from certain networks: {}. Behind a load balancer, nodes see the \
+                 balancer's address instead of the client's. Add each balancer to access.balancers (or pass --balancer \
+                 ADDRESS), run `mtxfleet apply`, and then start the balancer with --send-proxy.",
                 import::abbreviate(&limited)
             ));
         }

@@ -146,7 +146,8 @@ impl Init {
             || settings.seeds().is_empty() && settings.get("cloud").is_none() && settings.get("access").is_none();
         ensure!(
             restored.is_none() || settings.seeds().is_empty() && !open,
-            "--join and --open cannot be used with a backup, which creates a new fleet; to restore into a running fleet, use `mtxfleet restore`"
+            "--join and --open cannot be used when you create a new fleet from a backup; to restore into a running \
+             fleet, use `mtxfleet restore`"
         );
         let secrets = secrets(&mut settings, &dir, is_new_fleet)?;
         if is_new_fleet && !open && restored.is_none() {
@@ -246,7 +247,7 @@ fn render(mut config: Config, own_settings: Option<&str>) -> anyhow::Result<Stri
     {
         // MediaMTX deletes expired files as soon as it starts, and the default retention is five minutes.
         eprintln!(
-            "note: {} already contains recordings, so the node deletes no recordings until you set recording.retention",
+            "note: {} already contains recordings, so the node keeps all recordings until you set recording.retention",
             directory.display()
         );
         config.recording.defaults.retention = Some(mediamtx_config::Retention::Forever);
@@ -270,8 +271,10 @@ fn contains_recordings(directory: &Path) -> bool {
 
 /// Derives a second node's fleet, address, name and RTSP listener from the existing node in `directory`.
 fn second_node_keys(directory: &Path) -> anyhow::Result<InitKeys> {
-    let (mut settings, config) = invite::invitation(&directory.join(AGENT_TOML))
-        .context("--second-node requires an existing node on this machine; run `mtxfleet init` without it first")?;
+    let (mut settings, config) = invite::invitation(&directory.join(AGENT_TOML)).context(
+        "--second-node requires an existing node on this machine; create the first node by running `mtxfleet init` \
+         without --second-node",
+    )?;
     ensure!(
         !uses_instance_metadata(&settings),
         "--second-node is not supported on AWS, where each instance belongs to one role's group; launch another \
@@ -369,8 +372,8 @@ fn secrets(settings: &mut InitKeys, dir: &Path, is_new_fleet: bool) -> anyhow::R
         if let Some(existing) = config_dir::secret(dir, name)? {
             ensure!(
                 requested.is_none_or(|requested| lines(&existing).starts_with(&lines(&requested))),
-                "{} already exists and differs from the secret that was given; remove whichever does not \
-                 belong to this fleet",
+                "{} already exists and differs from the secret that was given; delete the file if it is from another \
+                 fleet, or else omit the secret",
                 dir.join(name).display()
             );
             // Refer to the file, so that validation reads the secret as the agent will.
@@ -428,7 +431,7 @@ fn check(settings: &InitKeys, dir: &Path, first: Option<&InitialSettings>) -> an
 /// Parses the contents of the `--from` file. `file` is only used in error messages.
 fn parse_input(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
     let (shown, hint) = if file == Path::new("-") {
-        let hint = "; run the command before the `|` separately to check whether SSH or sudo fails";
+        let hint = "; to check whether SSH or sudo fails, run only the command to the left of the `|`";
         ("standard input".to_owned(), hint)
     } else {
         (file.display().to_string(), "")

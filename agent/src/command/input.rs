@@ -32,9 +32,10 @@ pub(super) fn confirm(question: &str, yes: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(
-            Exit::Refused.with("nothing was changed, because there is no terminal to ask on; pass --yes to confirm")
-        );
+        return Err(Exit::Refused.with(
+            "nothing was changed, because this command needs confirmation and there is no terminal; pass --yes to \
+             confirm",
+        ));
     }
     match answer(&format!("{question} [y/N] "))?.unwrap_or_default().trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),

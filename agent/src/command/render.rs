@@ -142,8 +142,8 @@ impl Render {
             if rendered.file.as_ref().is_some_and(|agents| is_same_file(&file, agents)) {
                 // Only the agent knows which cameras this node pulls, so do not overwrite its file.
                 return print_text(format!(
-                    "{shown} is managed by the agent (mediamtx.file); restart the agent after you change \
-                     agent.toml\n"
+                    "{shown} is managed by the agent (mediamtx.file); to update it, change agent.toml and then restart \
+                     the agent\n"
                 ));
             }
             let unchanged = || format!("{shown} was not changed");
@@ -181,7 +181,9 @@ impl Mediamtx {
         let config = Config::load(&self.config)?;
         if let Err(error) = super::tokens::write_certificate(&config) {
             let file = config.mediamtx.rendered.fleet_pem.display();
-            eprintln!("note: cannot write {file}, which MediaMTX needs; the agent will write it on startup: {error}");
+            eprintln!(
+                "note: cannot write {file} ({error}). MediaMTX needs this file, and the agent will write it on startup"
+            );
         }
         Ok((self.render(config.clone())?, config))
     }

@@ -86,7 +86,7 @@ fn differences(old: &toml::Table, new: &toml::Table) -> Vec<Change> {
         let (verb, details) = match (old.get(entry), new.get(entry)) {
             (old, new) if old == new => return None,
             (Some(_), Some(_)) if entry.1.ends_with("token") => {
-                ("change", "the current and the saved token are both valid")
+                ("change", "both the current token and the token from the backup are valid")
             }
             (Some(_), Some(_)) => ("change", ""),
             (None, _) => ("add", ""),
@@ -124,8 +124,8 @@ fn entries(settings: &toml::Table) -> BTreeMap<(&'static str, String), Vec<&Valu
 fn notes(backup: &Backup, current: &SettingsView) -> String {
     let mut notes = String::new();
     if backup.node.is_some() {
-        notes += "The backup also has the cluster key and other keys of agent.toml, which this command leaves as they are. \
-                  `mtxfleet init --from FILE` sets up a new first node with them.\n";
+        notes += "The backup also has the cluster key and other settings from agent.toml, which this command does not \
+                  restore. To set up the first node of a new fleet with them, run `mtxfleet init --from FILE`.\n";
     }
     if !current.own.is_empty() {
         notes += &format!("This node's agent.toml overrides these settings: {}.\n", current.own.join(", "));

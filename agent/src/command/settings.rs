@@ -129,7 +129,8 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
 fn note_kept_access(current: &str, new: &str) {
     if closed::keep_closed(current, new.to_owned()) != new {
         eprintln!(
-            "note: the new settings have no [access] section, so the current one is kept; to open the fleet, set access.open = true"
+            "note: the new settings have no [access] section, so the current one is kept; to allow clients without \
+             credentials, set access.open = true"
         );
     }
 }
@@ -163,8 +164,8 @@ async fn report_rollout(api: &Api, version: &SettingsId, began: Instant) -> anyh
             if ended.count > 0 { print_text(format!("{ended}\n")) } else { Ok(()) }
         }
         None => Err(Exit::Refused.with(format!(
-            "a concurrent change took precedence; run `mtxfleet settings restore {version}` to apply yours \
-             instead"
+            "a concurrent change to the fleet settings took precedence over yours; run \
+             `mtxfleet settings restore {version}` to apply yours instead"
         ))),
     }
 }

@@ -73,8 +73,8 @@ async fn older_nodes_warning(api: &Api, old: &str, new: &str) -> Option<String> 
         answers.iter().filter(|(_, answer)| matches!(answer, Ok(false))).map(|(node, _)| node.as_str()).collect();
     (!older.is_empty()).then(|| {
         format!(
-            "upgrade mtxfleet on {}. The older release there ignores the retention in [recording], and permissions that \
-             are regular expressions.",
+            "upgrade mtxfleet on {}. The older release there ignores the retention in [recording]. It also ignores \
+             permissions that are regular expressions.",
             older.join(", ")
         )
     })

@@ -90,7 +90,7 @@ async fn add(
 ) -> anyhow::Result<()> {
     ensure!(
         permissions.iter().any(|streams| !streams.is_empty()),
-        "user {name} needs at least one permission; pass for example --publish '{name}/*' or --watch '*'"
+        "user {name} needs at least one permission; pass an option such as `--publish '{name}/*'` or `--watch '*'`"
     );
     let api = Api::new(access)?;
     let secret = given.clone().map_or_else(new_password, Ok)?;

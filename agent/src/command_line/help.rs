@@ -62,9 +62,12 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Refresh the status every second", "status --watch"),
     ("Check another machine's fleet from a monitoring script", "status --check --agent http://10.0.0.5:8780"),
     ("List all streams as JSON", "streams --json"),
-    ("See whether any worker has lost frames", "workers"),
+    ("See whether any AI worker has lost frames", "workers"),
     ("Follow autoscaling decisions as they are made", "decisions --role distribution --follow"),
-    ("Pull a camera, with a prompt for its password", "camera add gate rtsp://admin@10.1.1.20/stream1"),
+    (
+        "Add a camera for the fleet to pull, and prompt for its password",
+        "camera add gate rtsp://admin@10.1.1.20/stream1",
+    ),
     ("List the cameras", "camera list"),
     ("Stop pulling a camera", "camera remove gate"),
     ("Add a viewer who may watch every stream", "user add anna --watch '*'"),
@@ -77,7 +80,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Apply changes to a node's agent.toml", "reload dist-1"),
     ("Run the agent in the foreground", "agent --config /etc/mtxfleet/agent.toml"),
     (
-        "Run a load balancer for the fleet of the given agent",
+        "Run a load balancer that discovers the nodes through one agent",
         "balancer --agents http://10.0.0.5:8780 --ingestion-bind 0.0.0.0:8554",
     ),
     (

@@ -80,7 +80,7 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
         from_env(section, "id", "MTXFLEET_NODE_ID", parsed::<NodeId>).or_else(|| default_node_id(section, machine))
     };
     let role = section
-        .key("role", "Cameras publish to ingestion nodes. Viewers and workers read from distribution nodes.")
+        .key("role", "Cameras publish to ingestion nodes. Viewers and AI workers read from distribution nodes.")
         .required_choice(&[("distribution", Role::Distribution), ("ingestion", Role::Ingestion)]);
     let zone = section
         .key(
@@ -93,7 +93,9 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
     let state_dir = state_dir(section);
     let advertise = section.key(
         "advertise",
-        "IP address or host name at which other nodes, workers and load balancers reach this node. A host name must not resolve to a loopback address on this machine. On Debian, the machine's own name does so by default. If this key is absent, the environment variable `MTXFLEET_ADVERTISE` is used.",
+        "IP address or host name at which other nodes, AI workers and load balancers reach this node. A host name must \
+         not resolve to a loopback address on this machine. On Debian, the machine's own name resolves to a loopback \
+         address by default. If this key is absent, the environment variable `MTXFLEET_ADVERTISE` is used.",
     );
     let default = from_env(section, "advertise", "MTXFLEET_ADVERTISE", host);
     let advertise = match default.or_else(|| Some(machine?.address.clone())) {
@@ -151,15 +153,14 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let key = section
         .key(
             "key",
-            "Shared secret that encrypts gossip. The fleet's internal credentials and certificates are \
-             derived from it. Either this or `key_file` is required. Generate one with `openssl rand -hex \
-             32`.",
+            "Shared secret that encrypts gossip. The fleet's internal credentials and certificates are derived from \
+             it. Either this key or `key_file` is required. Generate the secret with `openssl rand -hex 32`.",
         )
         .secret("key_file", "8f3a...", ClusterKey::from_hex);
     if !section.has("key") && !section.has("key_file") {
         section.absent_key(
             "key",
-            "is missing; set it to the 64 hexadecimal digits from openssl rand -hex 32, or set key_file",
+            "is missing; set it to the 64 hexadecimal digits that `openssl rand -hex 32` prints, or set key_file",
         );
     }
     let next_key = section
@@ -191,7 +192,8 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let starts_strict = section
         .key(
             "strict_by_default",
-            "The value that `cluster.strict` has if it is not set. `mtxfleet init` sets this key for a new fleet unless you pass `--open`.",
+            "Default value of `cluster.strict`. `mtxfleet init` sets this key for a new fleet unless you pass \
+             `--open`.",
         )
         .flag(false);
     let strict = section

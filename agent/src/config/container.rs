@@ -26,8 +26,9 @@ pub(super) fn container(node: &Section<'_>, namespace: Option<&str>) -> Containe
     let supervisor = node
         .key(
             "supervisor",
-            "What runs the agent and MediaMTX: `systemd`, `compose` or `kubernetes`. `mtxfleet status` suggests commands for that system. \
-             With `compose` and `kubernetes`, CPU and memory usage are relative to the containers' limits.",
+            "The system that runs the agent and MediaMTX: `systemd`, `compose` or `kubernetes`. `mtxfleet status` \
+             suggests commands for that system. With `compose` and `kubernetes`, CPU and memory usage are relative to \
+             the containers' limits.",
         )
         .otherwise("the environment variable `MTXFLEET_SUPERVISOR`, or else `systemd`")
         .optional("compose", parse)
@@ -66,9 +67,10 @@ pub(super) fn declared_file(section: &Section<'_>) -> Option<PathBuf> {
     section
         .key(
             "file",
-            "TOML file with fleet settings, read again when it changes. Give every node the same file. Its users, cameras \
-             and keys override those set with the command line. It requires authentication unless it sets `access.open`. \
-             Users may have a plain `password`, and users and cameras may have a `password_file`.",
+            "TOML file with fleet settings, read again when it changes. Give every node the same file. Its users, \
+             cameras and keys override those set with the command line. With this file, clients must authenticate \
+             unless the file sets `access.open`. Users may have a plain `password`, and users and cameras may have a \
+             `password_file`.",
         )
         .optional("/etc/mtxfleet/declared.toml", parse)
 }

@@ -18,7 +18,7 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
     );
     let settings = DrainSettings {
         notice: section
-            .key("notice", "How long phase 1 of a drain waits for workers to acknowledge the drain notice.")
+            .key("notice", "How long phase 1 of a drain waits for AI workers to acknowledge the drain notice.")
             .duration("3s", "0s"..="10m"),
         balancer_deadline: section
             .key("balancer_deadline", "How long phase 2 of a drain waits for load balancers to stop sending new clients to the node.")
@@ -26,18 +26,20 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
         worker_deadline: section
             .key(
                 "worker_deadline",
-                "How long phase 3 of a drain waits for workers to move. Remaining workers are then disconnected.",
+                "How long phase 3 of a drain waits for AI workers to move to another node. Remaining workers are then \
+                 disconnected.",
             )
             .duration("30s", "1s"..="1d"),
         warm_timeout: section
             .key(
                 "warmup_timeout",
-                "How long to wait for another node to open a worker's stream before the worker is asked to move \
-             anyway.",
+                "How long a drain waits for another node to open an AI worker's stream. After this time, the worker is \
+                 asked to move anyway.",
             )
             .duration("5s", "0s"..="10m"),
         batch: section
-            .key("batch", "A drain moves workers in batches. One batch may use this fraction of the other nodes' spare bandwidth.")
+            .key("batch", "A drain moves AI workers in batches. One batch may use this fraction of the other nodes' \
+                           spare bandwidth.")
             .number(0.5, 0.01..=1.0),
         viewer_window: section
             .key(
@@ -62,7 +64,7 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
             .key(
                 "cleanup_deadline",
                 "How long phase 5 of a drain waits for the last connection to close. Up to 3 s of this time is spent \
-                 collecting the workers' loss reports.",
+                 collecting the AI workers' reports of lost frames.",
             )
             .duration("10s", "0s"..="1h"),
         camera_deadline: section
@@ -76,7 +78,8 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
         recording_grace: section
             .key(
                 "recording_grace",
-                "How long the drain of an ingestion node waits at its end, so that workers that lost their connection can fetch missed frames from the node's recordings.",
+                "How long the drain of an ingestion node waits before it completes. During this time, AI workers that \
+                 lost their connection can fetch missed frames from the node's recordings.",
             )
             .duration("30s", "0s"..="1d"),
         ..DrainSettings::default()

@@ -25,7 +25,10 @@ impl Config {
         });
         let mut found: Vec<String> = mixed
             .map(|(key, listen, advertised)| {
-                format!("{key} is {listen}, but the node advertises {advertised}; set it to \"[::]:{}\"", listen.port())
+                format!(
+                    "{key} is {listen}, but the node advertises {advertised}; change the listen address to \"[::]:{}\"",
+                    listen.port()
+                )
             })
             .collect();
         let seeds = self.gossip.seeds.iter().filter_map(|seed| host(seed));

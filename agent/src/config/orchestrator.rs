@@ -56,7 +56,7 @@ pub(super) fn orchestrator(section: &Section<'_>, has_cloud: bool, has_registry:
         .flag(false);
     if enabled && !has_registry && section.are_valid(&["enabled"]) {
         let because = if section.has("enabled") { "the" } else { "[cloud] enables autoscaling by default, and its" };
-        let problem = "orchestrator is elected through Redis; set registry.url, or orchestrator.enabled = false";
+        let problem = "orchestrator is elected through Redis; set registry.url, or set orchestrator.enabled = false";
         section.refuse("enabled", format!("{because} {problem}"));
     }
     OrchestratorSection { enabled, dry_run }

@@ -163,7 +163,7 @@ fn reject_password_files(cameras: &Spanned<DeValue<'_>>, reader: &Reader<'_>) {
     let cameras = cameras.get_ref().as_array().into_iter().flat_map(|cameras| cameras.iter());
     for (key, value) in cameras.filter_map(|camera| camera.get_ref().as_table()).flatten() {
         if key.get_ref() == "password_file" {
-            let problem = "the fleet settings cannot refer to files; use password instead";
+            let problem = "the fleet settings cannot refer to files; use the `password` key instead";
             reader.refuse(value.span(), "camera.password_file".to_owned(), problem);
         }
     }

@@ -92,10 +92,12 @@ events = [\"drain.over\"]
         "agent.toml:17: drain.batch: 2 is not valid; expected a number from 0.01 to 1, without quotes",
         "agent.toml:18: drain.viewer_window: drain.viewer_disconnect_period must not be longer than drain.viewer_window, because it is the final part of that window",
         "agent.toml:20: webhook.url: is missing; set it, for example url = \"https://hooks.example/mtxfleet\"",
-        "agent.toml:21: webhook.secret: must be whsec_ followed by 24 to 64 bytes in base64; generate one with: echo whsec_$(openssl rand -base64 32)",
+        "agent.toml:21: webhook.secret: must be whsec_ followed by 24 to 64 bytes in base64; generate one with \
+         `echo whsec_$(openssl rand -base64 32)`",
         "agent.toml:22: webhook.events: \"drain.over\" is not an event type; choose from node.joined, node.state, node.suspected, node.health, node.replaced, drain.notice, drain.phase, drain.move, drain.cancelled, drain.ended, camera.taken, camera.handed_over, camera.unreachable, camera.reachable, inventory.taken, inventory.refused, problem.found, problem.solved",
         "agent.toml: cluster.name: is missing; set it, for example name = \"prod\"",
-        "agent.toml: cluster.key: is missing; set it to the 64 hexadecimal digits from openssl rand -hex 32, or set key_file",
+        "agent.toml: cluster.key: is missing; set it to the 64 hexadecimal digits that `openssl rand -hex 32` prints, \
+         or set key_file",
     ];
     let messages = errors(text);
     for (messages, expected) in messages.iter().zip(expected) {
@@ -388,7 +390,8 @@ fn policy_errors_say_how_to_fix_them() {
         ),
         (
             "[distribution]\nmin = 1\n",
-            "distribution.min: 1 is below cluster.min_distribution (2), the number of nodes that must stay in service; raise it",
+            "distribution.min: 1 is below cluster.min_distribution (2), the number of nodes that must stay in service; \
+             raise min to at least that number",
         ),
         (
             "[distribution]\nreaders_per_node = 0\n",

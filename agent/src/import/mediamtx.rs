@@ -102,8 +102,8 @@ fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
     }
     if !keys.is_empty() {
         skipped.push(format!(
-            "Protocols other than RTSP are not enabled. If clients use them, add to [mediamtx] in agent.toml: {}. HLS and WebRTC are \
-             served by distribution nodes.",
+            "Protocols other than RTSP are not enabled. If clients use them, add these settings to [mediamtx] in \
+             agent.toml: {}. HLS and WebRTC are served by distribution nodes.",
             keys.join(", ")
         ));
     }
@@ -135,6 +135,7 @@ fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
     let hooks: Vec<&str> = ["runOnConnect", "runOnDisconnect"].into_iter().filter(|key| is_on(key)).collect();
     let examples = hooks.into_iter().chain(["logging", "timeouts"]).collect::<Vec<_>>().join(", ");
     skipped.push(format!(
-        "Other server settings ({examples}) are not imported. Put those that you need in the file that mediamtx.overrides names."
+        "Other server settings ({examples}) are not imported. If you need them, put them in the file set in \
+         mediamtx.overrides."
     ));
 }

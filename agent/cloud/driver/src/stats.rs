@@ -12,15 +12,15 @@ use mtxfleet_sys::metrics::{Collector, Sample};
 metrics! {
     METRICS;
     counter CALLS = "mtxfleet_cloud_calls_total",
-        "Calls to the cloud. The outcome `too_late` means that the call was skipped because the lease might \
-         have expired first. Labels: `call`: `describe`, `set_desired`, `end`; `outcome`: `done`, \
-         `refused`, `throttled`, `incomplete`, `failed`, `timed_out`, `too_late`.";
+        "Calls to the cloud. The outcome `too_late` means that the call was skipped because the lease might have \
+         expired first. Labels: `call` (`describe`, `set_desired`, `end`), `outcome` (`done`, `refused`, `throttled`, \
+         `incomplete`, `failed`, `timed_out`, `too_late`).";
     gauge DESIRED = "mtxfleet_cloud_desired", "Desired size of the group at the last listing. Labels: `role`.";
     gauge INSTANCES = "mtxfleet_cloud_instances",
-        "Instances in the group at the last listing. Labels: `role`; `state`: `launching`, `in_service`, `ending`.";
+        "Instances in the group at the last listing. Labels: `role`, `state` (`launching`, `in_service`, `ending`).";
     gauge LAUNCH = "mtxfleet_launch_seconds",
-        "Time from the start of the last observed launch until the agent joined, the node was in service, \
-         and it had its first reader. Labels: `phase`: `joined`, `serving`, `first_reader`.";
+        "Time from the start of the last observed launch until the agent joined, the node was in service, and it had \
+         its first reader. Labels: `phase` (`joined`, `serving`, `first_reader`).";
 }
 /// Cloud statistics since the agent started. Only an orchestrator lists its group, so other nodes have no group sizes.
 #[derive(Debug, Default)]

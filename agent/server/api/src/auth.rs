@@ -382,7 +382,7 @@ fn playback_request(credential: Option<(&str, &str)>, from: Option<IpAddr>, stre
 metrics! {
     METRICS;
     counter LOGINS = "mtxfleet_http_auth_requests_total",
-        "Requests to this agent that required credentials, by endpoint group, kind of client and result. \
-         Labels: `scope`: `orders`, `reports`, `recordings`, `settings`; `as`: `operator`, `worker`, \
-         `agent`, `user`, `unknown`, `none`; `answer`: `allowed`, `refused`.";
+        "Requests to this agent that required credentials, by endpoint group, kind of client and result. Labels: \
+         `scope` (`orders`, `reports`, `recordings`, `settings`), `as` (`operator`, `worker`, `agent`, `user`, \
+         `unknown`, `none`), `answer` (`allowed`, `refused`).";
 }

@@ -10,12 +10,11 @@ use super::metrics::{Sample, family, label};
 metrics! {
     METRICS;
     counter DRAINS = "mtxfleet_drains_total",
-        "Drains of this node that have ended since the agent started. Labels: `outcome`: `completed`, \
-         `cancelled`.";
+        "Drains of this node that have ended since the agent started. Labels: `outcome` (`completed`, `cancelled`).";
     counter CONNECTIONS = "mtxfleet_drain_connections_total",
-        "Connections that ended during a drain. A `reader` is an RTSP client that does not use the worker \
-         library. A worker counts as `left` if its connection ended together with that of a publishing \
-         camera. Labels: `of`: `worker`, `reader`, `viewer`; `how`: `moved`, `left`, `cut`.";
+        "Connections that ended during a drain. A `reader` is an RTSP client that does not use the worker library. A \
+         worker counts as `left` if its connection ended together with that of a publishing camera. Labels: `of` \
+         (`worker`, `reader`, `viewer`), `how` (`moved`, `left`, `cut`).";
     counter LOST = "mtxfleet_drain_lost_packets_total",
         "RTP packets that workers reported as lost during drains of this node.";
     counter MISSED = "mtxfleet_drain_missed_frames_total",

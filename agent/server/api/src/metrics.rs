@@ -93,14 +93,16 @@ metrics! {
     gauge NODE = "mtxfleet_node_info", "Always 1. Labels: `node`, `cluster`, `role`, `zone`.";
     gauge STARTED = "mtxfleet_start_time_seconds", "Start time of the agent, as a Unix timestamp.";
     gauge STATE = "mtxfleet_node_state",
-        "1 for the current state of this node. Labels: `state`: `active`, `draining`, `offline`.";
+        "1 for the current state of this node. Labels: `state` (`active`, `draining`, `offline`).";
     gauge READY = "mtxfleet_node_ready", "1 if this node accepts new sessions (`/readyz`).";
     gauge PHASE = "mtxfleet_drain_phase", "Phase of the current drain, from 1 to 5, or 0 if the node is not draining.";
     gauge PHASE_AGE = "mtxfleet_drain_phase_seconds", "Time spent in the current drain phase.";
     gauge CAMERAS = "mtxfleet_cameras",
-        "Ready streams that this node owns, plus unresponsive cameras that it pulls.";
+        "Number of cameras on this node, counting its ready streams and the pulled cameras that are not responding.";
     gauge WORKERS = "mtxfleet_workers", "Distinct AI workers reading from this node. Load balancers are not included.";
-    gauge VIEWERS = "mtxfleet_viewers", "Viewer connections to this node. A load balancer has one for each stream that it shares.";
+    gauge VIEWERS = "mtxfleet_viewers",
+        "Number of viewer connections to this node. A load balancer counts once for each stream that it shares among \
+         its viewers.";
     gauge INBOUND = "mtxfleet_inbound_bytes_per_second",
         "Traffic received by MediaMTX, excluding cameras that another node has taken over.";
     gauge OUTBOUND = "mtxfleet_outbound_bytes_per_second", "Traffic sent by MediaMTX.";
@@ -113,35 +115,36 @@ metrics! {
     gauge SAMPLE_AGE = "mtxfleet_sample_age_seconds",
         "Age of the latest MediaMTX and machine metrics. They are ignored once older than 10 s.";
     gauge HEALTH_FAULT = "mtxfleet_node_health_check_failing",
-        "1 for each health check that is failing on this node. Labels: `check`: `server`, `api`, `rtsp`, \
-         `streams`, `disk`.";
-    gauge RESTARTS = "mtxfleet_mediamtx_restarts", "Restarts of MediaMTX by the agent since the node became unhealthy.";
+        "1 for each health check that is failing on this node. Labels: `check` (`server`, `api`, `rtsp`, `streams`, \
+         `disk`).";
+    gauge RESTARTS = "mtxfleet_mediamtx_restarts",
+        "Number of times that the agent has restarted MediaMTX since the node became unhealthy.";
     gauge NEEDS_REPLACEMENT = "mtxfleet_node_needs_replacement", "1 if this node has asked to be replaced.";
-    gauge UNREACHABLE = "mtxfleet_peers_unreachable", "Live nodes whose RTSP port this node cannot reach.";
+    gauge UNREACHABLE = "mtxfleet_peers_unreachable", "Number of live nodes whose RTSP port this node cannot reach.";
     gauge AVAILABILITY = "mtxfleet_availability_ratio",
-        "Fraction of the observed time in which this node or a cluster was available. Labels: `of`: `node`, \
-         `cluster`; `name`; `window`: `day`, `week`, `month`.";
+        "Fraction of the observed time in which this node or a cluster was available. Labels: `of` (`node`, \
+         `cluster`), `name`, `window` (`day`, `week`, `month`).";
     gauge PROBLEMS = "mtxfleet_problems",
-        "Number of nodes, streams or other subjects affected by each problem, across the fleet as this \
-         agent sees it. Labels: `problem`: a heading in the runbook; `severity`: `note`, `warning`, \
-         `critical`.";
+        "Number of nodes, streams or other subjects affected by each problem, across the fleet as this agent sees it. \
+         Labels: `problem` (a heading in the runbook), `severity` (`note`, `warning`, `critical`).";
     gauge REGISTRY = "mtxfleet_registry_reachable",
         "1 if Redis is reachable and accepts writes. Absent if Redis is not configured.";
     gauge MEMBERS = "mtxfleet_members",
-        "Known nodes, including this one. Labels: `role`, `liveness`: `alive`, `suspect`, `dead`.";
-    gauge MEMBER_STATES = "mtxfleet_member_states", "Nodes that are not dead, by state. Labels: `role`, `state`.";
+        "Known nodes, including this one. Labels: `role`, `liveness` (`alive`, `suspect`, `dead`).";
+    gauge MEMBER_STATES = "mtxfleet_member_states",
+        "Number of nodes in each state, excluding dead nodes. Labels: `role`, `state`.";
     gauge REPORT_AGE = "mtxfleet_member_report_age_seconds",
         "Age of each live node's report, by this node's clock. A value below -1 or above 5 indicates clock \
          skew. Labels: `node`.";
-    gauge STREAMS = "mtxfleet_streams", "Streams on this node. Labels: `owned`: `true`, `false`.";
+    gauge STREAMS = "mtxfleet_streams", "Streams on this node. Labels: `owned` (`true`, `false`).";
     gauge LISTED = "mtxfleet_inventory_cameras", "Cameras in the inventory that is in effect on this node.";
     gauge INVENTORY_OK = "mtxfleet_inventory_ok",
-        "1 if the latest inventory is in effect, or 0 if it cannot be read or has invalid entries.";
+        "1 if the latest camera inventory is in effect, or 0 if it cannot be read or has invalid entries.";
     gauge INVENTORIES = "mtxfleet_inventories",
-        "Distinct inventories in effect on live nodes. More than 1 indicates a misconfiguration.";
+        "Number of different camera inventories in effect on live nodes. More than 1 indicates a misconfiguration.";
     gauge PULLED = "mtxfleet_cameras_pulled",
-        "Cameras assigned to this node for pulling. Labels: `state`: `sound` (healthy), `unreachable`, \
-         `in_the_way` (path name conflict), `refused`.";
+        "Cameras assigned to this node for pulling. Labels: `state` (`sound` if healthy, `unreachable`, `in_the_way` \
+         for a path name conflict, `refused`).";
     gauge FLOWING = "mtxfleet_streams_flowing", "Streams on this node that are receiving data.";
     gauge PROTECTED = "mtxfleet_node_protected", "1 if this node is protected from being drained by autoscaling.";
     gauge ACTING = "mtxfleet_orchestrator_acting",
@@ -150,21 +153,25 @@ metrics! {
         "1 if the role's orchestrator records its decisions without executing them. Labels: `role`.";
     gauge PAUSED = "mtxfleet_orchestrator_paused", "1 while autoscaling is paused for the role. Labels: `role`.";
     gauge EPOCH = "mtxfleet_orchestrator_epoch", "Election term of the role's orchestrator. Labels: `role`.";
-    gauge PLAN_EPOCH = "mtxfleet_plan_epoch", "Election term in which the current plan was made. Labels: `role`.";
+    gauge PLAN_EPOCH = "mtxfleet_plan_epoch",
+        "Orchestrator election term in which the current autoscaling plan was made. Labels: `role`.";
     gauge PLAN_SIZE = "mtxfleet_plan_nodes",
-        "Nodes that should be serving or launching according to the current plan. Labels: `role`.";
-    gauge PLAN_DRAINS = "mtxfleet_plan_drains", "Nodes that the current plan drains. Labels: `role`.";
+        "Number of nodes that should be serving or launching according to the current autoscaling plan. Labels: \
+         `role`.";
+    gauge PLAN_DRAINS = "mtxfleet_plan_drains",
+        "Number of nodes that the current autoscaling plan drains. Labels: `role`.";
     gauge WANTED = "mtxfleet_wanted_nodes",
-        "Nodes required by the load at the last decision, within the configured range. If this stays above \
-         `mtxfleet_counted_nodes{condition=\"serving\"}`, new nodes are failing to start. Labels: `role`.";
+        "Number of nodes that the load required at the last autoscaling decision, limited to the configured range. If \
+         this stays above `mtxfleet_counted_nodes{condition=\"serving\"}`, new nodes are failing to start. Labels: \
+         `role`.";
     gauge COUNTED = "mtxfleet_counted_nodes",
-        "Nodes by condition at the last scaling decision. Labels: `role`, `condition`: `serving`, \
-         `launching`, `draining`, `unhealthy`.";
+        "Number of nodes in each condition at the last autoscaling decision. Labels: `role`, `condition` (`serving`, \
+         `launching`, `draining`, `unhealthy`).";
     counter DISCARDED = "mtxfleet_discarded_packets_total",
         "Packets that MediaMTX discarded because a reader was too slow.";
     counter DECISIONS = "mtxfleet_decisions_total",
-        "Scaling decisions made by this agent, about two per second while it is the orchestrator. Labels: \
-         `rule`, `outcome`: `nothing`, `grow`, `shrink`.";
+        "Number of autoscaling decisions that this agent has made. It makes about two per second while it is the \
+         orchestrator. Labels: `rule`, `outcome` (`nothing`, `grow`, `shrink`).";
 }
 
 /// Returns all metrics that this crate defines, for the generated reference.

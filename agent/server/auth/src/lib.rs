@@ -353,9 +353,9 @@ impl Authenticator {
 metrics! {
     METRICS;
     counter ANSWERS = "mtxfleet_auth_requests_total",
-        "Authentication requests that this agent decided. Some rejections are normal: RTSP clients first \
-         try without credentials, and so does a balancer that opens streams for HLS viewers every 30 s \
-         during a drain. Labels: `answer`: `allowed`, `refused`.";
+        "Authentication requests that this agent decided. Some rejections are normal: RTSP clients first try without \
+         credentials, and so does a balancer that opens streams for HLS viewers every 30 s during a drain. Labels: \
+         `answer` (`allowed`, `refused`).";
     counter UNANSWERED = "mtxfleet_auth_server_failures_total", "Requests rejected because the authentication server (`access.http`) did not respond.";
 }
 

@@ -42,8 +42,8 @@ pub fn compose(config: &Config) -> anyhow::Result<Composed> {
     let is_unknown = config.access.is_some() && config.mediamtx.credentials.as_ref().is_some_and(is_own);
     let mut warnings: Vec<String> = Vec::new();
     warnings.extend(is_unknown.then(|| {
-        "the generated mediamtx.yml does not include mediamtx.user, so MediaMTX will reject the agent; \
-         remove mediamtx.user and mediamtx.password"
+        "MediaMTX will reject the agent, because the user in mediamtx.user is not in the generated mediamtx.yml; \
+         remove mediamtx.user and mediamtx.password from agent.toml"
             .to_owned()
     }));
     let mut own = Document::default();
@@ -56,8 +56,8 @@ pub fn compose(config: &Config) -> anyhow::Result<Composed> {
             && local != fleet
         {
             warnings.push(format!(
-                "{shown}: recordDeleteAfter keeps recordings for {local} on this node, although recording.retention \
-                 is {fleet}; remove it from that file"
+                "{shown}: recordDeleteAfter keeps recordings for {local} on this node, although recording.retention is \
+                 {fleet}; remove recordDeleteAfter from that file"
             ));
         }
     }
@@ -77,16 +77,16 @@ impl Composed {
         if !is_set && let Some(retention) = self.document.keep_retention_of(old) {
             self.document.add_recording_overrides(policy);
             self.warnings.push(format!(
-                "the retention of {retention} is no longer set anywhere, but stays in effect so that no recordings \
-                 are deleted; set recording.retention with `mtxfleet settings edit`"
+                "no retention is configured any more, so this node keeps the previous retention of {retention} to \
+                 avoid deleting recordings; set recording.retention with `mtxfleet settings edit`"
             ));
         }
         let overrides = old.long_term_overrides();
         if *policy == RecordingPolicy::default() && !overrides.cameras.is_empty() {
             self.document.add_recording_overrides(&overrides);
             self.warnings.push(format!(
-                "the retention of {} is no longer set, but stays in effect so that no recordings are \
-                 deleted; restore [[recording.camera]], or set recording.retention",
+                "the retention setting of {} was removed, so this node keeps the previous value to avoid deleting \
+                 recordings; restore [[recording.camera]], or set recording.retention",
                 mtxfleet_wire::counted(overrides.cameras.len(), "camera")
             ));
         }

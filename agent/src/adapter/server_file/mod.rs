@@ -138,7 +138,8 @@ impl ServerFileWriter {
             Ok(SyncOutcome::Unchanged | SyncOutcome::AwaitingCameras | SyncOutcome::Written) => (None, Vec::new()),
             Ok(SyncOutcome::Deferred(disruptive)) => {
                 let why = format!(
-                    "some MediaMTX settings are not applied yet, because changing them would disconnect clients; run `mtxfleet apply` to drain the node and apply them: {}",
+                    "some MediaMTX settings are not applied yet, because changing them would disconnect clients; run \
+                     `mtxfleet apply` to drain the node and apply these settings: {}",
                     join_truncated(&disruptive, ", ")
                 );
                 (Some(why), disruptive)
@@ -319,7 +320,8 @@ impl ServerFileWriter {
         } else {
             let kept = self.mediamtx.kept(&commands.keep).await;
             cameras.extend(kept.context(
-                "cannot update mediamtx.yml without disconnecting cameras that are no longer configured, because their settings cannot be read",
+                "cannot update mediamtx.yml, because the agent cannot read from MediaMTX the settings of cameras that \
+                 must stay connected",
             )?);
         }
         Ok(Some(cameras))
@@ -370,7 +372,7 @@ fn with_cameras(document: &Document, cameras: &[(String, String)]) -> anyhow::Re
 async fn read_existing(file: &Path) -> anyhow::Result<Option<Document>> {
     match tokio::fs::read_to_string(file).await {
         Ok(text) => Document::parse(&text).map(Some).map_err(|why| {
-            let advice = "move it elsewhere and put your own settings in mediamtx.overrides";
+            let advice = "move it elsewhere, and put your own settings in the file set in mediamtx.overrides";
             anyhow::anyhow!("cannot parse the existing file ({why}); {advice}")
         }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),

@@ -77,8 +77,11 @@ pub fn finder(
         let peer_has_them =
             super::others(&now).any(|peer| peer.settings.as_ref().is_some_and(|report| report.version.is_some()));
         let is_missing = (had_settings || is_waiting) && history.borrow().newest().is_none() && !peer_has_them;
-        let why =
-            if had_settings { "lost from node.state_dir" } else { "a new fleet gets them from `mtxfleet user add`" };
+        let why = if had_settings {
+            "lost from node.state_dir"
+        } else {
+            "if this is a new fleet, run `mtxfleet user add` to create its settings"
+        };
         Vec::from_iter(is_missing.then(|| kinds::SETTINGS_MISSING.found(&now.fleet.seen_by, why)))
     })
 }

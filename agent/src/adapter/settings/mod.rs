@@ -129,7 +129,8 @@ impl SettingsReplicator {
                                 fruitless.insert(fetched.from, (fetched.known, before));
                             }
                         }
-                        Err(error) => tracing::warn!(node = %fetched.from, "cannot fetch the fleet settings from this node: {error:#}"),
+                        Err(error) => tracing::warn!(node = %fetched.from, "cannot fetch the fleet settings from \
+                                        another node: {error:#}"),
                     }
                 }
                 Some(versions) = self.restored.recv() => self.restore(versions).await,
@@ -313,7 +314,8 @@ impl SettingsReplicator {
             let marker = self.initial_file.with_file_name(disk::CLOSED_MARKER);
             if let Err(error) = tokio::fs::write(&marker, "").await {
                 let file = marker.display();
-                tracing::warn!(%file, %error, "cannot save the fact that the fleet requires authentication; set cluster.require_auth_at_start = true");
+                tracing::warn!(%file, %error, "cannot write the file that makes this node require authentication after \
+                                a restart; set cluster.require_auth_at_start = true in agent.toml");
             }
         }
         if let Some(newest) = self.saved.history.newest() {
@@ -406,8 +408,9 @@ fn others_are_closed(now: &Snapshot) -> bool {
 
 fn warn_of_staying_closed() {
     tracing::warn!(
-        "this node rejects all clients: the other nodes require authentication, but the fleet settings have no [access] section; run \
-         `mtxfleet settings adopt` on a node that has the users, or copy its [access] section into this node's agent.toml"
+        "this node rejects all clients, because the other nodes require authentication and the fleet settings have no \
+         [access] section. Run `mtxfleet settings adopt` on a node that has the users, or copy that node's [access] \
+         section into this node's agent.toml"
     );
 }
 /// Returns a random number, which distinguishes versions that two nodes create simultaneously.

@@ -83,7 +83,8 @@ impl Backup {
         let Versioned { version, .. } = serde_json::from_str::<Versioned<Unknown>>(text).context(DAMAGED)?;
         ensure!(
             version <= VERSION,
-            "the backup has format version {version}, and this release reads up to {VERSION}; upgrade mtxfleet"
+            "the backup has format version {version}, but this release only reads versions up to {VERSION}; upgrade \
+             mtxfleet"
         );
         let backup = serde_json::from_str::<Versioned<Self>>(text).context(DAMAGED)?.contents;
         // The parser's message is dropped, because it quotes the line, which may hold a password.

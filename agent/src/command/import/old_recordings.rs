@@ -46,13 +46,13 @@ impl OldRecordings {
             ensure!(import.recordings.is_none() || directory.is_dir(), "--recordings: {shown} is not a directory");
             if !directory.is_dir() {
                 source.skipped.push(format!(
-                    "Old recordings are not linked, because {shown} does not exist here. Run this command on the machine that has them, with \
-                     --recordings DIRECTORY if they are elsewhere."
+                    "Old recordings are not linked into the fleet, because {shown} does not exist here. Run this \
+                     command on the machine that has them, with --recordings DIRECTORY if they are elsewhere."
                 ));
             } else if recording_dir.is_none() {
                 source.notes.push(format!(
-                    "To keep the recordings in {shown} playable, run this command with an ingestion node running on this \
-                     machine. Pass --config if its file is not /etc/mtxfleet/agent.toml."
+                    "To keep the recordings in {shown} playable, start an ingestion node on this machine and run this \
+                     command again. Pass --config if the node's configuration file is not /etc/mtxfleet/agent.toml."
                 ));
             } else if directory.canonicalize().ok() != found.recording_dir.canonicalize().ok() {
                 found.segments.extend(recordings::find(
@@ -100,8 +100,8 @@ impl OldRecordings {
         Ok(match are_hard_links {
             _ if self.segments.is_empty() => String::new(),
             true => format!(
-                "Linked {count}. The originals in {old} are unchanged and never expire. Delete them when you no longer need to go \
-                 back; the fleet keeps its links.\n"
+                "Linked {count}. The originals in {old} are unchanged and never expire. Delete them once you are sure \
+                 that you will not return to the old server. The fleet's hard links remain playable.\n"
             ),
             false => format!(
                 "Linked {count} symbolically. Keep the originals in {old} until the retention has passed, then delete them. New \

@@ -80,8 +80,8 @@ pub(super) fn invitation(config_file: &Path) -> anyhow::Result<(InitKeys, Config
     if super::uses_instance_metadata(&own) {
         let unknown = || {
             format!(
-                "cannot determine this machine's address, which {shown} leaves to AWS metadata; set node.advertise \
-         in that file"
+                "cannot determine this machine's address, because {shown} relies on AWS instance metadata for it; set \
+                 node.advertise in that file"
             )
         };
         super::identify(&mut own).with_context(unknown)?;

@@ -124,8 +124,9 @@ impl OldServer {
             Manager::Shell => (format!("kill {}", self.pid), "start the old server as before".to_owned()),
         };
         let mut text = format!(
-            "Another MediaMTX is running (process {}, {}). These commands replace it, and move its cameras, users, retention and \
-             recordings into the fleet. To preview the import first, run the last one with --dry-run.\n  {stop}\n  {start}\n  ",
+            "Another MediaMTX is running (process {}, {}). These commands replace it, and move its cameras, users, \
+             retention and recordings into the fleet. The last command does the import, which you can preview with \
+             --dry-run.\n  {stop}\n  {start}\n  ",
             self.pid,
             self.file.display()
         );
@@ -133,7 +134,8 @@ impl OldServer {
             (Manager::Container(_), _) => {
                 writeln!(
                     text,
-                    "mtxfleet import FILE --recordings DIRECTORY{flags}\nFILE and DIRECTORY are the paths on this machine that the container mounts."
+                    "mtxfleet import FILE --recordings DIRECTORY{flags}\nReplace FILE and DIRECTORY with the host \
+                     paths of the container's mediamtx.yml and recordings."
                 )
             }
             (_, Some(directory)) => {
@@ -142,7 +144,9 @@ impl OldServer {
             (_, None) => writeln!(text, "mtxfleet import {}{flags}", quote(&self.file)),
         };
         let stop_node = if has_units { "run `systemctl disable --now mediamtx mtxfleet`" } else { "stop the node" };
-        text + &format!("The old server's files stay as they are. To go back, {stop_node}, then {resume}.")
+        text + &format!(
+            "The old server's files stay as they are. To return to the old server, {stop_node}, then {resume}."
+        )
     }
 }
 

@@ -98,17 +98,15 @@ pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) 
         format!("These cameras are pulled over TCP instead of an automatic or multicast transport: {names}.")
     }));
     if options.is_own_settings {
-        source.notes.extend(
-            names(&|path| path.is_camera()).map(|names| {
-                format!("Afterwards, remove these paths from the file and run `mtxfleet apply`: {names}.")
-            }),
-        );
+        source.notes.extend(names(&|path| path.is_camera()).map(|names| {
+            format!("After the import, remove these paths from the imported file: {names}. Then run `mtxfleet apply`.")
+        }));
         return;
     }
     source.skipped.extend(names(&|path| !path.is_camera() && !path.is_published()).map(|names| {
         format!(
-            "These paths are not imported, because their source is not a fixed RTSP URL: {names}. To keep them on one node, put them in the file that \
-             mediamtx.overrides names."
+            "These paths are not imported, because their source is not a fixed RTSP URL: {names}. To keep them on one \
+             node, put them in the file set in mediamtx.overrides."
         )
     }));
     report_unsupported(paths, &mut source.skipped);
@@ -160,7 +158,8 @@ fn report_unsupported(paths: &[Path<'_>], skipped: &mut Vec<String>) {
     }
     skipped.extend(users_of.iter().map(|(key, names)| {
         format!(
-            "The setting {key} of {} is not imported. The file that mediamtx.overrides names can set it, in pathDefaults for pulled cameras.",
+            "The setting {key} of {} is not imported. To keep it, add it to the file set in mediamtx.overrides. For \
+             pulled cameras, put it under pathDefaults.",
             abbreviate(names)
         )
     }));

@@ -99,14 +99,15 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
         paths.iter().filter(|path| path.is_published()).filter(differs).map(|path| path.name).collect();
     if !differing.is_empty() {
         source.notes.push(format!(
-            "The fleet records every stream that is published to it. These paths recorded less or nothing, and now have the \
-             retention {retention}: {}.",
+            "The fleet records every stream that is published to it. The retention {retention} now also applies to \
+             these paths, which had other recording settings or were not recorded: {}.",
             abbreviate(&differing)
         ));
     }
     if recorded.iter().any(|(path, _)| path.text("recordFormat") == Some("mpegts")) {
         source.skipped.push(
-            "Recordings in MPEG-TS format are not linked. The files stay where they are, and new recordings are fMP4."
+            "Recordings in MPEG-TS format are not linked into the fleet. The files stay where they are, and new \
+             recordings are fMP4."
                 .to_owned(),
         );
     }

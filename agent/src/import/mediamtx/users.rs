@@ -156,11 +156,12 @@ fn convert(account: &Account<'_>, options: Options, skipped: &mut Vec<String>) -
             return skip(format!("User {user} is not imported, because the user has no access to streams."));
         }
         Some(_) if user == "any" => {
-            return Err("this name stands for every client, so it cannot have a password".to_owned());
+            return Err("MediaMTX uses the name `any` for every client, so this user cannot have a password".to_owned());
         }
         None if user == "any" && is_everywhere && !options.allow_anonymous => {
             return skip(
-                "Access without credentials from any address is not imported. To keep it, pass --allow-anonymous."
+                "The rule that allows clients without credentials from any address is not imported. To keep it, pass \
+                 --allow-anonymous."
                     .to_owned(),
             );
         }

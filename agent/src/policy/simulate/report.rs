@@ -39,8 +39,8 @@ impl Report<'_> {
             for peer in frontiers.iter().filter(|peer| peer.setting != own.setting) {
                 text += &format!("\n{}", against(own, peer));
             }
-            text += "\n\nAll simulated settings. A reserve below 0 also changes keys other than spare (see \
-                 docs/ref/simulate.md):\n\n";
+            text += "\n\nThe table lists all simulated settings. The reserve sets the policy key `spare`, and a \
+                     reserve below 0 also changes other keys (see docs/ref/simulate.md):\n\n";
             text += &self.points().to_string();
         }
         text
@@ -156,8 +156,8 @@ fn against(own: &Frontier, peer: &Frontier) -> String {
     let cheaper = points.iter().filter(|point| point.cost < 1.0).count();
     let costlier = points.iter().filter(|point| point.cost > 1.0 + COST_TOLERANCE).count();
     format!(
-        "At {} service levels that can be compared with {}, {} is cheaper at {cheaper} and more than {:.2} \
-         % costlier at {costlier}. In the worst case it costs {:.3} times as much, at {:.5} % over capacity.",
+        "At {} service levels that can be compared with {}, {} is cheaper at {cheaper} of them and more than {:.2} % \
+         costlier at {costlier} of them. In the worst case it costs {:.3} times as much, at {:.5} % over capacity.",
         points.len(),
         peer.name,
         own.name,

@@ -42,7 +42,7 @@ impl ClusterKey {
     pub fn from_hex(text: &str) -> Result<Self, String> {
         let digits: Option<Vec<u32>> = text.trim().chars().map(|c| c.to_digit(16)).collect();
         let Some(digits) = digits.filter(|digits| digits.len() == 64) else {
-            return Err("must be 64 hexadecimal digits; generate a key with: openssl rand -hex 32".to_owned());
+            return Err("must be 64 hexadecimal digits; generate a key with `openssl rand -hex 32`".to_owned());
         };
         let mut bytes = [0; 32];
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {

@@ -246,7 +246,7 @@ kinds! {
     /// Fix: Correct the worker's `cluster`, `agents` or `worker_token` option. Make sure that the worker can reach port
     /// 8780 of the agents.
     WORKER_DEAF = "worker_deaf", Warning, 3,
-        "A worker is not in contact with the fleet.",
+        "An AI worker is not in contact with the fleet.",
         "mtxfleet workers, to list the workers that are still in contact";
     /// A cloud instance failed or was terminated, and its recordings had not been uploaded to an archive.
     /// Impact: Those recordings cannot be played unless the instance returns.
@@ -276,7 +276,7 @@ kinds! {
     /// Fix: Enlarge the disk, add an ingestion node, or [shorten the
     /// retention](../connect/recordings.md#keep-recordings-for-longer).
     RETENTION_TOO_LONG = "retention_too_long", Warning, 30,
-        "A disk cannot hold the recordings for the configured retention.",
+        "A disk is too small to keep recordings for the configured retention period.",
         "on NAME: df -h";
     /// The files named by `mediamtx.overrides` differ between two nodes of the same role. Listen addresses and paths
     /// with a `source` are not compared.
@@ -407,7 +407,7 @@ kinds! {
     /// Fix: Start the service again. To retire the balancer instead, drain it, which makes the helper processes exit.
     /// $ mtxfleet drain NAME --balancer --wait
     BALANCER_STOPPED = "balancer_stopped", Warning, 5,
-        "A balancer is stopped but still serves clients.",
+        "A balancer was stopped, but its helper processes still serve clients.",
         "mtxfleet drain NAME --balancer --wait";
     /// Impact: The load balancer will not notice when this node is drained, and it may send no clients to the node.
     /// Diagnosis: On the balancer's machine, check that the service is running. Also check that the balancer can reach
@@ -524,7 +524,7 @@ kinds! {
     /// Fix: To keep the declared value, delete the other one with `mtxfleet user remove`, `mtxfleet camera remove` or
     /// `mtxfleet settings edit`. To use the value from the command, remove the entry from the declared settings.
     SETTINGS_CONFLICT = "settings_conflict", Warning, 0,
-        "A setting in settings.file or the Helm values overrides one that was made with a command.",
+        "A setting that was changed with a command is overridden by settings.file or the Helm values.",
         "mtxfleet settings history, to see who made the change";
     /// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
     /// stream.
@@ -619,7 +619,7 @@ kinds! {
     /// Fix: If you want autoscaling to remove these nodes, configure an
     /// [archive](../connect/recordings.md#archive-to-object-storage) on every node.
     RECORDINGS_PIN_NODE = "recordings_pin_node", Note, 0,
-        "Ingestion nodes are not scaled in, because their recordings are not archived.",
+        "Autoscaling does not remove ingestion nodes, because their recordings are not archived.",
         "on NAME: mtxfleet reload, after you have added an [archive] section to /etc/mtxfleet/agent.toml";
     /// The node runs a MediaMTX version that this release of mtxfleet has not been tested with.
     /// Impact: The node will probably work, but a change in the MediaMTX API or configuration could break drains.

@@ -88,7 +88,8 @@ pub fn unpolled(view: View<'_>, names: &StableNames) -> Option<ProblemReport> {
     // Nodes that run an older release report `None`, which does not count as zero.
     let none_polled = is_expected && loads.all(|load| load.balancers == Some(0));
     none_polled.then(|| {
-        kinds::BALANCER_SILENT.found(&view.settings.id, "balancer.names is set, but no load balancer polls any node")
+        kinds::BALANCER_SILENT
+            .found(&view.settings.id, "balancer.names is set, but no load balancer is checking the health of any node")
     })
 }
 

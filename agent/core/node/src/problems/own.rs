@@ -192,7 +192,7 @@ fn missing_path(view: View<'_>, cameras_publish: bool) -> Option<String> {
     let resolver = view.settings.expected.resolver;
     match view.role() {
         Role::Distribution if !takes.resolver_ports.contains(&resolver.port()) => {
-            Some(format!("no path requests streams from this agent at {resolver}"))
+            Some(format!("mediamtx.yml has no path that requests streams from this agent at {resolver}"))
         }
         Role::Ingestion if !takes.publishers && (cameras_publish || view.settings.cameras.is_none()) => {
             Some("no path accepts publishing cameras".to_owned())

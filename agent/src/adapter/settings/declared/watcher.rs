@@ -76,7 +76,10 @@ impl DeclaredFile {
         let mut problems = Vec::new();
         if let Err(error) = loaded.clone().and_then(|declared| self.adopt(declared, check, replicated)) {
             let file = self.path.display().to_string();
-            tracing::error!(file, "the declared settings are invalid; keeping the previous ones:\n{error}");
+            tracing::error!(
+                file,
+                "the fleet settings in settings.file are invalid, so the previous settings stay in effect:\n{error}"
+            );
             // The error may quote a secret, and the health summary is public.
             problems.push(kinds::CONFIG_REFUSED.found(node, file));
         }
