@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mtxfleet_wire::{RecordingsView, UnixMillis};
-use tokio::net::TcpStream;
 use url::Url;
 
 use super::piece::{Cursor, Piece};
@@ -125,17 +124,17 @@ impl Agents {
         Self { http, settings: settings.clone(), since }
     }
 
-    /// Moves the first agent that accepts a connection to the front, because each dead agent would cost seconds.
+    /// Moves the first agent that responds to the front, because each dead agent would cost seconds. The check is an HTTP
+    /// request, since a frozen agent still accepts TCP connections. Any status counts as a response.
     pub(super) async fn prefer_reachable(&mut self) {
-        let agents = &mut self.settings.agents;
-        let connect = |agent: &Url| {
+        let (agents, http) = (&mut self.settings.agents, &self.http);
+        let probe = |agent: &Url| {
+            let response = http.get(format!("{}/livez", agent.as_str().trim_end_matches('/'))).send();
             let agent = agent.clone();
-            let address =
-                format!("{}:{}", agent.host_str().unwrap_or_default(), agent.port_or_known_default().unwrap_or(0));
-            async move { TcpStream::connect(address).await.map(|_| agent).map_err(|error| error.to_string()) }
+            async move { response.await.map(|_| agent).map_err(|error| error.to_string()) }
         };
         if agents.len() > 1
-            && let Ok(Ok(first)) = tokio::time::timeout(MIN_TIMEOUT, first_of(agents, connect)).await
+            && let Ok(Ok(first)) = tokio::time::timeout(MIN_TIMEOUT, first_of(agents, probe)).await
         {
             agents.sort_by_key(|agent| *agent != first);
         }

@@ -44,7 +44,7 @@ async fn list_is_requested_around_the_gap_and_dead_nodes_are_awaited_once() {
 }
 
 #[tokio::test]
-async fn dead_agents_do_not_exhaust_the_recording_timeout() {
+async fn dead_and_frozen_agents_do_not_exhaust_the_recording_timeout() {
     // Another test may already have installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let gone = tokio::net::TcpSocket::new_v4().expect("a socket");
@@ -58,7 +58,8 @@ async fn dead_agents_do_not_exhaust_the_recording_timeout() {
     let lives = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let config = StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab");
     let mut settings = CheckedConfig::try_from(config).expect("valid");
-    let agents = [address, address, address, lives.local_addr().expect("bound")];
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let agents = [frozen.local_addr().expect("bound"), address, address, address, lives.local_addr().expect("bound")];
     settings.agents = agents.map(|agent| format!("http://{agent}").parse().expect("valid")).into();
     let (sender, mut asked) = mpsc::unbounded_channel();
     let list = get(async move || sender.send(()).map_or("", |()| LISTED));

@@ -64,6 +64,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// a slow node must not hold back the lists of the other nodes.
 const WORKER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The shorter timeout for a node that gossip suspects. Such a node has usually crashed or frozen, and the worker's video
+/// is paused until the list arrives.
+const SUSPECT_LIST_TIMEOUT: Duration = Duration::from_millis(150);
+
 /// The maximum gap between two chunks of a response body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -254,7 +258,8 @@ impl Recordings {
 
     async fn spans_of(&self, peer: &Peer, stream: &StreamName, query: &ListQuery) -> Result<RecordingsView, String> {
         let request = self.remote(peer, "recordings", stream).query(&query.range()).query(&[("ago", query.ago)]);
-        let answer = request.timeout(query.timeout()).send().await.map_err(|error| with_causes(&error))?;
+        let timeout = if peer.is_suspect && query.ago.is_some() { SUSPECT_LIST_TIMEOUT } else { query.timeout() };
+        let answer = request.timeout(timeout).send().await.map_err(|error| with_causes(&error))?;
         if answer.status() != StatusCode::OK {
             return Err(format!("the node's agent responded with {}", answer.status()));
         }

@@ -10,6 +10,7 @@ pub(super) struct Peer {
     pub(super) node: NodeId,
     pub(super) http: String,
     pub(super) knows_agents: bool,
+    pub(super) is_suspect: bool,
 }
 
 pub(super) fn peers(snapshot: &Snapshot) -> Vec<Peer> {
@@ -18,6 +19,7 @@ pub(super) fn peers(snapshot: &Snapshot) -> Vec<Peer> {
         node: member.node.clone(),
         http: facts.agent_url(),
         knows_agents: facts.knows_agents,
+        is_suspect: member.liveness == Liveness::Suspect,
     };
     alive.map(peer).collect()
 }

@@ -117,6 +117,22 @@ async fn any_agent_lists_and_plays_recordings_of_ingestion_nodes() {
 }
 
 #[tokio::test]
+async fn frozen_node_does_not_delay_the_list_for_a_worker() {
+    let (_ingestion, distribution) = two_agents().await;
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    distribution.snapshot.send_modify(|snapshot| {
+        let member = &mut Arc::make_mut(snapshot).fleet.members[1];
+        member.liveness = mtxfleet_wire::Liveness::Suspect;
+        member.facts.as_mut().expect("set").http = format!("http://{}", frozen.local_addr().expect("bound"));
+    });
+    let began = tokio::time::Instant::now();
+    let (_, body) = fetch(&distribution, "/v1/recordings/site/cam1?ago=5", Some("worker")).await;
+    assert!(began.elapsed() < Duration::from_secs(2), "the agent waited for the full timeout");
+    let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
+    assert_eq!((view.spans.len(), view.unanswered[0].node.as_str()), (1, "i2"), "{view:?}");
+}
+
+#[tokio::test]
 async fn recordings_require_a_token() {
     let (ingestion, distribution) = two_agents().await;
     for api in [&ingestion, &distribution] {
