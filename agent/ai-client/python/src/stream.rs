@@ -78,6 +78,7 @@ enum Phase {
 
 /// An item returned to Python.
 #[derive(IntoPyObject)]
+#[expect(clippy::large_enum_variant, reason = "nearly every item is a frame, so boxing would only add an allocation")]
 pub(crate) enum Taken {
     Frame(Frame),
     Gap(Discontinuity),
