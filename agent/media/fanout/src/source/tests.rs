@@ -169,6 +169,8 @@ struct Client {
     sdp: String,
     /// The sequence number of the latest packet.
     last: Option<u16>,
+    /// Allows one skipped sequence number, which is how the relay shows a gap of unknown size.
+    may_skip_once: bool,
 }
 
 /// A frame with its timestamp and content, a parameter set, or a sender report with its Unix time in seconds.
@@ -205,7 +207,7 @@ impl Client {
                 "{answer:?}"
             );
         }
-        Self { reader, _writer: writer, sdp, last: None }
+        Self { reader, _writer: writer, sdp, last: None, may_skip_once: false }
     }
 
     /// Reads until `frames` more frames have arrived, and checks that the sequence numbers are contiguous.
@@ -221,7 +223,9 @@ impl Client {
                 continue;
             }
             let sequence = word(0) as u16;
-            assert_eq!(sequence, self.last.map_or(sequence, |last| last.wrapping_add(1)));
+            let skipped = self.last.map_or(0, |last| sequence.wrapping_sub(last).wrapping_sub(1));
+            assert!(skipped <= u16::from(self.may_skip_once), "{sequence} follows {:?}", self.last);
+            self.may_skip_once &= skipped == 0;
             self.last = Some(sequence);
             if matches!(data[12] & 0x1f, 7 | 8) {
                 received.push(Received::Set(data[12..].to_vec()));
@@ -316,6 +320,7 @@ async fn connection_survives_the_death_of_the_owner() {
     let mut client = Client::play(&source).await;
     let mut received = client.more(20).await;
     drop(first);
+    client.may_skip_once = true;
     owner.send_replace(None);
     owner.send_replace(Some(second.owner("i2")));
     second.wait_readers(1).await;
