@@ -50,7 +50,7 @@ const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
     ("export COMPOSE_FILE=", "packaging/tests/containers.py", "compose.yaml"),
     ("curl -L https://github.com/bluenviron", "tests/src/server_binary.rs", "bluenviron/mediamtx/releases/download"),
     ("mtxfleet renew", "tests/tests/renewal.rs", "[\"renew\", \"distribution\""),
-    ("gst-launch-1.0", "tests/tests/relay_clients/mod.rs", "gst-launch-1.0"),
+    ("gst-launch-1.0", "tests/tests/relay_clients/clients.rs", "gst-launch-1.0"),
 ];
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);

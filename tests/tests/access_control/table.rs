@@ -260,7 +260,8 @@ async fn opens(endpoints: &Endpoints, endpoint: &str, name: &str, presented: &Cr
         "Download recordings" => agent(get, "/v1/recordings/cam1").await,
         "Run a load balancer's health check" => responds_with(ingestion.agent_check, "test\n", "up").await,
         "Look up which node has a stream" => {
-            let question = "DESCRIBE rtsp://127.0.0.1/cam1 RTSP/1.0\r\nCSeq: 1\r\n\r\n";
+            // Made-up credentials get a redirect to the owner, and never the relayed stream.
+            let question = "DESCRIBE rtsp://127.0.0.1/cam1 RTSP/1.0\r\nCSeq: 1\r\nAuthorization: Basic eDp5\r\n\r\n";
             responds_with(distribution.server.at.resolver, question, "302 Found").await
         }
         AUTH_ENDPOINT => {
