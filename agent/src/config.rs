@@ -57,7 +57,7 @@ pub struct Config {
     pub container: container::Container,
     /// The `[kubernetes]` section.
     pub kubernetes: Option<KubernetesSettings>,
-    /// The value of `settings.file`.
+    /// The path in `settings.file`. That file declares fleet settings that override the replicated ones.
     pub declared_file: Option<PathBuf>,
     /// The `[access]` section. Without it, anyone who can reach the ports may publish and watch.
     pub access: Option<Access>,
@@ -131,7 +131,10 @@ impl Config {
         }
     }
 
+    /// Loads and validates the configuration file at `path`, merged with the saved fleet settings.
+    ///
     /// # Errors
+    ///
     /// Fails if the file cannot be read, or with every error that it contains.
     pub fn load(path: &Path) -> Result<Self, ConfigErrors> {
         Self::load_with_machine(path, None)
@@ -215,8 +218,10 @@ enum SavedSettings<'a> {
 }
 
 impl SavedSettings<'_> {
-    /// Chooses between `Unknown` and `Lost` for a node that has no usable fleet settings. `text` is the content of the
-    /// node's configuration file at `path`.
+    /// Returns the state of a node that has no usable fleet settings: `Lost` if it may have had settings that required
+    /// authentication, and otherwise `Unknown`.
+    ///
+    /// `text` is the content of the node's configuration file at `path`.
     fn unknown(text: &str, path: &Path) -> Self {
         let is_lost = with_state_dir(text, path, |state_dir, folder, _| disk::may_have_been_closed(state_dir, folder));
         if is_lost { Self::Lost } else { Self::Unknown }

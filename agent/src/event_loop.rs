@@ -55,7 +55,7 @@ pub(crate) struct EventLoop {
     last_snapshot: Option<Instant>,
     /// Whether this node was the orchestrator of its role after the last event.
     acted: bool,
-    /// True if this node has released its lease and has not gossiped that yet.
+    /// True if this node has released its orchestrator lease but has not yet announced that in gossip.
     is_lease_free: bool,
     exit: bool,
 }
@@ -154,7 +154,8 @@ impl EventLoop {
             let effects = self.node.apply(self.now(), event);
             self.perform(effects).await;
         }
-        // Gossip immediately, so that another candidate takes the lease without waiting for its next attempt.
+        // Announce the released orchestrator lease immediately, so that another node takes it without waiting for its
+        // next attempt.
         if std::mem::take(&mut self.is_lease_free) {
             self.adapters.fleet.gossip.push().await;
         }

@@ -30,9 +30,10 @@ pub struct Source {
     pub settings: Vec<(&'static str, Value)>,
     /// The `recordPath` patterns under which the old server stored fMP4 recordings.
     pub record_paths: Vec<String>,
-    /// What cannot be carried over, and what to do instead.
+    /// Messages about the parts of the file that cannot be imported, and what to do instead.
     pub skipped: Vec<String>,
-    /// What is carried over but behaves differently, and the assumptions that were made about the file.
+    /// Messages about imported settings that behave differently in the fleet, and about assumptions that were made
+    /// about the file.
     pub notes: Vec<String>,
     /// Invalid entries. Nothing may be imported unless this is empty.
     pub errors: Vec<String>,

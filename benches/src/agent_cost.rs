@@ -25,8 +25,8 @@ use mtxfleet_wire::Role;
 const PATHS: &str = "200,1000";
 const MEMBERS: usize = 30;
 const MEASURE_FOR: u64 = 60;
-/// The benchmark fails if the agent uses more than this multiple of the baseline's CPU. The goal is parity, but both
-/// vary by a tenth between runs.
+/// The benchmark fails if the agent uses more than this multiple of the CPU of prometheus-node-exporter. The goal is
+/// equal use, but both vary by 10% between runs.
 const MAX_CPU_RATIO: f64 = 1.2;
 /// The time allowed for the agent to sample hundreds of new paths and gossip them.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
@@ -125,7 +125,8 @@ fn pull(settings: &Path, owner: &Node, paths: usize) -> Result<()> {
     Ok(std::fs::rename(temp_path, settings)?)
 }
 
-/// Returns the CPU use (percent of a core) and the peak memory (MiB) of both processes.
+/// Returns the CPU use (percent of a core) and the peak memory (MiB) of the agent and of the baseline,
+/// prometheus-node-exporter.
 async fn measure(
     client: &reqwest::Client,
     pages: &[String; 2],

@@ -28,7 +28,7 @@ const READERS: usize = 2_000;
 /// The open file limit to request. Each reader needs two sockets in this process and two in HAProxy.
 const FILES: u64 = 3 * READERS as u64;
 
-/// In the mixed run, one in this many readers uses HLS.
+/// When the benchmark mixes RTSP and HLS readers, one in this many readers uses HLS.
 const BY_HLS: usize = 4;
 
 /// The streams requested from one node, with one entry per reader.
@@ -36,7 +36,8 @@ pub(crate) type Asked = Arc<Mutex<Vec<String>>>;
 
 /// How readers were distributed in one fleet.
 struct Spread {
-    /// The total number of pulls divided by the number of distinct streams.
+    /// The mean number of nodes that pull each stream: the total number of pulls divided by the number of distinct
+    /// streams.
     amplification: f64,
     /// The busiest node's reader count divided by the mean.
     busiest: f64,
@@ -102,8 +103,8 @@ fn sorted(spreads: &[Spread], metric: fn(&Spread) -> f64) -> Vec<f64> {
     values
 }
 
-/// Measures three configurations: hashing by stream, `leastconn` (which the balancer uses for cameras), and hashing by
-/// stream with some HLS players.
+/// Measures how HAProxy spreads readers over nodes in three configurations: hashing by stream name, `leastconn` (used
+/// for cameras), and hashing with some HLS players.
 async fn measure(fleet: usize) -> Result<[Spread; 3]> {
     let folder = tempfile::tempdir()?;
     let mut tasks = JoinSet::new();
@@ -151,7 +152,8 @@ async fn measure(fleet: usize) -> Result<[Spread; 3]> {
     spreads.try_into().ok().context("three")
 }
 
-/// Returns the camera that each reader reads, shuffled differently for each fleet.
+/// Returns the index of the camera that each reader watches. `fleet` numbers the simulated fleet, and each fleet gets a
+/// different shuffle.
 pub(crate) fn streams(fleet: usize, cameras: usize) -> Vec<usize> {
     let weights: Vec<f64> = (1..=cameras).map(|rank| 1.0 / rank as f64).collect();
     let all: f64 = weights.iter().sum();
@@ -184,8 +186,9 @@ fn different<'a>(streams: impl IntoIterator<Item = &'a String>) -> f64 {
 /// The response to an HLS player, which also closes the connection.
 const PLAYLIST: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 
-/// Sends `answer` once on each connection and records the requested stream. RTSP connections stay open. HAProxy's
-/// health checks name no stream and are not recorded.
+/// Runs a mock node, which sends `answer` once on each connection and records the requested stream in `asked`.
+///
+/// RTSP connections stay open. HAProxy's health checks name no stream and are not recorded.
 pub(crate) async fn serve(listener: TcpListener, asked: Asked, answer: &'static str) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {

@@ -111,7 +111,7 @@ fn thread_seconds(pid: u32) -> Result<BTreeMap<std::ffi::OsString, f64>> {
     let mut seconds = BTreeMap::new();
     for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
         let thread = thread?;
-        // A helper thread may exit at any time.
+        // A thread can exit after it was listed, so skip any thread whose file cannot be read.
         let Ok(schedstat) = std::fs::read_to_string(thread.path().join("schedstat")) else { continue };
         let nanoseconds: f64 = schedstat.split(' ').next().unwrap_or_default().parse()?;
         seconds.insert(thread.file_name(), nanoseconds / 1e9);

@@ -23,7 +23,8 @@ use mtxfleet_wire::{NodeId, Role};
 use crate::ingestion::{Bare, FRAMES, KEYFRAMES, MARGIN, judge, recovery_time};
 use crate::measurement::number;
 
-/// The allowed recovery time in seconds, in addition to the wait for a keyframe.
+/// The time in seconds within which a reader must receive frames again after its camera reconnects, not counting the
+/// wait for a keyframe.
 const RESTARTED_WITHIN: f64 = 1.0;
 
 /// Returns the frames that a reader has received so far.
@@ -45,7 +46,8 @@ pub async fn run() -> Result<()> {
     })
     .await?;
     lab.wait_owned("cam", &owner.id, TIMEOUT).await?;
-    // The baseline server also acts as a pulled camera, which disconnects when its own camera does.
+    // The baseline MediaMTX also serves as a camera that the fleet pulls. Its stream is interrupted whenever the camera
+    // that publishes to it disconnects.
     let entry = format!("[[camera]]\nname = \"pulled\"\nurl = \"rtsp://{}/cam\"\n", bare.ingestion);
     std::fs::write(lab.directory().join("cameras.toml"), entry)?;
     lab.wait_owned("pulled", &owner.id, TIMEOUT).await?;
@@ -54,8 +56,8 @@ pub async fn run() -> Result<()> {
         Box::new(move || reader.so_far())
     };
     let mut readers = vec![(String::new(), plain(bare.distribution, "cam"), &of_bare, RESTARTED_WITHIN)];
-    // A node in redirect mode delivers nothing before the second keyframe. See `USE_ABSOLUTE_TIMESTAMP` in
-    // mediamtx-config.
+    // A node that redirects its MediaMTX to the stream's owner delivers nothing before the second keyframe, so it is
+    // allowed one more keyframe interval. See `USE_ABSOLUTE_TIMESTAMP` in `mediamtx-config`.
     for (id, does, within) in
         [("dist-1", "is redirected", RESTARTED_WITHIN + KEYFRAMES), ("dist-2", "relays", RESTARTED_WITHIN)]
     {
@@ -89,7 +91,7 @@ pub async fn run() -> Result<()> {
             Ok(())
         })
         .await?;
-        // Round 0 only waits for the readers to open.
+        // Round 0 only waits for the readers to connect, so its times are not recorded.
         if number > 0 {
             let took: Vec<f64> = took.into_iter().map(Option::unwrap_or_default).collect();
             eprintln!("restart {number} of {count}: {took:.2?}");

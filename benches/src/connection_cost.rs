@@ -47,7 +47,8 @@ const CREDENTIALS: (&str, &str) = ("anna", "the-viewers-s3cret");
 /// The initial access settings of every node, which some nodes replace later.
 const OPEN: &str = "[access]\nbalancers = []\n[[access.user]]\nnetworks = [\"127.0.0.0/8\"]\nwatch = [\"*\"]\n";
 
-/// A placeholder in each agent's `[mediamtx]` section.
+/// A placeholder comment in the `[mediamtx]` section of each agent's configuration. The benchmark replaces it with TLS
+/// settings on the node that needs them.
 const MORE: &str = "# more";
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -82,7 +83,8 @@ pub async fn run() -> Result<()> {
     Ok(())
 }
 
-/// The test setup. `dist-1` is open and has TLS, `dist-2` has users, and `dist-3` uses an authentication server.
+/// The test cluster and its baseline servers. `dist-1` needs no credentials and offers TLS, `dist-2` checks passwords,
+/// and `dist-3` uses an authentication server.
 struct Stage {
     lab: TestCluster,
     folder: tempfile::TempDir,
@@ -93,7 +95,8 @@ struct Stage {
     fingerprint: String,
 }
 
-/// One access method, with its endpoints at the node and at the baseline server.
+/// One way for a reader to connect, such as plain RTSP or TLS. It has one endpoint at the fleet's node and one at the
+/// standalone baseline server.
 struct AccessMethod {
     name: &'static str,
     node: usize,
@@ -267,7 +270,8 @@ impl Stage {
         Ok(hls)
     }
 
-    /// Measures one access method at the node and at its baseline server.
+    /// Measures the CPU cost and startup time of readers that connect with one access method, such as TLS. The results
+    /// are for the fleet's node and for a standalone MediaMTX.
     async fn measure(&self, way: &AccessMethod, watch_for: Duration) -> Result<[Cost; 2]> {
         eprintln!("{} ...", way.name);
         let node = &self.lab.nodes[way.node];

@@ -30,7 +30,8 @@ const AFTER: Duration = Duration::from_secs(3);
 /// The number of frames that every worker receives between two crashes.
 const AT_REST: usize = 50;
 
-/// The allowed pause beyond the frame interval, for a worker that has one leg and fills gaps from recordings.
+/// How much longer than the frame interval a crash may pause a worker that reads over a single connection and fills
+/// gaps from recordings.
 const ONE_LEG_PAUSE_MS: f64 = 2_000.0;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -190,8 +191,10 @@ fn by_content(arrivals: &[Arrival]) -> HashMap<u64, Instant> {
     arrivals.iter().map(|frame| (frame.hash, frame.at)).collect()
 }
 
-/// Returns two maximum delays around the crashes, in milliseconds. The first is the extra delay of a plain reader at
-/// the surviving node. The second is the worker's delay relative to that reader.
+/// Returns two maximum frame delays around the crashes, in milliseconds.
+///
+/// The first is the extra delay of an ordinary RTSP reader at the surviving node, which shows how busy the machine was.
+/// The second is how much later than that reader the worker received a frame.
 fn lateness(
     truth: &HashMap<u64, Instant>,
     seen: &HashMap<NodeId, HashMap<u64, Instant>>,

@@ -21,7 +21,8 @@ use swarm::{Crash, Kind, Swarm};
 const CRASHES: usize = 30;
 pub const NODES: usize = 30;
 const PARTS: &str = "kill,stop,loss";
-/// The number of crashes for memberlist. It is lower because each one takes longer to detect.
+/// The number of crashes for the baseline, hashicorp/memberlist. It is lower than for the agents, because memberlist
+/// takes longer to detect a crash.
 const PEER_CRASHES: usize = 5;
 const SUSPECTED_WITHIN: Duration = Duration::from_secs(20);
 /// The duration of the idle phase, in which no node should be suspected.
@@ -79,7 +80,8 @@ pub fn run(arguments: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// One swarm of agents under one network condition, with its results.
+/// A group of agent processes that monitor each other under one network condition, such as packet loss, and the results
+/// measured for them.
 pub struct Run<'a> {
     swarm: Swarm,
     nodes: usize,
@@ -141,7 +143,8 @@ impl<'a> Run<'a> {
         Measurement::new(figure, suspected as f64, "count", "counted").print();
     }
 
-    /// Prints the false positives of the whole run, including the crash and stall phases.
+    /// Prints how often a live node was wrongly suspected or declared dead during the whole run, including the crash
+    /// and stall phases.
     pub fn end(self) {
         let wrong = self.swarm.wrong();
         let node_seconds = self.began.elapsed().as_secs() * self.nodes as u64;
@@ -172,7 +175,7 @@ fn memberlist(program: &std::path::Path, nodes: usize, crashes: usize) -> Result
     Ok((quantile(&last, 0.5), quantile(&last, 0.99)))
 }
 
-/// For each crash, the detection times of the first, median and last node, in seconds.
+/// For each crash, the seconds until the first, the median and the last of the other nodes detected it.
 #[derive(Default)]
 struct Seen {
     suspected: [Vec<f64>; 3],

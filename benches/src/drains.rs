@@ -95,11 +95,13 @@ fn report(on: &str, records: &[DrainRecord], results: &Results) {
     let longest =
         |rows: &[ReaderResult], of: fn(&ReaderResult) -> u64| rows.iter().map(of).max().unwrap_or_default() as f64;
     let interval = longest(&results.workers, |row| row.frames.frame_interval_ms);
-    // The delay is relative to the same frame at the ingestion node, which excludes the camera's own jitter.
+    // The delay is measured from the same frame's arrival at the ingestion node, which excludes the camera's own
+    // jitter.
     let goal = format!("at most the skew of the legs + {} ms", 2.0 * interval + 50.0);
     let delay = longest(&results.workers, |row| row.frames.longest_delay_ms);
     Measurement::new(format!("longest extra pause of a worker, {drains}"), delay, "ms", goal).print();
-    // A plain reader loses frames instead of delaying them, so compare total pauses, including the camera's own.
+    // An ordinary RTSP reader loses frames during a drain instead of receiving them late. Compare the longest pauses
+    // between frames instead, including those that the camera caused.
     let pause = |rows: &[ReaderResult]| longest(rows, |row| row.frames.longest_pause_ms);
     let goal =
         format!("the cameras' own longest was {} ms", longest(&results.workers, |row| row.frames.camera_pause_ms));

@@ -36,7 +36,8 @@ pub async fn run() -> Result<()> {
     Ok(())
 }
 
-/// Signals the leader `count` times, and returns the sorted failover times in seconds.
+/// Sends `signal` to the current orchestrator `count` times. Returns the sorted times, in seconds, until another node
+/// took over.
 async fn fail_over(lab: &mut TestCluster, count: usize, signal: libc::c_int) -> Result<Vec<f64>> {
     let mut seconds = Vec::new();
     for number in 1..=count {
@@ -63,7 +64,8 @@ fn report(how: &str, seconds: &[f64], goal: f64, peer: bool) -> bool {
     let longest = seconds.last().copied().unwrap_or_default();
     let figure = Measurement::new(format!("longest {times}"), longest, "s", format!("at most {goal}"));
     match peer {
-        // client-go documents a 15 s lease and a 2 s retry period in LeaderElectionConfig. This value is not measured.
+        // The baseline is not measured. Kubernetes' client-go documents a 15 s lease and a 2 s retry period in
+        // `LeaderElectionConfig`.
         true => figure.with_baseline("client-go's defaults, by its documentation", 17.0).print(),
         false => figure.print(),
     }

@@ -17,13 +17,14 @@ use mtxfleet_leader::simulation::frontier::{Frontier, RESERVES, TARGETS, sweep, 
 use mtxfleet_leader::simulation::rules::{Hpa, Own};
 use mtxfleet_leader::simulation::{Trace, World};
 
-/// The number of seeds. Each generates three weeks.
+/// The number of random seeds. Each seed generates three weeks of simulated load.
 const SEEDS: u64 = 10;
 /// The number of readers at the evening peak of a busy day.
 const PEAK: f64 = 800.0;
-/// The overload level at which costs are compared, as the fraction of viewer-seconds over capacity.
+/// The overload level at which the autoscalers' costs are compared, as the fraction of all viewing time that exceeded
+/// the cluster's capacity.
 const OVER: f64 = 1e-4;
-/// The age of the metrics when a rule sees them, as in `mtxfleet simulate`.
+/// How old the load metrics are when a simulated autoscaler sees them, as in `mtxfleet simulate`.
 const LAG: Duration = Duration::from_secs(5);
 
 pub fn run() -> Result<()> {

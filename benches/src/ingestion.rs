@@ -27,10 +27,11 @@ use crate::measurement::{Measurement, number};
 const CAMERAS: usize = 100;
 const PARTS: &str = "publishing,pulled";
 
-/// The goal for the duration of a drain. This and the next three values are in seconds.
+/// The time in seconds within which the drain of an ingestion node must finish.
 const DRAINED_WITHIN: f64 = 15.0;
 const MAX_CAMERA_DOWNTIME: f64 = 0.44;
-/// The allowed recovery time for readers, in addition to the wait for a keyframe.
+/// The time in seconds within which readers must receive frames again after a fault, not counting the wait for a
+/// keyframe.
 const READ_AGAIN_WITHIN: f64 = 3.0;
 
 /// The keyframe interval in seconds.
@@ -64,7 +65,8 @@ pub async fn run() -> Result<()> {
     Ok(())
 }
 
-/// Prints a duration, and returns a message if it exceeds `most`.
+/// Prints a measured duration next to the baseline `peer`, and returns a failure message if the duration exceeds the
+/// goal `most`.
 pub fn judge(what: String, seconds: f64, most: f64, peer: (&str, f64)) -> Option<String> {
     let missed = (seconds > most).then(|| format!("{what}: {seconds:.1} s"));
     Measurement::new(what, seconds, "s", format!("at most {most}")).with_baseline(peer.0, peer.1).print();
@@ -165,7 +167,7 @@ async fn publishing(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     let builder = TestCluster::builder().ingestion(2).distribution(2).settings(Settings::demo()).server(server);
     let mut lab = builder.start().await?;
     let (first, second) = (NodeId::new("ingest-1")?, NodeId::new("ingest-2")?);
-    // Drain the second node first, so that all cameras connect to the first.
+    // Drain the second ingestion node before the cameras start, so that they all connect to the first node.
     let other = &lab.node(&second)?.agent;
     drain::run(other, "bench", WITHIN, |_| {}).await?;
     let drained = begin(&lab, "cam", count, Quirk::None).await?;
@@ -211,8 +213,8 @@ async fn publishing(server: ServerBinary, count: usize) -> Result<Vec<String>> {
 
 async fn pulled(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
-    // Adding paths through the file lets a node take over all cameras in one step. The mock server does not reload its
-    // file.
+    // With paths in MediaMTX's configuration file, a node can take over all cameras in one reload. Only the real
+    // MediaMTX is set up that way, because the mock server does not reload its file.
     let server_files = server.kind != ServerKind::Mock;
     let settings = Settings { cameras, server_files, ..Settings::demo() };
     let bare = Bare::start(&server)?;

@@ -58,7 +58,8 @@ pub async fn run(arguments: &[String]) -> Result<()> {
     Measurement::new(format!("frames sent to viewers, {of}"), sent, "frames", "none").print();
     let pause =
         |fates: &[ChainResult]| fates.iter().map(|fate| fate.viewer.longest_pause_ms).max().unwrap_or_default() as f64;
-    // A frozen node is restarted once the balancer's clients have recovered, which also ends the baseline's pause.
+    // A frozen node is restarted once the clients of `mtxfleet balancer` have recovered. The baseline viewers behind
+    // HAProxy stay paused until that restart.
     Measurement::new(format!("longest pause of a viewer, {of}"), pause(&held), "ms", "at most 3000")
         .with_baseline("through HAProxy, until the node is restarted", pause(&controls))
         .print();

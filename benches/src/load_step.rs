@@ -61,7 +61,8 @@ pub async fn run() -> Result<()> {
             crowd.extend(step);
         }
         drop(crowd);
-        // Reset to the minimum manually, because there are no extra nodes to drain.
+        // Set the cloud group back to its minimum size directly. The mock cloud launched nothing, so there are no extra
+        // nodes for the orchestrator to drain.
         cloud.set_desired(MIN).await?;
         let is_small = async || -> Result<()> {
             let group = cloud.group().await?;
@@ -79,7 +80,8 @@ pub async fn run() -> Result<()> {
         late.len(),
         lab.server.kind
     );
-    // By their documentation, KEDA polls every 30 s and HPA every 15 s. These values are not measured.
+    // The baselines are not measured. According to their documentation, the Kubernetes autoscalers KEDA and HPA poll
+    // every 30 s and every 15 s.
     Measurement::new(format!("p50 {what}"), at(0.50), "s", "1")
         .with_baseline("HPA's period, by its documentation", 15.0)
         .print();

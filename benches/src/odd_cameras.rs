@@ -43,7 +43,8 @@ const QUIRKS: [(&str, Quirk); 7] = [
 const DAMAGED: &str = "an empty and a cut-off recording before each crash";
 const B_FRAMES: &str = "B-frames";
 
-/// The number of frames that every worker receives between two crashes. It exceeds the size of a burst.
+/// The number of frames that every worker receives between two crashes. It exceeds the number of frames that any test
+/// camera sends in one burst.
 const AT_REST: usize = 130;
 
 /// A frame that arrives this much later than usual does not count as live. Once [`AT_REST`] consecutive frames have
@@ -58,7 +59,7 @@ const RECORDER_PAUSES: Duration = Duration::from_secs(2);
 /// Frames sent within this time before reading ends may still be in flight.
 const IN_FLIGHT: Duration = Duration::from_secs(3);
 
-/// The RTP clock ticks between two frames of a camera with a correct clock.
+/// The difference between the RTP timestamps of two consecutive frames, for a camera whose clock is correct.
 const STEP: i64 = 3_600;
 
 /// Runs each time zone in its own process, because the zone applies to a process and all its children.
@@ -114,7 +115,7 @@ struct Subject {
 
 enum Truth {
     Odd(QuirkyCamera),
-    /// A plain reader at the ingestion node.
+    /// An ordinary RTSP reader at the ingestion node, whose frames stand for what the camera sent.
     Read(ReconnectingReader),
 }
 
@@ -133,7 +134,8 @@ impl Cameras {
         let truth = Truth::Read(lab.record_camera("cam1").await?);
         let mut cameras = vec![(B_FRAMES, "cam1".to_owned(), first, truth)];
         for (number, (what, quirk)) in QUIRKS.into_iter().enumerate() {
-            // This camera gets its own node, because its server is killed repeatedly.
+            // The camera whose recordings get damaged has its own ingestion node, because that node's MediaMTX is
+            // killed repeatedly.
             let (node, at) = if what == DAMAGED { (of_damaged, at_damaged) } else { (first, at) };
             let stream = format!("odd{number}");
             let camera = QuirkyCamera::start(*at, &stream, quirk).await.context(what)?;
@@ -207,8 +209,8 @@ struct Found {
 }
 
 impl Found {
-    /// Compares frames by content, which must be unique. `marked` says for each received frame whether it was flagged
-    /// as a possible repeat.
+    /// Compares sent and received frames by their content, which must be unique. `marked` says for each received frame
+    /// whether the worker library flagged it as a possible duplicate.
     fn by_content(
         sent: &[Arrival],
         recorded: &HashSet<u64>,
@@ -240,8 +242,10 @@ impl Found {
         found
     }
 
-    /// Compares frames by timestamp, for cameras whose content repeats. Each item is a timestamp and a possible-repeat
-    /// flag. All frames are assumed to be recorded.
+    /// Finds lost and duplicate frames by timestamp, for cameras that send identical frames. All frames are assumed to
+    /// be recorded.
+    ///
+    /// Each item is a frame's timestamp and whether the worker library flagged it as a possible duplicate.
     fn by_time(frames: impl IntoIterator<Item = (i64, bool)>) -> Self {
         let (mut found, mut last) = (Self::default(), None::<i64>);
         for (time, may_be_again) in frames {
@@ -262,7 +266,8 @@ impl Found {
     }
 }
 
-/// Parses a worker's log line `F HASH KIND TIME` into the timestamp and a possible-repeat flag.
+/// Parses a worker's log line `F HASH KIND TIME`. Returns the frame's timestamp and whether the frame was flagged as a
+/// possible duplicate.
 fn timed(line: &str) -> Option<(i64, bool)> {
     let mut words = line.strip_prefix("F ")?.split(' ').skip(1);
     let kind = words.next()?;
@@ -358,7 +363,8 @@ async fn crashes(mut lab: TestCluster, cameras: &Cameras, count: usize, zone: &s
         )
         .print();
         let late = met.iter().map(|(killed, over)| late_for(&sent, &got.arrivals, *killed, *over)).max();
-        // The delay of repeating frames cannot be measured by content.
+        // Delays are measured by matching frames by content, which is impossible for a camera that sends identical
+        // frames.
         let late = late.filter(|_| !is_still).unwrap_or_default();
         let is_late = if is_still { failed } else { subject.is_late(late, failed, &what) };
         if found.lost_though_recorded + found.wrong() > 0 || is_late {
@@ -458,8 +464,10 @@ impl Subject {
         }
     }
 
-    /// Prints the time from the first recorded frame to live frames, and returns whether it missed the goal. A `failed`
-    /// worker never became live.
+    /// Prints how long a worker took from its first frame out of a recording until it received live frames, and returns
+    /// whether that missed the goal.
+    ///
+    /// `failed` means that the worker never caught up with the live stream.
     fn is_late(&self, took: Duration, failed: bool, what: &str) -> bool {
         let took = if failed { WITHIN } else { took };
         let most = match self.quirk() {

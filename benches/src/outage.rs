@@ -54,7 +54,8 @@ pub async fn run() -> Result<()> {
         if !drained && began.elapsed() > away / 2 {
             drained = true;
             drain_the_busiest(&lab).await?;
-            // An operator's drain does not count as shrinking.
+            // Take a new reference size after the operator's drain, which must not count as the cluster scaling down
+            // during the outage.
             before = lab.cloud()?.group().await?.desired;
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -66,7 +67,7 @@ pub async fn run() -> Result<()> {
     lab.cloud()?.wait_size(2, WITHIN).await?;
     let caught_up = back.elapsed();
     audience.wait_for_more(25, TIMEOUT).await?;
-    // ffmpeg exits when it is disconnected, so this checks that no camera was.
+    // A camera's ffmpeg process exits when it is disconnected, so this checks that no camera was disconnected.
     lab.cameras.iter_mut().try_for_each(|camera| camera.process.check_alive())?;
     all_was_available(&lab).await?;
     let results = audience.finish().await?;

@@ -11,7 +11,8 @@ use mtxfleet_wire::{NodeId, StreamName, rendezvous_score};
 /// The number of fleets, with different names, over which each result is averaged.
 const FLEETS: usize = 10;
 
-/// The maximum number of nodes removed in turn per fleet, because large fleets are slow.
+/// The maximum number of nodes whose removal is measured in each fleet, one at a time. Measuring every node of a large
+/// fleet would be slow.
 const GONE: usize = 12;
 
 pub fn run() {

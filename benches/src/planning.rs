@@ -32,7 +32,7 @@ pub fn run() -> Result<()> {
     Ok(())
 }
 
-/// Prints the results for one role and returns the median time.
+/// Times the orchestrator's planning rounds for one role, prints the results, and returns the median time.
 fn steering(role: Role) -> Duration {
     let policy = match role {
         Role::Ingestion => ingestion_orchestrator::policy(),
@@ -58,8 +58,9 @@ fn steering(role: Role) -> Duration {
     print(&what, "under 5", took)
 }
 
-/// Measures camera placement, which every ingestion node recomputes when the set of eligible nodes changes. Returns the
-/// median time with the per-node rankings cached, as they are after the first run.
+/// Times the assignment of cameras to nodes, which every ingestion node recomputes when the eligible nodes change.
+///
+/// Returns the median time with each node's ranking of the cameras already cached, as it is after the first assignment.
 fn placing() -> Duration {
     let cameras: Vec<StreamName> =
         (0..STREAMS).map(|at| StreamName::new(format!("cam{at}")).expect("a good name")).collect();

@@ -26,7 +26,7 @@ const PACKETS: usize = 9;
 const GOP: usize = 50;
 /// The number of rounds. Each reader runs once per round.
 const ROUNDS: usize = 3;
-/// The maximum allowed per-frame cost relative to Rust.
+/// The maximum allowed cost of reading a frame in Python, as a multiple of the cost in Rust.
 const GOAL: f64 = 2.4;
 
 /// The number of warm-up frames, the number of measured frames, and the frame rate (`None` is unlimited).
@@ -42,7 +42,8 @@ struct Watched {
     opened_s: f64,
     /// The CPU use per camera, in percent of a core.
     cpu_percent: f64,
-    /// The median age of a frame when the model receives it. `oldest_ms` is the 99th percentile.
+    /// The median age of a frame when it reaches the Python program's inference code. `oldest_ms` is the 99th
+    /// percentile.
     age_ms: f64,
     oldest_ms: f64,
 }
@@ -146,7 +147,8 @@ async fn many_cameras(python: &Python, folder: &Path) -> Result<Vec<String>> {
     Ok(missed)
 }
 
-/// The Rust reader.
+/// Reads frames with the Rust worker library, as the baseline for the Python module. It skips `first` warm-up frames
+/// and measures the next `count`.
 async fn read(url: &str, first: usize, count: usize) -> Result<()> {
     let mut frames = Stream::open(StreamConfig::new("cam1", "rust", url, "bench")).await?;
     let (mut seen, mut bytes, mut times, mut begun) = (0, 0, 0, None);
@@ -236,7 +238,8 @@ fn send(client: &mut TcpStream, rate: Option<f64>) -> Result<()> {
             frame.extend(sequence.to_be_bytes());
             frame.extend((number as u32).wrapping_mul(3_600).to_be_bytes());
             frame.extend(0x1234_5678_u32.to_be_bytes());
-            // FU-A: indicator, header, and the slice with first_mb_in_slice 0.
+            // Write the FU-A indicator and header (RFC 6184), then a first slice byte that encodes `first_mb_in_slice`
+            // = 0.
             let flags = if packet == 0 { 0x80 } else { 0 } | if last { 0x40 } else { 0 };
             frame.extend([0x7c, flags | nal_type, 0x88]);
             frame.extend((number as u32).to_be_bytes());

@@ -60,7 +60,8 @@ pub async fn run() -> Result<()> {
     Ok(())
 }
 
-/// Compares `dist-1`, which redirects, with `dist-2`, which relays. Returns the missed goal, if any.
+/// Compares the cost of two distribution nodes: `dist-1` redirects its MediaMTX to each stream's owner, and `dist-2`
+/// relays the streams to it. Returns the missed goal, if any.
 async fn as_a_source(server: &ServerBinary, cameras: SocketAddr, measure_for: Duration) -> Result<Option<String>> {
     let settings = Settings { relaying: vec!["dist-2"], ..Settings::default() };
     let builder =

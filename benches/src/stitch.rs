@@ -19,10 +19,14 @@ use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfi
 const PAYLOAD: usize = 1_200;
 const PACKETS_PER_FRAME: usize = 18;
 const FRAMES: usize = 2_000;
-/// The number of alternating runs of each side.
+/// The number of times that each of the two variants, stitching and plain forwarding, is measured. The variants
+/// alternate.
 const PAIRS: usize = 101;
-/// The minimum throughput of the stitch relative to plain forwarding. The stitch reaches 0.94 on one processor, and
-/// 0.76 to 0.89 on a shared processor. For comparison, hashing every frame would give 0.55 on the shared processor.
+/// The minimum throughput of the stitch (which merges overlapping connections into one stream), as a fraction of that
+/// of plain forwarding.
+///
+/// The stitch reaches 0.94 on one processor, and 0.76 to 0.89 on a shared processor. For comparison, hashing every
+/// frame would give 0.55 on the shared processor.
 const MIN_RATIO: f64 = 0.7;
 
 pub fn run() -> Result<()> {
@@ -87,7 +91,8 @@ fn camera() -> Vec<Bytes> {
                 wire.put_u16(sequence);
                 wire.put_u32((frame as u32).wrapping_mul(3_600));
                 wire.put_u32(0x1234_5678);
-                // FU-A: indicator, header, and the slice with first_mb_in_slice 0.
+                // Write the FU-A indicator and header (RFC 6184), then a first slice byte that encodes
+                // `first_mb_in_slice` = 0.
                 let flags = if packet == 0 { 0x80 } else { 0 } | if last { 0x40 } else { 0 };
                 wire.put_slice(&[0x7c, flags | nal_type, 0x88]);
                 wire.put_bytes(packet as u8, PAYLOAD - 3);

@@ -111,7 +111,7 @@ async fn measure(
     let mut cameras = Vec::new();
     for number in 0..tiles {
         cameras.push(publish(format!("tile{number}")).await?);
-        // Spread the keyframes over their interval.
+        // Stagger the starts, so that the cameras' keyframes are spread evenly over one keyframe interval.
         sleep(KEYFRAME_INTERVAL / tiles as u32).await;
     }
     sleep(KEYFRAME_INTERVAL).await;

@@ -100,7 +100,7 @@ impl Pair {
         Ok([cost(0)?, cost(1)?])
     }
 
-    /// Prints the costs and returns HAProxy's CPU use.
+    /// Prints the CPU and memory use of both balancers, and returns HAProxy's CPU use.
     async fn print(&self, viewers: &[Watching], of: &str, goal: f64) -> Result<f64> {
         let [[cpu, mib], [peers_cpu, peers_mib]] = self.cost(viewers).await?;
         let goal = format!("{goal} of the peer's");

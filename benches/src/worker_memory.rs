@@ -77,7 +77,7 @@ async fn measure(streams: usize, crashes: usize, work_ms: usize) -> Result<Optio
     for number in 1..=crashes {
         let (busiest, legs) = lab.legs().await?.swap_remove(0);
         eprintln!("crash {number} of {crashes}, {busiest}: {legs} legs");
-        // Allow time for the replays to finish.
+        // Allow time for the worker to finish reading the missed frames from recordings.
         let replayed = async || {
             tokio::time::sleep(AT_REST).await;
             Ok(())

@@ -18,17 +18,21 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The component that makes a cloud call. It determines how the call is authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
-    /// An orchestrator lists or grows its cloud group. Its lease must outlast the call, and the registry must have
-    /// confirmed that its term is the latest. While Redis is unreachable, only the one node that is chosen to grow the
-    /// cluster (`GrowOnly`) may make this call.
+    /// An orchestrator lists or grows its cloud group.
+    ///
+    /// Its leader lease must outlast the call, and the registry must have confirmed that no later orchestrator has been
+    /// elected. While Redis is unreachable, only the one node that is chosen to grow the cluster (`GrowOnly`) may make
+    /// this call.
     ScaleUp,
-    /// An orchestrator terminates an instance in order to replace it. The rules of `ScaleUp` apply, but Redis is always
-    /// required.
+    /// An orchestrator terminates an instance in order to replace it.
+    ///
+    /// Its leader lease must outlast the call, and the registry must have confirmed that no later orchestrator has been
+    /// elected. This call is never made without Redis.
     Replacing,
     /// A drained node terminates its own instance. This needs neither a lease nor Redis.
     SelfTermination,
-    /// A node manages the instances of the other role, because that role has no nodes left. The node must hold that
-    /// role's lease with the latest term.
+    /// A node manages the instances of the other role (ingestion or distribution), because that role has no nodes left.
+    /// The node must hold that role's latest leader lease.
     OtherRole,
 }
 
@@ -48,7 +52,8 @@ struct Call {
 }
 
 impl Calls {
-    /// Returns a new request number, for a cloud call or for the term check that precedes one.
+    /// Returns a new request number. It identifies a cloud call, or the preceding registry query that confirms that
+    /// this node is still the orchestrator.
     pub(crate) fn number(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers
@@ -90,7 +95,8 @@ impl Calls {
         self.answered(late)
     }
 
-    /// Drops all in-flight calls of a caller that has been reset.
+    /// Forgets all in-flight cloud calls of the caller `by`, so that their responses are ignored. Call this when that
+    /// caller's state is reset.
     pub fn forget(&mut self, by: Caller) {
         self.in_flight.retain(|call| call.by != by);
     }

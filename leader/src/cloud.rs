@@ -59,7 +59,8 @@ pub struct Group {
     pub min: u32,
     pub max: u32,
     pub instances: Vec<Instance>,
-    /// The reason why the group would currently refuse to terminate any instance, such as a suspended process.
+    /// The reason why the cloud group would currently refuse to terminate any instance, such as a suspended autoscaling
+    /// process.
     #[serde(default)]
     #[serde(rename = "keeps")]
     pub termination_blocker: Option<String>,
@@ -110,14 +111,14 @@ pub enum CloudResponse {
 /// effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CloudError {
-    /// The cloud rejected the call, for example because the group is at its minimum, a process is suspended, or the
-    /// instance is protected.
+    /// The cloud rejected the call, for example because the group is at its minimum size, an autoscaling process is
+    /// suspended, or the instance is protected.
     #[error("the cloud rejected the request: {0}")]
     Refused(String),
     /// The call exceeded the cloud's rate limit and had no effect.
     #[error("the cloud throttled the request: {0}")]
     Throttled(String),
-    /// Part of the listing is missing, so it cannot be used.
+    /// The cloud listed only some of the group's instances, so the listing cannot be used.
     #[error("the cloud's instance listing is incomplete: {0}")]
     Incomplete(String),
     #[error("the cloud request failed: {0}")]

@@ -7,9 +7,10 @@ use crate::engine::{Lead, Metric, MetricRule, Policy};
 
 /// Returns the default policy: 2 to 20 nodes, scaling down after ten minutes of low load.
 ///
-/// The scale-up window, the slope parameters and the spare capacity performed best on generated weeks 1 to 3 of seeds 1
-/// to 5, with a lead time of 90 s and a target of 0.01 % of viewer-seconds over capacity (docs/ref/simulate.md). The
-/// spare capacity is a node count and not a percentage, because a crowd can arrive at any hour.
+/// The scale-up window, the forecast settings and the spare capacity were tuned on simulated load (weeks 1 to 3 of
+/// seeds 1 to 5, see `docs/ref/simulate.md`). The simulation assumed that a node takes 90 s to start, and allowed 0.01
+/// % of viewing time to exceed the capacity. The spare capacity is a node count and not a percentage, because a crowd
+/// can arrive at any hour.
 pub fn policy() -> Policy {
     Policy {
         min: 2,

@@ -34,12 +34,14 @@ pub use requests::{LeaseOperation, LeaseRequest, LeaseResponse};
 /// A follower requests the lease this long after the lease is due to expire, so that it has also expired in Redis.
 const AFTER_EXPIRY: Duration = Duration::from_millis(20);
 
-/// After failing to save the terms to disk, the node waits this long before it retries or requests the lease.
+/// After failing to save the latest election terms to disk, the node waits this long before it retries the write or
+/// requests the leader lease.
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ElectionSettings {
-    /// Whether this node may become the leader. A node that is not a candidate still tracks terms and follows plans.
+    /// Whether this node may become the orchestrator. If not, it still tracks election results and follows the
+    /// orchestrator's plans.
     pub candidate: bool,
     /// The lifetime of a lease in Redis. The default is 6 s.
     pub ttl: Duration,
@@ -84,7 +86,7 @@ impl Default for ElectionSettings {
 /// A node's current status in the election for its role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ElectionStatus {
-    /// This node is the orchestrator, and its plans carry this token.
+    /// This node is the orchestrator. Its plans carry this fencing token, which identifies its election term.
     Acting {
         token: Token,
         /// The time until the lease expires unless it is renewed. Cloud calls must finish within this time.
@@ -102,7 +104,7 @@ pub enum ElectionStatus {
     Idle(IdleReason),
 }
 
-/// The reason why a node is neither the leader nor a follower.
+/// The reason why a node takes no part in the election, so that it is neither the leader nor a follower.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdleReason {
     #[error("the orchestrator is disabled in this node's configuration")]
@@ -145,7 +147,8 @@ impl<'a> From<&'a crate::Member> for Neighbour<'a> {
     }
 }
 
-/// One node's state in the election for its role. It also tracks the terms of both roles.
+/// One node's state in the leader election for its role. It also tracks the latest election term of both roles, in
+/// order to reject plans from former leaders.
 #[derive(Debug)]
 pub struct Election {
     role: Role,
@@ -164,12 +167,13 @@ pub struct Election {
     holding: Option<Holding>,
     /// Another node's lease as Redis last reported it, and its expiry time.
     seen: Option<(LeaseHolder, Mono)>,
-    /// Whether the holder in `seen` has confirmed through gossip that it holds the lease.
+    /// Whether the node that Redis last reported as the lease holder (`seen`) has confirmed through gossip that it
+    /// holds the lease.
     holder_confirmed: bool,
     pending: Option<LeaseRequest>,
     requested_at: Mono,
     next_request: Mono,
-    /// The epochs of leases that must be released.
+    /// The epochs (election term numbers) of the leases that this node must still ask Redis to release.
     releases: Vec<u64>,
     numbers: u64,
     quorum: Quorum,
@@ -183,7 +187,7 @@ struct Holding {
 }
 
 impl Election {
-    /// Creates the election state. `persisted` holds the terms that were read from disk at startup.
+    /// Creates the election state. `persisted` holds each role's latest fencing token, as read from disk at startup.
     pub fn new(role: Role, node: NodeId, run: RunId, settings: ElectionSettings, persisted: Terms) -> Self {
         Self {
             role,
@@ -234,13 +238,15 @@ impl Election {
         }
     }
 
-    /// Whether to execute a plan with this token. The token must have the highest known epoch and be saved on disk. It
-    /// must also come from the first agent process (`RunId`) that this node saw with that epoch.
+    /// Whether to execute a plan that carries this fencing token.
+    ///
+    /// The token must have the highest known epoch (election term number) and be saved on disk. It must also come from
+    /// the first agent process (`RunId`) that this node saw with that epoch.
     pub fn accepts(&self, role: Role, token: Token) -> bool {
         self.observed.accepts(role, token) && self.persisted.accepts(role, token)
     }
 
-    /// Returns the highest tokens seen.
+    /// Returns the highest fencing token that this node has seen for each role.
     pub const fn terms(&self) -> Terms {
         self.observed
     }
@@ -324,8 +330,8 @@ impl Election {
             _ => self.quorum.reached(now),
         }
         let Some(request) = self.pending.take_if(|asked| asked.number == number) else {
-            // This response belongs to an abandoned request. If Redis granted a lease, release it unused. Also record
-            // its epoch, so that the next request gets a higher one.
+            // This response belongs to a request that this node has abandoned. If Redis granted a lease, release it
+            // unused. Also record the lease's epoch (term number), so that the next request gets a higher one.
             if let LeaseResponse::Granted { epoch, .. } = answer
                 && self.holding.as_ref().is_none_or(|holding| holding.token.epoch != epoch)
             {
@@ -358,8 +364,8 @@ impl Election {
                 self.holding = None;
                 self.next_request = now;
             }
-            // Never reuse this epoch. Otherwise the release below could arrive late and end a later lease with the same
-            // epoch.
+            // The lease did not reach enough Redis replicas, so it is released below. Never reuse its epoch (term
+            // number), or that release could arrive late and end a later lease with the same epoch.
             (LeaseOperation::Take { .. }, LeaseResponse::NotReplicated { epoch }) => {
                 self.observed.observe(self.role, self.token(epoch));
                 self.releases.push(epoch);
@@ -386,7 +392,8 @@ impl Election {
         self.quorum.registered(&self.node, members);
     }
 
-    /// Records a token seen in a plan or in gossip. The token is not accepted until it has been saved to disk.
+    /// Records an orchestrator's fencing token that was seen in a plan or in gossip. Plans with that token are not
+    /// accepted until it has been saved to disk.
     pub fn observe_token(&mut self, role: Role, token: Token) {
         self.observed.observe(role, token);
         let supersedes = |holding: &Holding| {
@@ -397,7 +404,8 @@ impl Election {
         }
     }
 
-    /// Returns the terms that must be written to disk now, if any. Report the result with [`Election::saved`].
+    /// Returns the latest fencing tokens if they must be written to disk now. Report the result of the write with
+    /// [`Election::saved`].
     #[must_use]
     pub fn to_save(&mut self, now: Mono) -> Option<Terms> {
         if self.observed == self.saving || now < self.retry_save_at {
@@ -413,7 +421,7 @@ impl Election {
             self.persisted = terms;
             return;
         }
-        // Do not act on a term that could not be saved. Leave the lease to a node whose disk works.
+        // A node must not lead with a fencing token that it could not save. Leave the lease to a node whose disk works.
         self.saving = self.persisted;
         self.retry_save_at = now + DISK_RETRY_DELAY;
         if self.holding.is_some() {
@@ -439,7 +447,8 @@ impl Election {
     fn on_granted(&mut self, now: Mono, epoch: u64, wait: Duration) {
         let token = self.token(epoch);
         let valid_until = self.valid_until();
-        // A later term was seen while the request was in flight, or the response arrived after the lease had expired.
+        // Release the lease unused if a later election term was seen while the request was in flight, or if the
+        // response arrived after the lease had expired.
         if !self.observed.observe(self.role, token) || now >= valid_until {
             self.releases.push(epoch);
             return;

@@ -14,8 +14,8 @@ use crate::health::UNHEALTHY_GRACE;
 pub enum Fitness {
     /// The node is in service.
     Fit,
-    /// The node is unresponsive or unhealthy, has no inventory, or cannot reach its MediaMTX. It may recover sooner
-    /// than its cameras could be moved.
+    /// The node is unresponsive or unhealthy, has no list of cameras, or cannot reach its MediaMTX. It keeps its
+    /// cameras for now, because it may recover before they could be moved.
     Uncertain,
     /// The node is draining, offline or dead.
     Out,
@@ -24,7 +24,7 @@ pub enum Fitness {
 #[derive(Debug, Clone, Default)]
 pub struct EligibleNodes {
     in_use: BTreeSet<NodeId>,
-    /// Each node's fitness, and since when it has had that fitness.
+    /// Each node's current ability to pull cameras, and the time when that last changed.
     since: BTreeMap<NodeId, (Fitness, Mono)>,
 }
 

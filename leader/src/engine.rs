@@ -49,8 +49,8 @@ const EPSILON: f64 = 1e-9;
 #[derive(Debug)]
 struct Need {
     nodes: f64,
-    /// The number of nodes required if uncertain load, such as that of unresponsive nodes, is included. The cluster
-    /// must not shrink below this.
+    /// The number of nodes required if uncertain load is included, such as the last reported load of unresponsive
+    /// nodes. The cluster must not shrink below this.
     upper_bound: f64,
     reason: Option<Reason>,
 }
@@ -62,7 +62,8 @@ pub struct Engine {
     policy: Policy,
     timetable: Timetable,
     trends: Vec<Trend>,
-    /// For each metric, the recent load of the nodes that are not draining.
+    /// For each metric, the recent load of the nodes that are not draining. A rise during a drain is taken to be load
+    /// that has moved, so that it is not counted twice.
     settled: Vec<Extremes<f64>>,
     up: Extremes,
     down: Extremes,
@@ -75,7 +76,10 @@ pub struct Engine {
 }
 
 impl Engine {
+    /// Creates a scaling engine with this policy.
+    ///
     /// # Errors
+    ///
     /// Returns every validation error in the policy.
     pub fn new(policy: Policy) -> Result<Self, Vec<PolicyError>> {
         let errors = policy.errors();
@@ -100,7 +104,8 @@ impl Engine {
         &self.policy
     }
 
-    /// Makes a decision from the current snapshot. Call this regularly, at most a few seconds apart.
+    /// Decides whether to grow or shrink the cluster, given its current node counts and load in `seen`. Call this
+    /// regularly, at most a few seconds apart.
     pub fn decide(&mut self, now: Mono, seen: &Snapshot) -> Decision {
         if self.last.replace(now).is_some_and(|last| now.since(last) > MAX_SAMPLE_GAP) {
             self.reset_windows();
@@ -168,7 +173,7 @@ impl Engine {
         self.timetable.effective_limits(&self.policy, wall)
     }
 
-    /// Restarts all windows after a gap in the samples.
+    /// Restarts the scale-up, scale-down and trend windows after a gap in the load samples.
     fn reset_windows(&mut self) {
         self.trends.iter_mut().for_each(Trend::clear);
         self.settled.iter_mut().for_each(Extremes::clear);
@@ -232,8 +237,8 @@ impl Engine {
         missing
     }
 
-    /// Applies the CPU rule. If CPU usage was high for the whole up window and no node is launching, returns a size
-    /// that is 20 % larger, and at least one node larger.
+    /// Returns a larger cluster size if CPU usage exceeded the limit for the whole scale-up window and no node is
+    /// launching. The size grows by 20 %, and by at least one node.
     fn cpu(&mut self, now: Mono, seen: &Snapshot) -> Option<(u32, Reason)> {
         let limit = self.policy.cpu_limit?;
         match seen.cpu {
@@ -282,7 +287,8 @@ impl Engine {
         reasons: &mut Vec<Reason>,
     ) -> (Rule, Outcome) {
         let (size, min) = (seen.size(), limits.min);
-        // The cluster exceeds a maximum that has been lowered. It must shrink regardless of the load.
+        // The cluster is larger than its maximum size, which must have been lowered. It has to shrink regardless of the
+        // load.
         let surplus = size.saturating_sub(limits.max);
         if surplus > 0 {
             reasons.insert(0, Reason::AtMax { max: limits.max, wanted: less });

@@ -44,15 +44,16 @@ pub struct Peer {
     /// CPU usage in a large fleet.
     pub streams: Arc<[StreamReport]>,
     pub drain: Option<DrainReport>,
-    /// The cameras that the peer is handing over while it stays in service, and the legs that read them.
+    /// The cameras that the peer is handing over to other nodes without being drained, and the connections that still
+    /// read them.
     pub moves: Option<DrainReport>,
-    /// The peer's view of the orchestrator terms.
+    /// The latest orchestrator election terms that the peer knows.
     pub terms: Option<TermsReport>,
     /// The peer's latest plan, if it is or was an orchestrator.
     pub plan: Option<Arc<Plan>>,
     /// The peer's latest decisions, if it is or was an orchestrator.
     pub decisions: Option<Arc<DecisionsReport>>,
-    /// The newest pause and resume commands that the peer knows.
+    /// The newest operator commands to pause or resume autoscaling that the peer knows.
     pub controls: Arc<[Control]>,
     /// The state of the peer's pulled cameras, if it is an ingestion node that pulls any.
     pub cameras: Option<CamerasReport>,
@@ -61,7 +62,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Creates a peer of which only the ID is known.
+    /// Creates a peer that has published nothing yet, so that only its ID is known.
     pub fn silent(node: NodeId) -> Self {
         Self {
             node,
@@ -223,8 +224,10 @@ pub enum Change {
 /// the peer or this node may still be starting.
 const NEVER_SEEN_GRACE: Duration = Duration::from_secs(30);
 
-/// The maximum age of a peer's report that can confirm another node's death. If the report is older, the peer or this
-/// node may be partitioned, and the peer's view may have changed. Agents report every second.
+/// Another node's suspicion confirms that a node is dead only if that node's report is at most this old.
+///
+/// If the report is older, its sender or this node may be partitioned, and the sender's view may have changed. Agents
+/// report every second.
 const MAX_CONFIRMATION_AGE: Duration = Duration::from_secs(3);
 
 /// A gap of this length between two updates of the fleet view means that this process was stalled (stopped, starved or
@@ -238,7 +241,8 @@ const STALL_GRACE: Duration = Duration::from_millis(3_500);
 /// The rank of a node's claim to own a stream, where greater is better.
 ///
 /// The first field is true if the stream is flowing and the node is alive. The second is true if at least one of those
-/// two holds. The third is the claim's generation, and the fourth is the node ID.
+/// two holds. The third is the claim's generation number, which is higher for a newer claim, and the fourth is the node
+/// ID.
 type Claim<'a> = (bool, bool, u64, &'a NodeId);
 
 #[derive(Debug, Clone)]
@@ -264,8 +268,10 @@ impl Fleet {
         &mut self.me
     }
 
-    /// Sets the role that has lost all of its nodes. The registry has granted that role's lease to this node, which
-    /// counts as the second confirmation that those nodes are dead.
+    /// Sets the role (ingestion or distribution) that has lost all of its nodes.
+    ///
+    /// Declaring a node dead normally needs confirmation from a second node. Here the registry has granted that role's
+    /// leader lease to this node, which counts as that confirmation.
     pub const fn set_missing_role(&mut self, role: Option<Role>) {
         self.missed = role;
     }
@@ -306,7 +312,7 @@ impl Fleet {
         changes
     }
 
-    /// Declares suspects dead once they have been unresponsive for long enough and another node confirms it.
+    /// Declares a suspected node dead once it has been unresponsive for long enough and another node suspects it too.
     pub fn tick(&mut self, now: Mono) -> Vec<Change> {
         self.compensate_for_stall(now);
         let nobody_to_ask = self.others.len() < 2;
@@ -426,8 +432,8 @@ impl Fleet {
         self.best_claims(|member| !member.is_presumed_dead())
     }
 
-    /// Like [`Fleet::owners`], but falls back to a dead node for streams that no other node owns. That node's MediaMTX
-    /// may still be running without its agent.
+    /// Returns the owner of each stream, as [`Fleet::owners`] does, but falls back to a dead node if no live node owns
+    /// the stream. That node's MediaMTX may outlive its agent.
     pub fn last_owners(&self) -> BTreeMap<&StreamName, &Member> {
         let mut owners = self.best_claims(Member::is_presumed_dead);
         owners.extend(self.owners());

@@ -23,7 +23,7 @@ pub enum Hook {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HookAction {
-    /// A heartbeat, which makes the group wait for another hook timeout.
+    /// Sends a heartbeat, which makes the cloud group wait at the lifecycle hook for another timeout period.
     Wait,
     Continue,
     /// Fails the launch. The group terminates the machine and launches another.
@@ -32,7 +32,7 @@ pub enum HookAction {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HookRequest {
-    /// Matches the response to this request.
+    /// The request number, which is returned with the response so that the two can be matched.
     pub number: u64,
     pub hook: Hook,
     pub action: HookAction,
@@ -40,9 +40,10 @@ pub struct HookRequest {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HookResponse {
-    /// The hook is not open yet.
+    /// The cloud group has not started waiting at this lifecycle hook yet.
     NotYet,
-    /// The group is waiting, and gives up if it receives no heartbeat within this time.
+    /// The cloud group is waiting at the lifecycle hook, and stops waiting if it receives no heartbeat within this
+    /// time.
     Waits(Duration),
     /// The hook is complete or does not exist.
     Over,
@@ -58,7 +59,7 @@ pub struct TerminationNotice {
     pub by_group: bool,
 }
 
-/// The node state that determines the response to a hook.
+/// The state of this node that determines how it answers the cloud's lifecycle hooks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeReadiness {
     pub state: NodeState,
@@ -68,13 +69,14 @@ pub struct NodeReadiness {
     pub boot_deadline: Duration,
 }
 
-/// The retry delay for a hook that is not open yet.
+/// The retry delay when the cloud group has not started waiting at a lifecycle hook yet.
 const NOT_OPEN_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The number of heartbeats per hook timeout. If one is lost, the next still arrives in time.
 const HEARTBEATS_PER_TIMEOUT: u32 = 3;
 /// The maximum backoff after a failed or throttled call. It is short because a hook's timeout can be as low as 30 s.
 const MAX_BACKOFF: Duration = Duration::from_secs(3);
-/// If the machine is still running this long after the termination hook completed, the action is repeated.
+/// If the machine is still running this long after its termination lifecycle hook was completed, the node tells the
+/// cloud again to continue.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The state of this machine's lifecycle hooks. It sends nothing until [`Lifecycle::update`] is first called, which
@@ -83,11 +85,13 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 pub struct Lifecycle {
     started: Option<Mono>,
     termination_notice: Option<TerminationNotice>,
-    /// The deadline that was last passed to the current drain.
+    /// The termination deadline that was last passed to the current drain. It is kept to detect when the cloud
+    /// announces an earlier one.
     drain_deadline: Option<UnixMillis>,
     request_count: u64,
     in_flight: Option<(HookRequest, Mono)>,
-    /// The last action sent to the group. It is not repeated before `next`.
+    /// The last lifecycle action sent to the cloud group, with its hook. The action is not repeated before the time in
+    /// `next`.
     last_sent: Option<(Hook, HookAction)>,
     next: Mono,
     failures: u32,
@@ -181,7 +185,8 @@ mod tests {
         Some(TerminationNotice { why: "its group ends it".into(), by, by_group: true })
     }
 
-    /// Returns the action sent at `now`, and immediately completes it with `answer`.
+    /// Runs one tick at `now`, responds to the resulting lifecycle request with `answer`, and returns the action that
+    /// was requested.
     fn exchange(
         lifecycle: &mut Lifecycle,
         now: Mono,

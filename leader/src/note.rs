@@ -16,7 +16,7 @@ pub enum Note {
     /// A registry request failed with this error.
     #[error("registry error: {0}")]
     RegistryUnreachable(String),
-    /// The registry has a later term than this orchestrator's.
+    /// Another orchestrator has been elected since this one, according to the registry.
     #[error("another orchestrator has taken over")]
     TermOver,
     /// More instances are needed than the cloud group's maximum.
@@ -34,7 +34,7 @@ pub enum Note {
     #[error("replacing {instance}: {why}")]
     Replaced { instance: InstanceId, why: ReplaceReason },
     /// A replacement is postponed. `name` is the instance ID, or the node ID if the instance is unknown. `leaderless`
-    /// names the role if that role has no nodes left.
+    /// is set if the machine's role has no nodes left.
     #[error("{}{name} is not replaced although {why}: {held}", without_leader(*.leaderless))]
     NotReplaced { leaderless: Option<Role>, name: String, why: ReplaceReason, held: Postponed },
     /// The node's instance is not in the cloud group, so it will never be terminated automatically.
@@ -57,7 +57,8 @@ pub enum Note {
      `mtxfleet renew`"
     )]
     Postponed { node: NodeId, why: String },
-    /// A node joined after the renewal request but has one of the images being replaced.
+    /// A node joined after `mtxfleet renew` requested a rolling replacement, but it runs one of the machine images that
+    /// are being replaced.
     #[error(
         "{node} joined after the renewal began but has the old image {image}; it came from a warm pool, or \
          its group still launches that image"

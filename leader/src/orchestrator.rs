@@ -20,14 +20,14 @@ use crate::plan_checker::{self, PlanInputs};
 use crate::renewal::{self, Step};
 use crate::tracking::present_since;
 
-/// How a decision affects the plan.
+/// Whether a scaling decision is applied to the orchestrator's plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlanMode {
     /// The decision is applied to the plan.
     Act,
     /// The decision is not applied. The plan changes only to reflect nodes that have joined or left.
     Hold,
-    /// No plan is made.
+    /// The decision is only computed, and no plan is made.
     Consider,
 }
 
@@ -57,12 +57,15 @@ pub struct Orchestrator {
     unhealthy_since: BTreeMap<NodeId, Mono>,
     /// The time of the last decision.
     decided: Mono,
-    /// The nodes that counted towards the size in the last decision.
+    /// The nodes that counted towards the cluster's size in the last scaling decision.
     counted: BTreeSet<NodeId>,
 }
 
 impl Orchestrator {
+    /// Creates the orchestrator of `role` with this scaling policy.
+    ///
     /// # Errors
+    ///
     /// Returns every validation error in the policy.
     pub fn new(role: Role, policy: Policy) -> Result<Self, Vec<PolicyError>> {
         Ok(Self {
@@ -94,9 +97,11 @@ impl Orchestrator {
         self.engine.policy()
     }
 
-    /// Switches to a new policy. The current plan stays in effect, and all windows restart.
+    /// Switches to a new scaling policy. The current plan stays in effect, and the scale-up and scale-down windows
+    /// restart.
     ///
     /// # Errors
+    ///
     /// Returns every validation error in the policy. The previous policy then stays in effect.
     pub fn set_policy(&mut self, policy: Policy) -> Result<(), Vec<PolicyError>> {
         self.engine = Engine::new(policy)?;
@@ -134,8 +139,8 @@ impl Orchestrator {
         evaluation
     }
 
-    /// Whether the node counted towards the size in the last decision. It did if it is serving, launching or only
-    /// recently unhealthy, and is not planned to drain.
+    /// Whether the node counted towards the cluster's size in the last decision. A node counts if it is serving,
+    /// launching or only recently unhealthy, and no drain is planned for it.
     pub fn counts(&self, node: &NodeId) -> bool {
         self.counted.contains(node)
     }
@@ -293,7 +298,7 @@ impl Orchestrator {
             reasons: decision.reasons.clone(),
             renews,
         };
-        // Do not publish a plan from a superseded term, because every node would reject it.
+        // Do not publish a plan if a later orchestrator has already made one, because every node would reject it.
         let newer = self
             .last
             .as_ref()

@@ -30,11 +30,11 @@ pub enum OwnReport {
     Obeyed(Option<Arc<Plan>>),
     /// This node's latest decisions as orchestrator.
     Decisions(Box<DecisionsReport>),
-    /// The newest pause and resume commands.
+    /// The newest operator commands to pause or resume autoscaling.
     Controls(Vec<Control>),
     /// The node's version of the fleet settings.
     Settings(SettingsReport),
-    /// The node's view of the orchestrator terms.
+    /// The latest orchestrator election terms that the node knows.
     Terms(TermsReport),
     /// The node's active camera inventory and any camera failures.
     Cameras(CamerasReport),

@@ -47,8 +47,8 @@ pub fn place<'a>(
     Placer::new(cameras).place(eligible)
 }
 
-/// Places one inventory repeatedly. It caches each node's ranking of the cameras, so a ranking is computed only when a
-/// node joins.
+/// Assigns one set of cameras to nodes, again each time the nodes change. It caches each node's ranking of the cameras,
+/// so a ranking is computed only when a node joins.
 #[derive(Debug, Clone, Default)]
 pub struct Placer {
     /// The camera names, sorted and without duplicates.

@@ -15,8 +15,8 @@ use crate::engine::{Reason, Rule};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     pub id: PlanId,
-    /// The agent process that won the term. If two processes have the same epoch, a node follows only the one that it
-    /// saw first.
+    /// The agent process that won the election and made this plan. If two processes were elected with the same epoch
+    /// (term number), a node follows only the one that it saw first.
     pub run: RunId,
     /// The plan from which this plan was derived, or `None` for a fleet's first plan.
     pub parent: Option<PlanId>,

@@ -14,17 +14,20 @@ use mtxfleet_wire::NodeId;
 use crate::engine::victim::{self, VictimReason};
 use crate::engine::{Condition, Decision, NodeView};
 
-/// The next step of a renewal. It is added to the plan only when the load requires no change.
+/// The next step of a rolling replacement of machines. It is added to the plan only when the load requires no change in
+/// size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Keep the target at `size` until more than `from` nodes are serving.
+    /// Launch an extra node: keep the cluster's target size at `size` until more than `from` nodes are serving.
     Launch { from: u32, size: u32 },
     /// The extra node is serving, so drain this old node.
     Drain { node: NodeId, why: VictimReason },
 }
 
-/// Returns the next renewal step, or `None` if there is nothing to renew right now. `from` is the last plan's `renews`
-/// value. `max` is the maximum cluster size, which the extra node may exceed.
+/// Returns the next step of a rolling replacement of machines, or `None` if there is nothing to replace right now.
+///
+/// `from` is the cluster's size before the current step, taken from the last plan's `renews` field. `max` is the
+/// maximum cluster size, which the one extra node may exceed.
 pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, max: u32) -> Option<Step> {
     let seen = &decision.inputs;
     if !nodes.iter().any(is_old) {
@@ -36,13 +39,15 @@ pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, m
     // If the load has grown since this step began, the new node is needed for that load and is not spare. Launch
     // another extra node in that case.
     let Some(from) = from.filter(|from| !is_there || decision.wanted <= *from) else {
-        // If the cluster is already above its maximum, the surplus node serves as the extra node.
+        // A rolling replacement needs one extra node. If the cluster is already above its maximum size, its surplus
+        // node serves that purpose.
         let from = seen.size().min(max);
         return is_sure.then(|| Step::Launch { from, size: seen.size().max(from + 1) });
     };
     if is_there {
         let candidates: Vec<NodeView> = nodes.iter().filter(|node| is_old(node)).cloned().collect();
-        // All candidates are serving and outdated, so the chosen reason is always replacement.
+        // Every node in `candidates` is serving and marked for replacement, so `choose` always gives replacement as the
+        // reason.
         if let Some((node, why)) = victim::choose(&candidates, 1).pop() {
             return Some(Step::Drain { node, why });
         }
@@ -50,8 +55,10 @@ pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, m
     Some(Step::Launch { from, size: seen.size().max(from + 1) })
 }
 
-/// Whether the renewal's extra node must be kept, because old nodes remain but none of them can be drained yet. This
-/// applies only while the load still needs `from` nodes, the cluster's size before the step.
+/// Whether to keep the extra node that a rolling replacement launched, because old nodes remain but none of them can be
+/// drained yet.
+///
+/// This applies only while the load still needs `from` nodes, the cluster's size before the extra node was launched.
 pub(crate) fn keeps_extra_node(nodes: &[NodeView], decision: &Decision, from: Option<u32>) -> bool {
     let mut old = nodes.iter().filter(|node| is_old(node)).peekable();
     let is_for_them = from.is_some_and(|from| decision.inputs.serving <= from + 1 && decision.wanted >= from);
@@ -117,7 +124,7 @@ mod tests {
     fn oversized_cluster_drains_an_old_node_without_launching() {
         let mut world = World::new(2, 2);
         let nodes = ["a", "b", "c"].map(|name| node(name, name != "c", 5.0));
-        // The first evaluation only records the nodes, because the down window has not passed.
+        // The first evaluation only records the nodes, because the scale-down window has not passed.
         let sizes = [(); 3].map(|()| world.evaluate(&nodes, PlanMode::Act));
         assert!(sizes.iter().all(|(size, _)| *size <= 3) && sizes[2].1.len() == 1, "{sizes:?}");
     }

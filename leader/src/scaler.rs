@@ -36,14 +36,14 @@ const MAX_LISTING_AGE: Duration = Duration::from_secs(2);
 /// ends despite the cloud's latency.
 const PREFETCH_LEAD: Duration = Duration::from_secs(1);
 
-/// A [`Goal`] expires after this long, in case the orchestrator has stopped making decisions.
+/// The scaler's target size ([`Goal`]) expires after this long, in case the orchestrator has stopped making decisions.
 const GOAL_TTL: Duration = Duration::from_secs(2);
 
 /// The last listing of the cloud group is no longer used once the next listing is overdue by this long.
 const LISTING_GRACE: Duration = Duration::from_secs(5);
 
-/// The delay after the first failure. It doubles with each failure, up to `MAX_BACKOFF`. After a refusal, the delay is
-/// at least `REFUSAL_BACKOFF`.
+/// The retry delay after the first failed cloud call. It doubles with each failure, up to `MAX_BACKOFF`. If the cloud
+/// refused the call, the delay is at least `REFUSAL_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(30);
@@ -59,7 +59,8 @@ pub struct GrowthSettings {
 /// This node's authorization to change the cloud group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mandate {
-    /// The node holds the lease with this token. `until` is its expiry on the node's own clock.
+    /// The node holds the orchestrator's lease with this fencing token. `until` is the lease's expiry on the node's own
+    /// clock.
     Term { token: Token, until: Mono },
     /// Redis is unreachable, and this node is the only one that may grow the cluster.
     GrowOnly,
@@ -104,8 +105,10 @@ pub struct Goal {
     /// The time until the engine will request more nodes, if the load stays the same.
     pub grows_in: Option<Duration>,
     pub decided: Mono,
-    /// The value of [`GroupScaler::listing`] when the decision was made. The goal is invalid for any other listing of
-    /// the group. An instance may have joined between the two listings, and would then be counted twice or not at all.
+    /// The sequence number of the cloud group's listing on which the decision was based ([`GroupScaler::listing`]).
+    ///
+    /// The goal is invalid for any other listing. An instance may have joined between the two listings, and would then
+    /// be counted twice or not at all.
     pub listing: Option<u64>,
 }
 
@@ -113,7 +116,7 @@ pub struct Goal {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScalerRequest {
     Cloud(CloudRequest),
-    /// Asks the registry whether this term is still the role's latest. Pass the response to
+    /// Asks the registry whether this node is still the role's most recently elected orchestrator. Pass the response to
     /// [`GroupScaler::term_checked`].
     CheckTerm {
         number: u64,
@@ -136,7 +139,7 @@ pub struct GroupScaler {
     role: Role,
     settings: GrowthSettings,
     mandate: Option<Mandate>,
-    /// A token that the registry has reported as superseded.
+    /// This node's fencing token, if the registry has reported that a later orchestrator has superseded it.
     fenced: Option<Token>,
     term: TermCheck,
     goal: Option<Goal>,
@@ -181,8 +184,8 @@ impl GroupScaler {
         }
     }
 
-    /// Sets the goal from the latest decision, or `None` if the role is paused or in a dry run. Call this after every
-    /// decision, because a goal expires quickly.
+    /// Sets the target size from the latest scaling decision, or `None` if scaling is paused or in a dry run. Call this
+    /// after every decision, because the target expires quickly.
     pub fn set_goal(&mut self, goal: Option<Goal>) {
         if let Some(goal) = &goal {
             if self.listed.is_some() {
@@ -200,7 +203,8 @@ impl GroupScaler {
         self.outgoing.set(instances, wanted);
     }
 
-    /// Returns the newest complete listing, if it is recent enough and this node is authorized to act.
+    /// Returns the newest complete listing of the cloud group, if it is recent enough and this node is authorized to
+    /// change the group.
     pub fn group(&self, now: Mono) -> Option<&Group> {
         self.mandate?;
         self.fresh_listing(now).map(|listing| &listing.group)
@@ -211,8 +215,8 @@ impl GroupScaler {
         self.listed.as_ref().filter(is_fresh)
     }
 
-    /// Returns the sequence number of the newest complete listing. Goals decided before that listing do not apply to
-    /// it.
+    /// Returns the sequence number of the newest complete listing of the cloud group. A target size that was decided
+    /// before that listing is not applied to it.
     pub fn listing(&self) -> Option<u64> {
         self.listed.as_ref().map(|listing| listing.number)
     }
@@ -230,7 +234,8 @@ impl GroupScaler {
         requests
     }
 
-    /// Handles the response to a call made for [`Caller::ScaleUp`] or [`Caller::Replacing`].
+    /// Handles the cloud's response to a call that lists or grows the group ([`Caller::ScaleUp`]), or terminates an
+    /// instance to replace it ([`Caller::Replacing`]).
     pub fn answered(&mut self, now: Mono, call: CloudCall, answer: Result<CloudResponse, CloudError>) {
         match (call, answer) {
             (CloudCall::Describe, Ok(CloudResponse::Group(group))) => return self.on_listing(now, group),
@@ -241,8 +246,8 @@ impl GroupScaler {
             (CloudCall::Describe, Err(error)) => return self.on_listing_error(now, error),
             (CloudCall::End { instance, .. }, answer) => {
                 self.outgoing.answered(now, instance, answer.err());
-                // If the cloud refused to terminate the instance, no replacement will be launched for it. The goal
-                // counted on that replacement, so invalidate the goal.
+                // If the cloud refused to terminate the instance, no replacement will be launched for it. The target
+                // size assumed that replacement, so invalidate the target.
                 self.goal.iter_mut().for_each(|goal| goal.listing = None);
             }
             (CloudCall::SetDesired { desired }, Ok(_)) => {
@@ -262,7 +267,8 @@ impl GroupScaler {
         self.next_listing = now;
     }
 
-    /// Handles the response to [`ScalerRequest::CheckTerm`]. Responses to abandoned checks are ignored.
+    /// Handles the registry's answer to whether this node is still the orchestrator ([`ScalerRequest::CheckTerm`]).
+    /// Answers to abandoned requests are ignored.
     pub fn term_checked(&mut self, now: Mono, number: u64, answer: FencedResponse) {
         if !self.term.answered(now, number, &answer) {
             return;
@@ -285,7 +291,8 @@ impl GroupScaler {
         self.launches.lead()
     }
 
-    /// Returns the launches that have progressed since the last call.
+    /// Returns the timings of the instances that have reached a new launch milestone, such as joining the fleet, since
+    /// the last call.
     pub fn take_launched(&mut self) -> Vec<LaunchTimes> {
         self.launches.take_updates()
     }
@@ -371,7 +378,7 @@ impl GroupScaler {
         let desired = goal.and_then(|goal| self.wanted(now, &listing.group, goal));
         let is_settled = desired.is_none() && (goal.is_some() || self.goal.is_none());
         if is_settled && self.listing_failures == 0 {
-            // The failed request is no longer needed, or it took effect despite the error.
+            // Clear the last cloud error. The failed request is no longer needed, or it took effect despite the error.
             self.problem = None;
         }
         let desired = desired?;
@@ -397,7 +404,8 @@ impl GroupScaler {
         self.change(now, mandate, Caller::Replacing, CloudCall::End { instance, decrement }, calls)
     }
 
-    /// Returns a call that changes the group, or the term check that must succeed first.
+    /// Returns a cloud call that changes the group. If the registry has not yet confirmed that this node is still the
+    /// orchestrator, returns the request for that confirmation instead.
     fn change(
         &mut self,
         now: Mono,

@@ -23,7 +23,7 @@ pub use trace::Trace;
 /// The properties of the simulated cluster, which do not depend on the autoscaler.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct World {
-    /// The time from launch to first reader.
+    /// The time from a node's launch until its first reader.
     pub lead: Duration,
     /// The age of a metric when the autoscaler sees it.
     pub lag: Duration,
@@ -43,7 +43,8 @@ impl World {
         (load_in_nodes.ceil() as u32).clamp(self.min, self.max)
     }
 
-    /// Converts one step's metrics to a load in nodes. The result is the largest of the known metrics.
+    /// Converts the metrics of one simulation step to the number of nodes that they would fill. The known metric that
+    /// needs the most nodes determines the result.
     fn load_in_nodes(&self, readers: Option<f64>, bandwidth: Option<f64>, cpu: Option<f64>) -> f64 {
         let readers = readers.map(|readers| readers / self.per_node);
         let bandwidth = bandwidth.map(|bandwidth| bandwidth / self.bandwidth_per_node);
@@ -68,9 +69,9 @@ pub struct Sample {
     pub bandwidth: Option<f64>,
     /// The total CPU usage, in units of one node.
     pub cpu: Option<f64>,
-    /// The largest of the known metrics, expressed in nodes.
+    /// The load as a number of fully used nodes, according to the reported metric that needs the most.
     pub load_in_nodes: f64,
-    /// Whether a metric that the trace contains was not reported at this step.
+    /// Whether one of the load trace's metrics is missing at this simulation step.
     pub incomplete: bool,
     pub serving: u32,
     pub launching: u32,
@@ -97,7 +98,7 @@ pub trait Rule {
 pub struct Outcome {
     pub node_hours: f64,
     pub viewer_seconds: f64,
-    /// The viewer-seconds that exceeded the capacity of the serving nodes.
+    /// The total viewing time, in seconds summed over all viewers, that exceeded the capacity of the serving nodes.
     pub over_viewer_seconds: f64,
     /// The number of seconds during which the cluster was over capacity.
     pub over_seconds: f64,
@@ -113,7 +114,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Returns the fraction of viewer-seconds that were over capacity.
+    /// Returns the fraction of all viewing time that exceeded the cluster's capacity.
     pub fn over_share(&self) -> f64 {
         if self.viewer_seconds > 0.0 { self.over_viewer_seconds / self.viewer_seconds } else { 0.0 }
     }
@@ -133,8 +134,8 @@ impl Outcome {
 pub struct Comparison<'a> {
     pub trace: &'a Trace,
     pub world: &'a World,
-    /// The results in display order: the policy, the competing autoscalers, the fixed cluster, and the clairvoyant
-    /// optimum.
+    /// The results in display order: mtxfleet's policy, the competing autoscalers, a cluster of fixed size, and an
+    /// ideal autoscaler that knows the future load.
     pub rows: &'a [(String, Outcome)],
     pub frontiers: &'a [Frontier],
     /// A description of the trace.

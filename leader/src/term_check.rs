@@ -7,20 +7,21 @@ use mtxfleet_wire::Mono;
 
 use crate::calls::Calls;
 
-/// How long to wait for the registry's response. A confirmation is then valid for `CONFIRMATION_TTL`.
+/// How long to wait for the registry to confirm that this node is still the orchestrator. A confirmation is then valid
+/// for `CONFIRMATION_TTL`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 
 /// The retry delay after the registry was unreachable.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The result of a fenced write, which succeeds only if its term is the latest. A term check is a fenced write with no
-/// data.
+/// The result of a fenced registry write, which succeeds only if no later orchestrator has been elected. A write with
+/// no data serves as a leadership check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FencedResponse {
     Written,
-    /// Nothing was written, because the latest term has this epoch and is not the writer's. The epoch is 0 if Redis has
-    /// lost the term.
+    /// Nothing was written, because the writer is not the most recently elected orchestrator. `epoch` is the number of
+    /// the latest election term, or 0 if Redis has lost it.
     Superseded {
         epoch: u64,
     },
@@ -31,9 +32,10 @@ pub enum FencedResponse {
 /// Whether a cloud call may proceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Clearance {
-    /// The term is confirmed, and the call may be made now.
+    /// The registry has confirmed that this node is still the orchestrator, so the call may be made now.
     Given,
-    /// Send a term check with this number first, and pass the response to [`TermCheck::answered`].
+    /// First ask the registry, with this request number, whether this node is still the orchestrator. Pass the response
+    /// to [`TermCheck::answered`].
     Ask(u64),
     NotYet,
 }
@@ -52,7 +54,8 @@ impl Default for TermCheck {
 }
 
 impl TermCheck {
-    /// Requests clearance for one cloud call. Each confirmation authorizes only one call.
+    /// Returns whether a cloud call may be made now, or the registry must first confirm that this node is still the
+    /// orchestrator. Each confirmation authorizes only one call.
     pub fn clear(&mut self, now: Mono, calls: &mut Calls) -> Clearance {
         match *self {
             Self::Passed { at } if now.since(at) <= CONFIRMATION_TTL => {
@@ -69,7 +72,8 @@ impl TermCheck {
         }
     }
 
-    /// Handles the registry's response. Returns false if it belongs to an abandoned check.
+    /// Handles the registry's answer to whether this node is still the orchestrator. Returns false if the answer
+    /// belongs to an abandoned request.
     pub fn answered(&mut self, now: Mono, number: u64, answer: &FencedResponse) -> bool {
         let is_awaited = matches!(self, Self::Asked { number: asked, .. } if *asked == number);
         if is_awaited {

@@ -47,8 +47,11 @@ impl SelfTermination {
         self.accepted || calls.is_modifying(Caller::SelfTermination)
     }
 
-    /// Returns the termination request if one is due. `drained` is true once the node has left service. Changing `then`
-    /// does not revoke a request that was already sent.
+    /// Returns the request to terminate this node's instance, if one is due. `drained` is true once the node has left
+    /// service.
+    ///
+    /// `then` says whether the machine is kept, terminated or replaced. Changing it does not revoke a request that was
+    /// already sent.
     pub fn tick(&mut self, now: Mono, drained: bool, then: WhenDrained, calls: &mut Calls) -> Option<CloudRequest> {
         if !drained {
             calls.forget(Caller::SelfTermination);

@@ -141,8 +141,8 @@ impl Common {
                 for Credential { user, password } in
                     std::iter::once(&self.fleet.credential).chain(&self.fleet.next_credential)
                 {
-                    // The fleet's user may always read, because agents open streams in advance even if viewers need
-                    // credentials.
+                    // The fleet's own user may always read streams. Agents open streams before viewers arrive, and that
+                    // must work even if viewers need credentials.
                     all.push(User::named(user, password, [Action::Read]).render());
                     all.push(User::named(user, password, local).on_loopback().render());
                 }

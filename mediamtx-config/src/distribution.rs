@@ -36,14 +36,15 @@ pub struct DistributionServer {
     pub common: Common,
     /// This node's ID. Pulls include it as `?pull=ID`, so that owners do not count them as readers.
     pub node: String,
-    /// The address of the local agent's resolver, or of any RTSP server that serves as a fixed upstream.
+    /// The address from which MediaMTX pulls every stream. This is normally the local agent's resolver, which finds the
+    /// stream's owner, but any RTSP server works.
     pub resolver: SocketAddr,
     /// HLS settings. Default: off.
     pub hls: Option<Hls>,
     /// Settings for WebRTC over WHEP. Default: off.
     pub webrtc: Option<WebRtc>,
-    /// How long a reader waits for the owner to be found and to respond. Must exceed the resolver's hold time. Default:
-    /// 10 s.
+    /// How long a reader waits for the stream's owner to be found and to respond. Must exceed the time for which the
+    /// agent holds a request while it looks for an owner. Default: 10 s.
     pub start_timeout: Duration,
     /// How long a stream stays open after its last reader leaves, so that a returning worker does not have to wait for
     /// it to be pulled again. Default: 10 s.
@@ -115,7 +116,8 @@ impl DistributionServer {
     /// Returns the configuration as a document, into which the operator's settings can be merged.
     ///
     /// # Errors
-    /// The same as for [`Self::render`].
+    ///
+    /// Fails on the first invalid setting, as [`Self::render`] does.
     pub fn document(&self) -> Result<Document, InvalidSetting> {
         self.check()?;
         let mut file = self.common.render(READ_TIMEOUT, None)?;

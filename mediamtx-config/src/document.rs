@@ -139,7 +139,8 @@ impl Document {
         marked.map(|(name, _)| (name.to_owned(), paths.map(name).document())).collect()
     }
 
-    /// Returns a copy without the paths that [`Self::marked`] selects.
+    /// Returns a copy without the paths whose setting `key` starts with `mark`. Those are the paths that
+    /// [`Self::marked`] returns.
     #[must_use]
     pub fn without_marked(&self, key: &str, mark: &str) -> Self {
         let mut paths = Map::default();
@@ -151,7 +152,7 @@ impl Document {
         rest
     }
 
-    /// Returns a copy with the internal users of `new`, or `None` if either document has no user list.
+    /// Returns a copy whose `authInternalUsers` list is taken from `new`, or `None` if either document lacks that list.
     pub fn with_users_of(&self, new: &Self) -> Option<Self> {
         const USERS: &str = "authInternalUsers";
         let mut settings = self.settings.clone();
@@ -174,8 +175,8 @@ impl Document {
             let closes = |path: &str| {
                 let stays = is_there(before, path) && is_there(after, path);
                 let is_of_many = path.starts_with('~') || matches!(path, "all" | "all_others");
-                // If a recording override is missing from one of the two documents, its stream uses the catch-all path
-                // there. Compare with that path instead.
+                // This path may hold one camera's recording settings. If one of the two documents lacks it, the camera
+                // uses the catch-all path in that document, so compare with that path instead.
                 let [old, new] = [before, after].map(|paths| {
                     let falls_back = !is_there(paths, path) && overridden_stream(path).is_some();
                     paths.map(if falls_back { recording::CATCH_ALL } else { path })
@@ -421,7 +422,7 @@ mod tests {
             spared.contains("user: \"any\"") && !spared.contains("http"),
             "without users, MediaMTX would allow everyone: {spared}"
         );
-        // Deferred changes do not block the others.
+        // A change that is deferred because it would disconnect clients does not block the other changes.
         let mut both = users.clone();
         both.merge(&document("hls: yes\npathDefaults: {runOnReady: x, recordDeleteAfter: 30d}\n"));
         let (spared, kept) = both.without_disruptive_changes(&old, |_| true);

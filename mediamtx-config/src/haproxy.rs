@@ -27,11 +27,11 @@ mod server;
 use server::Kind;
 pub use server::LiveServer;
 
-/// The marker with which a balancer tells the agent that its servers have weight 100, so that the agent may respond
-/// with a percentage.
+/// The text that a balancer adds to its agent check to tell the agent that its servers have weight 100, so that the
+/// agent may respond with a percentage.
 ///
 /// With HAProxy's default weight of 1, any percentage below 100 would round down to 0 and take the server out of
-/// service. The marker is the second line of `agent-send`, or the end of its only line for a server added at runtime.
+/// service. The text is the second line of `agent-send`, or the end of its only line for a server added at runtime.
 pub const HAS_WEIGHTS: &str = "weight 100";
 
 /// The characters other than letters and digits that HAProxy allows in names.
@@ -61,7 +61,8 @@ const DEFAULTS: &str = "    # If a server has died since its last check, retry o
 /// The settings of one balancer. [`Haproxy::new`] fills in the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Haproxy {
-    /// The balancer's name, which is the first part of `agent-send`. It must be unique among balancers.
+    /// The balancer's name, which HAProxy sends to each agent at the start of its agent check (`agent-send`). It must
+    /// be unique among balancers.
     pub name: String,
     /// The Unix socket for `show stat` and `set server`. Default: none.
     pub stats_socket: Option<String>,
@@ -87,8 +88,10 @@ pub struct Haproxy {
     pub send_proxy: bool,
     /// TLS termination for clients. Default: none.
     pub tls: Option<Tls>,
-    /// Whether another program serves RTSP and RTMP publishers. Their backends are still rendered, because nodes learn
-    /// of this balancer from their agent checks. Default: false.
+    /// Whether another program serves RTSP clients and RTMP publishers, so that HAProxy needs no frontends for them.
+    /// Default: false.
+    ///
+    /// Their backends are still rendered, because nodes learn of this balancer from the agent checks of those backends.
     pub rtsp_elsewhere: bool,
     pub ingestion: Option<Frontend>,
     pub distribution: Option<DistributionFrontends>,

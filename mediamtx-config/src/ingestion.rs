@@ -42,7 +42,7 @@ pub struct Recording {
 }
 
 impl Recording {
-    /// Applies the values that `rule` sets.
+    /// Returns these settings with the retention and segment duration replaced by those of `rule`, where it sets them.
     #[must_use]
     pub fn with(self, rule: RecordingRule) -> Self {
         let retention = rule.retention.unwrap_or(Retention::of_delete_after(self.delete_after));
@@ -82,7 +82,8 @@ impl IngestionServer {
     /// Returns the configuration as a document, into which the operator's settings can be merged.
     ///
     /// # Errors
-    /// The same as for [`Self::render`].
+    ///
+    /// Fails on the first invalid setting, as [`Self::render`] does.
     pub fn document(&self) -> Result<Document, InvalidSetting> {
         self.check()?;
         let playback = self.recording.as_ref().map(|recording| recording.playback);

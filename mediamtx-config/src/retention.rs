@@ -7,7 +7,9 @@ use std::time::Duration;
 /// The retention if none is set. It is enough for workers to recover frames after a crash.
 pub const DEFAULT_RETENTION: Duration = Duration::from_secs(300);
 
-/// The default retention on a node that has an archive. It is also the longest storage outage that loses no recordings.
+/// The default retention on a node that uploads its recordings to an archive. It is also the longest outage of the
+/// archive that loses no recordings.
+///
 /// The value is deliberately not a round number, so that the agent can distinguish it from an operator's value.
 pub const ARCHIVE_BUFFER: Duration = Duration::from_secs(24 * 3_600 + 300);
 
@@ -63,7 +65,7 @@ impl Retention {
     }
 }
 
-/// Uses the largest unit that fits exactly, as in `7d` or `90m`.
+/// Formats a retention in the largest unit that fits exactly, as in `7d` or `90m`.
 impl std::fmt::Display for Retention {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self::For(duration) = self else { return f.write_str("forever") };
@@ -85,7 +87,7 @@ pub struct RecordingRule {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecordingPolicy {
     pub defaults: RecordingRule,
-    /// The overrides, by stream name.
+    /// The recording settings of individual cameras, by stream name. They override the defaults.
     pub cameras: BTreeMap<String, RecordingRule>,
 }
 
@@ -105,7 +107,8 @@ pub fn override_path(stream: &str) -> String {
     format!("~^(?:{})$", stream.replace('.', "[.]"))
 }
 
-/// The reverse of [`override_path`]. Returns `None` for any other path.
+/// Returns the stream whose recording settings a path holds, if the path's name was built by [`override_path`]. Returns
+/// `None` for any other path.
 pub fn overridden_stream(path: &str) -> Option<String> {
     let stream = path.strip_prefix("~^(?:")?.strip_suffix(")$")?.replace("[.]", ".");
     let is_name = stream.chars().all(|c| c.is_ascii_alphanumeric() || "._-/".contains(c));

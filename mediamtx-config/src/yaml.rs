@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 
 pub(crate) use read::parse;
 
-/// A mapping with more entries than this gets an index. `paths` can have thousands.
+/// A YAML mapping with more entries than this gets an index for key lookups. MediaMTX's `paths` mapping can have
+/// thousands.
 const MAX_UNINDEXED: usize = 16;
 
 /// A YAML value.
@@ -32,7 +33,8 @@ pub enum Yaml {
 #[derive(Debug, Clone, Default)]
 pub struct Map {
     entries: Vec<(Option<&'static str>, String, Yaml)>,
-    /// The position of each key. Empty for a small mapping.
+    /// The position of each key in `entries`, for fast lookups. It is empty for a small mapping, which is searched
+    /// linearly.
     index: BTreeMap<String, usize>,
 }
 
@@ -115,7 +117,8 @@ impl Map {
             out.extend(comment.iter().flat_map(|text| text.lines()).map(|line| format!("{indent}# {line}\n")));
             let is_word = key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
                 && key.starts_with(|c: char| c.is_ascii_alphabetic());
-            // Quote other keys, because MediaMTX would read `01` as 1 and `on` as true.
+            // Quote any key that is not a plain word, because MediaMTX would read an unquoted `01` as 1 and `on` as
+            // true.
             let key = if is_word && matches!(read::plain(key), Yaml::Text(_)) { key } else { &quoted(key) };
             out += &format!("{indent}{key}:{}", value.after_key(indent));
         }

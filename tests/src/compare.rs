@@ -15,7 +15,7 @@ use crate::plain_reader::{SeenFrame, VideoCodec, vcl_hash};
 /// One access unit and the time at which a reader received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
-    /// The [`vcl_hash`] of the access unit.
+    /// The hash of the access unit's coded slices ([`vcl_hash`]), which identifies the frame.
     pub hash: u64,
     pub at: Instant,
 }
@@ -135,8 +135,10 @@ pub enum CannotCompare {
 const MIN_FRAMES_PER_REPEAT: usize = 10;
 
 /// Frames sent within this time before reading stopped may still be in flight, so they count as lost only if a later
-/// frame arrived. The value is generous because a handover can hold frames back for the skew between two legs, and the
-/// machine may stall.
+/// frame arrived.
+///
+/// The value is generous. A worker that moves to another node can hold frames back for as long as one node lags behind
+/// the other, and the machine may stall.
 const IN_FLIGHT: Duration = Duration::from_secs(3);
 
 /// Compares the frames that a reader received with the frames that its camera sent.
@@ -229,7 +231,8 @@ impl Positions {
                 [only] => *only,
                 several => {
                     let after_previous = previous.map(|p| p + 1);
-                    // The next frame with a unique position, if it is close enough, determines this frame's position.
+                    // If a frame that the camera sent only once follows soon, count back from it to find this frame's
+                    // position.
                     let before_next = (index + 1..reader.len().min(index + 8))
                         .find_map(|later| certain(later).map(|position| (position, later - index)))
                         .and_then(|(position, distance)| position.checked_sub(distance));

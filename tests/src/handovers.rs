@@ -40,27 +40,28 @@ const DELAYS_MS: [u64; 6] = [0, 450, 90, 360, 180, 270];
 /// The minimum number of frames that a worker receives between two moves. The actual number varies up to twice this.
 const FRAMES_BETWEEN_MOVES: usize = 5;
 
-/// Each camera's first RTP sequence number is a different multiple of this value below the wrap-around, so that the
-/// numbers wrap while workers move.
+/// Each camera starts its RTP sequence numbers a different multiple of this value before the 16-bit limit, so that the
+/// numbers wrap around while workers change nodes.
 const BEFORE_WRAP: u16 = 1_500;
 
-/// The size of a run.
+/// How many cameras and how many moves between nodes one handover test has.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
     /// The number of cameras. Each has one worker.
     pub streams: usize,
     /// The total number of moves of all workers.
     pub moves: usize,
-    /// The number of moves of each of the two control readers, which simply reconnect.
+    /// The number of moves for each of the two baseline readers, which change nodes by disconnecting and reconnecting.
     pub control_moves: usize,
 }
 
-/// The results of a run.
+/// The results of one handover test, in which workers repeatedly move between nodes.
 #[derive(Debug)]
 pub struct Outcome {
     pub tally: Tally,
     pub moves: Vec<Move>,
-    /// The results of the control readers on the same servers.
+    /// The results of the baseline readers, which use the same servers but change nodes by disconnecting and
+    /// reconnecting.
     pub control: Vec<Comparison>,
     pub took: Duration,
 }
@@ -276,7 +277,8 @@ fn move_command(
     MoveCommand { drain: drain.parse().expect("valid"), node: id(from), legs }
 }
 
-/// Runs a control reader, which moves by closing its connection and immediately opening one to the next node.
+/// Runs a baseline reader without the worker library, which moves by closing its connection and immediately opening one
+/// to the next node.
 async fn plain(number: usize, moves: usize, nodes: &[SocketAddr], sent: &Sent) -> Result<Comparison> {
     let mut all = Vec::new();
     for n in 0..=moves {

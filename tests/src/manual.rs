@@ -7,7 +7,7 @@ use std::path::Path;
 pub struct Line {
     pub page: String,
     pub text: String,
-    /// True if a comment before the code block makes `tests/guides/run.py` run it.
+    /// Whether `tests/guides/run.py` executes this command, which it does if a marker comment precedes the code block.
     pub is_run: bool,
 }
 

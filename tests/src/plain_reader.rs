@@ -1,4 +1,5 @@
-//! A plain RTSP reader that shares no code with the stitch. Tests and the demo use its output as their reference.
+//! An ordinary RTSP reader that shares no code with the stream stitching under test. Tests and the demo use its output
+//! as their reference.
 //!
 //! It reads one URL over TCP into memory until the server ends the stream or [`Reader::stop`] is called, and does not
 //! reconnect. [`PlainReader`] records a hash of each video frame. [`PacketReader`] records the RTP packets of every
@@ -39,7 +40,7 @@ pub type PacketReader = Reader<SeenPacket>;
 /// One received access unit of the video track.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SeenFrame {
-    /// The [`vcl_hash`] of the access unit, which is the same at every reader.
+    /// The hash of the access unit's coded slices ([`vcl_hash`]), which is the same at every reader.
     pub hash: u64,
     /// The low 32 bits of the RTP timestamp, in units of 1/90,000 s.
     pub rtp_timestamp: u32,
@@ -62,7 +63,7 @@ pub struct SeenPacket {
     pub marker: bool,
     /// The RTP synchronisation source, which differs for each server and track.
     pub ssrc: u32,
-    /// [`payload_hash`] of the payload.
+    /// The FNV-1a hash of the packet's payload, from [`payload_hash`].
     pub payload_hash: u64,
     /// When the packet arrived.
     pub at: Instant,
@@ -214,7 +215,7 @@ async fn read_frames(url: &str, sink: &Sink<SeenFrame>) -> anyhow::Result<()> {
         };
         damaged = 0;
         if last_error.take().is_some() {
-            // This frame may be the remainder of the damaged one.
+            // Skip the first frame after an error, because it may be only the remainder of the damaged frame.
             continue;
         }
         // An access unit with only parameter sets is not a frame.
@@ -315,7 +316,8 @@ pub fn vcl_hash(codec: VideoCodec, length_prefixed: &[u8]) -> Option<u64> {
         let (nal, tail) = tail.split_at(length);
         rest = tail;
         let vcl = nal.first().is_some_and(|header| match codec {
-            // H.264 table 7-1 (data partitions, 2 to 4, do not occur over RTSP); H.265 table 7-1.
+            // Whether the NAL unit is a coded slice, according to table 7-1 of H.264 and of H.265. H.264 data
+            // partitions (types 2 to 4) do not occur over RTSP.
             VideoCodec::H264 => matches!(header & 0x1f, 1 | 5),
             VideoCodec::H265 => (header >> 1) & 0x3f <= 31,
         });

@@ -41,7 +41,8 @@ pub enum Quirk {
     StillScene,
     /// Packets are larger than an Ethernet frame.
     LongPackets,
-    /// Frames are five times as large, for 2 Mbit/s. [`numbered`] cannot find them in a recording.
+    /// Frames are five times the usual size, which gives 2 Mbit/s. [`numbered`], which scans recordings for this
+    /// camera's frames, cannot find such large ones.
     LargeFrames,
     /// The camera sends five frames per second, so that hundreds of cameras fit on one machine.
     LowFrameRate,

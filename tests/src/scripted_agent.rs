@@ -74,7 +74,10 @@ struct AgentState {
 }
 
 impl Agent {
+    /// Starts the mock agent on a free loopback port.
+    ///
     /// # Errors
+    ///
     /// Fails if no port can be bound.
     pub async fn start(addresses: &mut Loopback) -> Result<Self> {
         let address = addresses.port()?;
@@ -111,8 +114,11 @@ impl Agent {
         *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members.collect();
     }
 
+    /// Waits until at least `count` workers have subscribed to the mock agent's events.
+    ///
     /// # Errors
-    /// Fails if fewer than `count` workers have subscribed to events within [`TIMEOUT`].
+    ///
+    /// Fails if that does not happen within [`TIMEOUT`].
     pub async fn wait_for_listeners(&self, count: u32) -> Result<()> {
         wait_for("workers to subscribe to the agent's events", TIMEOUT, async || {
             let now = self.listeners.load(Ordering::Relaxed);

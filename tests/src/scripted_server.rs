@@ -33,7 +33,10 @@ pub struct ScriptedServer {
 }
 
 impl ScriptedServer {
+    /// Starts an RTSP server at `address` that behaves as `script` describes.
+    ///
     /// # Errors
+    ///
     /// Fails if the address is in use.
     pub async fn start(address: SocketAddr, script: Script) -> Result<Self> {
         let listener = TcpListener::bind(address).await?;

@@ -22,7 +22,8 @@ pub(crate) const TICKS: u32 = 3_600;
 /// The number of audio packets per video frame.
 const AUDIO_PACKETS_PER_FRAME: u64 = 2;
 
-/// The number of frames between two metadata documents. This is longer than a handover waits for an idle track.
+/// The number of video frames between two documents on the metadata track. The interval is longer than a worker that
+/// changes nodes waits for data on an idle track.
 const METADATA_INTERVAL: u64 = 80;
 
 /// The keyframe interval in frames.
@@ -33,8 +34,8 @@ const GOP: u64 = 25;
 const COUNTER: usize = 16;
 const CHECKSUM: usize = 8;
 
-/// The first byte of the slice header. Its top bit marks the first slice of a frame. No NAL header used here has this
-/// value.
+/// The first byte of the slice header in every synthetic frame. Its top bit marks the first slice of a frame. No NAL
+/// header used here has this value.
 pub(crate) const SLICE: u8 = 0x88;
 
 /// Frames are split into fragments of this many bytes and sent over `SPREAD`, so that readers can join in the middle of
@@ -177,7 +178,7 @@ async fn run(mut publisher: Publisher, kind: Kind, begin: RtpStart, sent: &Sent)
     Ok(())
 }
 
-/// Builds a frame as a single slice NAL unit: the header followed by the stamped payload.
+/// Builds a synthetic frame as a single slice NAL unit. Its payload holds the frame's counter and a checksum.
 #[must_use]
 pub fn frame(codec: VideoCodec, counter: u64) -> Vec<u8> {
     let key = counter.is_multiple_of(GOP);
@@ -241,7 +242,8 @@ pub fn frame_counter(annex_b: &[u8]) -> Option<u64> {
     counter(&annex_b[slice + header + 1..])
 }
 
-/// Returns the counter of a stamped payload, such as an audio packet, or `None` if it is corrupted.
+/// Returns the counter that the synthetic camera embedded in a payload, such as an audio packet. Returns `None` if the
+/// payload's checksum is wrong.
 #[must_use]
 pub fn counter(stamped: &[u8]) -> Option<u64> {
     let (stamped, checksum) = stamped.split_at_checked(stamped.len().checked_sub(CHECKSUM)?)?;

@@ -29,7 +29,7 @@ pub fn write(file: &Path, offset: i32, changes: &[SystemTime]) -> Result<()> {
     Ok(std::fs::write(file, bytes)?)
 }
 
-/// Returns change times at this interval, for longer than any test runs.
+/// Returns times for daylight saving changes, spaced `every` apart, for longer than any test runs.
 #[must_use]
 pub fn often(every: Duration) -> Vec<SystemTime> {
     (1..200).map(|n| SystemTime::now() + every * n).collect()

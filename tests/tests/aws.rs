@@ -48,8 +48,8 @@ async fn fleet_with(settings: AwsSettings, machines: usize, drain: &str) -> Test
     cluster
 }
 
-/// Returns the template's group with the shortest hook timeout that AWS allows, so that only the agent's heartbeats
-/// keep an instance waiting.
+/// Returns the Auto Scaling group from the stack template, with the shortest lifecycle hook timeout that AWS allows.
+/// Only the agent's heartbeats then keep an instance waiting.
 fn short_hook_group() -> Group {
     let mut group = AwsSettings::default().group;
     group.hooks.iter_mut().for_each(|hook| hook.heartbeat_timeout = Duration::from_secs(30));
@@ -97,7 +97,7 @@ async fn wait_accepted(aws: &Aws, instance: &str, within: Duration) -> Result<Dr
     .await?;
     let record = state.drain.filter(|record| record.outcome == DrainOutcome::Completed);
     let record = record.with_context(|| format!("the node was not drained:\n{}", aws.log_of(instance)))?;
-    // One launch hook and one termination hook.
+    // Exactly two lifecycle hooks must have been completed: one at launch and one at termination.
     let times = aws.executed_calls(COMPLETE, instance);
     ensure!(times == 2, "{times} hooks of {instance} were completed");
     Ok(record)
@@ -216,8 +216,8 @@ async fn a_notice_of_thirty_seconds_is_enough_for_workers() {
     interrupt_spot_instance(Duration::from_secs(30), 0).await;
 }
 
-/// The response to an instance's call to terminate itself is lost. A plain retry of that call would decrement the
-/// group's desired capacity a second time.
+/// Loses the response to an instance's call to terminate itself, and checks that the group shrinks only once. Simply
+/// retrying the call would lower the desired capacity again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scale_in_terminates_once_despite_a_lost_response() {
     let _turn = cluster::turn().await;
@@ -299,7 +299,8 @@ async fn drained_instance_stays_while_its_nlb_still_routes_to_it() {
     assert!(stayed >= Duration::from_secs(120), "{stayed:?}");
 }
 
-/// This environment variable sets the number of terminations in the test below. The target for a full run is 200.
+/// The environment variable that sets how many instances the repeated-termination test terminates. The target for a
+/// full run is 200.
 const TERMINATIONS: &str = "MTXFLEET_AWS_TERMINATIONS";
 const MACHINES: usize = 4;
 const CONCURRENCY: usize = 2;

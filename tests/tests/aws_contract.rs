@@ -27,7 +27,8 @@ const GROUP: (&str, &str) = ("AutoScalingGroupName", "viewers");
 /// Long enough for all automatic state transitions to finish.
 const SETTLE_TIME: Duration = Duration::from_secs(400);
 
-/// The model or moto, with a group `viewers` (minimum 1, maximum 3, desired 2) and a target group on port 8554.
+/// An AWS implementation under test: our model or the moto emulator. It has the group `viewers` (minimum 1, maximum 3,
+/// desired 2) and a target group on port 8554.
 struct Backend {
     auto_scaling: QueryClient,
     balancing: QueryClient,

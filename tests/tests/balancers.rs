@@ -304,8 +304,8 @@ async fn one_of_five_drains(server: ServerBinary) -> Result<()> {
 
     let (home, _) = cluster.legs().await?.swap_remove(0);
     let record = drain::run(&cluster.node(&home)?.agent, "test", DRAIN_TIMEOUT, |_| {}).await?;
-    // Only the balancer knows the worker's new node. A worker that had stayed until the deadline would have been
-    // disconnected.
+    // The drain record must show that the worker moved, but not where to, because only the balancer knows its new node.
+    // A worker that had stayed until the deadline would be listed as disconnected.
     let has_moved = matches!(&record.legs[..], [leg] if leg.how == LegEnd::Moved(None));
     ensure!(record.outcome == DrainOutcome::Completed && has_moved, "{record:#?}");
     wait_settled(&workers).await?;

@@ -131,7 +131,8 @@ async fn scaling_converges_despite_a_faulty_cloud_and_a_frozen_leader() {
     let requests = cloud.log_lines("setting the desired size").expect("a log").len();
     assert!(requests <= 3, "{requests} capacity requests were made");
 
-    // The frozen leader's plan belongs to an expired term.
+    // Keep the former leader frozen, and check that its successor stays in office with the same epoch. The frozen
+    // node's plan is then out of date when it resumes.
     while frozen_at.elapsed() < FROZEN_FOR {
         assert_eq!(orchestrator(&cluster).await.expect("it answers").epoch, epoch, "one term, all along");
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -158,7 +159,8 @@ async fn scaling_converges_despite_a_faulty_cloud_and_a_frozen_leader() {
     assert_eq!(started.len(), 2 + 6, "three were missing, and the cloud launched each twice: {started:#?}");
     drop(crowd);
 
-    // Each term had one orchestrator, and no decision was written under a term after the next one began.
+    // Check that each election term (epoch) had one orchestrator, and that no orchestrator wrote a decision after the
+    // next term had begun.
     let decided = decided(&cluster).await.expect("kept");
     for pair in decided.iter().filter(|decision| decision.role == ROLE).collect::<Vec<_>>().windows(2) {
         let in_order = pair[0].epoch < pair[1].epoch || (pair[0].epoch, &pair[0].by) == (pair[1].epoch, &pair[1].by);

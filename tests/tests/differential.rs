@@ -9,8 +9,10 @@ use mtxfleet_tests::cluster::wait::wait_for;
 use mtxfleet_tests::cluster::{self, programs};
 use mtxfleet_tests::{notes, server_binary};
 
-/// Together these have both kinds of camera, H.264, H.265, AV1, packet loss, intra refresh, a metadata track with a
-/// constant timestamp, an HTTP tunnel, PAUSE, and SETUP on a new connection.
+/// The random seeds for the differential test, which compares a fleet with a plain MediaMTX.
+///
+/// Together their scenarios cover publishing and pulled cameras, H.264, H.265, AV1, packet loss, intra refresh, a
+/// metadata track with a constant timestamp, an HTTP tunnel, PAUSE, and SETUP on a new connection.
 const FIXED_SEEDS: [&str; 6] = ["5", "8", "11", "19", "20", "22"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

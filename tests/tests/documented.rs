@@ -21,7 +21,8 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// `make k8s-test` runs this script, which runs every command of the Kubernetes guide in a real cluster.
 const KUBERNETES_GUIDE_TEST: &str = "tests/kubernetes/guide.py";
-/// The commands on this page repair faults that a healthy fleet does not have. Another test checks that they parse.
+/// The path of the runbook. Its commands are not run, because they repair faults that a healthy fleet does not have.
+/// Another test checks that they parse.
 const RUNBOOK: &str = "docs/operate/runbook.md";
 
 /// Commands that other tests cover: the command's prefix, the test's file, and text that the file must contain. Empty
@@ -67,7 +68,8 @@ const ON_MOTO: [(&str, &str); 2] = [
     ("ami-...", "$(aws ec2 describe-images --query Images[0].ImageId --output text)"),
 ];
 
-/// Replaces the template's resources, because moto does not support all of them.
+/// A minimal `Resources` section that replaces the one in the AWS stack template, because the moto emulator does not
+/// support all of the real resources.
 const STACK: &str = r#"
 Resources:
   Machine:
@@ -100,7 +102,10 @@ fn elsewhere(command: &str) -> Option<&'static (&'static str, &'static str, &'st
     TESTED_ELSEWHERE.iter().find(|(begins, ..)| command.starts_with(begins))
 }
 
+/// Checks that a test covers every command in the manual.
+///
 /// # Panics
+///
 /// Panics if a command has no test.
 pub fn every_command_in_the_manual_has_a_test() {
     let read = |file: &str| std::fs::read_to_string(Path::new(ROOT).join(file)).expect(file);

@@ -29,8 +29,8 @@ async fn handovers_lose_nothing(server: &ServerBinary) {
     let lost: u64 = outcome.control.iter().map(|found| found.lost).sum();
     assert!(lost > 0, "plain readers lost nothing, so this proves nothing: {:?}", outcome.control);
     let over = outcome.moves.iter().map(|moved| moved.pause.saturating_sub(moved.skew)).max().unwrap_or_default();
-    // Only report the pause, because other tests may be using both cores. The benchmark checks it against the design
-    // limit.
+    // Only report the workers' pause without asserting on it, because other tests may be using both cores. The
+    // benchmark checks it against the design limit.
     notes::ran(&format!(
         "handovers on {}: the longest pause exceeded the skew by {} ms",
         server.kind,

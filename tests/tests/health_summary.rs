@@ -69,7 +69,8 @@ async fn problems_are_reported_within_seconds_and_clear_when_fixed() {
         TestCluster::builder().distribution(3).cameras([CameraKind::H264]).start().await.expect("the fleet starts");
     let at = cluster.of_role(Role::Ingestion).next().expect("a node").agent.api.clone();
     let check = async || mtxfleet(at.token(), &["status", "--check", "--agent", &at.url]).await.expect("it runs");
-    // Availability tracking, which remembers the camera, only begins 15 s after the start.
+    // The agent starts to track cameras only 15 s after it starts, so wait for that. Otherwise it would not report the
+    // camera as missing later.
     wait_reported(&at, &[]).await;
     let ready = async || Some(check().await).filter(|(_, text)| !text.contains("just started")).ok_or("too early");
     let (healthy, text) = wait_for("a health summary", TIMEOUT, ready).await.expect("soon");
@@ -187,7 +188,7 @@ async fn operator_previews_starts_and_waits_for_a_drain() {
         let args = [&first[..], more].concat();
         mtxfleet(at.token(), &args).await.expect("it runs")
     };
-    // The viewer window keeps the drain running long enough for `--wait` to attach to it.
+    // Connect a viewer. The drain waits for it to leave, which gives `--wait` time to attach to the running drain.
     let server = &cluster.node(&NodeId::new(node.as_str()).expect("an id")).expect("it exists").server;
     let viewer = ReconnectingReader::start(&format!("rtsp://{}/cam1", server.at.rtsp));
     wait_for("the dry run to mention the worker and the viewer", TIMEOUT, async || {

@@ -14,10 +14,11 @@ use mtxfleet_wire::RecordingsView;
 
 /// The version is pinned, because newer versions add checks.
 const SCHEMATHESIS: &str = "schemathesis==4.32.5";
-/// These routes are excluded. The event stream never ends, and `/readyz` correctly returns 503 when the node is not
-/// ready.
+/// The schemathesis arguments that exclude two routes from testing. The event stream never ends, and `/readyz`
+/// correctly returns 503 when the node is not ready.
 const LEFT_OUT: [&str; 4] = ["--exclude-path", "/v1/events", "--exclude-path", "/readyz"];
-/// These routes are also tested with the parameters of an existing recording.
+/// The schemathesis arguments that select the recording and playback routes, which are tested again with the parameters
+/// of an existing recording.
 const RECORDINGS: [&str; 2] = ["--include-path-regex", "^/v1/(recordings|playback)/"];
 
 async fn finds_nothing(python: &Python, agent: &Agent, directory: &Path, options: &[&str]) -> Result<()> {

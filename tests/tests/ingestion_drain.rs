@@ -78,7 +78,7 @@ async fn hand_over_pulled_cameras(server: ServerBinary, redirects: bool) {
     let in_time = |phase: &PhaseTime| !phase.timed_out || phase.waiting_for == [SERVER_NOT_RESPONDING];
     assert!(record.phases.iter().all(in_time), "{:#?}", record.phases);
     let legs = record.legs.len();
-    // In redirect mode, each worker moves to a temporary leg and back.
+    // In redirect mode, each worker moves twice: to a temporary connection and back.
     assert_eq!(legs, if redirects { 2 * 2 * cameras.len() } else { 0 }, "{:#?}", record.legs);
     assert!(record.legs.iter().all(|leg| matches!(leg.how, LegEnd::Moved(_))), "{:#?}", record.legs);
 
@@ -136,7 +136,7 @@ async fn cancelled_drain_restores_cameras_and_killed_agent_resumes_on_mediamtx()
     let audience = Audience::start(&cluster, PerCamera { workers: 1, controls: 0, viewers: 0 }).await.expect("readers");
     audience.wait_for_more(SETTLE_FRAMES, DRAIN_TIMEOUT).await.expect("frames");
 
-    // Only one of the two cameras gets a new owner, so the drain stays in phase 3.
+    // Only one of the two cameras gets a new owner, so the drain keeps waiting for the other camera to move.
     cluster.pull(&new, "cam1").await.expect("the request is accepted");
     let agent = &cluster.node(&old).expect("it exists").agent;
     let view = drain::request(agent, "test").await.expect("the request is accepted");
@@ -204,11 +204,13 @@ async fn publishers_move_one_at_a_time_and_losses_are_reported_on_the_mock() {
     publishing_cameras_go_one_at_a_time(TestCluster::builder().server(server)).await;
 }
 
-/// The cameras publish over RTMP if the builder enables it, and otherwise over RTSP.
+/// Checks that a drain disconnects publishing cameras one at a time. The cameras publish over RTMP if `builder` enables
+/// it, and otherwise over RTSP.
 async fn publishing_cameras_go_one_at_a_time(builder: Builder) {
     let _turn = cluster::turn().await;
     let kinds = [CameraKind::H264; 3];
-    // Workers report a camera's lost frames to the drain when their legs end, which happens only in redirect mode.
+    // Use redirect mode. Workers report a camera's lost frames to the drain only when their connection ends, which does
+    // not happen in relay mode.
     let builder = builder.ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo().redirecting());
     let cluster = builder.start().await.expect("the fleet starts");
     let publish = |camera| match cluster.balancer.ingest_rtmp {

@@ -24,7 +24,7 @@ pub async fn clients_survive_upgrade_and_events(server: ServerBinary, events: &[
     let _turn = cluster::turn().await;
     let mut scenario = Scenario::start(server, &[25]).await?;
     scenario.balancer.upgrade(&scenario.cluster).await?;
-    // The new process must report that it has taken over both clients.
+    // After the upgrade, the new balancer process must report that it has taken over both the camera and the viewer.
     for (command, expected) in [("status", "lb-1 1 1"), ("streams", "camera via lb-1, 1 viewer via lb-1")] {
         wait_for(format!("`{command}` to say `{expected}`"), TIMEOUT, async || -> Result<()> {
             let (_, printed) = operator::mtxfleet(

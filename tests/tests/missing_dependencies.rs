@@ -99,8 +99,9 @@ async fn agent_rejoins_after_losing_its_state_with_a_clock_that_went_back() {
         let member = members.iter().find(|member| member.node == id && member.liveness == Liveness::Alive);
         Ok(member.and_then(|member| member.facts.as_ref()).map_or(0, |facts| facts.started.0))
     };
-    // An agent's gossip generation is derived from its start time. Before the first restart, write a later generation
-    // to its state directory, to simulate a clock that was an hour ahead.
+    // An agent's gossip generation number, which tells other nodes that it has restarted, is derived from its start
+    // time. Before the first restart, write a later number to its state directory, to simulate a clock that was an hour
+    // ahead.
     for is_ahead in [true, false] {
         let before = started(&cluster).await.expect("the request succeeds");
         cluster.node_mut(&id).expect("it exists").agent.process.kill();

@@ -21,8 +21,8 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 /// The timeout for one scaling step. It covers the scaling windows and a drain with viewers on a busy machine.
 const SCALING_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// At four readers per node, the test's eight readers need only two of the four nodes. The long viewer window leaves
-/// time to add load during a drain.
+/// Returns agent settings under which the test's eight readers need only two of the four nodes. Drains wait long for
+/// viewers, which leaves time to add load during a drain.
 fn settings() -> Settings {
     let more = "\
 [orchestrator]
@@ -202,8 +202,8 @@ async fn orchestrator_dry_runs_pauses_scales_in_and_cancels_a_drain() {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
     }
 
-    // Availability history must survive an agent restart. The agent cannot have observed the reported amount of time
-    // since the restart alone.
+    // Availability history must survive an agent restart. The test expects more observed time than has passed since the
+    // restart, so the history must have come from disk.
     cluster.nodes[0].restart_agent().await.expect("it starts");
     let agent = &cluster.nodes[0].agent;
     let seen = wait_for("its availability", TIMEOUT, async || -> Result<AvailabilityView> {

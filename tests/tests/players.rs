@@ -44,13 +44,15 @@ const FRAME_SECONDS: f64 = 0.04;
 /// not exceed it.
 const MAX_UNNOTICED_GAP: f64 = 2.0 * FRAME_SECONDS;
 
-/// The number of rounds needed for a meaningful median.
+/// The number of drains needed to compute a meaningful median of the playback gaps.
 const MIN_ROUNDS_FOR_MEDIAN: usize = 5;
 
-/// The limit in seconds on the 95th percentile of the freeze after a crash with our player, not counting [`keyframes`].
+/// The limit in seconds on the 95th percentile of how long the mtxfleet player freezes after a node crashes. The wait
+/// for keyframes ([`keyframes`]) is not counted.
 const MAX_P95_FREEZE: f64 = 2.0;
 
-/// The limit in seconds that applies if there are too few crashes for a percentile.
+/// The limit in seconds on how long the player freezes after a node crashes. It applies if there are too few crashes to
+/// compute a percentile.
 const MAX_FREEZE: f64 = 10.0;
 
 /// The number of crashes needed for a meaningful 95th percentile.
@@ -99,7 +101,10 @@ async fn cross_origin_page_plays_over_tls_without_udp_on_mediamtx() {
     through_tls_without_udp(server).await.expect("the scenario passes");
 }
 
-/// The camera publishes directly, so draining its node disconnects it, and in redirect mode also all its viewers.
+/// Tests web players while a node is added and the camera's ingestion node is drained.
+///
+/// The camera publishes directly to its node, so the drain disconnects it. In redirect mode, that also disconnects all
+/// of its viewers.
 async fn nodes_come_and_go(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn_alone().await;
     let builder = TestCluster::builder()

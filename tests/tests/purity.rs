@@ -1,11 +1,11 @@
-//! Checks that the pure crates stay free of I/O. Their allowed dependencies are listed here, and clippy bans clocks and
-//! sleeps in them.
+//! Checks that the crates with the decision logic stay free of I/O. Their allowed dependencies are listed here, and
+//! Clippy bans clocks and sleeps in them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The pure crates and their directories.
+/// The crates that must do no I/O, and their directories.
 const PURE: [(&str, &str); 6] = [
     ("mtxfleet-wire", "agent/core/wire"),
     ("mtxfleet-drain", "agent/core/drain"),
@@ -18,8 +18,9 @@ const PURE: [(&str, &str); 6] = [
 /// The crate that holds a node's decision logic.
 const NODE: (&str, &str) = ("mtxfleet-node", "agent/core/node");
 
-/// Crates for data structures, serialisation and hashing. None opens a socket, reads a clock or spawns a task. `drain`
-/// and `leader` are not listed, because only the node may combine them.
+/// The dependencies allowed in crates that must do no I/O. None opens a socket, reads a clock or spawns a task.
+///
+/// `drain` and `leader` are not listed, because only the `node` crate may combine them.
 const ALLOWED: [&str; 22] = [
     "base64",
     "bytes",
@@ -97,7 +98,8 @@ fn demo_build_excludes_the_aws_crates() {
     assert!(of_aws(&["--package", "mtxfleet"]).is_some(), "the packaged program has them");
 }
 
-/// The node parses camera inventories, so it needs more crates than `ALLOWED` lists.
+/// Checks that the `node` crate depends on no I/O crate. It cannot be held to the `ALLOWED` list, because it needs more
+/// crates to parse camera inventories.
 #[test]
 fn node_depends_on_no_adapter_or_io_crate() {
     let found = dependencies(NODE.0);

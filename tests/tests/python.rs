@@ -197,7 +197,8 @@ async fn reads_on(python: &Python, directory: &Path) -> Result<()> {
         let process = python.worker(&cluster, name, &example(), &[&fixed[..], options].concat())?;
         workers.push(Reading { process, stream, codec, database, decodes: options.contains(&"--decode"), reference });
         all_read_on(&mut workers).await?;
-        // Drain only the nodes of single-leg workers. The two-leg worker may be on other nodes.
+        // Drain only the nodes of workers that read over a single connection. The worker that reads from two nodes at
+        // once may be on other nodes.
         if let [(node, _)] = &cluster.legs_of(stream).await?[..] {
             to_drain.insert(node.clone());
         }
@@ -289,7 +290,8 @@ async fn check(python: &Python, mut worker: Reading) -> Result<()> {
     ensure!(name != "py-sync" || recorded > 0, "it was killed, and read no recording");
     ensure!(name != "py-asyncio" || seen.counters.handovers > 0, "{name} was not moved: {seen:?}");
     if worker.decodes {
-        // From the first keyframe on, every frame must have been decoded in some run.
+        // From the first keyframe on, the worker must have decoded every frame, either before or after one of its
+        // restarts.
         ensure!(shown > frames / 2 && not_shown == 0, "{name}: {shown} of {frames}, {not_shown} left out");
         ensure!(seen.shape.len() == 3 && seen.shape[2] == 3, "height, width and three colours: {:?}", seen.shape);
     } else {

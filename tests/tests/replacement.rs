@@ -18,8 +18,8 @@ use mtxfleet_wire::{HealthFault, InstanceId, Liveness, NodeId, NodeRecord, NodeS
 
 const ROLE: Role = Role::Distribution;
 
-/// The number of nodes: one for the orchestrator, and one for each kind of failure. Two failures, the brief process
-/// stall and the stalled streams, share a node.
+/// The number of nodes: one for the orchestrator, and one for each kind of failure that the test injects. A brief
+/// process freeze and stalled streams are injected on the same node.
 const NODES: u32 = 5;
 
 /// The timeout for each wait in these tests. It covers failure detection and a launch on a busy machine.

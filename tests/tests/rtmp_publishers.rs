@@ -18,7 +18,8 @@ use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::ServerBinary;
 use mtxfleet_wire::{NodeId, Role};
 
-/// Frames that each reader must receive between two events. They cover more than the balancer replays.
+/// The number of frames that each reader must receive between two events. It exceeds the buffered video that the
+/// balancer resends to a new ingestion node.
 const SETTLE_FRAMES: usize = 150;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -52,7 +52,8 @@ async fn relaying_node_hides_an_ingestion_drain_on_the_mock() {
     relaying_node_hides_an_ingestion_drain(server_binary::find_mock().expect("built"), false).await;
 }
 
-/// In this test `dist-1` relays, and `dist-2` redirects and serves as the control.
+/// Checks that viewers of a relaying node do not notice an ingestion node's drain. `dist-1` relays, and `dist-2`
+/// redirects to the owner for comparison.
 async fn relaying_node_hides_an_ingestion_drain(server: ServerBinary, web: bool) {
     let _turn = cluster::turn().await;
     let settings = Settings { relaying: vec!["dist-1"], ..Settings::demo() };
@@ -190,7 +191,8 @@ async fn default_fleet(server: ServerBinary) -> Result<TestCluster> {
     Ok(cluster)
 }
 
-/// Drains the owner in a [`default_fleet`], and checks that the relay has proven its change of owner to be lossless.
+/// Drains the camera's ingestion node in a [`default_fleet`]. Checks that the relay on `dist-1` verified its switch to
+/// the new owner as seamless, and lost no packets.
 async fn drain_owner(cluster: &TestCluster) -> Result<()> {
     let agent = &cluster.node(&id("ingest-1"))?.agent;
     let view = drain::request(agent, "test").await?;
@@ -264,7 +266,8 @@ fn ids(sessions: &[WebSession]) -> BTreeSet<&str> {
     sessions.iter().map(|session| session.id.as_str()).collect()
 }
 
-/// Reads from the metrics of `dist-1` the numbers of proven handovers, unproven handovers and lost packets.
+/// Returns three metrics of the relay on `dist-1`: source switches that it verified as seamless, switches that it could
+/// not verify, and lost packets.
 async fn relay_counters(cluster: &TestCluster) -> Result<(u64, u64, u64)> {
     let url = format!("http://{}/metrics", cluster.node(&id("dist-1"))?.agent.http);
     let text = client().get(url).send().await?.error_for_status()?.text().await?;

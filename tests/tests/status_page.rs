@@ -182,7 +182,7 @@ async fn page_shows_drains_decisions_and_problems_and_escapes_html() {
     shows(&format!("draining</span></td>{}{}", cell("Workers", 0), cell("Viewers", 1)));
     shows(r#"<li class="now" aria-current="step">4 viewer draining</li>"#);
     shows(&format!(r#"<strong class="name">{}</strong>"#, scene.drained));
-    // The numbers in the blocker change every second, so compare only its text.
+    // The numbers in the text that says what the drain is waiting for change every second, so compare only its words.
     shows(
         scene.blockers[0]
             .trim_start_matches(|c: char| c.is_ascii_digit())

@@ -25,7 +25,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long viewers are observed during an event that must not affect them.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// With these settings, a drain disconnects viewers in the last second of a 6 s viewer window.
+/// The agents' drain settings. They give viewers 6 s to leave, and disconnect the remaining ones during the last of
+/// those seconds.
 const DRAIN: &str = "viewer_window = \"6s\"\nviewer_cut = \"1s\"\n";
 
 /// The number of frames in 3 s.
@@ -159,7 +160,8 @@ async fn browsers_watch(server: ServerBinary) -> Result<()> {
     Ok(())
 }
 
-/// None of the test's load balancers handles QUIC, so the browser connects directly to a node.
+/// Tests a browser that plays Media over QUIC (MoQ). None of the test's load balancers handles QUIC, so the browser
+/// connects directly to a node.
 async fn moq_browser(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn_alone().await;
     let cluster = fleet(server, DRAIN).start().await?;

@@ -22,7 +22,8 @@ const ASK_AFTER: Duration = Duration::from_secs(1);
 
 /// Logs a warning for each Redis or agent setting that does not work.
 pub(crate) async fn check(settings: CheckedConfig, http: reqwest::Client) {
-    // A balancer opens many streams with the same settings, often at the same moment.
+    // Remember which settings have been checked, so that the check is not repeated. A balancer opens many streams with
+    // the same settings, often at the same moment.
     static CHECKED: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
     if settings.given.connector.is_some() && !crate::lock(&CHECKED).insert(settings.connection_key) {
         return;
@@ -105,8 +106,8 @@ pub(crate) async fn opened(
 
 /// Asks Redis or an agent whether the stream is published. Returns `None` if neither can say.
 async fn is_published(settings: &CheckedConfig, http: &reqwest::Client) -> Option<bool> {
-    // A Redis without this fleet's node list may belong to another fleet, so a missing stream entry there proves
-    // nothing.
+    // Trust Redis only if it has this fleet's node list. Otherwise it may belong to another fleet, and a missing stream
+    // entry would not mean that the stream is unpublished.
     if let Some(redis) = &settings.redis
         && let Ok(true) = redis.exists(settings.keys.nodes()).await
     {
@@ -118,7 +119,7 @@ async fn is_published(settings: &CheckedConfig, http: &reqwest::Client) -> Optio
     Some(listed(settings, http).await.ok()?.contains(&settings.stream))
 }
 
-/// The error returned by [`published`].
+/// The reason why [`published`] could not list the fleet's streams.
 #[derive(Debug, thiserror::Error)]
 pub enum NoList {
     /// The configuration is invalid. See [`Error::Config`].

@@ -1,5 +1,7 @@
-//! Turns RTP packets from legs and frames from recordings into items for the application. It combines the stitch (live
-//! legs) with the splice (recordings), and adds capture times and frame data. This module does no I/O.
+//! Turns RTP packets from legs and frames from recordings into items for the application. This module does no I/O.
+//!
+//! The stitch merges the live legs, and `Splice` fills the remaining gaps from recordings. This module combines the
+//! two, and adds capture times and frame data.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,8 +23,8 @@ use crate::playback;
 use crate::resume::{DeliveredFrame, Live, Out, Splice};
 use crate::wall::{self, WallClock};
 
-/// A frame that was captured before the worker restarted can have a capture time up to this long after the restart.
-/// Node clocks differ, and B-frames carry presentation times.
+/// The tolerance for deciding whether a frame was captured before the worker restarted. It is needed because node
+/// clocks differ, and because B-frames carry presentation times.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// If a camera's stream is unavailable for longer than this, the camera is assumed to have been switched off, so no
@@ -43,14 +45,17 @@ const MAX_HELD_FRAMES: usize = 4096;
 /// viewers.
 const MIN_REPAIRED_GAP: Duration = Duration::from_millis(500);
 
-/// At a low frame rate, a few lost packets can span more than [`MIN_REPAIRED_GAP`]. A gap of at most this many packets
-/// within one leg is also left as it is, if it lasts no longer than that many frames plus [`REORDERED_FRAMES`].
+/// A gap of at most this many packets within one leg is attributed to the camera and is not filled from the recording.
+///
+/// The gap must also last no longer than one frame interval per lost packet, plus [`REORDERED_FRAMES`] intervals. This
+/// rule is needed because at a low frame rate, a few lost packets can span more than [`MIN_REPAIRED_GAP`].
 const MAX_CAMERA_GAP_PACKETS: u64 = 16;
 
 /// With B-frames, the timestamps of consecutive frames can be this many frame intervals apart.
 const REORDERED_FRAMES: u32 = 5;
 
-/// The number of closed legs whose parameter sets are kept.
+/// The number of closed legs whose H.264 or H.265 parameter sets are kept, because frames from those legs may still be
+/// queued.
 const LEGS_REMEMBERED: usize = 4;
 
 /// The maximum age of a live frame when a slow application reads it. A frame cannot be older, because the server does
@@ -68,7 +73,8 @@ pub(crate) struct Assembly {
     /// The leg that delivered the latest frame of the `watched` track, and the time of that delivery on the stitch's
     /// clock.
     latest: Option<(LegKey, Duration)>,
-    /// The leg that took over most recently. A gap before its first frame is not caused by the move.
+    /// The leg that most recently replaced another leg. A gap before its first frame was not caused by that
+    /// replacement.
     last_covered: Option<LegKey>,
     /// The total time for which reading from the legs was paused. It is subtracted from the stitch's clock, so that the
     /// stitch does not mistake a pause for legs that send no data.
@@ -76,24 +82,27 @@ pub(crate) struct Assembly {
     /// The last time that was passed to the stitch. It is kept so that the stitch's clock never runs backwards.
     stitch_now: Duration,
     clocks: Vec<WallClock<LegKey>>,
-    /// The RTP timestamp and capture time of the last frame on the watched track whose capture time is known.
+    /// The RTP timestamp and capture time of the last frame with a known capture time on the main track (`watched`).
     taken: Option<(i64, SystemTime)>,
     /// The parameter sets per track for each open or recently closed leg. They can differ after a camera reconnects.
     parameters: Vec<(LegKey, Vec<Bytes>)>,
     /// The most recently closed legs, oldest first.
     closed: VecDeque<LegKey>,
-    /// The index of the watched track: the first video track, or the first track if there is no video.
+    /// The index of the main track, whose gaps are filled from recordings. It is the first video track, or the first
+    /// track if there is no video.
     watched: usize,
     pace: Pace,
     /// Inserts recorded frames into the gaps of the `watched` track. If a `Splice` method produces frames, call it only
     /// through `Assembly`, which collects those frames.
     pub splice: Splice<Frame>,
-    /// True if recordings or checkpoints are in use. Otherwise frames bypass the splice and need no hash.
+    /// True if recordings or checkpoints are in use, so that frames pass through `splice`, which fills gaps. Otherwise
+    /// frames are queued directly and need no content hash.
     is_spliced: bool,
     /// The last reported number of unproven handovers. A handover is unproven if the stitch could not confirm that no
     /// frame was lost or repeated.
     unproven: u64,
-    /// The value of `unproven` when the current handover or outage began.
+    /// The number of handovers that had not been confirmed as lossless (`unproven`) when the current handover or outage
+    /// began.
     unproven_before: u64,
     /// `unserved` is how long no server has responded during the current outage. `tried` is the time of the last update
     /// to `unserved`.
@@ -115,10 +124,10 @@ pub(crate) struct Assembly {
     share: Share,
     /// True if the memory budget is exhausted.
     is_full: bool,
-    /// The new legs whose tracks the stitch has all aligned, so that they can replace the old leg. The session empties
-    /// this list.
+    /// The new legs that are ready to replace the old leg, because the stitch has aligned all their tracks. The session
+    /// empties this list.
     pub covered: Vec<LegKey>,
-    /// The number of frames delivered on the watched track.
+    /// The number of frames delivered on the main track, which is the first video track if there is one.
     pub watched_frames: u64,
 }
 
@@ -171,7 +180,8 @@ impl Assembly {
         }
     }
 
-    /// See [`crate::StreamConfig::transparent`]. Must be called before the first leg is opened.
+    /// Prepares for a stream that is forwarded to viewers instead of decoded ([`crate::StreamConfig::transparent`]).
+    /// Must be called before the first leg is opened.
     pub(crate) fn make_transparent(&mut self) {
         self.transparent = true;
         self.stitch = stitch_for(&self.tracks, StitchConfig { transparent: true, ..StitchConfig::default() });
@@ -210,8 +220,8 @@ impl Assembly {
         self.stitch.close_leg(now, leg);
         self.collect();
         self.clocks.iter_mut().for_each(|clock| clock.forget(&leg));
-        // Keep the parameter sets for now. The leg's units may still be queued in the stitch, and recorded frames use
-        // the newest leg's sets.
+        // Keep the closed leg's parameter sets for now. Its frames may still be queued in the stitch, and recorded
+        // frames use the parameter sets of the newest leg.
         self.closed.push_back(leg);
         if self.closed.len() > LEGS_REMEMBERED {
             let oldest = self.closed.pop_front();
@@ -226,7 +236,8 @@ impl Assembly {
         self.collect();
     }
 
-    /// Records that reading was paused for `time`, so that the stitch does not mistake the pause for silence.
+    /// Records that reading from the legs was paused for `time`, so that the stitch does not conclude that the legs
+    /// stopped sending data.
     pub(crate) fn not_read_for(&mut self, time: Duration) {
         self.unread += time;
     }
@@ -283,8 +294,8 @@ impl Assembly {
         self.pace.usual()
     }
 
-    /// Returns the media time that no frame has covered since the current handover or outage began, and the frame
-    /// interval from before it began.
+    /// Returns how much media time is missing from the output since the current handover or outage began. The second
+    /// value is the frame interval from before it began.
     pub(crate) fn missing(&self) -> (Duration, Duration) {
         self.pace.missing()
     }
@@ -303,7 +314,7 @@ impl Assembly {
         self.tracks.get(self.watched).map_or(1, |track| track.clock_rate.max(1))
     }
 
-    /// Updates the frame count and pacing for a frame delivered on the watched track.
+    /// Updates the frame count and the frame timing statistics after a frame of the main track was delivered.
     fn record_delivery(&mut self, time: i64) {
         let clock = i128::from(self.watched_rate());
         self.watched_frames += 1;
@@ -328,8 +339,10 @@ impl Assembly {
         }
     }
 
-    /// Updates `unproven`, and never lowers it. The splice marks a switch between legs as undecided slightly before the
-    /// stitch counts that switch, so the computed value can briefly drop.
+    /// Updates the count of handovers that were not confirmed as lossless, and never lowers it.
+    ///
+    /// The count excludes handovers that a recording may still repair. `splice` registers such a handover slightly
+    /// before the stitch counts it, so the computed value can briefly drop.
     fn note_unproven(&mut self) {
         let made_up_for = self.splice.repaired_switches + self.splice.undecided().switches;
         let counted = self.stitch.counters().unproven_handovers;
@@ -337,7 +350,7 @@ impl Assembly {
     }
 
     fn collect(&mut self) {
-        // The stitch emits a gap directly before the unit that follows it.
+        // The stitch emits a gap directly before the frame that follows it. Keep the gap until that frame arrives.
         let mut pending = None;
         while let Some(output) = self.stitch.poll() {
             match output {
@@ -364,8 +377,10 @@ impl Assembly {
         self.drain_splice();
     }
 
-    /// Whether this gap in a transparent stream is best passed on as it is. See [`MIN_REPAIRED_GAP`]. The unit after the
-    /// gap comes from `next_leg`.
+    /// Returns whether this gap in a stream that is forwarded to viewers comes from the camera, so that a recording
+    /// could not fill it.
+    ///
+    /// See [`MIN_REPAIRED_GAP`]. The frame after the gap comes from `next_leg`.
     fn is_camera_gap(&self, gap: &mtxfleet_stitch::Discontinuity, next_leg: LegKey) -> bool {
         let Some((leg, at)) = self.latest else { return false };
         if !self.transparent || gap.track.0 != self.watched || gap.kind != DiscontinuityKind::Lost {
@@ -419,7 +434,8 @@ impl Assembly {
         self.enforce_limits();
     }
 
-    /// Enforces the limits on queued and held frames.
+    /// Enforces the size limits on the application's queue and on the live frames that are held back while a recording
+    /// is read.
     fn enforce_limits(&mut self) {
         let held: usize = self.splice.held_frames().map(|frame| frame.data.len()).sum();
         self.is_full = !self.share.hold(self.out_bytes + held);
@@ -449,7 +465,8 @@ impl Assembly {
         self.resumed_at.is_some_and(|resumed_at| wall() < resumed_at + CLOCK_TOLERANCE)
     }
 
-    /// Moves the splice's output to the application's queue.
+    /// Moves all frames and gap reports that are ready from `splice`, which merges live and recorded frames, to the
+    /// application's queue.
     fn drain_splice(&mut self) {
         self.note_unproven();
         while let Some(out) = self.splice.poll() {

@@ -1,5 +1,7 @@
-//! Authenticates requests for recordings with the worker token. In a strict fleet, the agent also requires the worker's
-//! RTSP credentials and serves only the streams that they may read.
+//! Authenticates requests for recordings with the worker token. If the fleet is in strict mode, the agent also requires
+//! the worker's RTSP credentials.
+//!
+//! The agent then serves only the streams that those credentials may read.
 
 use std::sync::atomic::Ordering::Relaxed;
 

@@ -1,22 +1,24 @@
-//! Detects whether a replay is catching up with the live stream. It does no I/O.
+//! Detects whether a replay from a recording is catching up with the live stream. It does no I/O.
 
 use std::time::Duration;
 
-/// The interval at which progress is evaluated.
+/// How often a replay from a recording is checked for whether it is falling behind the live stream.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A replay counts as too slow once its backlog exceeds 1.5 times the smallest backlog so far, plus this margin.
+/// A replay from a recording counts as too slow once its lag behind the live stream exceeds 1.5 times its smallest lag
+/// so far, plus this margin.
 const GIVE_UP_MARGIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct CatchUp {
     checked_at: Duration,
-    /// `backlog` is the backlog at the last check. `frames` is the number of frames that had been delivered by then.
+    /// `backlog` is how far the replay was behind the live stream at the last check. `frames` is the number of frames
+    /// that had been delivered by then.
     backlog: Duration,
     frames: u64,
     is_falling_behind: bool,
-    /// `best` is the smallest backlog so far. `kept` is how long the application has blocked the replay since the
-    /// backlog was that small.
+    /// `best` is the replay's smallest lag behind the live stream so far. `kept` is how long the application has
+    /// blocked the replay since the lag was that small.
     best: Duration,
     kept: Duration,
 }
@@ -26,7 +28,8 @@ impl CatchUp {
         *self = Self { checked_at: now, backlog, frames, best: backlog, ..Self::default() };
     }
 
-    /// Records progress. Call this periodically during a replay, with the time `passed` since the last call.
+    /// Records the replay's progress. Call this periodically, with the time `passed` since the last call. `is_kept` is
+    /// true if the application is blocking the replay.
     pub(crate) fn update(&mut self, now: Duration, passed: Duration, backlog: Duration, frames: u64, is_kept: bool) {
         self.kept += if is_kept { passed } else { Duration::ZERO };
         if backlog <= self.best {
@@ -38,7 +41,8 @@ impl CatchUp {
         }
     }
 
-    /// Returns whether the backlog grew during the last interval although frames were delivered.
+    /// Returns whether the replay fell further behind the live stream during the last check interval, although it
+    /// delivered frames.
     pub(crate) const fn is_falling_behind(&self) -> bool {
         self.is_falling_behind
     }

@@ -28,10 +28,11 @@ use crate::ledger::Ledger;
 use crate::resume::DeliveredFrame;
 use crate::shared_redis::SharedRedis;
 
-/// How long to retry Redis at startup before falling back to the journal.
+/// How long to retry Redis at startup before reading the checkpoint from the journal file on disk instead.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The timeout for a journal operation. It bounds how long a slow disk can delay the write to Redis.
+/// The timeout for accessing the checkpoint's journal file. It limits how long a slow disk can delay the write to
+/// Redis.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait for agents to register in Redis. They write every second and reconnect within two seconds.
@@ -65,7 +66,7 @@ pub enum Start {
 
 /// The extra state that a session needs when checkpoints are enabled.
 pub(crate) struct Resuming {
-    /// Records delivered frames.
+    /// Tracks which frames were delivered and processed, so that checkpoints can be built from them.
     pub ledger: Arc<Ledger>,
     /// The last frames that the worker processed before it restarted. Empty if there was no checkpoint.
     pub tail: Vec<DeliveredFrame>,
@@ -88,13 +89,14 @@ pub(crate) struct Store {
     /// keeps it, regardless of the order of the claims.
     began: Instant,
     journal: Option<Arc<Journal>>,
-    /// A journal write that has timed out. No further writes start until it finishes.
+    /// A write to the checkpoint's journal file that timed out and is still running. No further journal writes start
+    /// until it finishes.
     stalled_write: Option<JoinHandle<Result<Option<u64>, JournalError>>>,
     /// The number of frames that the worker processed before it restarted.
     done_before: u64,
     ledger: Arc<Ledger>,
-    /// The number of frames that were loaded from the checkpoint into the ledger at startup. `done_before` already
-    /// includes them.
+    /// The number of already processed frames that were copied from the checkpoint into `ledger` at startup.
+    /// `done_before` already includes them.
     resumed: u64,
     /// Notifies the session that another instance has taken over.
     superseded: oneshot::Sender<CheckpointError>,
@@ -132,7 +134,8 @@ impl Store {
         };
         let (found, known) = match (store.read_at_start().await?, page) {
             (Ok((in_redis, written)), page) => {
-                // Ignore the journal if another instance has written to Redis under a newer epoch.
+                // Ignore the checkpoint in the journal file if another worker instance has claimed the checkpoint since
+                // then (a higher epoch) and written it to Redis.
                 let page = page.filter(|page| page.epoch >= written).map(|page| page.checkpoint);
                 match latest(in_redis, page) {
                     None => (None, store.lost().await),
@@ -234,7 +237,8 @@ impl Store {
         redis.run(&call).await
     }
 
-    /// Claims the checkpoint if that has not happened yet. If a newer instance holds it, returns that instance's epoch.
+    /// Claims the checkpoint for this worker instance, unless it has already done so. If a newer instance holds the
+    /// checkpoint, returns the epoch of that instance's claim.
     async fn take(&mut self) -> Result<Option<u64>, String> {
         let Some(redis) = self.settings.redis.as_ref().filter(|_| self.epoch == 0) else { return Ok(None) };
         let answer = self.claim(redis, "late").await?;
@@ -248,9 +252,10 @@ impl Store {
         }
     }
 
-    /// Writes the record to Redis. If another instance has taken over, returns that instance's epoch.
+    /// Writes the checkpoint record to Redis. If another worker instance has taken over the checkpoint, returns the
+    /// epoch of that instance's claim.
     async fn write(&mut self, record: &str) -> Result<Option<u64>, String> {
-        // The claim may still be pending if Redis was unreachable until now.
+        // Claim the checkpoint first. That has not happened yet if Redis was unreachable until now.
         if let Some(epoch) = self.take().await? {
             return Ok(Some(epoch));
         }
@@ -291,7 +296,7 @@ impl Store {
         }
     }
 
-    /// The write loop. It fails only if another instance has taken over.
+    /// Writes checkpoints in a loop. It fails only if another instance of this worker has taken over the checkpoint.
     async fn keep(&mut self, track: &Track, mut stop: watch::Receiver<()>) -> Result<(), CheckpointError> {
         // Claim the checkpoint immediately, so that the previous worker instance stops now and not only when this
         // instance first writes.
@@ -323,13 +328,15 @@ impl Store {
             if let (true, false, Some(journal)) = (check_due, has_redis, self.journal.clone()) {
                 last_check = Instant::now();
                 let began = journal.began();
-                // If the disk does not respond, assume that there is no other instance.
+                // Check the journal file for a newer instance of this worker. If the disk does not respond, assume that
+                // there is none.
                 let later = tokio::task::spawn_blocking(move || journal.newer_instance());
                 if let Ok(Ok(Some(later))) = tokio::time::timeout(JOURNAL_TIMEOUT, later).await {
                     return Err(self.superseded_by(later, began));
                 }
             }
-            // The final write ignores the retry delay.
+            // After a failed write, Redis is not tried again until `redis_from`. The final write at shutdown ignores
+            // that delay.
             let may = has_redis && (Instant::now() >= redis_from || stopping);
             if let Some(text) = record.as_ref().filter(|_| (noted > written || check_due) && may) {
                 match self.write(text).await {

@@ -35,9 +35,11 @@ pub struct StreamConfig {
     pub stream: String,
     /// This worker's name. It must be unique among running processes and stay the same across restarts.
     pub worker: String,
-    /// The stable URL (usually the load balancer) without a path, such as `rtsp://live.example:9554`. It may include a
-    /// user and password. With `rtsps://`, every leg uses TLS, so the node addresses that agents advertise must be
-    /// RTSPS ports too.
+    /// The stable URL, which is an RTSP address that outlives individual nodes, usually the load balancer's. It has no
+    /// path, for example `rtsp://live.example:9554`.
+    ///
+    /// It may include a user and password. With `rtsps://`, every leg uses TLS, so the node addresses that agents
+    /// advertise must be RTSPS ports too.
     pub url: String,
     /// The cluster name from the agents' configuration.
     pub cluster: String,
@@ -86,7 +88,7 @@ pub struct StreamConfig {
     /// Set this if the stream is forwarded to viewers instead of decoded. Requires `rtp_packets`.
     ///
     /// Every track and every packet is delivered, including incomplete frames. If a leg delivers no video, it is
-    /// replaced by a leg to the stream's owner.
+    /// replaced by a leg to the ingestion node that owns the stream.
     #[doc(hidden)]
     pub transparent: bool,
     /// The number of legs to keep open, 1 (the default) or 2. Two legs read from different nodes, so a node crash
@@ -116,7 +118,8 @@ pub struct StreamConfig {
     /// The timeout is extended for cameras that are known to be slow. While no leg delivers frames, the timeout also
     /// doubles each time a server does not answer in time, up to four times this value.
     pub leg_timeout: Duration,
-    /// How long the stitch may take to align all tracks of a new leg with the old leg, while both legs are open.
+    /// The timeout for a handover: how long the stitch may take to align all tracks of a new leg with the old leg,
+    /// while both legs are open.
     pub cover_timeout: Duration,
     /// A leg that delivers nothing for this long is considered dead and is replaced. Set this above the camera's
     /// longest pause between frames.
@@ -213,23 +216,23 @@ pub(crate) struct CheckedConfig {
     pub given: StreamConfig,
     pub stream: StreamName,
     pub worker: WorkerId,
-    /// The stable URL without path, user or password.
+    /// The configured RTSP URL (usually the load balancer's) without path, user or password.
     pub base: Url,
     pub cluster: ClusterName,
     pub keys: RegistryKeys,
     pub redis: Option<SharedRedis>,
-    /// Sorted by descending rendezvous score. Each worker and stream gets its own order, which spreads the load over
-    /// the agents.
+    /// The agents' URLs, sorted by descending rendezvous hash score. Each worker and stream gets its own order, which
+    /// spreads the load over the agents.
     pub agents: Vec<Url>,
     /// A hash of the cluster, Redis, agent and token settings. Streams with the same hash can share connections.
     pub connection_key: u64,
-    /// The token at startup. Use [`Self::token`] for the current value.
+    /// The worker token as it was at startup. Use [`Self::token`] for the current value.
     pub worker_token: Option<String>,
     /// The credentials at startup. Use [`Self::current_credentials`] for the current value.
     pub credentials: Option<Credentials>,
-    /// `None` for plain RTSP.
+    /// The TLS settings for `rtsps://`, or `None` for plain RTSP.
     pub tls: Option<Tls>,
-    /// Set once an agent has asked for the RTSP credentials.
+    /// Whether requests to agents include the RTSP credentials. It becomes true once an agent has asked for them.
     pub sends_credentials: Arc<std::sync::atomic::AtomicBool>,
     /// True if gaps can be filled from recordings.
     pub recordings: bool,
@@ -378,7 +381,7 @@ fn first_line(file: &Path) -> Result<String, String> {
     if secret.is_empty() { Err("the file is empty".to_owned()) } else { Ok(secret.to_owned()) }
 }
 
-/// Parses the stable URL and splits off its credentials.
+/// Parses the configured RTSP URL and splits off its credentials.
 fn base_url(text: &str) -> Result<(Url, Option<Credentials>), String> {
     let wanted = "use rtsp://host:port without the stream name";
     let mut url = Url::parse(text).map_err(|e| format!("url: {e}; {wanted}"))?;

@@ -7,7 +7,7 @@ pub use mtxfleet_stitch::DiscontinuityKind;
 /// A point in the stream where frames are or may be missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Discontinuity {
-    /// Index into [`crate::Stream::tracks`].
+    /// The index in [`crate::Stream::tracks`] of the track that has the gap.
     pub track: usize,
     /// [`crate::Frame::rtp_time`] of the last frame before the gap.
     pub after: Option<i64>,

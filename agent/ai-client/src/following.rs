@@ -29,7 +29,7 @@ impl Follow {
         format!("pull={}&leg={leg}", self.node)
     }
 
-    /// Returns the current owner as a target, if one is known.
+    /// Returns the stream's current owner as the destination for a new leg, or `None` if the owner is unknown.
     pub(crate) fn target(&self) -> Option<Target> {
         let owner = self.owner.borrow().clone()?;
         Some(Target::Node { node: owner.node, rtsp: owner.rtsp })

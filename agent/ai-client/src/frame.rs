@@ -50,11 +50,13 @@ pub enum Item {
 /// One video or audio frame (an access unit). The frames of a track arrive in decode order.
 #[derive(Debug, Clone)]
 pub struct Frame {
-    /// Index into [`crate::Stream::tracks`].
+    /// The index of this frame's track in [`crate::Stream::tracks`].
     pub track: usize,
     pub codec: Codec,
-    /// The unwrapped timestamp in ticks of the track's clock, continuous across moves. It can decrease with B-frames,
-    /// because frames arrive in decode order.
+    /// The unwrapped RTP timestamp in ticks of the track's clock. It stays continuous when the stream moves to another
+    /// node.
+    ///
+    /// It can decrease with B-frames, because frames arrive in decode order.
     pub rtp_time: i64,
     /// The capture time according to the camera, or to the server if it rewrites timestamps. `None` until an RTCP
     /// sender report has arrived.
@@ -80,15 +82,15 @@ pub struct Frame {
     /// The number of frames on this track that [`crate::StreamConfig::latest`] skipped directly before this frame. Gaps
     /// among the skipped frames are not reported separately.
     pub skipped: u64,
-    /// The frame's entry in the checkpoint ledger.
+    /// The handle through which the frame is marked as processed for checkpoints.
     pub(crate) entry: Option<LedgerEntry>,
-    /// Set only with [`crate::StreamConfig::rtp_packets`].
+    /// The frame's RTP packets. They are kept only if [`crate::StreamConfig::rtp_packets`] is set.
     pub(crate) packets: Option<Arc<Vec<RtpPacket>>>,
     /// The leg that delivered the frame, or `None` for a recorded frame.
     pub(crate) leg: Option<LegKey>,
     /// Provides the capture time if it becomes known after the frame was delivered.
     pub(crate) later: Option<Box<DeferredTime>>,
-    /// See [`Frame::unreported_gap`].
+    /// The number of RTP sequence numbers that the camera skipped before this frame. See [`Frame::unreported_gap`].
     pub(crate) unreported_gap: u64,
 }
 
@@ -159,8 +161,10 @@ impl Frame {
         (self.packets.as_deref().map(Vec::as_slice).unwrap_or_default(), self.leg)
     }
 
-    /// The number of sequence numbers that the camera skipped before this frame. A transparent stream reports such gaps
-    /// here instead of with a [`Discontinuity`].
+    /// The number of RTP sequence numbers that the camera skipped before this frame.
+    ///
+    /// A stream that is forwarded to viewers (`transparent`) reports such gaps here instead of with a
+    /// [`Discontinuity`].
     #[doc(hidden)]
     #[must_use]
     pub const fn unreported_gap(&self) -> u64 {

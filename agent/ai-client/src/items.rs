@@ -1,5 +1,5 @@
-//! The queue between a session and the application. It delivers either every item or, with `latest`, only recent
-//! frames.
+//! The queue between a stream's background task and the application. It delivers either every item or, with the
+//! `latest` option, only recent frames.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
@@ -23,8 +23,9 @@ pub(crate) enum Items {
 }
 
 impl Items {
-    /// Polls for the next item, or `None` at the end of the stream. Cancel-safe. For `decodes`, see
-    /// [`Newest::set_decodes`].
+    /// Polls for the next item, or `None` at the end of the stream. Cancel-safe.
+    ///
+    /// Set `decodes` if the application decodes every frame but uses only the newest. See [`Newest::set_decodes`].
     pub(crate) fn poll_next(&mut self, context: &mut Context<'_>, decodes: bool) -> Poll<Option<ItemResult>> {
         match self {
             Self::Every(items) => items.poll_recv(context),

@@ -38,7 +38,8 @@ pub enum JournalError {
 /// The contents of the journal file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct JournalRecord {
-    /// The epoch of the claim under which the record was written, or 0 if Redis has been unreachable since startup.
+    /// The epoch (a counter that rises with each claim on the checkpoint) under which the record was written. It is 0
+    /// if Redis has been unreachable since startup.
     pub epoch: u64,
     pub checkpoint: Checkpoint,
 }
@@ -48,14 +49,15 @@ pub(crate) struct Journal {
     path: PathBuf,
     worker: WorkerId,
     stream: StreamName,
-    /// The highest epoch that was read or written.
+    /// The highest claim epoch that was read from or written to the journal file. The epoch rises each time a worker
+    /// instance claims the checkpoint.
     epoch: AtomicU64,
     /// This instance's start time in microseconds since the Unix epoch. If this instance reads a record with a later
     /// start time, the value is raised above that time, so that this instance still counts as the newer one.
     began: AtomicU64,
 }
 
-/// The on-disk form of a record.
+/// The JSON form of the journal file: the checkpoint record and the start time of the worker instance that wrote it.
 #[derive(Serialize)]
 struct Written<'a> {
     /// The start time of the instance that wrote the record. Older releases omit it.
@@ -155,8 +157,8 @@ impl Journal {
         Ok(Some(JournalRecord { epoch, checkpoint }))
     }
 
-    /// Writes the record atomically through a temporary file. If a newer instance owns the journal, writes nothing and
-    /// returns that instance's start time.
+    /// Writes the record atomically through a temporary file. If a newer worker instance has written the journal,
+    /// writes nothing and returns that instance's start time.
     pub(crate) fn write(&self, page: &JournalRecord) -> Result<Option<u64>, JournalError> {
         if let Some(began) = self.newer_instance() {
             return Ok(Some(began));
@@ -222,7 +224,8 @@ mod tests {
         journal(folder.path()).write(&page(5)).expect("written");
         let next = journal(folder.path());
         assert_eq!(next.read().expect("readable"), Some(page(5)));
-        // A write with epoch 0 (before Redis is reachable) keeps the known epoch.
+        // A record has epoch 0 until Redis is reachable. Writing such a record keeps the epoch that the journal already
+        // has.
         next.write(&page(0)).expect("written");
         assert_eq!(journal(folder.path()).read().expect("readable"), Some(page(5)));
     }

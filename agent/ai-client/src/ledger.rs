@@ -10,10 +10,11 @@ use crate::config::MAX_BUFFER;
 use crate::lock;
 use crate::resume::DeliveredFrame;
 
-/// The number of recent frames that are always kept. 4096 frames are 164 s at 25 fps.
+/// The number of recently delivered frames whose metadata is always kept for checkpoints. 4096 frames are 164 s at 25
+/// fps.
 const KEPT: usize = 4096;
 
-/// The maximum number of frames that the ledger keeps for a slow application, which allows for a full frame queue.
+/// The maximum number of delivered frames that are tracked for a slow application. It allows for a full frame queue.
 /// Older frames can no longer be used as a checkpoint.
 const MAX_FRAMES: usize = MAX_BUFFER + KEPT;
 
@@ -28,7 +29,7 @@ pub(crate) struct Ledger {
     frames: Mutex<Frames>,
     /// The 1-based number of the newest processed frame, or 0 if there is none.
     done: AtomicU64,
-    /// Notified when `done` advances.
+    /// Notified when the application marks a newer frame as processed.
     pub changed: Notify,
 }
 

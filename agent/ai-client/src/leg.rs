@@ -33,7 +33,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// kernel of a frozen node still accepts connections, and so does a proxy in front of an unreachable node.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time that gossip needs to tell all nodes about a stream's new owner.
+/// The time that gossip needs to tell all nodes which ingestion node now receives a stream.
 const GOSSIP_DELAY: Duration = Duration::from_secs(1);
 
 /// The default port of `rtsp://` (RFC 7826).
@@ -167,8 +167,8 @@ impl Leg {
         let index = self.routes.iter().position(is_match).unwrap_or(first_format);
         let route = &mut self.routes[index];
         let track = route.track?;
-        // A new SSRC restarts the sequence numbers and timestamps. Unless the stream is transparent, fail the leg, so
-        // that the worker reconnects and keeps its timestamps continuous.
+        // A new SSRC restarts the sequence numbers and timestamps. Fail the leg, so that the worker reconnects and
+        // keeps its timestamps continuous. Streams that are forwarded to viewers (`transparent`) are exempt.
         if route.ssrc.replace(header.ssrc).is_some_and(|previous| previous != header.ssrc) && !self.transparent {
             return Some(Err(LegError::SsrcChanged(track)));
         }

@@ -41,15 +41,17 @@ const MAX_TIMEOUT_DOUBLINGS: u32 = 2;
 /// lost.
 const STEADY: Duration = Duration::from_secs(5);
 
-/// The maximum lifetime of a bridge, which is a temporary leg directly to a camera's new owner. The worker then returns
-/// to the stable URL. It returns sooner if it receives a command to do so, or if the drain ends.
+/// The maximum lifetime of a bridge, which is a temporary leg directly to a camera's new owner. The worker then
+/// reconnects through its configured URL.
+///
+/// The worker leaves the bridge sooner if it receives a command to do so, or if the drain ends.
 const BRIDGE_FOR: Duration = Duration::from_secs(180);
 
 /// The delay before the worker tries again to leave a bridge (a temporary leg to a camera's new owner) after an attempt
 /// has failed.
 const RETURN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The number of errors kept for the failure message.
+/// The number of errors from failed connection attempts that are kept for the failure message.
 const ERRORS_KEPT: usize = 8;
 
 /// An event that the state machine reacts to.
@@ -70,7 +72,7 @@ pub(crate) enum Input<'a> {
     Ended(&'a LegId, String),
     /// Move to one of these targets without a drain. The current leg stays if all of them fail.
     Elsewhere(VecDeque<Target>),
-    /// A deadline may have passed.
+    /// A timer event. The state machine checks whether its deadline has passed.
     Tick,
 }
 
@@ -95,8 +97,8 @@ pub(crate) enum Action {
         new_leg: LegId,
         to: Option<NodeId>,
     },
-    /// The previous leg ended because a drain disconnected the camera, as the drain had announced. A new leg now
-    /// delivers frames.
+    /// A new leg delivers frames again after a drain disconnected the camera. The drain had announced the
+    /// disconnection, which ended the previous leg.
     Returned {
         drain: DrainId,
         leg: LegId,
@@ -119,7 +121,7 @@ pub enum State {
     Live,
     /// Frames are being delivered while a second leg prepares to take over.
     Moving,
-    /// No leg is delivering frames, and the stream is reconnecting through the stable URL.
+    /// No leg is delivering frames, and the stream is reconnecting through its configured URL.
     Reconnecting,
     /// The application closed the stream, or the stream failed permanently.
     Closed,
@@ -147,7 +149,7 @@ struct Attempt {
     target: Target,
     stage: Stage,
     purpose: Purpose,
-    /// The time at which this stage times out or the back-off ends.
+    /// The time at which the attempt's current stage times out, or at which the reconnect back-off ends.
     deadline: Duration,
     /// The command that caused the attempt. `None` at startup and after a lost leg.
     command: Option<MoveCommand>,
@@ -168,7 +170,7 @@ struct MoveCommand {
 #[derive(Debug)]
 struct Bridge {
     drain: DrainId,
-    /// The time at which the worker leaves the bridge without a command.
+    /// The time at which the worker leaves this temporary leg, even if no move command has arrived.
     until: Duration,
     /// The number of temporary legs to the new owner that were opened for this drain, including this one.
     moves: u32,
@@ -177,8 +179,9 @@ struct Bridge {
 pub(crate) struct LegChange {
     limits: Limits,
     new_id: Box<dyn FnMut() -> LegId + Send>,
-    /// The targets to try, in order, when a lost leg must be replaced. Normally this is only the stable URL. It differs
-    /// for a redundant leg, and for a stream that follows its owner.
+    /// The targets to try, in order, when a lost leg must be replaced. Normally this is only the configured URL.
+    ///
+    /// The list differs for a redundant leg, and for a stream that is read directly from its owner.
     homes: VecDeque<Target>,
     current: Option<LegId>,
     /// The target of the current leg, or of the last leg if there is none.
@@ -192,7 +195,8 @@ pub(crate) struct LegChange {
     attempt: Option<Attempt>,
     /// The number of consecutive attempts that failed or produced a short-lived leg.
     failures: u32,
-    /// See [`MAX_TIMEOUT_DOUBLINGS`].
+    /// How many times the timeout for opening a leg has been doubled because a server did not answer in time. The limit
+    /// is [`MAX_TIMEOUT_DOUBLINGS`].
     timeout_doublings: u32,
     /// Move commands for this stream's legs that cannot be carried out yet.
     commands: VecDeque<(DrainId, LegNotice)>,
@@ -212,7 +216,7 @@ impl LegChange {
         Self::at(now, limits, new_id, VecDeque::from([Target::StableUrl]))
     }
 
-    /// Like [`Self::new`], but connects to `homes` instead of the stable URL.
+    /// Like [`Self::new`], but tries the targets in `homes`, in order, instead of the configured URL.
     pub(crate) fn at(
         now: Duration,
         limits: Limits,
@@ -291,8 +295,9 @@ impl LegChange {
             }
             Input::Packets(leg) => self.packets(now, leg),
             Input::Covered(leg) => {
-                // An idle track also counts as aligned, so this event does not prove that the leg delivers. Without a
-                // current leg, the new leg therefore takes over only when its first packet arrives.
+                // The stitch also reports a leg as aligned if its tracks are idle, so this event does not show that the
+                // leg delivers packets. If there is no current leg, the new leg therefore takes over only when its
+                // first packet arrives.
                 if self.current.is_some() && self.attempt_of(leg).is_some() {
                     self.promote(now);
                 }
@@ -322,7 +327,8 @@ impl LegChange {
         self.attempt.as_mut().filter(|attempt| attempt.leg == *leg && attempt.stage != Stage::Waiting)
     }
 
-    /// Returns the notices for the current leg and for the leg that is being opened. There are at most two.
+    /// Returns the entries of a drain event that refer to the current leg or to the leg that is being opened. There are
+    /// at most two.
     fn ours(&self, named: &[LegNotice]) -> Vec<LegNotice> {
         let attempt = self.attempt.as_ref().map(|attempt| &attempt.leg);
         let is_ours = |leg: &LegId| self.current.as_ref() == Some(leg) || attempt == Some(leg);
@@ -358,7 +364,8 @@ impl LegChange {
                 self.begin_move(now);
             }
             EventKind::DrainCancelled { drain, .. } => {
-                // A move in progress continues, because it loses no frames and aborting it gains nothing.
+                // Discard the drain's queued move commands. A move that is already in progress continues, because it
+                // loses no frames and aborting it gains nothing.
                 self.commands.retain(|(of, _)| of != drain);
                 self.camera_leaves.take_if(|(of, _)| of == drain);
                 self.over(now, drain);
@@ -379,7 +386,7 @@ impl LegChange {
         }
     }
 
-    /// Starts the first command for the current leg, unless an attempt is already in progress.
+    /// Starts the first queued move command for the current leg, unless another leg is already being opened.
     fn begin_move(&mut self, now: Duration) {
         let (Some(current), None) = (&self.current, &self.attempt) else { return };
         let Some(index) = self.commands.iter().position(|(_, named)| named.leg == *current) else { return };
@@ -387,7 +394,8 @@ impl LegChange {
         let draining = self.memory.draining_nodes(now);
         let moves = self.moves_for(&drain);
         let mut left = targets::in_order(self.limits.via, &named, &draining, moves);
-        // A detour ends by itself, but that can take minutes, and the drain must not wait for it.
+        // A detour (a temporary leg directly to the stream's owner) ends automatically, but that can take minutes.
+        // Report the move as failed, so that the drain does not wait for it.
         let stays_on_detour = named.reason == MoveReason::OwnerChanged && self.is_on_detour();
         let Some(target) = left.pop_front().filter(|_| !stays_on_detour) else {
             self.memory.forget(&drain, &named.leg, Kind::Move);
@@ -464,8 +472,8 @@ impl LegChange {
                     let until = if self.memory.is_over(&drain) { now } else { now.saturating_add(BRIDGE_FOR) };
                     Some(Bridge { drain: drain.clone(), until, moves })
                 }
-                // The owner that the bridge reads from is handing the camera over again, so the new leg is also a
-                // bridge.
+                // If the old leg was a temporary leg to the camera's new owner (a bridge), that owner is now handing
+                // the camera over again. The new leg is then also a bridge.
                 MoveReason::NodeLeaves => bridge,
                 MoveReason::OwnerChanged | MoveReason::CameraLeaves => None,
             };
@@ -516,7 +524,8 @@ impl LegChange {
             bridge.until = bridge.until.max(now.saturating_add(RETURN_RETRY_INTERVAL));
         }
         if let Some(MoveCommand { drain, leg, .. }) = attempt.command {
-            // Allow a later command for the same leg, which may name other candidates.
+            // Forget this move command, so that a later one for the same leg is not ignored as a duplicate. The later
+            // command may suggest other nodes.
             self.memory.forget(&drain, &leg, Kind::Move);
             self.actions.push(Action::Failed { drain, leg, why: joined(&attempt.errors) });
         }
@@ -536,7 +545,7 @@ impl LegChange {
         self.longest_pause = pause;
     }
 
-    /// Opens a leg at the first of `homes`, which is normally the stable URL.
+    /// Opens a leg at the first default target (`homes`), which is normally the configured URL.
     fn open_home(&mut self, now: Duration, errors: VecDeque<String>) {
         let mut left = self.homes.clone();
         let target = left.pop_front().unwrap_or(Target::StableUrl);

@@ -85,7 +85,8 @@ impl MetricsListener {
 /// A metric's name, type, help text and getter. The metric is omitted if the getter returns `None`.
 type MetricDefinition = (&'static str, MetricType, &'static str, fn(&Status, &Lag) -> Option<f64>);
 
-/// The number of entries at the end of `METRICS` that come from [`Lag`].
+/// The number of entries at the end of `METRICS` whose values come from [`Lag`], which describes how far the
+/// application is behind.
 const LAG_METRICS: usize = 2;
 
 const METRICS: [MetricDefinition; 14] = [
@@ -148,7 +149,7 @@ pub fn figures(status: &Status, lag: &Lag) -> impl Iterator<Item = (&'static str
 }
 
 impl Status {
-    /// Like [`figures`], but without the metrics from [`Lag`].
+    /// Returns the name and value of each status metric. Unlike [`figures`], this omits the metrics from [`Lag`].
     pub fn figures(&self) -> impl Iterator<Item = (&'static str, f64)> {
         let known = move |(name, _, _, value_of): &MetricDefinition| Some((*name, value_of(self, &Lag::default())?));
         METRICS[..METRICS.len() - LAG_METRICS].iter().filter_map(known)
@@ -156,7 +157,7 @@ impl Status {
 }
 
 impl Lag {
-    /// Like [`figures`], but only the metrics from this `Lag`.
+    /// Returns the name and value of each lag metric. Unlike [`figures`], this omits the status metrics.
     pub fn figures(&self) -> impl Iterator<Item = (&'static str, f64)> {
         let known = move |(name, _, _, value_of): &MetricDefinition| Some((*name, value_of(&Status::opening(), self)?));
         METRICS[METRICS.len() - LAG_METRICS..].iter().filter_map(known)

@@ -17,7 +17,7 @@ const MAX_DECODE_BACKLOG: Duration = Duration::from_secs(20);
 #[derive(Debug)]
 pub struct Newest<T> {
     latest: Duration,
-    /// True if the reader decodes every frame in order to reach the newest.
+    /// True if the reader decodes every frame but uses only the newest one.
     decodes: bool,
     waiting: VecDeque<Waiting<T>>,
     tracks: Vec<Track>,
@@ -26,7 +26,7 @@ pub struct Newest<T> {
 /// The properties of a frame that determine whether it can be skipped.
 #[derive(Debug, Clone, Copy)]
 pub struct Kind {
-    /// Index among the stream's tracks.
+    /// The index of the frame's track among the stream's tracks.
     pub track: usize,
     /// True if the frame belongs to a video track.
     pub video: bool,
@@ -56,8 +56,8 @@ impl<T> Newest<T> {
         Self { latest, decodes: false, waiting: VecDeque::new(), tracks: Vec::new() }
     }
 
-    /// Sets whether the reader decodes every frame in order to reach the newest. Returns the frames skipped as a
-    /// result.
+    /// Sets whether the reader decodes every frame but uses only the newest one. Returns the frames that are skipped as
+    /// a result of the change.
     pub fn set_decodes(&mut self, decodes: bool) -> Vec<T> {
         let mut left_out = Vec::new();
         let did = std::mem::replace(&mut self.decodes, decodes);
@@ -194,7 +194,8 @@ mod tests {
         assert_eq!(camera.gives(VIDEO), Some((1, 0)), "and so on, up to the newest");
         camera.sends(9..28);
         assert_eq!(camera.gives(VIDEO), Some((20, 18)));
-        // Switching back to a plain reader enforces the normal age limit.
+        // Once the reader stops decoding every frame, the normal age limit applies again and the old frames are
+        // skipped.
         assert_eq!(camera.1.set_decodes(false).len(), 7);
         assert_eq!(camera.gives(VIDEO), None);
         camera.sends(28..31);

@@ -28,7 +28,8 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The number of log entries read per request.
 const LOG_PAGE: usize = 256;
 
-/// How far back the log is read on the first connection. Older events cannot concern this worker's legs.
+/// How far back the event log in Redis is read on the first connection, in milliseconds. Older events cannot concern
+/// this worker's legs.
 const LOOK_BACK_MS: u64 = 60_000;
 
 /// How long to wait for another agent before falling back to Redis.
@@ -122,7 +123,8 @@ async fn follow_redis_once(
     log.set_response_timeout(REDIS_TIMEOUT);
     let mut pubsub = redis.listen(REDIS_TIMEOUT).await?;
     let may_listen = match tokio::time::timeout(REDIS_TIMEOUT, pubsub.subscribe(keys.events())).await? {
-        // Redis 7 users have no channel permissions by default. The log has the same events, a few seconds later.
+        // In Redis 7, users have no pub/sub channel permissions by default. Continue without a subscription, because
+        // polling the event log yields the same events a few seconds later.
         Err(error) if error.code() == Some("NOPERM") => false,
         result => result.map(|()| true)?,
     };
@@ -146,7 +148,7 @@ async fn follow_redis_once(
     }
 }
 
-/// Reads the log from `last` to its end.
+/// Reads the event log in Redis from entry `last` to its end.
 async fn catch_up(
     redis: &mut redis::aio::MultiplexedConnection,
     keys: &RegistryKeys,
@@ -187,7 +189,8 @@ struct Agents {
     http: reqwest::Client,
     workers: watch::Receiver<BTreeSet<WorkerId>>,
     events: mpsc::Sender<FleetEvent>,
-    /// True while an agent is trusted to report all drains.
+    /// True while the connection to an agent is reliable enough that the worker need not listen to Redis for drain
+    /// events.
     agent_connected: watch::Sender<bool>,
 }
 
@@ -199,7 +202,7 @@ impl Agents {
         let (mut last, mut trusted_after) = (None, Duration::ZERO);
         for agent in agents.iter().cycle() {
             if agents.len() > 1 {
-                // Event IDs are specific to one agent.
+                // Event IDs are specific to one agent, so forget the last ID when switching agents.
                 last = None;
             }
             tracing::debug!(%agent, "subscribing to an agent's events");

@@ -9,7 +9,7 @@ const OUTAGE: Duration = Duration::from_secs(2);
 /// 10 s.
 const MAX_USUAL_SILENCE: Duration = Duration::from_secs(10);
 
-/// A change to log. Each is reported once per outage.
+/// The start or end of an outage, to be logged. Each is reported once per outage.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum OutageEvent {
     Begins,
@@ -24,7 +24,8 @@ pub(crate) struct Outage {
     reported_since: Option<Duration>,
     /// True if the connection was lost at some point during the last reported outage.
     was_lost: bool,
-    /// The length of the last silence on a connection that stayed open. Similar silences are not reported again.
+    /// The length of the last pause in packets on a connection that stayed open. Similar pauses are treated as normal
+    /// for this camera and are not reported again.
     usual_silence: Duration,
 }
 

@@ -12,17 +12,20 @@ use crate::agent::{first_of, get};
 use crate::config::CheckedConfig;
 use crate::target::Target;
 
-/// How long an answer is reused.
+/// How long the cached list of stream owners is used before an agent is asked again.
 const MAX_AGE: Duration = Duration::from_millis(200);
 
-/// The agent that is asked may be on the node that has just frozen. It may also just be busy, so the timeout doubles
-/// after each failure, up to `MAX_DOUBLINGS` times.
+/// The initial timeout for asking an agent for the stream owners. It is short because that agent may be on a node that
+/// has just frozen.
+///
+/// The agent may also just be busy, so the timeout doubles after each failure, up to `MAX_DOUBLINGS` times.
 const TIMEOUT: Duration = Duration::from_millis(600);
 const MAX_DOUBLINGS: u32 = 3;
 
 #[derive(Default)]
 struct Cache {
-    /// The last answer. It is kept when a request fails, because most streams still have the same owner.
+    /// The owner of each stream, from the last successful request. It is kept when a request fails, because most
+    /// streams still have the same owner.
     owners: HashMap<StreamName, Target>,
     /// When the last request ended.
     asked: Option<Instant>,
@@ -45,7 +48,7 @@ impl Cache {
 /// One cache per fleet, keyed by [`CheckedConfig::connection_key`].
 static CACHES: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Cache>>>> = Mutex::new(BTreeMap::new());
 
-/// Returns `None` if no owner of the stream is known.
+/// Looks up the ingestion node that receives the stream from its camera. Returns `None` if no such node is known.
 pub(crate) async fn find(settings: CheckedConfig, http: reqwest::Client) -> Option<Target> {
     let cache = Arc::clone(crate::lock(&CACHES).entry(settings.connection_key).or_default());
     let mut cache = cache.lock().await;
@@ -58,7 +61,8 @@ pub(crate) async fn find(settings: CheckedConfig, http: reqwest::Client) -> Opti
     cache.owners.get(&settings.stream).cloned()
 }
 
-/// If two nodes claim a stream, the one that receives data wins, and then the newer claim.
+/// Maps each stream to the ingestion node that owns it. If two nodes claim a stream, the one that receives data wins.
+/// The newer claim breaks a tie.
 fn owners(fleet: &FleetView, mut streams: Vec<StreamView>) -> HashMap<StreamName, Target> {
     let alive = fleet.members.iter().filter(|member| member.liveness != Liveness::Dead);
     let addresses: HashMap<_, _> =

@@ -10,7 +10,7 @@ const WINDOW: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     arrivals: VecDeque<Duration>,
-    /// Media times of the same frames, in microseconds.
+    /// The media times of the recently delivered frames, in microseconds.
     shown: VecDeque<i64>,
     measuring: Option<Measure>,
 }
@@ -74,8 +74,10 @@ impl Pace {
         self.measuring.take().map_or(Duration::ZERO, |measure| measure.longest.saturating_sub(measure.interval))
     }
 
-    /// Returns the media time that no frame has covered since measuring began, and the frame interval from before
-    /// measuring began. Frames that arrive late or come from a recording do not count as missing.
+    /// Returns how much media time is missing from the output since measuring began, and the frame interval from before
+    /// that.
+    ///
+    /// Frames that arrive late or come from a recording do not count as missing.
     pub(crate) fn missing(&self) -> (Duration, Duration) {
         let Some(measure) = &self.measuring else { return Default::default() };
         let passed =

@@ -34,8 +34,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(120);
 /// takes several attempts.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 
-/// While no live frames are waiting for the recording, the polling interval is the time since the last new frame
-/// divided by this value. Polling slows down because a camera may be off for days.
+/// Slows down polling of a recording while no live frames are waiting for it, because a camera may be off for days.
+///
+/// The polling interval is the time since the last new frame divided by this value.
 const IDLE_DIVISOR: u32 = 4;
 
 /// The maximum polling interval. It is short compared with the minutes for which recordings are kept.
@@ -84,7 +85,8 @@ pub(crate) struct Wanted {
     pub clock_rate: u32,
     /// If true, large NAL units are fragmented into packets.
     pub cut: bool,
-    /// True if the previous replay found no recording. This replay then does not wait for unresponsive nodes.
+    /// True if the previous attempt to fill a gap found no recording. This attempt then does not wait for unresponsive
+    /// nodes.
     pub found_none_before: bool,
 }
 
@@ -245,7 +247,7 @@ impl Reader {
         self.to_session.send(event).await.map_err(|_| SessionClosed)
     }
 
-    /// Fetches the index of the frames around `time` in one piece of a recording.
+    /// Fetches the index of the frames around `time` in one piece of a recording (a segment file or a time span).
     async fn fetch_index(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Vec<PieceFrame>, ReadError> {
         if let Some(segment) = &piece.segment {
             let index = self.agents.index(agent, piece, segment, time).await?;
@@ -293,7 +295,8 @@ impl Reader {
             if let (Some((_, number)), Some(segment)) = (&mut cursor.piece.segment, samples.parser().segment())
                 && *number != segment.number
             {
-                // The previous segment had no more data, so the agent moved on to the next.
+                // The previous segment file had no more data, so the agent continued with the next one. Move the cursor
+                // to that segment.
                 (*number, cursor.lead) = (segment.number, 0);
             }
             while let Some(sample) = samples.next() {

@@ -70,7 +70,7 @@ impl TopologyPoller {
         Self { places, rest, _task: AbortOnDropHandle::new(task) }
     }
 
-    /// Switches to the slow polling interval if `rest` is true.
+    /// Switches the topology poller to its slow interval if `rest` is true, and back to the normal interval otherwise.
     pub(crate) fn rest(&self, rest: bool) {
         self.rest.send_if_modified(|last| std::mem::replace(last, rest) != rest);
     }
@@ -139,7 +139,7 @@ impl LegChanges {
         std::iter::once(&mut self.first).chain(&mut self.second).for_each(|one| one.set_longest_pause(pause));
     }
 
-    /// The state machine of the leg that every stream has.
+    /// Returns the state machine of the primary leg. A second state machine exists only with `redundancy = 2`.
     pub(crate) const fn first(&self) -> &LegChange {
         &self.first
     }

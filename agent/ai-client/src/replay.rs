@@ -9,24 +9,26 @@ use crate::catch_up::CatchUp;
 use crate::config::CheckedConfig;
 use crate::playback::{Event, Reading, Wanted};
 
-/// The replay rate is reported only after the replay has run this long.
+/// The speed of a replay from a recording is reported only after the replay has run this long.
 const RATE_AFTER: Duration = Duration::from_millis(200);
 
-/// A replay is abandoned this much before its timeout, so that held frames reach the application within the timeout.
+/// A replay from a recording is abandoned this long before its timeout, so that the live frames that were held back
+/// reach the application within the timeout.
 const DELIVERY_MARGIN: Duration = Duration::from_millis(100);
 
-/// If the camera has sent nothing for this long, the replay's timeout is suspended, because nothing is being recorded
-/// either.
+/// If the camera has sent nothing for this long, the timeout for reading a recording is suspended, because nothing is
+/// being recorded either.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
-/// The maximum time for which the replay timeout is suspended for a slow camera. The time is derived from frame
-/// timestamps, which can have any value, so it needs a limit.
+/// The maximum time for which the timeout for reading a recording is suspended for a slow camera.
+///
+/// The time is derived from frame timestamps, which can have any value, so it needs a limit.
 const MAX_SILENCE: Duration = Duration::from_secs(120);
 
-/// The shortened timeout that applies if the previous replay found no recording.
+/// The shortened timeout for reading a recording. It applies if the previous attempt to fill a gap found no recording.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the shortened timeout stays in effect.
+/// How long `SHORT_TIMEOUT` stays in effect after an attempt to fill a gap found no recording.
 const SHORT_TIMEOUT_PERIOD: Duration = Duration::from_secs(600);
 
 /// How long to keep retrying busy agents before giving up on the frames. Recordings are kept for several minutes.
@@ -36,7 +38,7 @@ pub(crate) struct Replay {
     settings: CheckedConfig,
     http: reqwest::Client,
     reading: Option<Reading>,
-    /// The time at which reading began, and the backlog at that time.
+    /// The time at which reading of the recording began, and how far the worker was behind the camera at that time.
     began: Option<(Duration, Duration)>,
     /// The start of the current timeout: the last time the replay made progress, or the time live frames began to wait.
     progress: Duration,
@@ -51,7 +53,8 @@ pub(crate) struct Replay {
     /// The last time a replay was abandoned because there was no recording.
     found_none: Option<Duration>,
     waited: bool,
-    /// The number of held live frames, and the time at which that number last changed.
+    /// The number of live frames that are held back until the gap is filled, and the time at which that number last
+    /// changed.
     held: (usize, Duration),
     /// How long the timeout has been suspended because the camera was silent.
     silence: Duration,
@@ -201,7 +204,8 @@ impl Replay {
         let ((began, at_first), assembly) = (self.began?, assembly?);
         let backlog = assembly.backlog();
         let passed = self.now.saturating_sub(began);
-        // The amount replayed is the elapsed time plus the reduction in backlog.
+        // The amount of video replayed is the elapsed time plus the amount by which the worker's lag behind the camera
+        // has shrunk.
         let covered = passed.as_secs_f64() + at_first.as_secs_f64() - backlog.as_secs_f64();
         let rate = (passed >= RATE_AFTER).then(|| (covered / passed.as_secs_f64()).max(0.0));
         let round = |seconds: f64| (seconds * 10.0).round() / 10.0;

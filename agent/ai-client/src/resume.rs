@@ -73,9 +73,10 @@ struct Filling<T> {
     /// True if the application's decoder has just been created. The frames since the last keyframe must then be
     /// delivered first, marked as decode-only.
     fresh_decoder: bool,
-    /// True if the live frames cannot directly follow the last delivered frame. This happens after a worker restart,
-    /// after live frames were dropped, or when the legs are lost while their frames were still older than the recorded
-    /// ones.
+    /// True if the live frames cannot directly follow the last delivered frame.
+    ///
+    /// This is the case after a worker restart, and after live frames were dropped. It is also the case if the legs
+    /// were lost before their frames had caught up with the recorded frames.
     restarted: bool,
     /// True if no frame content matched, so that the recorded frames were placed on the output timeline by their
     /// capture times only.
@@ -86,14 +87,15 @@ struct Filling<T> {
     /// that was delivered.
     met: bool,
     abandoned: bool,
-    /// True if a recording is expected to contain both the missing frames and the held live frames.
+    /// True if a recording is expected to contain both the missing frames and the live frames that are being held back.
     promised: bool,
     /// The number of recorded frames received when the end of the recording was last reached.
     at_end: Option<u64>,
     /// True if reading has just reached the end of the recording, and the recording had grown since reading last
     /// reached its end. Its last frames are then recent, regardless of their capture times.
     is_current: bool,
-    /// If true, live frames are dropped as they arrive.
+    /// If true, live frames are dropped as they arrive instead of being held back, because the recording also contains
+    /// them.
     skips_live: bool,
     /// The losses that the stitch reported among the live frames that were dropped because the recording also has them.
     skipped: Undecided,
@@ -107,14 +109,15 @@ struct Filling<T> {
 pub(crate) struct Splice<T> {
     track: usize,
     clock_rate: f64,
-    /// [`ROUNDING`] in ticks.
+    /// The largest difference, in ticks, that rounding can cause between two timestamps of the same frame. It is
+    /// derived from [`ROUNDING`].
     rounding: i64,
     tail: VecDeque<DeliveredFrame>,
     /// The content hashes of recently delivered frames, oldest first.
     hashes: VecDeque<u64>,
     /// The offset added to the timestamps of live frames.
     shift: i64,
-    /// The unshifted timestamps and arrival times of recent live frames.
+    /// The recent live frames, each as its original timestamp (before `shift` is added) and its arrival time.
     arrivals: VecDeque<(i64, Duration)>,
     /// True if no live frame has arrived since the last leg was lost.
     is_without_legs: bool,
@@ -127,15 +130,15 @@ pub(crate) struct Splice<T> {
     pub replayed: u64,
     /// The number of packets that the stitch reported as lost but a recording supplied.
     pub repaired_packets: u64,
-    /// The number of switches between legs that the stitch could not prove to be lossless, but that a recording later
-    /// did.
+    /// The number of switches between legs that the stitch could not confirm as lossless, but that a recording later
+    /// showed to be lossless or repaired.
     pub repaired_switches: u64,
     /// The number of live frames dropped because a recording supplied them.
     pub given_before: u64,
 }
 
-/// Frames and losses that the stitch has counted, but that are not final yet. A recording may still supply the lost
-/// frames.
+/// Frames and losses that the stitch has counted during a gap that is still being filled. The counts are not final,
+/// because a recording may still supply the lost frames.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Undecided {
     pub frames: u64,
@@ -187,7 +190,7 @@ impl<T> Splice<T> {
         self.out.pop_front()
     }
 
-    /// Returns the number of held live frames and gaps.
+    /// Returns the number of live frames and gaps that are held back while a recording is read.
     pub(crate) fn held(&self) -> usize {
         self.held.len()
     }
@@ -318,7 +321,7 @@ impl<T> Splice<T> {
         self.filling.as_ref().is_some_and(|filling| filling.skips_live)
     }
 
-    /// Stops dropping live frames and holds them again.
+    /// Stops dropping live frames. They are buffered again until the recording has filled the gap.
     pub(crate) fn hold_live(&mut self) {
         if let Some(filling) = &mut self.filling {
             (filling.skips_live, filling.promised, filling.is_current) = (false, false, false);
@@ -341,8 +344,8 @@ impl<T> Splice<T> {
     pub(crate) fn abandon(&mut self) {
         if let Some(filling) = &mut self.filling {
             (filling.abandoned, filling.skips_live) = (true, false);
-            // These recorded frames have the same content as some live frames, but were not proven to be the same
-            // frames. Discard them.
+            // Discard the recorded frames that have not been delivered. They have the same content as some live frames,
+            // but could not be confirmed to be the same frames.
             filling.ahead.clear();
             self.join();
         }

@@ -19,9 +19,9 @@ pub(crate) struct Running {
     pub last_seen: Duration,
     /// True once a media packet has arrived.
     pub flowing: bool,
-    /// When the first packet of the watched track arrived.
+    /// When the first packet of the main track arrived. The main track is the first video track, if there is one.
     pub first_video: Option<Duration>,
-    /// When the latest packet of the watched track arrived, or when the leg was opened.
+    /// When the latest packet of the main (first video) track arrived, or when the leg was opened if none has arrived.
     pub last_video: Duration,
 }
 

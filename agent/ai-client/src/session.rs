@@ -47,7 +47,7 @@ const MOVE_ITEMS: usize = 1024;
 /// as few as three frames per minute.
 const SLOW_CAMERA: u32 = 3;
 
-/// The replay pauses while more than this many items are queued for the application.
+/// Reading from a recording pauses while more than this many items are queued for the application.
 const REPLAY_ITEMS: usize = 4;
 
 /// The session's output channels.
@@ -69,7 +69,7 @@ pub(crate) struct Session {
     http: reqwest::Client,
     started: Instant,
     leg_changes: LegChanges,
-    /// Created when the first leg opens.
+    /// Turns the legs' packets into frames for the application. It is created when the first leg opens.
     assembly: Option<Assembly>,
     /// The stream description from the first leg. The descriptions from later legs must match it.
     described: Option<Described>,
@@ -346,7 +346,8 @@ impl Session {
         }
         let away = self.now().saturating_sub(self.away_since?);
         let why = || self.leg_changes.last_errors();
-        // The assembly exists once a server has started playing.
+        // Extend the timeout once a server has started playing, because the stream then exists and the camera may just
+        // be slow. `assembly` is `Some` from that point on.
         let timeout =
             self.settings.given.open_timeout.saturating_mul(self.assembly.as_ref().map_or(1, |_| SLOW_CAMERA));
         match (&self.ready, self.settings.given.give_up_after) {

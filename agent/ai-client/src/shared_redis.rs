@@ -1,5 +1,5 @@
-//! One Redis connection shared by all streams in a process, for reports, records and checkpoints. Notices use separate
-//! connections.
+//! One Redis connection that all streams in a process share for handover reports, status records and checkpoints. Drain
+//! notices use separate connections.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;

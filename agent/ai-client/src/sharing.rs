@@ -20,17 +20,17 @@ const QUEUE: usize = 64;
 /// How often a shared event subscription (`Feed`) checks whether any stream still uses it.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The active feeds, keyed by [`CheckedConfig::connection_key`].
+/// The active subscriptions to fleet events, keyed by [`CheckedConfig::connection_key`].
 static FEEDS: Mutex<Vec<(u64, Weak<Feed>)>> = Mutex::new(Vec::new());
 
-/// A shared subscription. It lives as long as the task that follows the fleet.
+/// A subscription to fleet events that several streams share. It lives as long as the task that receives the events.
 #[derive(Debug, Default)]
 struct Feed {
     /// The Tokio runtime that runs this subscription's task. Streams on different runtimes do not share a subscription,
     /// because stopping one runtime would stop the events for the others.
     runtime: Option<tokio::runtime::Id>,
     listeners: Mutex<Vec<Listener>>,
-    /// The listeners' worker IDs, which agents use to filter events.
+    /// The worker IDs of the subscribed streams. Agents use them to filter events.
     workers: watch::Sender<BTreeSet<WorkerId>>,
 }
 
@@ -84,7 +84,7 @@ async fn follow(feed: Arc<Feed>, settings: CheckedConfig, http: reqwest::Client)
             feed.dispatch(&event);
         }
     };
-    // Run these concurrently, because verifying a command with the agents can be slow.
+    // Run these futures concurrently, because checking the target nodes of a move command with an agent can be slow.
     let working = futures::future::join4(
         notices::run(&settings, &http, feed.workers.subscribe(), from_redis, from_agents),
         send_records(settings.clone(), http.clone(), || feed.records()),
@@ -147,7 +147,7 @@ impl Feed {
     /// Returns the current status record of each open stream.
     fn records(&self) -> Vec<WorkerRecord> {
         let listeners = lock(&self.listeners);
-        // A closed stream has already deleted its record.
+        // Skip closed streams, which have already deleted their status records.
         let open = listeners.iter().filter(|listener| listener.status_source.status.borrow().state != State::Closed);
         open.map(|listener| listener.status_source.record(&listener.worker, &listener.stream)).collect()
     }

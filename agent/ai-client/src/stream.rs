@@ -1,4 +1,5 @@
-//! The [`Stream`] handle that applications use. Opening a stream starts the session, uplink and checkpoint tasks.
+//! The [`Stream`] handle that applications use. Opening a stream starts the tasks that read frames, send reports to the
+//! fleet and write checkpoints.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::status::Status;
 use crate::uplink::StatusSource;
 use crate::{access, agent, sharing, spawn, uplink};
 
-/// The capacity of the report queue to the uplink.
+/// The capacity of the queue of handover reports that are waiting to be sent to the fleet.
 const QUEUE: usize = 64;
 
 /// How long [`Stream::close`] waits for the final checkpoint, and again for the final reports.
@@ -54,7 +55,7 @@ pub struct Stream {
 struct CheckpointWriter {
     /// True if only the application marks frames as processed.
     explicit: bool,
-    /// The ledger entry of the most recently returned frame.
+    /// The handle that marks the most recently returned frame as processed.
     given: Option<LedgerEntry>,
     /// Dropping this makes the task write its final checkpoint.
     stop: watch::Sender<()>,
@@ -62,9 +63,10 @@ struct CheckpointWriter {
 }
 
 impl Stream {
-    /// Connects through the stable URL, retrying until the first packet arrives or `open_timeout` expires.
+    /// Connects to the configured URL, retrying until the first packet arrives or `open_timeout` expires.
     ///
     /// # Errors
+    ///
     /// [`Error::Config`] lists all configuration problems, and [`Error::NotOpened`] describes the last attempts. No
     /// tasks are left running after an error.
     pub async fn open(config: StreamConfig) -> Result<Self, Error> {
@@ -104,7 +106,8 @@ impl Stream {
         let (stop, stopped) = oneshot::channel();
         let (to_status, status) = watch::channel(Status::opening());
         let (to_lag, lag) = watch::channel(Lag::default());
-        // The subscription ends when the session drops its receiver. The uplink ends when the session drops its sender.
+        // The event subscription ends when the session drops its receiver. The task that sends reports ends when the
+        // session drops its sender.
         let status_source = StatusSource { status: status.clone(), lag: lag.clone() };
         let events = sharing::join(&settings, &http, status_source);
         let uplink = spawn(uplink::run(settings.clone(), http.clone(), reports));
@@ -176,7 +179,8 @@ impl Stream {
         (&self.names.0, &self.names.1)
     }
 
-    /// Marks the previously returned frame as processed, unless checkpoints are explicit.
+    /// Marks the previously returned frame as processed, unless the application marks frames itself (`explicit`
+    /// checkpoints).
     fn finish_given(&mut self) {
         if let Some(entry) = self.checkpoints.as_mut().filter(|writing| !writing.explicit).and_then(|w| w.given.take())
         {

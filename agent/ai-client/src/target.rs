@@ -5,11 +5,12 @@ use mtxfleet_wire::NodeId;
 /// How a worker connects to another node during a drain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Via {
-    /// Connect to the suggested nodes directly, and use the stable URL only if all of them fail.
+    /// Connect directly to the nodes that the drain suggests. The configured URL (usually the load balancer) is used
+    /// only if all of them fail.
     #[default]
     Direct,
-    /// Always connect through the stable URL, which no longer routes to the draining node. Use this if the worker can
-    /// reach only the load balancer.
+    /// Always connect through the configured URL, which no longer routes to the draining node. Use this if the worker
+    /// can reach only the load balancer.
     StableUrl,
 }
 
@@ -18,12 +19,11 @@ pub enum Via {
 pub(crate) enum Target {
     Node {
         node: NodeId,
-        /// `host:port`.
+        /// The `host:port` of the node's RTSP server.
         rtsp: String,
     },
     StableUrl,
-    /// The stable URL, with a request that the load balancer choose a different node than for the stream's other
-    /// readers.
+    /// The load balancer's URL, with a request that it choose a different node than for the stream's other readers.
     Apart,
 }
 

@@ -22,7 +22,7 @@ const REPORTS_KEPT: usize = 10_000;
 
 const RECORD_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The number of records per request. A record is at most 750 bytes, and agents accept 64 KiB.
+/// The maximum number of stream status records per request. A record is at most 750 bytes, and agents accept 64 KiB.
 const RECORD_BATCH: usize = 64;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -66,7 +66,7 @@ pub(crate) async fn run(settings: CheckedConfig, http: reqwest::Client, mut repo
     }
 }
 
-/// Periodically sends the status records of all streams that share a feed. Runs until it is dropped.
+/// Periodically sends the status records of all streams that share one event subscription. Runs until it is dropped.
 pub(crate) async fn send_records(
     settings: CheckedConfig,
     http: reqwest::Client,
@@ -141,7 +141,8 @@ impl Uplink {
             }
         };
         let is_taken = self.by_agents("worker-reports", &json(report), failed).await;
-        // All agents share the same tokens, so a rejection is final.
+        // Do not retry a report that an agent has rejected, unless the write to Redis failed too. All agents share the
+        // same tokens, so every agent would reject it again.
         is_taken || ((is_kept || self.settings.redis.is_none()) && (is_refused || self.agents.is_empty()))
     }
 

@@ -27,7 +27,8 @@ const CACHE_TTL: Duration = Duration::from_secs(60);
 /// have just been launched.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// If no agent responded, lookups are skipped for this long so that they do not delay every command.
+/// If no agent responded, requests for the fleet's member list are skipped for this long, so that they do not delay
+/// every move command.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(10);
 
 pub(crate) struct TargetVerifier {
@@ -50,7 +51,7 @@ impl TargetVerifier {
         Self { http: http.clone(), agents, members: HashSet::new(), asked: None, are_silent: false }
     }
 
-    /// Removes the candidates that no agent lists as members.
+    /// Removes each suggested target node from `legs` that no agent lists as a fleet member.
     pub(crate) async fn check(&mut self, legs: &mut [LegNotice]) {
         self.refresh(legs).await;
         let why = if self.members.is_empty() { "no agent responds" } else { "no agent knows the node" };

@@ -20,12 +20,13 @@ pub(crate) struct WallClock<Leg> {
     /// The newest sender report of each leg, if it has not been applied to a frame yet. Each value holds the leg's own
     /// RTP timestamp and the wall-clock time.
     reports: HashMap<Leg, (u32, SystemTime)>,
-    /// The last frame seen before any report: its leg, the leg's timestamp and the output timestamp.
+    /// The last frame that arrived before any RTCP sender report: its leg, its timestamp on that leg, and its output
+    /// timestamp.
     last: Option<(Leg, u32, i64)>,
     first: Arc<OnceLock<(i64, SystemTime)>>,
 }
 
-/// Provides the capture time of a frame that arrived before the first report, once that report arrives.
+/// Provides the capture time of a frame that arrived before the first RTCP sender report, once that report arrives.
 #[derive(Debug, Clone)]
 pub(crate) struct DeferredTime {
     clock_rate: u32,
@@ -73,7 +74,7 @@ impl<Leg: Eq + Hash> WallClock<Leg> {
         at(self.known?, rtp_time, self.clock_rate)
     }
 
-    /// Returns a handle that resolves a frame's capture time once the first report arrives.
+    /// Returns a handle that provides a frame's capture time once the first RTCP sender report arrives.
     pub(crate) fn later(&self, rtp_time: i64) -> DeferredTime {
         DeferredTime { clock_rate: self.clock_rate, rtp_time, first: Arc::clone(&self.first) }
     }

@@ -90,7 +90,7 @@ impl Cgroup {
         Self::at(Path::new("/sys/fs/cgroup"), &membership, cores, memory_bytes)
     }
 
-    /// `membership` is the contents of `/proc/self/cgroup`.
+    /// Locates this process's cgroup directories below `root`. `membership` is the contents of `/proc/self/cgroup`.
     fn at(root: &Path, membership: &str, cores: u32, memory_bytes: u64) -> Self {
         let is_v2 = root.join("cgroup.controllers").exists();
         let directory = |controller: &str| {

@@ -31,8 +31,10 @@ pub struct Diagnostics {
 }
 
 impl Diagnostics {
-    /// Starts monitoring. `advertise` is the configured gossip `host:port`, and `advertised` is the address that it
-    /// resolved to at startup. `warnings` are address family mismatches. `lookup` resolves a host name.
+    /// Starts monitoring gossip and this node's advertised address for problems.
+    ///
+    /// `advertise` is the configured gossip `host:port`, and `advertised` is the address that it resolved to at
+    /// startup. `warnings` describe IPv4 and IPv6 mismatches in the configuration. `lookup` resolves a host name.
     pub fn watch<Found: Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static>(
         node: NodeId,
         gossip: Arc<GossipCounters>,

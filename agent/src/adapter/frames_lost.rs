@@ -15,7 +15,7 @@ use crate::node::problems::kinds;
 
 /// How often the records are read. Workers report at the same interval.
 const READ_INTERVAL: Duration = Duration::from_secs(3);
-/// How many nodes run these checks.
+/// The number of nodes in the fleet that check the workers' records for lost frames and missing reports.
 const MONITORING_NODES: usize = 3;
 /// How long a loss stays in the health summary.
 const REPORT_DURATION: Duration = Duration::from_secs(600);
@@ -52,8 +52,10 @@ pub fn watch(workers: WorkerRecords, snapshots: watch::Receiver<Arc<Snapshot>>) 
     problems
 }
 
-/// Returns true if this node runs the checks, which the first `MONITORING_NODES` live nodes do. One node is not enough,
-/// because it loses its history when its agent restarts. Two are not enough, because they may share a machine.
+/// Returns true if this node monitors the workers for lost frames, which the first `MONITORING_NODES` live nodes do.
+///
+/// One node is not enough, because it loses its history when its agent restarts. Two are not enough, because they may
+/// share a machine.
 fn is_monitor(snapshot: &Snapshot) -> bool {
     let mut alive =
         snapshot.fleet.members.iter().filter(|member| member.liveness == Liveness::Alive).take(MONITORING_NODES);

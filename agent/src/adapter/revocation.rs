@@ -14,7 +14,7 @@ use super::state_file::StateFile;
 use crate::config::Access;
 use crate::node::server::sample::{ServerProblem, SessionState};
 
-/// The ledger's file in `node.state_dir`.
+/// The file in `node.state_dir` that records the users' current and recently withdrawn permissions.
 pub const FILE: &str = "access.json";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -87,8 +87,8 @@ impl Revoker {
         }
         let (user, ticket) = split_ticket_user(&session.user);
         tracing::info!(user, stream, address, %protocol, "disconnected a session whose access was revoked");
-        // Only balancers authenticate with tickets. Do not record such a session here, because the balancer reports its
-        // own ended clients.
+        // Do not record sessions that used a ticket (a substitute credential). Only balancers use tickets, and they
+        // report their own disconnected clients.
         if ticket.is_none() {
             self.revocations.record_ended(EndedSession {
                 at: Clock::wall(),
@@ -104,8 +104,8 @@ impl Revoker {
 }
 
 fn is_revoked(ledger: &Ledger, client: &ClientSession, now: UnixMillis) -> bool {
-    // A session may belong to a balancer if it uses a ticket or names a worker. A balancer identifies itself as a
-    // worker when it reads a stream for several viewers.
+    // A session may belong to a balancer if it uses a ticket (a balancer's substitute credential) or has a `worker`
+    // parameter. A balancer sets that parameter when it reads a stream for several viewers.
     let may_be_balancer = split_ticket_user(&client.user).1.is_some() || client.parameter("worker").is_some();
     let delay = if may_be_balancer { BALANCER_HEAD_START } else { Duration::ZERO };
     let is_revoked = |publishes| {

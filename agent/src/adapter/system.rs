@@ -22,12 +22,14 @@ pub struct MachineSampler {
     system: Option<System>,
     container: Option<Container>,
     recordings: Option<Disk>,
-    /// False until the first sample. CPU usage is the difference between two samples, so the first one has none.
+    /// False until the first sample has been taken. That sample has no CPU usage, because usage is the difference
+    /// between two samples.
     has_sampled: bool,
 }
 
 impl MachineSampler {
-    /// `recording_dir` does not have to exist yet. The sampler measures the file system that would contain it.
+    /// Creates a sampler that also measures the free space for `recording_dir`. If that directory does not exist yet,
+    /// it measures the file system that would contain it.
     pub fn new(recording_dir: Option<PathBuf>) -> Self {
         let system = System::new()
             .inspect_err(|error| tracing::warn!(%error, "cannot read this machine's CPU and memory usage"))
@@ -69,7 +71,8 @@ struct Container {
 }
 
 impl Container {
-    /// Without a report from MediaMTX's container, only the agent's own container is measured.
+    /// Samples the CPU and memory use of the agent's and MediaMTX's containers. If MediaMTX's container has written no
+    /// report, only the agent's is measured.
     fn sample(&mut self) -> Usage {
         let own = self.own.sample(self.clock.mono());
         Usage::read(&self.mediamtx_usage, Clock::wall()).map_or(own, |mediamtx| own.max(mediamtx))

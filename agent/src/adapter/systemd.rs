@@ -33,7 +33,8 @@ impl Systemd {
         found.inspect_err(|error| tracing::warn!(%error, "cannot connect to systemd's notification socket")).ok()
     }
 
-    /// A name that starts with `@` is an abstract socket rather than a file.
+    /// Opens a socket for sending notifications to systemd at `socket`. A name that starts with `@` is an abstract
+    /// socket rather than a file.
     fn at(socket: &str, watchdog: Option<Duration>) -> io::Result<Self> {
         let address = match socket.strip_prefix('@') {
             Some(name) => SocketAddr::from_abstract_name(name)?,

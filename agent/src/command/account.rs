@@ -61,7 +61,8 @@ pub(super) fn as_owner_of<T: Send>(path: &Path, work: impl FnOnce() -> anyhow::R
     }
 }
 
-/// Like [`as_owner_of`], but the switch lasts for the rest of the command.
+/// Drops root privileges for the rest of the command if the agent's account controls `path`. [`as_owner_of`] does the
+/// same for a single operation.
 pub(super) fn become_owner_of(path: &Path) -> std::io::Result<()> {
     Owner::of(path).map_or(Ok(()), Owner::switch_to)
 }

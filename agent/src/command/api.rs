@@ -79,7 +79,10 @@ pub struct Api {
 }
 
 impl Api {
+    /// Creates a client for the agent that the command-line flags select.
+    ///
     /// # Errors
+    ///
     /// Fails if the token file cannot be read.
     pub fn new(access: &AgentAccess) -> anyhow::Result<Self> {
         crate::adapter::tls::install_crypto();
@@ -121,7 +124,10 @@ impl Api {
         node.load.context("the node's agent is still starting; try again")
     }
 
+    /// Returns the fleet's health summary.
+    ///
     /// # Errors
+    ///
     /// Fails if the agent is unreachable or has no health summary yet.
     pub async fn health(&self) -> anyhow::Result<HealthView> {
         self.get("/v1/health").await
@@ -178,10 +184,12 @@ impl Api {
         self.for_member(&fleet, node.unwrap_or(&fleet.seen_by))
     }
 
-    /// Like [`Self::for_node`], but uses a fleet view that was already fetched.
+    /// Returns a client for the agent of `node`, whose address is taken from `fleet`. Unlike [`Self::for_node`], this
+    /// sends no request.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::for_node`].
+    ///
+    /// Fails if the node, or the address of its agent, is unknown.
     pub fn for_member(&self, fleet: &FleetView, node: &NodeId) -> anyhow::Result<Self> {
         let Some(member) = fleet.members.iter().find(|member| member.node == *node) else {
             let known: Vec<&str> = fleet.members.iter().map(|member| member.node.as_str()).collect();

@@ -25,7 +25,8 @@ const REASON: &str = "mtxfleet apply";
 /// and first validates the file with a second MediaMTX process.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many times to poll for pending settings. An agent takes up to 3 s to notice a change.
+/// How many times to poll for nodes with pending settings before concluding that there are none. An agent takes up to 3
+/// s to notice a change.
 const MAX_IDLE_POLLS: u32 = 20;
 
 #[derive(Debug, clap::Args)]
@@ -38,7 +39,7 @@ pub struct Apply {
     /// Print each finished drain as JSON, like `drain --wait --json`. Progress goes to standard error.
     #[arg(long)]
     json: bool,
-    // After this many polls without a match, the command concludes that no more settings are pending.
+    // After this many polls that find no node with pending settings, the command concludes that it is done.
     #[arg(skip = MAX_IDLE_POLLS)]
     looks: u32,
     #[command(flatten)]
@@ -46,7 +47,10 @@ pub struct Apply {
 }
 
 impl Apply {
+    /// Drains each node that has pending MediaMTX settings, waits until it has applied them, and returns it to service.
+    ///
     /// # Errors
+    ///
     /// Fails if a node cannot be drained or does not apply its settings. That node and the remaining nodes are left as
     /// they are.
     pub async fn run(self) -> anyhow::Result<()> {
@@ -68,8 +72,9 @@ impl Apply {
         if any { Ok(()) } else { self.print_progress("No settings are pending.") }
     }
 
-    /// Finds the next node that needs attention, and confirms this with the node's own agent. Returns the node, a
-    /// client for its agent and its load report.
+    /// Finds the next node that has pending settings or is not in service, and confirms that with the node's own agent.
+    ///
+    /// Returns the node, a client for its agent and its load report.
     async fn next(&self, api: &Api, seen: &BTreeSet<NodeId>) -> anyhow::Result<Option<(NodeId, Api, LoadReport)>> {
         let is_selected = |node: &NodeId| (self.nodes.is_empty() || self.nodes.contains(node)) && !seen.contains(node);
         let is_next =

@@ -40,8 +40,9 @@ pub(super) fn agent_credentials(config: &Config) -> AgentCredentials {
     }
 }
 
-/// Returns the token for agents of older releases, which do not accept the agent token. A strict fleet has no such
-/// agents.
+/// Returns the worker or operator token to present to agents of older releases, which do not accept the agent token.
+///
+/// Returns `None` if `cluster.strict` is set, because such a fleet has no older agents.
 fn legacy_token(config: &Config) -> Option<String> {
     let token = config.http.worker_tokens.first().or_else(|| config.http.tokens.first());
     token.filter(|_| !config.cluster.strict).map(|secret| secret.expose().to_owned())

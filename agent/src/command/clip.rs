@@ -138,7 +138,7 @@ impl Clip {
 struct Download {
     joiner: Joiner,
     file: FileWriter<BufWriter<File>>,
-    /// From the first to the last recorded moment of the requested range.
+    /// The part of the requested time range from its first recorded moment to its last.
     recorded: Range<UnixMillis>,
     /// When the progress was last shown.
     shown: Instant,
@@ -167,7 +167,8 @@ impl Download {
         Ok(())
     }
 
-    /// Updates one line on a terminal. Elsewhere it prints a new line, less often. A quick download shows nothing.
+    /// Shows the download's progress. On a terminal it updates one line, and elsewhere it prints a new line less often.
+    /// A quick download shows nothing.
     fn show_progress(&mut self) {
         let is_terminal = std::io::stderr().is_terminal();
         let interval = if is_terminal { TERMINAL_PROGRESS_INTERVAL } else { LOG_PROGRESS_INTERVAL };

@@ -33,7 +33,7 @@ pub struct Decisions {
     access: AgentAccess,
 }
 
-/// Identifies a decision by its term, orchestrator node and sequence number.
+/// Identifies a scaling decision by its leader election term, the orchestrator's node and its sequence number.
 type Key = (Option<u64>, NodeId, u64);
 
 fn key(view: &DecisionView) -> Key {

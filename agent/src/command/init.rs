@@ -101,10 +101,14 @@ struct Plan {
 }
 
 impl Init {
+    /// Sets this machine up as a node by writing its configuration and secrets.
+    ///
     /// # Errors
+    ///
     /// Fails without writing anything if the configuration is invalid or a file already exists.
     pub fn run(self) -> anyhow::Result<()> {
-        // Search first, because reading another user's process needs the privileges that `plan` drops.
+        // Look for a running standalone MediaMTX first. Reading another user's process needs root privileges, which
+        // `plan` drops.
         let old_server = OldServer::find(Path::new("/proc"), self.advertise.as_deref());
         let plan = self.plan(machine::has_units(), old_server)?;
         if let Some(version) = version::installed(&plan.config.mediamtx.rendered.program)

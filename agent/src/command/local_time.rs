@@ -25,7 +25,8 @@ impl LocalTime {
     /// # Errors
     /// Fails if `TZ` does not name a time zone.
     pub fn of_machine(now: UnixMillis) -> anyhow::Result<Self> {
-        // jiff is built without file access, because the pure crates use it too.
+        // Read the time zone file here. `jiff` is built without file access, because crates that must perform no I/O
+        // use it too.
         let read = |path: &str| TimeZone::tzif("local", &std::fs::read(path).ok()?).ok();
         let zone = match std::env::var("TZ").as_deref().map(|name| name.trim_start_matches(':')) {
             Err(_) => read("/etc/localtime").unwrap_or(TimeZone::UTC),

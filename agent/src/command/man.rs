@@ -12,7 +12,7 @@ pub struct Man {
 }
 
 impl Man {
-    /// `program` is the clap definition of the top-level command.
+    /// Writes the manual pages. `program` is the clap definition of the top-level command.
     pub fn run(self, program: clap::Command) -> anyhow::Result<()> {
         let written = clap_mangen::generate_to(program, &self.folder);
         written.with_context(|| format!("cannot write to {}", self.folder.display()))

@@ -33,9 +33,10 @@ pub struct NodeRelay {
 
 impl NodeRelay {
     pub async fn run(self) -> anyhow::Result<()> {
-        // A SIGHUP is meant for the agent, or comes from a terminal that was closed.
+        // Handle SIGHUP so that it does not stop the relay. It is meant for the agent, or comes from a terminal that
+        // was closed.
         let (_hangup, stop) = (signal(SignalKind::hangup())?, stop_signal()?);
-        // Otherwise `top` would show the process as "exe".
+        // Name the process, because `top` would otherwise show it as "exe".
         _ = rustix::thread::set_name(c"mtxfleet-relay");
         let format = if self.log_json { LogFormat::Json } else { LogFormat::Text };
         _ = init_logging(&Log { level: self.log_level, format });

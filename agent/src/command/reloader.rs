@@ -76,7 +76,10 @@ impl Reloader {
         }
     }
 
+    /// Loads the configuration again and applies the changes that need no restart.
+    ///
     /// # Errors
+    ///
     /// Fails with every error in the file. The running configuration is then unchanged.
     async fn reload(&mut self) -> Result<ReloadView, String> {
         let fleet_settings = self.fleet_settings.borrow().clone();

@@ -16,7 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct Ended {
     pub count: usize,
-    /// Nodes that did not respond, run an earlier release, or had not finished.
+    /// The nodes that have not confirmed ending the revoked sessions, because they did not respond, run an earlier
+    /// release, or had not finished.
     unconfirmed: Vec<String>,
 }
 

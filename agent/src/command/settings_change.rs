@@ -54,7 +54,8 @@ pub async fn change<T>(
 /// Submits a version that replaces the text `current`, and warns if a node will ignore part of the change. Returns
 /// `None` if the request is not based on the current version.
 pub async fn submit(api: &Api, current: &str, request: &SettingsCommand) -> anyhow::Result<Option<SettingsVersion>> {
-    // Ask first, because the change may revoke the token that this command uses.
+    // Check for nodes of older releases before submitting, because the change may revoke the token that this command
+    // uses.
     let warning = older_nodes_warning(api, current, &request.text).await;
     let made = api.update_settings(request).await?;
     if let Some(warning) = warning.filter(|_| made.is_some()) {
@@ -67,7 +68,8 @@ async fn older_nodes_warning(api: &Api, old: &str, new: &str) -> Option<String> 
     if ignored_by_older_agents(new).is_subset(&ignored_by_older_agents(old)) {
         return None;
     }
-    // This route was added in the same release as those settings.
+    // Detect older agents by their lack of `/v1/revocations`. That route was added in the same release as the settings
+    // that they would ignore.
     let answers = api.call_all(async |agent| agent.has_route("/v1/revocations").await).await.ok()?;
     let older: Vec<&str> =
         answers.iter().filter(|(_, answer)| matches!(answer, Ok(false))).map(|(node, _)| node.as_str()).collect();
@@ -208,7 +210,8 @@ pub(super) mod tests {
         agent_reporting(text, false).await
     }
 
-    /// Like [`agent`]. `waits` says whether the node reports that it is waiting for the fleet settings.
+    /// Starts a mock agent for a one-node fleet, like [`agent`]. If `waits` is true, the node reports that it is
+    /// waiting for the fleet settings.
     pub async fn agent_reporting(text: &str, waits: bool) -> (AgentAccess, Arc<Mutex<String>>) {
         let text = Arc::new(Mutex::new(text.to_owned()));
         let (read, written, version) = (Arc::clone(&text), Arc::clone(&text), SettingsId::new("2-a").expect("valid"));

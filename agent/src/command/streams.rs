@@ -16,7 +16,7 @@ use crate::node::drain::summary::viewers_behind;
 struct Row<'a> {
     #[serde(flatten)]
     view: &'a StreamView,
-    /// Filled in only on the row of the stream's owner.
+    /// The stream's clients that a drain would disconnect. They are listed only in the row of the stream's owner.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unprotected: Vec<Unprotected<'a>>,
 }

@@ -81,7 +81,8 @@ mod tests {
     use super::*;
     use crate::command::api::AgentAccess;
 
-    /// The first agent reports the node as active immediately. The second does so after this many responses.
+    /// The number of responses after which the second mock agent reports the node as active. The first agent does so
+    /// immediately.
     const LATE: usize = 3;
 
     #[tokio::test]

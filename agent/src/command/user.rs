@@ -267,7 +267,10 @@ pub fn describe_permissions(permissions: &[Vec<String>; 3]) -> String {
     verbs.into_iter().zip(permissions).filter_map(of).collect::<Vec<_>>().join(", and ")
 }
 
+/// Generates a random password for a user.
+///
 /// # Errors
+///
 /// Fails if the operating system cannot provide random bytes.
 pub fn new_password() -> anyhow::Result<String> {
     let mut bytes = [0; LENGTH];

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use clap::CommandFactory as _;
 
-/// A command that is missing here is listed under "Other".
+/// The headings in `--help` and the commands under each. A command that is missing here is listed under "Other".
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Set up", &["init", "invite", "import", "check-config"]),
     (
@@ -36,7 +36,8 @@ const FOOTER: &str = "\
 Run `mtxfleet COMMAND --help` for a command's options and examples.
 Every agent also serves a status page, by default at http://NODE:8780/.";
 
-/// Each example's purpose and arguments. It is shown for every command that the arguments name.
+/// The examples in `--help`, each as a purpose and its command-line arguments. An example is shown under every command
+/// that its arguments name.
 const EXAMPLES: &[(&str, &str)] = &[
     ("Start a new fleet on this machine", "init --role ingestion"),
     ("Add a distribution node to the same machine", "init --role distribution --second-node"),
@@ -115,7 +116,8 @@ fn with_groups(program: clap::Command) -> clap::Command {
     program.help_template(format!("{{about}}\n\nUsage: {{usage}}\n{list}\nOptions:\n{{options}}\n\n{FOOTER}\n"))
 }
 
-/// `parent` is the names of the enclosing commands, each followed by a space.
+/// Adds the matching examples to a command's help. `parent` is the names of the enclosing commands, each followed by a
+/// space.
 fn with_examples(command: clap::Command, parent: &str) -> clap::Command {
     let path = format!("{parent}{} ", command.get_name());
     let own = EXAMPLES.iter().filter(|(_, arguments)| format!("{arguments} ").starts_with(&path));

@@ -120,8 +120,10 @@ fn unit_commands_parse_and_reload_checks_the_configuration() {
     );
 }
 
-/// Starts mock agents at `URL/MODE`. A severity as the mode reports that health and refuses all requests. The mode
-/// `busy` returns 503, and `admitting` has a drain that Redis has not admitted yet.
+/// Starts mock agents at `URL/MODE`, where `MODE` selects the behaviour.
+///
+/// If it is a severity, the agent reports that health and refuses all requests. With `busy` it returns 503, and with
+/// `admitting` it has a drain that Redis has not admitted yet.
 async fn agents() -> String {
     let answer = async |method: Method, uri: Uri| -> (StatusCode, [(&'static str, &'static str); 1], Json<Value>) {
         let (mode, address) = uri.path()[1..].split_once('/').expect("both");

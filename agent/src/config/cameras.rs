@@ -26,8 +26,9 @@ pub enum InventorySource {
     Fleet,
 }
 
-/// Returns `None` if there is no inventory or the section has an error. `in_fleet_settings` is true if the fleet
-/// settings contain cameras.
+/// Reads the `[cameras]` section. Returns `None` if no camera inventory is configured or the section has an error.
+///
+/// `in_fleet_settings` is true if the fleet settings contain cameras.
 pub(super) fn cameras(
     section: &Section<'_>,
     role: Option<Role>,

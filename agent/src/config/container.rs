@@ -15,7 +15,7 @@ pub struct Container {
     pub mediamtx_usage_file: PathBuf,
 }
 
-/// `namespace` is the value of `kubernetes.namespace`.
+/// Reads the keys of `[node]` that describe how the node is run. `namespace` is the value of `kubernetes.namespace`.
 pub(super) fn container(node: &Section<'_>, namespace: Option<&str>) -> Container {
     let parse = |text: &str| match text {
         "systemd" => Ok(Supervisor::Systemd),
@@ -55,7 +55,8 @@ pub(super) fn from_env<T>(
         .ok()
 }
 
-/// Reads `[settings]` and returns the path of the declared settings.
+/// Reads `[settings]` and returns `settings.file`, the path of a file whose settings override the replicated fleet
+/// settings.
 pub(super) fn declared_file(section: &Section<'_>) -> Option<PathBuf> {
     section.about("Fleet settings that are [declared in a file](../deploy/kubernetes.md#users-and-cameras).");
     let parse = |text: &str| match section.dir().join(path(text)?) {

@@ -28,7 +28,10 @@ impl Policies {
         }
     }
 
+    /// Creates the orchestrator for `role` from that role's scaling policy.
+    ///
     /// # Panics
+    ///
     /// Panics if the policy is invalid, which cannot happen for a configuration that was loaded successfully.
     pub fn orchestrator(&self, role: Role) -> Orchestrator {
         Orchestrator::new(role, self.of(role).clone()).expect("the policy was validated on load")

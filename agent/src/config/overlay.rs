@@ -58,7 +58,8 @@ pub(super) fn pad_after(own: &str, fleet_settings: &str) -> String {
 /// The fleet-wide keys that a node's own file sets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalOverrides {
-    /// All such keys. Changes to the fleet settings do not affect them on this node.
+    /// All fleet-wide keys that the node's own file sets. Changes to the fleet settings do not affect them on this
+    /// node.
     pub keys: Vec<String>,
     /// The keys whose value differs from the fleet settings.
     pub differing: Vec<String>,

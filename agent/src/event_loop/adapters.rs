@@ -49,7 +49,7 @@ pub struct Fleet {
     pub registry: Option<RegistryHandle>,
     pub registry_events: Option<mpsc::Receiver<RegistryEvent>>,
     pub cloud: Option<CloudHandle>,
-    /// Present on distribution nodes only.
+    /// The resolver, which tells MediaMTX where to pull each stream from. Only distribution nodes have one.
     pub resolver: Option<Arc<Resolver>>,
     pub balancers: Vec<Arc<dyn LoadBalancer>>,
     pub polls: mpsc::Receiver<Poll>,
@@ -61,7 +61,7 @@ pub struct Server {
     pub mediamtx: Arc<MediaMtx>,
     pub warmer: Warmer,
     pub removed_paths: RemovedPaths,
-    /// Present on ingestion nodes only.
+    /// The task that manages MediaMTX's paths for pulled cameras. Only ingestion nodes have one.
     pub pulls: Option<Pulls>,
     /// Parses the camera inventory when it is stored in Redis.
     pub inventory: inventory::InventoryReader<CameraFields>,

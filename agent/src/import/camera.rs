@@ -41,7 +41,8 @@ pub struct CameraUrl {
 }
 
 impl CameraUrl {
-    /// Credentials may be percent-encoded, or pasted as they are. The URL itself is validated later, by [`validate`].
+    /// Separates the credentials from a camera's URL. They may be percent-encoded or unescaped. The URL itself is
+    /// validated later, by [`validate`].
     pub fn split(text: &str) -> Self {
         let text = text.trim();
         let without_credentials = || Self { url: text.to_owned(), user: None, password: None };

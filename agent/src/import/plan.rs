@@ -30,7 +30,10 @@ pub struct Change {
 #[error("{}", .0.join("\n"))]
 pub struct InvalidEntries(pub Vec<String>);
 
+/// Applies the imported entries to the fleet settings in `document`, and returns the changes.
+///
 /// # Errors
+///
 /// Fails with [`InvalidEntries`] if the source has errors. `document` must then be discarded.
 pub fn apply(source: &Source, document: &mut DocumentMut) -> anyhow::Result<Vec<Change>> {
     let (mut changes, mut errors) = (Vec::new(), source.errors.clone());

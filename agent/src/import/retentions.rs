@@ -26,7 +26,9 @@ impl Retentions {
         Self(overrides.chain(recording.and_then(read).map(|retention| (None, retention))).collect())
     }
 
-    /// Returns `None` if no retention is set. Agents then keep the one that is in effect.
+    /// Returns the recording retention of `camera`, or the default retention if it has none of its own.
+    ///
+    /// Returns `None` if neither is set. Agents then keep the retention that is in effect.
     pub fn get(&self, camera: Option<&str>) -> Option<Duration> {
         self.0.get(&camera.map(str::to_owned)).or(self.0.get(&None)).copied()
     }

@@ -17,7 +17,10 @@ const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 const YES: [&str; 13] = ["true", "yes", "y", "1", "on", "x", "ja", "wahr", "oui", "vrai", "si", "sí", "verdadero"];
 const NO: [&str; 10] = ["false", "no", "n", "0", "off", "nein", "falsch", "non", "faux", "falso"];
 
+/// Reads the cameras from the text of a spreadsheet export.
+///
 /// # Errors
+///
 /// Fails if the columns cannot be identified.
 pub(super) fn read(text: &str) -> Result<Source, String> {
     let (rows, header) = find_table(text)?;

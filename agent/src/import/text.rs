@@ -3,7 +3,7 @@
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
 pub(super) struct Decoded {
-    /// Every line ends with `\n`.
+    /// The decoded text, with all line endings converted to `\n`.
     pub text: String,
     /// True if the file is not Unicode, so that its code page had to be assumed.
     pub is_guessed: bool,

@@ -14,7 +14,7 @@ use mtxfleet_wire::{
 };
 use tokio::task::JoinSet;
 
-/// The number of streams per member. Each stream has one worker.
+/// The number of streams that each simulated node reports. Each stream has one worker.
 const STREAMS: usize = 20;
 
 /// The settings needed to join the fleet.
@@ -47,7 +47,7 @@ pub fn value<'a>(config: &'a str, section: &str, key: &str) -> Result<&'a str> {
     line.and_then(|line| line.strip_suffix('"')).with_context(|| format!("no {key} in {section}"))
 }
 
-/// Starts `count` members, which gossip until the result is dropped.
+/// Starts `count` simulated nodes that only gossip. They run until the returned set of tasks is dropped.
 pub async fn start(fleet: &Fleet, count: usize) -> Result<JoinSet<()>> {
     let mut tasks = JoinSet::new();
     for number in 0..count {

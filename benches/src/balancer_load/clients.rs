@@ -41,7 +41,7 @@ pub struct Video {
 #[derive(Debug, Clone)]
 pub struct Endpoint {
     pub address: SocketAddr,
-    /// `user:password`.
+    /// The credentials in the form `user:password`, if the server requires any.
     pub credentials: Option<String>,
 }
 
@@ -99,7 +99,8 @@ impl Link {
         Ok(self.socket.write_all(request.as_bytes()).await?)
     }
 
-    /// `rest` holds further header lines, the empty line and the body.
+    /// Sends an RTSP request and waits for its response. `rest` holds any further header lines, the empty line and the
+    /// body.
     pub async fn call(&mut self, method: &str, url: &str, rest: &str) -> Result<()> {
         self.send(method, url, rest).await?;
         let mut response = self.next().await?;
@@ -126,7 +127,7 @@ pub struct Camera {
 }
 
 impl Camera {
-    /// Returns once the server has accepted RECORD.
+    /// Starts publishing `stream` over RTSP, and returns once the server has accepted the RECORD request.
     pub async fn start(to: &Endpoint, stream: &str, video: Video) -> Result<Self> {
         let (mut link, url) = (Link::connect(to).await?, format!("rtsp://{}/{stream}", to.address));
         let description = format!("Content-Type: application/sdp\r\nContent-Length: {}\r\n\r\n{SDP}", SDP.len());
@@ -184,7 +185,7 @@ async fn publish(mut socket: TcpStream, video: Video) -> Result<()> {
 /// What a viewer has received.
 #[derive(Debug, Default)]
 pub struct Received {
-    /// The delay of each frame.
+    /// For each frame, the time from when the camera sent it until the viewer received it.
     pub delays: Vec<Duration>,
     pub lost: u64,
 }
@@ -202,7 +203,8 @@ pub struct Viewer {
 }
 
 impl Viewer {
-    /// Retries until the stream is available. It does not reconnect once it has had a keyframe.
+    /// Starts a viewer that retries until the stream is available. The viewer does not reconnect once it has received a
+    /// keyframe.
     pub fn start(from: &Endpoint, stream: &str) -> Self {
         let (state, mut task, began) = (Arc::<Mutex<ViewerState>>::default(), JoinSet::new(), Instant::now());
         let (from, stream, shared) = (from.clone(), stream.to_owned(), Arc::clone(&state));
@@ -217,7 +219,7 @@ impl Viewer {
         Self { state, _task: task }
     }
 
-    /// Returns what has arrived since the previous call.
+    /// Returns and resets the viewer's frame statistics since the previous call.
     pub fn take(&self) -> Received {
         std::mem::take(&mut self.state.lock().expect("no panic").received)
     }

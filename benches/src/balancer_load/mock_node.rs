@@ -19,7 +19,7 @@ const MAX_BACKLOG: usize = 256;
 
 type Paths = Arc<Mutex<HashMap<String, broadcast::Sender<Bytes>>>>;
 
-/// Dropping it stops the servers.
+/// The mock agent and RTSP server that stand in for a fleet behind the balancer. Dropping this value stops both.
 pub struct MockNodes {
     pub agent_url: String,
     _tasks: JoinSet<()>,
@@ -62,7 +62,7 @@ async fn serve_http(mut link: Link, fleet: Arc<String>) -> Result<()> {
     loop {
         let request = link.next().await?;
         if request.starts_with(b"GET /v1/events") {
-            // The stream stays open, and the fleet has no events.
+            // Keep the agent's event stream open without sending anything, because the mock fleet never changes.
             link.socket.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n").await?;
             continue;
         }

@@ -10,7 +10,7 @@ use mtxfleet_leader::{Fleet, OwnReport};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{Bitrate, ClusterName, Liveness, LoadReport, NodeFacts, NodeId, Role, ServerHealth, UnixMillis};
 
-/// The failure detector's `dead_after`, set to the agent's default value.
+/// How long a node must be suspected before it is declared dead. This is the agent's default for `dead_after`.
 const DEAD_AFTER: Duration = Duration::from_secs(4);
 const INTERVAL: Duration = Duration::from_millis(200);
 
@@ -59,7 +59,8 @@ async fn live(name: &str, lose_in_1000: u32, seeds: &[String]) -> Result<()> {
         }
         for member in fleet.others() {
             let before = reported.insert(member.peer.node.clone(), member.liveness);
-            // A node known only from other members starts as suspect. That is not a real suspicion.
+            // A node that this process knows only from other members' gossip starts in the suspect state. Do not print
+            // that, because no probe has failed.
             if before == Some(member.liveness) || (before.is_none() && member.liveness == Liveness::Suspect) {
                 continue;
             }

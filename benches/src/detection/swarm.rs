@@ -23,13 +23,14 @@ pub enum Kind {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Crash {
-    /// SIGKILL.
+    /// Kills the process with SIGKILL.
     Kill,
-    /// SIGSTOP, which leaves the socket open. The process is killed once all others have noticed.
+    /// Freezes the process with SIGSTOP, which leaves its socket open. The process is killed once all other members
+    /// have noticed.
     Stop,
 }
 
-/// The numbers of false positives about live nodes.
+/// How often a live node was wrongly suspected or declared dead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FalsePositives {
     pub suspected: usize,
@@ -127,7 +128,8 @@ impl Swarm {
             }
             let seconds = report.at.saturating_sub(at) as f64 / 1e6;
             if report.state == "alive" {
-                // A delayed heartbeat from the victim cleared the suspicion.
+                // A delayed heartbeat from the crashed member made the reporting member consider it alive again, so
+                // discard the earlier suspicion.
                 outcome.remove(&("silent".to_owned(), report.by));
             } else {
                 outcome.entry((report.state, report.by)).or_insert(seconds);
@@ -179,7 +181,7 @@ impl Swarm {
         Ok(())
     }
 
-    /// Receives the next report, or returns `None` at `end`.
+    /// Returns the next liveness report from any member, or `None` if none arrives before `end`.
     fn receive(&mut self, end: Instant, victim: Option<usize>) -> Result<Option<LivenessReport>> {
         let report = match self.reports.recv_timeout(end.saturating_duration_since(Instant::now())) {
             Ok(report) => report,

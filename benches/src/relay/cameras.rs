@@ -26,7 +26,7 @@ const SDP: &str = "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=camera\r\nc=IN IP4 0.0.0
 
 /// Accepts and serves connections until the future is dropped.
 pub async fn serve(listener: TcpListener) {
-    // Shared by all connections for the life of the process.
+    // Leak the generated frames, because all connections share them for the life of the process.
     let gop: &'static [Vec<Vec<u8>>] = Box::leak(group_of_pictures().into_boxed_slice());
     while let Ok((socket, _)) = listener.accept().await {
         tokio::spawn(async move {
@@ -113,7 +113,8 @@ async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
             read = socket.read(&mut input) => match read? {
                 0 => return Ok(()),
                 read => {
-                    // The requests are interleaved with RTCP reports.
+                    // The reader's RTSP requests arrive mixed with binary RTCP reports, so search the input for `CSeq`
+                    // lines.
                     let text = String::from_utf8_lossy(&input[..read]);
                     for sequence in text.lines().filter(|line| line.starts_with("CSeq: ")) {
                         let answer = format!("RTSP/1.0 200 OK\r\n{sequence}\r\nSession: 1\r\n\r\n");

@@ -36,7 +36,8 @@ pub async fn run() -> Result<()> {
     let mut text = "[access]\nopen = true\n".to_owned();
     for camera in 0..CAMERAS - REACHABLE {
         let port = if camera % 2 == 0 { 1 } else { silent.local_addr()?.port() };
-        // Different passwords make the agent treat the cameras as separate devices.
+        // Give each camera its own password, so that the agent treats the cameras as separate devices although they
+        // share an address.
         let entry = format!(
             "name = \"site{camera}/gate\"\nurl = \"rtsp://127.0.0.1:{port}/{camera}\"\nuser = \"a\"\npassword = \"p{camera}\""
         );

@@ -17,8 +17,8 @@ use super::Neighbour;
 /// then, a lease that this node does not know about may still be valid.
 const UNREACHABLE_TTLS: u32 = 2;
 
-/// The maximum number of members remembered. It is far above any real fleet size, and only prevents unbounded growth
-/// from corrupt data.
+/// The maximum number of cluster members remembered for the majority check. It is far above any real fleet size, and
+/// only prevents unbounded growth from corrupt data.
 const MAX_MEMBERS: usize = 10_000;
 
 /// The reason why this node may not grow the cluster while Redis is unreachable.
@@ -38,7 +38,8 @@ pub enum GrowOnlyBlocker {
     NoMajority { alive: usize, known: usize },
 }
 
-/// Tracks whether Redis and the other nodes are reachable, for the grow-only decision.
+/// Tracks whether Redis and a majority of the other nodes are reachable, to decide whether this node may grow the
+/// cluster during a Redis outage.
 #[derive(Debug, Default)]
 pub(super) struct Quorum {
     /// When Redis last responded.

@@ -19,12 +19,13 @@ pub struct LeaseRequest {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseOperation {
-    /// Acquires the lease with an epoch above `floor`, if the lease is free or invalid. If this agent process already
-    /// holds the lease with such an epoch because an earlier response was lost, that lease is returned.
+    /// Acquires the lease if it is free or invalid. The new lease gets an epoch (election term number) above `floor`.
+    ///
+    /// If this agent process already holds such a lease because an earlier response was lost, that lease is returned.
     Take { floor: u64 },
-    /// Extends the lease by one TTL, if this agent process holds it with this epoch.
+    /// Extends the lease by one TTL, if this agent process holds it with this epoch (election term number).
     Renew { epoch: u64 },
-    /// Releases the lease, if this agent process holds it with this epoch.
+    /// Releases the lease, if this agent process holds it with this epoch (election term number).
     Release { epoch: u64 },
 }
 
@@ -36,7 +37,7 @@ impl LeaseOperation {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseResponse {
-    /// A `Take` or `Renew` succeeded.
+    /// Redis granted the lease in response to `Take`, or extended it in response to `Renew`.
     Granted {
         epoch: u64,
         /// How long the new lease holder must wait before acting. After a recent failover, restart or flush, Redis may

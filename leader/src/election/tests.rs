@@ -43,7 +43,7 @@ fn save(election: &mut Election, ms: u64) {
     }
 }
 
-/// Returns an election that requested the lease at time 0 and holds term 1.
+/// Returns the election state of a node that requested the lease at time 0 and is now the leader, with epoch 1.
 fn leader() -> Election {
     let mut election = election();
     let request = next_request(&mut election, 0);

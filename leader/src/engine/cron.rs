@@ -47,7 +47,10 @@ pub struct Cron {
 }
 
 impl Cron {
+    /// Parses a five-field cron expression.
+    ///
     /// # Errors
+    ///
     /// Fails on the first invalid field, or if the expression names a date that never occurs.
     pub fn read(text: &str) -> Result<Self, CronError> {
         let parts: Vec<&str> = text.split_whitespace().collect();

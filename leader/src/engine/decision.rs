@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{Metric, Outcome, Snapshot};
 
-/// The policy rule that determined a decision.
+/// The part of the scaling policy that determined a scaling decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rule {
-    /// The policy's minimum or maximum number of nodes.
+    /// The policy's minimum or maximum number of nodes determined the size.
     Range,
-    /// The load, compared with the capacity of a node.
+    /// The size follows from the load, divided by the capacity of one node.
     Load,
-    /// The CPU limit.
+    /// The policy's limit on CPU usage determined the decision.
     Cpu,
     /// The load has not yet been high or low for a whole stabilization window.
     Window,
@@ -48,7 +48,7 @@ impl fmt::Display for Rule {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum Reason {
-    /// The metric that requires the most nodes.
+    /// The load requires `nodes` nodes, according to `metric`, which is the metric that requires the most.
     #[error("{} {}", load_needs(*.metric, *.load, *.growth_per_s), counted(.nodes, "node"))]
     LoadWants { metric: Metric, load: f64, growth_per_s: f64, nodes: u32 },
     #[error("below the minimum of {min}")]
@@ -80,7 +80,8 @@ pub enum Reason {
     CpuAfterShrink { cpu: f64, limit: f64 },
     #[error("{} launching", counted_as(.nodes, "node is", "nodes are"))]
     Launching { nodes: u32 },
-    /// Some nodes became unhealthy or stopped responding only recently.
+    /// The cluster does not shrink yet, because this many nodes recently became unhealthy or unresponsive and may still
+    /// recover.
     #[error("not scaling down until {} declared dead", counted_as(.nodes, "unhealthy node recovers or is", "unhealthy nodes recover or are"))]
     Doubted { nodes: u32 },
     #[error("{} draining", counted_as(.nodes, "node is", "nodes are"))]
@@ -91,16 +92,17 @@ pub enum Reason {
     /// The limits set by the active schedules.
     #[error("schedule {} sets {min} to {max} nodes, {spare} spare", .names.join(", "))]
     Schedules { names: Vec<String>, min: u32, max: u32, spare: f64 },
-    /// The spare capacity kept in addition to what the load needs.
+    /// The cluster keeps this many nodes of spare capacity in addition to what the load needs.
     #[error("keeping {}", counted(.nodes, "spare node"))]
     Spare { nodes: f64 },
     /// The load needs fewer nodes, but a schedule prevents scaling down.
     #[error("schedule {schedule} prevents scaling down")]
     InhibitedBy { schedule: String },
-    /// Every candidate for draining is protected or declines the drain.
+    /// The cluster should shrink, but every node that could be drained is protected or declines the drain.
     #[error("no node can be drained: all are protected by an operator or by the cloud")]
     NoVictim,
-    /// A reason from a newer orchestrator that this version does not recognize. The plan is still valid.
+    /// A reason sent by an orchestrator of a newer release, which this release does not recognize. The plan that
+    /// carries it is still valid.
     #[serde(other)]
     #[error("a reason that this version does not recognize")]
     Unknown,
@@ -130,7 +132,7 @@ fn percent(share: f64) -> f64 {
 /// A scaling decision and its inputs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decision {
-    /// The snapshot on which the decision was based.
+    /// The cluster's node counts and load on which the decision was based.
     pub inputs: Snapshot,
     /// The number of nodes that the current load requires, limited to the policy's range. The scale-up and scale-down
     /// windows and the step limits are not applied to it.

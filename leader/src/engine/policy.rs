@@ -65,9 +65,10 @@ pub struct Lead {
     pub lag: Duration,
     /// The factor applied to the forecast growth. 0 disables the forecast.
     pub gain: f64,
-    /// The period over which the least-squares slope is computed.
+    /// The period of recent load samples from which the growth rate is estimated, by a least-squares fit.
     pub window: Duration,
-    /// The number of standard errors that are subtracted from the slope as noise.
+    /// The number of standard errors that are subtracted from the estimated growth rate, so that random noise does not
+    /// trigger a scale-up.
     pub noise: f64,
 }
 

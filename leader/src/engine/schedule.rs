@@ -53,7 +53,10 @@ pub struct EffectiveLimits {
 pub(crate) struct Timetable(Vec<(Schedule, Cron, TimeZone)>);
 
 impl Timetable {
+    /// Parses the cron expression and time zone of each of the policy's schedules.
+    ///
     /// # Errors
+    ///
     /// Returns every validation error in the schedules.
     pub(crate) fn new(policy: &Policy) -> Result<Self, Vec<PolicyError>> {
         let (mut read, mut errors) = (Vec::new(), Vec::new());
@@ -94,7 +97,7 @@ impl Timetable {
         if errors.is_empty() { Ok(Self(read)) } else { Err(errors) }
     }
 
-    /// Returns the policy's limits, overridden by the schedules that are active at `wall`.
+    /// Returns the policy's limits, overridden by the schedules that are active at the wall-clock time `wall`.
     pub(crate) fn effective_limits(&self, policy: &Policy, wall: UnixMillis) -> EffectiveLimits {
         let active: Vec<&Schedule> = self
             .0

@@ -17,8 +17,8 @@ pub enum Condition {
     Draining {
         cancellable: bool,
     },
-    /// The node is suspected, or its MediaMTX is not responding correctly. It provides no capacity and must never be
-    /// chosen as the least loaded node.
+    /// The node is suspected of being down, or its MediaMTX is not responding correctly. It provides no capacity and
+    /// must never be chosen as the least loaded node.
     Unhealthy,
 }
 
@@ -65,10 +65,12 @@ pub struct Load {
     pub known: f64,
     /// The number of nodes that may have load but did not report it.
     pub missing: u32,
-    /// The part of `known` that unresponsive nodes last reported. Their readers may already have reconnected and be
-    /// counted on other nodes. This load therefore never makes the cluster grow, but it does prevent shrinking.
+    /// The part of the reported total (`known`) that comes from the last reports of unresponsive nodes.
+    ///
+    /// Their readers may already have reconnected and be counted on other nodes. This load therefore never makes the
+    /// cluster grow, but it does prevent shrinking.
     pub uncertain: f64,
-    /// The part of `known` that is on draining nodes.
+    /// The part of the reported total (`known`) that is on draining nodes.
     pub draining: f64,
 }
 
@@ -89,7 +91,7 @@ pub struct Snapshot {
     pub loads: BTreeMap<Metric, Load>,
     /// The mean CPU utilization of the serving nodes, or `None` if any of them did not report it.
     pub cpu: Option<f64>,
-    /// The most recently measured time from launch to first reader.
+    /// The most recently measured time from a node's launch until its first reader.
     pub lead: Option<Duration>,
     /// The wall-clock time, which is used only to evaluate schedules.
     pub wall: UnixMillis,
@@ -124,7 +126,8 @@ impl Snapshot {
                             _ => {}
                         }
                     }
-                    // A launching node that reports no load has none.
+                    // A node that is still launching and reports no load counts as having zero load, not as missing a
+                    // metric.
                     None if node.condition == Condition::Launching => {}
                     None => load.missing += 1,
                 }

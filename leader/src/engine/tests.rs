@@ -46,7 +46,7 @@ fn feed(engine: &mut Engine, from: &mut u32, times: u32, snapshot: &Snapshot) ->
     last
 }
 
-/// Formats a decision for the golden scripts.
+/// Formats a scaling decision as the text that the tests compare with their expected output.
 impl fmt::Display for Decision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.outcome {
@@ -61,7 +61,8 @@ impl fmt::Display for Decision {
     }
 }
 
-/// Runs steps of (repetitions, snapshot) and returns one line per step with its last decision.
+/// Feeds each snapshot to a new engine the given number of times. Returns one line per snapshot, with the last decision
+/// made for it.
 fn script(policy: Policy, steps: &[(u32, Snapshot)]) -> String {
     let mut engine = Engine::new(policy).expect("good");
     let (mut at, mut out) = (0, String::from("\n"));
@@ -440,8 +441,8 @@ fn follow(nodes: &mut Vec<Simulated>, orchestrator: &Orchestrator, next: &mut u3
     }
 }
 
-/// Applies `turns` to a cluster that follows its plans, and then applies a steady load. The orchestrator runs the plan
-/// checker on every plan.
+/// Applies the events in `turns` to a simulated cluster that follows its plans, and then applies a steady load. The
+/// orchestrator checks the invariants of every plan.
 fn play(turns: Vec<Turn>) -> Result<(), TestCaseError> {
     let policy = plain();
     let mut orchestrator = Orchestrator::new(Role::Distribution, policy.clone()).expect("good");
@@ -485,7 +486,7 @@ fn play(turns: Vec<Turn>) -> Result<(), TestCaseError> {
                     (!silent.contains_key(&index)).then_some((Metric::Readers, share)).into_iter().collect();
             }
             let views: Vec<NodeView> = nodes.iter().map(|node| node.view.clone()).collect();
-            // The orchestrator runs the plan checker on every plan.
+            // In debug builds, `evaluate` checks the invariants of every plan and panics on a violation.
             let evaluation = orchestrator.evaluate(
                 Mono(PACE * at),
                 UnixMillis(0),
@@ -629,7 +630,8 @@ fn default_policies_match_the_design() {
     assert_eq!((ingestion.shrink_step, distribution.shrink_step), (1, 1));
 }
 
-/// Simulates two days with a scheduled event on the first. The orchestrator runs the plan checker on every plan.
+/// Simulates two days with a scheduled event on the first. The orchestrator itself checks every plan against the active
+/// schedules.
 #[test]
 fn every_plan_respects_the_active_schedules() {
     let match_day = Schedule {

@@ -43,9 +43,11 @@ impl Trend {
         Self { window, samples: VecDeque::new(), loads: Extremes::new(RECOVERY_WINDOW) }
     }
 
-    /// Adds a sample. `upper_bound` is the load including its uncertain part, and is used as the initial peak. If the
-    /// engine starts while readers are being disconnected, that higher peak keeps their reconnection from looking like
-    /// growth.
+    /// Adds a load sample. `upper_bound` also includes the load last reported by unresponsive nodes, and is used as the
+    /// initial peak.
+    ///
+    /// If the engine starts while readers are being disconnected, that higher peak keeps their reconnection from
+    /// looking like growth.
     pub fn push(&mut self, now: Mono, load: f64, upper_bound: f64) {
         let since_seen = |at: &Mono| now.since(*at);
         while self.samples.front().is_some_and(|old| since_seen(&old.at) > self.window)
@@ -144,7 +146,8 @@ impl<T: Copy + PartialOrd> Extremes<T> {
 
     /// Returns the time until every value in the window exceeds `limit`, assuming that all future values do.
     pub fn above_in(&self, now: Mono, limit: T) -> Duration {
-        // The latest value at or below `limit` is smaller than all later values, so `rising` still contains it.
+        // `rising` keeps every value that is smaller than all later values, so it still contains the latest value at or
+        // below `limit`.
         let last_small = self.rising.iter().rev().find(|(_, value)| *value <= limit);
         let gone = last_small.map_or(Duration::ZERO, |(at, _)| self.window.saturating_sub(now.since(*at)));
         self.remaining(now).max(gone)

@@ -83,7 +83,8 @@ fn zones<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> BTreeMap<&'a str, u32
     zones
 }
 
-/// Returns how many nodes the node's zone has above an even share, where the share is rounded up.
+/// Returns how many more nodes this node's zone has than it would if nodes were spread evenly over the zones. The even
+/// share is rounded up.
 fn excess(zones: &BTreeMap<&str, u32>, node: &NodeView) -> u32 {
     let total: u32 = zones.values().sum();
     let share = total.div_ceil(u32::try_from(zones.len()).unwrap_or(u32::MAX).max(1));

@@ -118,7 +118,8 @@ fn stale_report_does_not_confirm_a_death() {
     let suspected = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, suspecting("b", "a")];
     fleet.update(at(0), vec![peer("a", Role::Distribution), peer("b", Role::Distribution)]);
     assert_eq!(fleet.update(at(1000), suspected()), [Change::Suspected(id("a"))]);
-    // No new reports arrive from b. This node is partitioned but does not know it yet.
+    // No new reports arrive from node `b`, because this node is cut off by a network partition that it has not detected
+    // yet.
     let changes: Vec<Change> = (2..61).flat_map(|second| fleet.update(at(second * 1000), suspected())).collect();
     assert_eq!(changes, []);
     assert_eq!(until(&mut fleet, 61_000, 61_000, suspected), [Change::Died(id("a"))], "b confirms with a fresh report");

@@ -91,7 +91,7 @@ impl std::fmt::Display for ReplaceReason {
 /// The reason why a replacement is postponed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Postponed {
-    /// The limit on recent replacements has been reached.
+    /// The limit on replacements per time window has been reached: `lately` were requested, and `at_most` are allowed.
     #[error("{lately} instances were replaced recently, and the limit is {at_most}")]
     Storm { lately: u32, at_most: u32 },
     /// So many nodes appear dead that the cause may be a network partition.
@@ -109,17 +109,19 @@ pub enum Postponed {
     /// The node never reported its instance ID.
     #[error("it never reported its instance ID; set node.instance")]
     NoInstance,
-    /// The instance may belong to `node`, which does not report its instance ID.
+    /// The instance appears to have no agent, but it may be the machine of `node`, which does not report its instance
+    /// ID.
     #[error("it may be the machine of {node}, which does not report its instance ID; set node.instance")]
     MayBelongTo { node: NodeId },
-    /// No complete listing of the group is available.
+    /// No complete list of the cloud group's instances is available.
     #[error("no listing of the cloud group is available")]
     NoListing,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replacements {
-    /// The instances to replace. Each stays in this map until the group no longer counts it.
+    /// The instances to replace, each with the reason. An instance stays in this map until it no longer counts towards
+    /// the cloud group's size.
     pub replace: BTreeMap<InstanceId, ReplaceReason>,
     /// The postponed replacements, keyed by instance ID, or by node ID if the instance is unknown.
     pub held: BTreeMap<String, (ReplaceReason, Postponed)>,
@@ -134,7 +136,8 @@ impl Replacements {
         self.replace.iter().filter(|(_, reason)| !reason.drains_first()).map(|(instance, _)| instance.clone()).collect()
     }
 
-    /// Returns notes for the decision log. `leaderless` names the role if that role has no nodes left.
+    /// Returns notes about the replacements, for the decision log. `leaderless` is set if the machines belong to a role
+    /// that has no nodes left, and names that role.
     pub fn notes(&self, leaderless: Option<Role>) -> Vec<Note> {
         let replaced = |(instance, why): (&InstanceId, &ReplaceReason)| Note::Replaced {
             instance: instance.clone(),
@@ -160,7 +163,8 @@ pub struct Replacer {
     since: BTreeMap<String, Mono>,
     /// The replacements that this node requested, with the time of each request.
     requested: BTreeMap<InstanceId, Mono>,
-    /// The replacements that other orchestrators requested, with the time until which each counts against the limit.
+    /// The instances whose replacement other orchestrators requested, each with the time until which it counts against
+    /// the rate limit on replacements.
     requested_by_peers: BTreeMap<InstanceId, Mono>,
     /// The instances that an operator has protected. They are remembered here because a machine can be powered off for
     /// longer than gossip remembers its node.
@@ -192,9 +196,9 @@ impl Replacer {
     /// Records the replacements that the role's other orchestrators have reported, including orchestrators that are now
     /// dead. Call this on every update.
     ///
-    /// A replacement counts against the limit until an expiry time, which is set on this node's clock when the
-    /// replacement is first reported. Each report is paired with the time when this node first received it, because a
-    /// dead node's last report stays in gossip unchanged and must not be counted again.
+    /// Each replacement counts against the rate limit on replacements until an expiry time, which is set on this node's
+    /// clock when the replacement is first reported. Each report is paired with the time when this node first received
+    /// it, because a dead node's last report stays in gossip unchanged and must not be counted again.
     pub fn record_peer_requests<'a>(&mut self, now: Mono, reports: impl IntoIterator<Item = (Mono, &'a [Replaced])>) {
         self.requested_by_peers.retain(|_, until| *until > now);
         for (received_at, report) in reports {
@@ -241,8 +245,8 @@ impl Replacer {
             let never_joined = self.never_joined(members, group);
             let unidentified = without_known_instance(&mine, group);
             without_agent = never_joined.iter().filter(|instance| !self.is_requested(&instance.id)).count();
-            // A live node that does not report its instance ID may be running on one of these instances. Subtract one
-            // instance for each such node.
+            // Each live node that does not report its instance ID may be running on one of the instances that seem to
+            // have no agent. Subtract one instance for each such node.
             without_agent = without_agent.saturating_sub(unidentified.len());
             without_instance = unidentified.first().map(|node| Postponed::MayBelongTo { node: (*node).clone() });
             wanted.extend(never_joined.into_iter().map(|instance| {
@@ -272,9 +276,11 @@ impl Replacer {
                 Target::Instance(Instance { id, .. }) => {
                     let doubted = match reason {
                         ReplaceReason::NeverJoined { .. } => without_instance.clone().or_else(|| doubt.clone()),
-                        // An unresponsive node may only be partitioned.
+                        // A node that appears dead may only be cut off by a network partition, so postpone its
+                        // replacement if one is suspected.
                         ReplaceReason::Dead { .. } => doubt.clone(),
-                        // A node that asks for replacement itself is evidently reachable.
+                        // A node that asks for its own replacement is evidently reachable, so a suspected network
+                        // partition does not postpone it.
                         ReplaceReason::NeedsReplacement { .. } => None,
                     };
                     doubted.or_else(|| self.rate_limit(&id)).map_or(Ok(id), Err)
@@ -310,14 +316,14 @@ impl Replacer {
         group.instances.iter().filter(late).collect()
     }
 
-    /// Keeps only the targets that have needed replacement for at least the `settle` time.
+    /// Removes from `wanted` the machines that have not yet needed replacement for the whole `settle` delay.
     fn settle(&mut self, now: Mono, wanted: &mut Vec<(Target, ReplaceReason)>) {
         self.since = present_since(&self.since, now, wanted.iter().map(|(target, _)| target.name()));
         wanted.retain(|(target, _)| now.since(self.since[&target.name()]) >= self.settings.settle);
     }
 
-    /// Returns a reason to postpone if the cluster looks partitioned. `without_agent` is the number of instances that
-    /// have no agent.
+    /// Returns a reason to postpone replacements if so many nodes appear dead that a network partition is likely.
+    /// `without_agent` counts the instances that have no agent.
     fn partition_check(
         &self,
         mine: &[AssessedMember<'_>],
@@ -341,7 +347,7 @@ impl Replacer {
     fn rate_limit(&self, instance: &InstanceId) -> Option<Postponed> {
         let at_most = self.settings.max_replacements;
         let lately = (self.requested.len() + self.requested_by_peers.len()) as u32;
-        // The limit does not apply to a replacement that has already been requested. This node, or the next
+        // The rate limit does not apply to a replacement that has already been requested. This node, or the next
         // orchestrator, repeats that request until the instance is gone.
         (!self.is_requested(instance) && lately >= at_most).then_some(Postponed::Storm { lately, at_most })
     }
@@ -360,7 +366,7 @@ fn shares_machine(seen: &AssessedMember<'_>, members: &[AssessedMember<'_>]) -> 
     seen.instance().is_some() && members.iter().any(|other| is_there(other) && !other.member.has_left())
 }
 
-/// The subject of a replacement.
+/// The machine that needs replacement: either a cloud instance, or a node that cannot be replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Target {
     Instance(Instance),

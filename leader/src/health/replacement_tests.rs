@@ -55,7 +55,8 @@ fn group(names: &[&str]) -> Group {
     }
 }
 
-/// Evaluates twice, 5 s apart, so that the settle time has passed.
+/// Evaluates the replacements twice, 5 s apart, because a reason for replacement must persist that long before it takes
+/// effect.
 fn evaluate(replacer: &mut Replacer, second: u64, members: &[Member], group: Option<&Group>) -> Replacements {
     let at = |seconds| Mono(Duration::from_secs(seconds));
     replacer.evaluate(at(second), Role::Distribution, &seen(members), group);
@@ -196,14 +197,14 @@ fn successor_inherits_the_rate_limit() {
     let reported = first.recent_requests(at(105));
     assert_eq!(reported[0], Replaced { instance: instance_id("f"), seconds_ago: 100 });
 
-    // The successor runs on another machine with a different clock.
+    // The next orchestrator runs on another machine with a different clock.
     let mut second = replacer();
     second.record_peer_requests(at(5_000), [(at(5_000), reported.as_slice())]);
     let result = evaluate(&mut second, 5_000, &members, Some(&all));
     assert_eq!(replaced(&result), ["i-f", "i-g", "i-h"], "replacements in progress are completed");
     assert_eq!(result.held["i-i"].1, Postponed::Storm { lately: 3, at_most: 3 });
     assert_eq!(second.recent_requests(at(5_005)), [], "inherited requests are not reported again");
-    // The predecessor's last report stays in gossip unchanged.
+    // The previous orchestrator's last report stays in gossip unchanged.
     second.record_peer_requests(at(5_400), [(at(5_000), reported.as_slice())]);
     let rest = group(&["a", "b", "c", "d", "e", "i"]);
     assert_eq!(replaced(&evaluate(&mut second, 5_490, &members, Some(&rest))), [] as [&str; 0]);
@@ -264,8 +265,8 @@ fn instance_that_may_belong_to_an_unidentified_node_is_kept() {
     assert_eq!(replaced(&result), Vec::<&str>::new());
     assert_eq!(result.held["i-c"].1, Postponed::MayBelongTo { node: id("c") });
 
-    // Once the cloud reports which instance node `c` runs on, another instance without an agent can no longer belong to
-    // `c`, and counts as an orphan.
+    // Once the cloud reports which instance node `c` runs on, the other instance without an agent cannot be the machine
+    // of `c`. It then counts as an instance whose agent never joined.
     group.instances[2].node = Some(id("c"));
     group.instances.push(instance("mute", 10_000));
     evaluate(&mut replacer, 61, &members, Some(&group));

@@ -18,8 +18,10 @@ fn loads(placed: &BTreeMap<StreamName, NodeId>) -> BTreeMap<&NodeId, usize> {
     loads
 }
 
-/// Removes every `step`-th node in turn. Returns the total number of moved cameras and the total that the removed nodes
-/// had. A ratio of 1.0 means that only the unavoidable 1/N moved. Adding a node gives the same result.
+/// Removes every `step`-th node, one at a time. Returns the total number of cameras that moved, and the total number
+/// that the removed nodes had.
+///
+/// If the two are equal, only the cameras that had to move did so. Adding a node gives the same result.
 fn share_moved(cameras: &[StreamName], nodes: &BTreeSet<NodeId>, step: usize) -> (f64, f64) {
     let mut placer = Placer::new(cameras);
     let all = placer.place(nodes);
@@ -95,7 +97,8 @@ proptest! {
     }
 }
 
-/// Checks the documented bound of 1.1/N, averaged over fleets and over the node that joins or leaves.
+/// Checks that adding or removing one of N nodes moves at most 1.1/N of the cameras, averaged over fleets and over the
+/// node that joins or leaves.
 #[test]
 fn moves_stay_within_110_percent_of_one_nodes_share() {
     let small = [(2, 5), (3, 5), (5, 5), (10, 5), (2, 8), (3, 8), (5, 8), (10, 8)];

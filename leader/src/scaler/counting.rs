@@ -43,8 +43,8 @@ impl GroupScaler {
         booting.chain(missing).enumerate().map(view).collect()
     }
 
-    /// Returns the desired size that the goal requires, limited to the group's maximum, or `None` if no increase is
-    /// needed.
+    /// Returns the cloud group's desired size that is needed to reach `goal`, limited to the group's maximum. Returns
+    /// `None` if no increase is needed.
     pub(super) fn wanted(&self, now: Mono, group: &Group, goal: &Goal) -> Option<u32> {
         self.uncapped(now, group, goal).map(|desired| desired.min(group.max)).filter(|desired| *desired > group.desired)
     }
@@ -75,14 +75,14 @@ impl GroupScaler {
         adopted.then_some(staying)
     }
 
-    /// Returns a note if the goal requires more instances than the group's maximum.
+    /// Returns a note for the decision log if the target size requires more instances than the cloud group's maximum.
     pub(super) fn max_size_note(&self, now: Mono, listing: &Listing) -> Option<Note> {
         let wanted = self.uncapped(now, &listing.group, self.goal_on(now, listing)?)?;
         let max = listing.group.max;
         (wanted > max).then_some(Note::GroupAtMax { max, wanted })
     }
 
-    /// Returns the goal if it is recent and was based on this listing.
+    /// Returns the latest target size, if it is recent and was decided from this listing of the cloud group.
     pub(super) fn goal_on(&self, now: Mono, listing: &Listing) -> Option<&Goal> {
         let is_valid = |goal: &&Goal| now.since(goal.decided) <= GOAL_TTL && goal.listing == Some(listing.number);
         self.goal.as_ref().filter(is_valid)
@@ -97,7 +97,7 @@ impl GroupScaler {
     /// decision has been made on the newest listing.
     pub(super) fn is_already_replaced(&self, now: Mono, listing: &Listing, instance: &InstanceId) -> Option<bool> {
         if self.goal.is_none() {
-            // Without scaling decisions, no substitute can have been launched.
+            // No target size is set, so the scaler cannot have launched another node in place of this instance.
             return Some(false);
         }
         let (group, seats) = (&listing.group, &self.goal_on(now, listing)?.members);

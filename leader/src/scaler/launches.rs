@@ -9,7 +9,8 @@ use mtxfleet_wire::{InstanceId, Mono};
 use super::MemberStatus;
 use crate::cloud::Group;
 
-/// The lead time is the median of this many launches, so that one slow launch does not distort it.
+/// The time that a node takes to launch is estimated as the median of this many launches, so that one slow launch does
+/// not distort it.
 const LAUNCH_HISTORY: usize = 5;
 
 /// The milestones of one launch, each measured from its start. A milestone is `None` until it is reached.

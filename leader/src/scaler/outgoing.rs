@@ -14,7 +14,11 @@ const REPEAT_TERMINATION_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
-    /// The instances to replace, each with the cluster size that was desired when it was marked.
+    /// The instances to replace, each with the desired cluster size at the time when its replacement was first
+    /// requested.
+    ///
+    /// The size is used to determine whether enough other nodes have been launched since, so that the instance needs no
+    /// replacement.
     instances: BTreeMap<InstanceId, u32>,
     terminated: BTreeMap<InstanceId, Mono>,
     /// The instances that the cloud refused to terminate.
@@ -44,7 +48,7 @@ impl Outgoing {
         self.instances.contains_key(instance)
     }
 
-    /// Returns the cluster size that was desired when this instance was marked for replacement.
+    /// Returns the desired cluster size at the time when the replacement of this instance was first requested.
     pub(super) fn size_for(&self, instance: &InstanceId) -> Option<u32> {
         self.instances.get(instance).copied()
     }
@@ -56,7 +60,8 @@ impl Outgoing {
         group.present().filter(|instance| held(&instance.id)).count() as u32
     }
 
-    /// Clears earlier failures when a new term begins, because the cloud may now accept what it refused before.
+    /// Clears earlier termination failures when this node is newly elected as orchestrator, because the cloud may now
+    /// accept what it refused before.
     pub(super) fn begin_term(&mut self, now: Mono) {
         (self.pause_until, self.failures, self.problem) = (now, 0, None);
         self.refused.clear();
@@ -67,8 +72,8 @@ impl Outgoing {
         self.terminated.retain(|id, _| group.instance(id).is_some());
     }
 
-    /// Returns the next instance to terminate. `listed` is the time of the group's listing. Returns `None` unless that
-    /// listing is newer than the previous termination.
+    /// Returns the next instance to terminate. `listed` is when the cloud group was last listed. Returns `None` until
+    /// the group has been listed again after the previous termination.
     pub(super) fn due(&self, now: Mono, group: &Group, listed: Mono) -> Option<&InstanceId> {
         if now < self.pause_until || self.terminated.values().any(|terminated| *terminated > listed) {
             return None;

@@ -112,7 +112,7 @@ impl World {
         self.now >= born + 10
     }
 
-    /// Builds a goal as the orchestrator would: the current size, or more if the load needs more.
+    /// Builds the scaler's target as the orchestrator would: the current cluster size, or more if the load needs more.
     fn goal(&self) -> Option<Goal> {
         let want = self.want?;
         let member = |(id, (born, _)): (&InstanceId, &(u64, InstanceState))| {
@@ -264,7 +264,7 @@ impl World {
         self.scaler.notes(self.mono()).iter().map(|note| format!("{note}\n")).collect()
     }
 
-    /// Simulates another node taking over with a new term and no previous state.
+    /// Simulates the election of another orchestrator, which starts without any of the previous scaler's state.
     fn fail_over(&mut self) {
         self.term += 1;
         self.highest_term = self.term;
@@ -365,7 +365,7 @@ fn terminated_but_listed_instance_is_not_adopted() {
     world.desired = 2;
     world.seconds(30);
     assert_eq!(world.calls, [] as [u32; 0]);
-    // An instance that the cloud really added is adopted.
+    // The cloud adds an instance without being asked, and the scaler raises the desired size to include it.
     world.launch(1, 0);
     world.seconds(30);
     assert_eq!(world.calls, [3]);
@@ -659,8 +659,8 @@ fn refused_termination_does_not_launch_a_second_substitute() {
     world.scaler.next_listing = Mono::default();
     world.second();
 
-    // The goal counts the slot reserved for a replacement. The cloud then refuses to terminate, and the next listing
-    // has not arrived yet.
+    // The target size includes the replacement for `i-2`. The cloud then refuses to terminate `i-2`, and the group has
+    // not been listed again yet.
     world.scaler.replace([id("i-2")].into());
     let (goal, now, mandate) = (world.goal(), world.mono(), world.mandate());
     world.scaler.set_goal(goal);

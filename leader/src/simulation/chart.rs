@@ -10,9 +10,9 @@ use super::{Comparison, World};
 const WIDTH: f64 = 1100.0;
 const HEIGHT: f64 = 760.0;
 
-/// One colour for each result row. A frontier uses the colour of its autoscaler.
+/// One colour for each autoscaler in the results. Its curve of cost against overload uses the same colour.
 const COLOURS: [&str; 5] = ["#2f6fdd", "#d9480f", "#b8860b", "#8a94a6", "#2b8a3e"];
-/// The over-capacity fraction at which the legend shows each autoscaler's cost.
+/// The legend shows each autoscaler's cost at the setting where this fraction of viewing time exceeds the capacity.
 const LEGEND_OVER_FRACTION: f64 = 1e-4;
 
 const FRONTIER_COLOURS: [&str; 4] = [COLOURS[0], "#8fb4f0", COLOURS[1], COLOURS[2]];
@@ -163,7 +163,8 @@ fn day(svg: &mut String, compared: &Comparison<'_>) {
     }
 }
 
-/// Draws each autoscaler's cost and over-capacity fraction with its configured settings.
+/// Draws a bar for each autoscaler with its configured settings, showing its cost and the fraction of viewing time that
+/// exceeded the capacity.
 fn bars(svg: &mut String, compared: &Comparison<'_>) {
     let Some((_, bound)) = compared.rows.last() else { return };
     text(svg, (40.0, 452.0), "font-weight=\"bold\"", "Cost in node-hours, relative to the clairvoyant optimum");
@@ -186,8 +187,8 @@ fn bars(svg: &mut String, compared: &Comparison<'_>) {
     }
 }
 
-/// Draws the frontiers, with cost on the x axis and the over-capacity fraction on a logarithmic y axis. Lower and
-/// further left is better.
+/// Draws each autoscaler's trade-off curve, with cost on the x axis and the fraction of viewing time over capacity on a
+/// logarithmic y axis. Lower and further left is better.
 fn frontier(svg: &mut String, compared: &Comparison<'_>) {
     let frontiers = compared.frontiers;
     if frontiers.is_empty() {

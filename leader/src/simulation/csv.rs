@@ -23,7 +23,8 @@ use self::number::Numbers;
 use self::table::{Row, Table};
 use super::trace::{Column, MONDAY, STEP, Series, Trace};
 
-/// The maximum trace length, which is one year. It prevents a misread time column from exhausting memory.
+/// The maximum number of simulation steps in a load trace, equal to one year. It prevents a misread time column from
+/// exhausting memory.
 const MAX_STEPS: usize = 366 * 24 * 720;
 
 /// Times of at least this many seconds are interpreted as Unix time.

@@ -9,9 +9,9 @@ use crate::engine::Policy;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Point {
     pub setting: f64,
-    /// The node-hours used, as a multiple of the clairvoyant optimum.
+    /// The node-hours used, as a multiple of those of an ideal autoscaler that knows the future load.
     pub cost: f64,
-    /// The fraction of viewer-seconds that were over capacity.
+    /// The fraction of all viewing time that exceeded the cluster's capacity.
     pub over: f64,
 }
 
@@ -19,7 +19,7 @@ pub struct Point {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Frontier {
     pub name: &'static str,
-    /// The name of the swept setting.
+    /// The name of the autoscaler setting that varies from point to point.
     pub setting: &'static str,
     pub points: Vec<Point>,
 }
@@ -28,11 +28,12 @@ pub struct Frontier {
 /// one viewer-minute in a week with a thousand viewers.
 const NEGLIGIBLE_OVER: f64 = 1e-7;
 
-/// The values of `reserve` that are tried for mtxfleet's engine (see [`with_reserve`]). `TARGETS` holds the utilization
-/// targets that are tried for the other autoscalers.
+/// The amounts of spare capacity, in nodes, that are tried for mtxfleet's engine (see [`with_reserve`]). A negative
+/// value deliberately overloads the cluster.
 ///
-/// Both lists range from 20 % over capacity to no overload. The values are dense in the over-capacity region, because
-/// all autoscalers cost nearly the same there, and interpolating between distant points would understate the cost.
+/// `TARGETS` holds the utilization targets that are tried for the other autoscalers. Both lists range from 20 %
+/// overload to none. The values are dense in the overloaded region, because all autoscalers cost nearly the same there,
+/// and interpolating between distant points would understate the cost.
 pub const RESERVES: [f64; 46] = [
     -1.4, -1.35, -1.3, -1.28, -1.26, -1.24, -1.22, -1.2, -1.18, -1.16, -1.14, -1.12, -1.1, -1.08, -1.06, -1.04, -1.02,
     -1.0, -0.9, -0.8, -0.7, -0.6, -0.5, -0.4, -0.3, -0.2, -0.1, -0.05, -0.02, -0.001, 0.0, 0.1, 0.2, 0.3, 0.5, 0.7,
@@ -43,8 +44,10 @@ pub const TARGETS: [f64; 36] = [
     1.0, 0.95, 0.9, 0.85, 0.8, 0.75, 0.7, 0.65, 0.6, 0.55, 0.5, 0.45, 0.4, 0.35, 0.3, 0.25,
 ];
 
-/// The largest deliberate shortfall, in nodes, that a negative reserve causes by lowering `spare`. With this shortfall,
-/// a node is added only if it would be at least half busy. A reserve below -1 also lowers `headroom`.
+/// The lower limit on a swept policy's spare capacity is minus this many nodes. At that limit, a node is added only if
+/// it would be at least half busy.
+///
+/// To overload the cluster further, a `reserve` below -1 lowers the policy's `headroom` too.
 const HALF_A_NODE: f64 = 0.5;
 
 /// The maximum scale-down window of a policy that deliberately runs over capacity.
@@ -91,11 +94,11 @@ pub fn sweep(
 }
 
 impl Frontier {
-    /// Averages the frontiers of one autoscaler over several similar traces. Returns `None` if the list is empty or the
-    /// frontiers differ in autoscaler or settings.
+    /// Averages one autoscaler's curves of cost against overload over several similar load traces. Returns `None` if
+    /// the list is empty or the curves differ in autoscaler or settings.
     ///
     /// A single trace is not enough, because one crowd of viewers can determine the cost of serving the last 0.001 % of
-    /// viewer-seconds.
+    /// viewing time.
     pub fn mean(frontiers: &[Self]) -> Option<Self> {
         let first = frontiers.first()?;
         let settings = |of: &Self| of.points.iter().map(|point| point.setting).collect::<Vec<_>>();
@@ -123,7 +126,7 @@ impl Frontier {
         let mut last: Option<Point> = None;
         for point in points {
             match last {
-                // This point costs more and is no better, so it is not on the frontier.
+                // Skip this point, because it costs more than the previous one and has no less overload.
                 Some(before) if point.over >= before.over => {}
                 Some(before) if point.over <= over => {
                     let log = |over: f64| over.max(NEGLIGIBLE_OVER).ln();
@@ -140,7 +143,7 @@ impl Frontier {
         None
     }
 
-    /// Returns the points that no other point beats in both cost and service, most expensive first.
+    /// Returns the points that no other point beats in both cost and overload, most expensive first.
     fn undominated(&self) -> Vec<Point> {
         let beaten = |point: &Point| {
             let beats = |other: &Point| {
@@ -155,11 +158,11 @@ impl Frontier {
         points
     }
 
-    /// Returns this autoscaler's cost as a multiple of `peer`'s cost, at each level of service.
+    /// Returns this autoscaler's cost as a multiple of the cost of `peer`, compared at equal levels of overload.
     ///
-    /// The levels are those of the points on either frontier that no other point beats in both cost and service. The
-    /// other frontier's cost is interpolated, and `setting` belongs to the autoscaler that produced the point. A point
-    /// is omitted if only one frontier reaches its level, or if its over-capacity fraction is negligible.
+    /// The levels come from the Pareto-optimal points of both autoscalers. The other autoscaler's cost at each level is
+    /// interpolated, and `setting` belongs to the autoscaler that produced the point. A level is omitted if only one
+    /// autoscaler reaches it, or if its overload is negligible.
     pub fn against(&self, peer: &Self) -> Vec<Point> {
         let is_significant = |point: &Point| point.over > NEGLIGIBLE_OVER;
         let at_peers = |point: Point| self.at(point.over).map(|own| Point { cost: own.cost / point.cost, ..point });

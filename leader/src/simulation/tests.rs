@@ -91,9 +91,11 @@ fn the_clairvoyant_pays_lead_and_drain_and_bridges_gaps_shorter_than_both() {
     assert_eq!(third(&bridged), 15 + 5 + 2 + 3);
 }
 
-/// Checks the result in docs/ref/benchmarks.md on one week that was not used for tuning, at every `part`-th setting. The
-/// `frontier` benchmark covers more seeds and a 20 s lead time. `tolerance` allows for the interpolation error of a
-/// sparse sweep.
+/// Checks that the engine is cheaper than the other autoscalers, as `docs/ref/benchmarks.md` states, on one simulated
+/// week that was not used for tuning.
+///
+/// Only every `part`-th setting is tried, and `tolerance` allows for the resulting interpolation error. The `frontier`
+/// benchmark covers more seeds, and nodes that start in 20 s.
 fn assert_cheaper_than_peers(part: usize, tolerance: f64) {
     let (trace, world) = (Trace::weeks(6, 4..=4, 800.0), world(90));
     let few = |settings: &[f64]| settings.iter().copied().step_by(part).collect::<Vec<f64>>();
@@ -184,7 +186,8 @@ fn autoscalers_shrink_only_while_all_metrics_are_known() {
         [Box::new(own(all.clone())), Box::new(Hpa::new(0.7, 2, 20)), Box::new(TargetTracking::new(0.7, 2, 20))]
     };
     for (at, mut rule) in rules().into_iter().enumerate() {
-        // All autoscalers see the first line. From the second line on, a metric is always missing.
+        // All autoscalers see every metric of the trace's first line. From the second line on, at least one metric is
+        // always missing.
         let from = 400 / 5 + 1;
         let drains = |outcome: &Outcome| outcome.serving[from..].windows(2).any(|two| two[1] < two[0]);
         assert!(!drains(&run_from(10, &blank, &world, rule.as_mut())), "rule {at} shrinks on a blank");

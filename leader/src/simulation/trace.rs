@@ -108,7 +108,8 @@ impl Trace {
 struct Crowd {
     begins: f64,
     readers: f64,
-    /// The ramp-up time in seconds. `stays` is the plateau, and `half_life` governs the decay.
+    /// The seconds that the crowd takes to arrive. It then stays for `stays` seconds, and shrinks by half every
+    /// `half_life` seconds.
     ramp_up: f64,
     stays: f64,
     half_life: f64,

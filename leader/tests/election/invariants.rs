@@ -9,7 +9,8 @@ use super::world::ROLE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Invariant {
-    /// In each epoch, only one agent process acts as orchestrator and is accepted by agents or by Redis.
+    /// In each epoch (election term), only one agent process acts as orchestrator and is accepted by agents or by
+    /// Redis.
     OneActorPerEpochAndRole,
     /// Two nodes never act as orchestrator at the same time, unless the Redis clock jumps or a node still talks to the
     /// old Redis master after a failover.
@@ -20,7 +21,8 @@ pub enum Invariant {
     NoOtherRunOfAnEpochAccepted,
     /// The epochs of the plans that an agent executes never decrease, even across restarts.
     EpochsNeverFallPerAgent,
-    /// A node saves a token to disk before it acts on it or follows it.
+    /// A node saves an orchestrator's fencing token to disk before it leads with that token or follows a plan that
+    /// carries it.
     TokenPersistedBeforeActed,
     /// Every executed plan was made under a lease that Redis granted.
     NoShrinkWithoutLease,

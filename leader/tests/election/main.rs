@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use invariants::{Invariant, Violation};
 use world::{Defect, World};
 
-/// The number of schedules that `make test` runs.
+/// The number of random fault schedules that `make test` simulates.
 const SCHEDULES: u64 = 100;
-/// Each injected defect must be detected within this many schedules.
+/// Each deliberately injected bug must be detected within this many random fault schedules.
 const TRIES: u64 = 3_000;
 
 fn variable(name: &str) -> Option<u64> {

@@ -21,7 +21,7 @@ struct Lease {
 struct Term {
     token: Token,
     history: u64,
-    /// No holder may act before this time on the server's clock.
+    /// No lease holder may act as orchestrator before this time on the Redis server's clock.
     quiet: i64,
 }
 
@@ -105,7 +105,7 @@ impl Redis {
         answer
     }
 
-    /// Whether a fenced write with this token would succeed.
+    /// Whether the Redis server that node `from` talks to would accept a write with this fencing token.
     pub fn takes_fenced(&self, from: usize, token: Token) -> bool {
         self.servers[self.serving(from)].data.term.is_some_and(|term| term.token == token)
     }
@@ -211,7 +211,7 @@ pub fn node_id(number: usize) -> NodeId {
     NodeId::new(format!("n{number}")).expect("valid")
 }
 
-/// Returns a run ID that is unique for each node and start.
+/// Returns the ID of an agent process, which is unique for each node and each restart of that node.
 pub fn run_id(node: usize, start: u64) -> RunId {
     RunId(node as u64 + 1 + (start << 8))
 }

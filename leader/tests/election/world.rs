@@ -17,8 +17,8 @@ const STEP: u64 = 50;
 /// Faults start once all nodes have met, and stop at `FAULTS_UNTIL`.
 const CALM_UNTIL: u64 = 4_000;
 const FAULTS_UNTIL: u64 = 50_000;
-/// The end of the simulation, by which time a leader must exist. It allows for a dead node's lease to expire, the disk
-/// retry delay and the wait after a Redis failover.
+/// The time in milliseconds at which the simulation ends and a leader must exist. It allows for a lease to expire, the
+/// disk retry delay and the wait after a Redis failover.
 const END: u64 = 80_000;
 const GOSSIP_INTERVAL: u64 = 200;
 /// A peer is suspected if its heartbeat has not advanced for this long.
@@ -30,15 +30,15 @@ const VIEW_LAG: u64 = 5_000;
 /// A deliberately injected bug, used to verify that the invariants detect it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Defect {
-    /// Agents follow the newest plan that they see, regardless of its token.
+    /// Agents follow the newest plan that they see, without checking its fencing token.
     ObeyAnyone,
     /// A node keeps acting after its lease has expired.
     ActPastExpiry,
     /// A disk write is reported as complete before it has happened.
     ActBeforeDisk,
-    /// Saved terms are lost on restart.
+    /// The fencing tokens that a node saved to disk are lost when it restarts.
     ForgetTerms,
-    /// A grow-only node also publishes plans, with the next epoch.
+    /// A node that may only grow the cluster during a Redis outage also publishes plans, using the next epoch.
     PlanWithoutLease,
     /// Every node that cannot reach Redis grows the cluster.
     GrowAlone,
@@ -46,7 +46,7 @@ pub enum Defect {
     HideHistory,
     /// After one failed request, a node never contacts Redis again until it restarts.
     GiveUp,
-    /// A new holder does not wait after Redis has lost data.
+    /// A new lease holder acts immediately after Redis has lost data, instead of waiting for earlier leases to expire.
     SkipWait,
 }
 
@@ -85,7 +85,7 @@ struct Node {
     reaches_redis: bool,
     gave_up: bool,
     plan: Option<Token>,
-    /// The token of a plan that was decided but not yet published when the process was frozen.
+    /// The fencing token of a plan that was decided but not yet published when the process was frozen.
     unfinished: Option<Token>,
     acted: Option<Token>,
     frozen_until: u64,
@@ -122,10 +122,11 @@ pub struct World {
     redis_down_until: u64,
     split_until: u64,
     lag_until: u64,
-    /// Until this time, two nodes may act at once because of a Redis clock jump or a deposed master.
+    /// Until this time, two nodes are allowed to act as orchestrator at once, because the Redis clock jumped or some
+    /// nodes still use the former Redis master.
     overlap_until: u64,
     checker: Checker,
-    /// The event log, which is recorded only when a schedule is replayed.
+    /// The event log, which is recorded only when a single seed is replayed for debugging.
     pub log: Option<Vec<String>>,
 }
 
@@ -134,8 +135,8 @@ impl World {
         let mut random = Random::new(seed);
         let mut faults = random.child();
         let count = faults.between(2, 5) as usize;
-        // In one schedule out of four, Redis hides its replication ID. Two terms can then be distinguished only by the
-        // IDs of the agent processes (`RunId`).
+        // In one simulation out of four, Redis hides its replication ID, so data loss goes undetected. Two leaders may
+        // then get the same epoch, and differ only in their process IDs (`RunId`).
         let exposes_replication_id = defect != Some(Defect::HideHistory) && !faults.one_in(4);
         let redis = Redis::new(random.child(), faults.one_in(3), exposes_replication_id);
         let mut world = Self {
@@ -161,7 +162,7 @@ impl World {
         world
     }
 
-    /// Runs the whole schedule.
+    /// Runs the simulation with all of its faults to the end, and fails on the first violated invariant.
     pub fn run(&mut self) -> CheckResult {
         while self.now < END {
             self.now += STEP;
@@ -499,7 +500,7 @@ impl World {
         let unfinished = node.unfinished.take();
         node.plan = unfinished.or(node.plan);
 
-        // Execute the newest plan whose token this node accepts.
+        // Execute the newest plan whose fencing token this node accepts.
         let mut plans = node.view.iter().filter_map(|known| known.published.plan).chain(node.plan);
         let obeyed = match defect {
             Some(Defect::ObeyAnyone) => plans.next_back(),

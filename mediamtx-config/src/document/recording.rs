@@ -17,8 +17,10 @@ impl Document {
         duration_in(self.settings.map("pathDefaults"), DELETE_AFTER)
     }
 
-    /// Adds the overrides for single cameras. Call this after [`Self::merge`], so that an overridden camera keeps the
-    /// operator's other settings. A value in the operator's own path for that camera takes precedence.
+    /// Adds a path for each camera that has its own recording settings.
+    ///
+    /// Call this after [`Self::merge`], so that such a camera keeps the operator's other settings. A value in the
+    /// operator's own path for that camera takes precedence.
     pub fn add_recording_overrides(&mut self, policy: &RecordingPolicy) {
         let Some(default_retention) = self.retention() else { return };
         let mut paths = self.settings.map("paths").clone();
@@ -37,8 +39,8 @@ impl Document {
         self.settings.set("paths", Yaml::Map(paths));
     }
 
-    /// Copies the default retention of `old` into this document if that retention is long-term, which means that an
-    /// operator set it. Returns the copied retention.
+    /// Copies the default recording retention of `old` into this document if an operator chose it in order to keep
+    /// recordings long-term. Returns the copied retention.
     pub fn keep_retention_of(&mut self, old: &Self) -> Option<Retention> {
         let retention = self.retention().and(old.retention()).filter(|retention| retention.is_long_term())?;
         let kept = recording_settings(old.settings.map("pathDefaults"));
@@ -46,7 +48,8 @@ impl Document {
         Some(retention)
     }
 
-    /// Returns the overrides for single cameras that have a long-term retention.
+    /// Returns the per-camera recording settings whose retention an operator chose in order to keep recordings
+    /// long-term.
     pub fn long_term_overrides(&self) -> RecordingPolicy {
         let paths = self.settings.map("paths");
         let camera = |(name, _): (&str, _)| {
@@ -67,8 +70,9 @@ impl Document {
     }
 }
 
-/// Gives the path of a pulled camera the recording settings of that camera's override in `paths`. MediaMTX uses only
-/// the most specific path, so the override alone would not apply.
+/// Copies a camera's own recording settings from their entry in `paths` into `path`, which pulls that camera.
+///
+/// MediaMTX applies only the most specific path, so it would otherwise ignore that entry.
 pub(super) fn apply_override(paths: &Map, stream: &str, path: &mut Map) {
     let settings = paths.map(&override_path(stream));
     for key in [DELETE_AFTER, SEGMENT_DURATION] {

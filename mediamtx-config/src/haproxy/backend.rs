@@ -6,8 +6,10 @@ use std::net::SocketAddr;
 use super::server::{Kind, servers};
 use super::{DistributionFrontends, Frontend, Haproxy, Tls};
 
-/// The backend names, which nodes refer to in `expected_pollers`. Each frontend is named `to_` plus its backend's name,
-/// because HAProxy 3.3 and later forbid sections with the same name.
+/// The name of the ingestion backend. Nodes refer to backends by name in their `expected_pollers` setting.
+///
+/// Each frontend is named `to_` plus its backend's name, because HAProxy 3.3 and later forbid sections with the same
+/// name.
 pub(super) const INGESTION: &str = "ingestion";
 pub(super) const RTSP: &str = "distribution_rtsp";
 pub(super) const HLS: &str = "distribution_hls";
@@ -21,7 +23,7 @@ pub(super) const AGENTS: &str = "agents";
 /// server.
 struct Players {
     backend: &'static str,
-    /// The protocol's name for `mtxfleet.page` in `players/mtxfleet.js`.
+    /// The protocol's name, as passed to the JavaScript function `mtxfleet.page` in `players/mtxfleet.js`.
     kind: &'static str,
     /// The expression for the stream's hash key. It yields the same key as for RTSP, so all readers of a stream reach
     /// the same node.
@@ -111,7 +113,8 @@ const SPREAD: &str = r#"
     http-request set-var(txn.part) sc0_get_gpc0,div(50),mod(txn.nodes) if opens !named
     http-request set-var(txn.key) 'var(txn.stream),concat(" ",txn.part)' if { var(txn.part) -m int gt 0 }"#;
 
-/// The session counters for [`SPREAD`]. They are declared in the backend that both protocols share.
+/// The HAProxy stick table that counts each stream's recent sessions, which [`SPREAD`] uses to spread popular streams.
+/// It is declared in the backend that HLS and WHEP share.
 const VIEWERS: &str =
     "stick-table type integer size 100k expire 1h store gpc0,gpc0_rate(1h),http_err_rate(1h),http_fail_rate(1h)";
 
@@ -136,9 +139,11 @@ const COOKIE: &str = r#"
     http-response add-header Cache-Control private if { var(txn.part) -m found }
     use-server %[var(txn.held)] if { var(txn.held) -m found }"#;
 
-/// The requests that `players/mtxfleet.js` makes, under a stream's URL or at the root. The agent serves them on its
-/// agent-check port, so HAProxy caches responses for one second to protect that port. The health check's URL tells the
-/// agent where this balancer serves pages.
+/// The HAProxy condition that matches the web player's own requests (`players/mtxfleet.js`), under a stream's URL or at
+/// the root.
+///
+/// The agent serves them on its agent-check port, so HAProxy caches responses for one second to protect that port. The
+/// health check's URL tells the agent where this balancer serves pages.
 const PLAYER_REQUESTS: &str = "{ path_end /mtxfleet/leaving /mtxfleet/player.js }";
 const PLAYERS_RULES: &str = r"
     http-request replace-path .*(/mtxfleet/[^/]*) \1

@@ -31,9 +31,10 @@ fn stable_id(name: &str, taken: &mut BTreeSet<u32>) -> u32 {
     id
 }
 
-/// Returns a server ID that HAProxy hashes to `point` on the ring. IDs are limited to 31 bits, so the ID may hash to
-/// one of the next few points instead. Nearly all of the server's points then match those in HAProxy versions that do
-/// not hash IDs.
+/// Returns a server ID that HAProxy hashes to `point` on its consistent hash ring.
+///
+/// IDs are limited to 31 bits, so the ID may hash to one of the next few points instead. Nearly all of the server's
+/// points on the ring then match those in HAProxy versions that do not hash IDs.
 fn hashed_to(point: u32) -> u32 {
     (point..).map(invert_hash).find(|id| (1..=i32::MAX as u32).contains(id)).unwrap_or(1)
 }
@@ -43,7 +44,7 @@ fn hashed_to(point: u32) -> u32 {
 const fn invert_hash(hash: u32) -> u32 {
     let a = hash.wrapping_mul(inverse(3_221_225_473)) ^ 0xb55a_4f09;
     let a = (a ^ (a >> 16)).wrapping_sub(0xfd70_46c5).wrapping_mul(inverse(9));
-    // `a = (b + c) ^ (b << 9)`: each round finds nine more bits of `b`.
+    // Solve `a = (b + c) ^ (b << 9)` for `b`. Each round finds nine more bits of `b`.
     let (mut b, mut round) = (0_u32, 0);
     while round < 4 {
         b = (a ^ (b << 9)).wrapping_sub(0xd3a2_646c);
@@ -67,7 +68,7 @@ const fn inverse(odd: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// HAProxy's `full_hash`.
+    /// A copy of `full_hash`, the integer hash that HAProxy uses for its consistent hash ring.
     const fn hash(a: u32) -> u32 {
         let a = a.wrapping_mul(4097).wrapping_add(0x7ed5_5d16);
         let a = (a ^ 0xc761_c23c) ^ (a >> 19);

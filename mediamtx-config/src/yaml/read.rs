@@ -48,7 +48,8 @@ struct Events<'a> {
     parser: Parser<'a, granit_parser::StrInput<'a>>,
     /// The value and the size of each anchor.
     anchors: HashMap<usize, (Yaml, usize)>,
-    /// The approximate size of all values so far, and of those that came from aliases.
+    /// The approximate size of all YAML values parsed so far. `aliased_bytes` is the part that came from expanding
+    /// aliases.
     bytes: usize,
     aliased_bytes: usize,
 }

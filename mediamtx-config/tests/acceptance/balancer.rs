@@ -177,8 +177,8 @@ fn readers_of_a_stream_share_a_node_and_survive_its_drain() {
     let bind = free();
     settings.agent_interval = Duration::from_millis(200);
     let frontend = Frontend { bind, servers: listed(&nodes) };
-    // Disable the load bound. With the default of 150 %, even two connections for one stream would go to different
-    // servers.
+    // Effectively disable HAProxy's limit on one server's share of the load. With the default of 150 %, even two
+    // connections for one stream would go to different servers.
     let balance_factor = 10_000;
     settings.distribution =
         Some(DistributionFrontends { balance_factor, ..DistributionFrontends::rtsp_only(frontend) });
@@ -193,11 +193,11 @@ fn readers_of_a_stream_share_a_node_and_survive_its_drain() {
     let apart: BTreeSet<String> =
         (0..20).map(|leg| rtsp(bind, &format!("site/cam1?worker=w1&leg=l{leg}&apart")).1).collect();
     assert_eq!(apart.len(), 3, "{apart:?}");
-    // The key is the whole path. If it were only `site`, all of these would reach one node.
+    // HAProxy must hash the whole path. If it hashed only `site`, all of these streams would reach one node.
     let spread: BTreeSet<String> = (0..20).map(|camera| rtsp(bind, &format!("site/cam{camera}")).1).collect();
     assert_eq!(spread.len(), 3, "{spread:?}");
 
-    // A request line that arrives in two segments yields the same key.
+    // A request line that arrives in two TCP segments must be routed to the same node as a complete one.
     let mut halves = connect(bind);
     halves.set_nodelay(true).unwrap();
     write!(halves, "OPTIONS rtsp://{bind}/site/ca").unwrap();

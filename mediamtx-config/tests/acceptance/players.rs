@@ -65,7 +65,7 @@ fn hls_viewer_without_cookies_is_pinned_by_its_session_url() {
         let playlist = playlist.replace("mtxfleet_from=127.0.0.1", &format!("mtxfleet_from={opened_from}"));
         assert_eq!(header(&get(&playlist), "X-From"), Some(forwarded_for), "{playlist}");
     }
-    // The URL wins over a cookie from another session in another window.
+    // The node named in the URL takes precedence over a cookie that another browser window's session has set.
     let other = nodes.iter().find(|node| node.name != home).unwrap().name;
     let cookies = format!("Cookie: MTXFLEET_HLS={other}; hlsSession=2");
     let asked =
@@ -268,7 +268,8 @@ fn viewers_share_the_rtsp_node_until_a_stream_is_popular() {
     let mut settings = Haproxy::new("lb-1");
     let (bind, hls, whep) = (free(), free(), free());
     settings.distribution = Some(DistributionFrontends {
-        // Disable the load bound, which would otherwise send even two connections for one stream to different servers.
+        // Effectively disable HAProxy's limit on one server's share of the load, which would send even two connections
+        // for one stream to different servers.
         balance_factor: 10_000,
         hls: Some(Frontend { bind: hls, servers: listed(&web) }),
         whep: Some(Frontend { bind: whep, servers: listed(&web) }),
@@ -306,12 +307,13 @@ fn formerly_popular_stream_returns_to_one_node() {
     let whep = free();
     let unused = Frontend { bind: free(), servers: Vec::new() };
     settings.distribution = Some(DistributionFrontends {
-        // Disable the load bound, which would otherwise send even two requests for one stream to different servers.
+        // Effectively disable HAProxy's limit on one server's share of the load, which would send even two requests for
+        // one stream to different servers.
         balance_factor: 10_000,
         whep: Some(Frontend { bind: whep, servers: listed(&nodes) }),
         ..DistributionFrontends::rtsp_only(unused)
     });
-    // Shorten the one-hour window to keep the test fast.
+    // Shorten the one-hour window in which HAProxy counts a stream's sessions, to keep the test fast.
     let text = settings.render().unwrap().replace("(1h)", "(100ms)");
     let _balancer = with_file(&haproxy, &folder, &text, &nodes);
     let came = |camera: usize| http(whep, "POST", &format!("/cam{camera}/whep"), "").0;

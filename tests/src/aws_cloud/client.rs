@@ -39,7 +39,10 @@ impl QueryClient {
         Self { url: url.to_owned(), service, version, key_id, secret, token: None }
     }
 
+    /// Sends a signed request for the API action `action`, with `fields` as its parameters.
+    ///
     /// # Errors
+    ///
     /// Fails if no complete response arrives. An AWS error response is returned as `Ok`.
     pub async fn call(&self, action: &str, fields: &[(&str, &str)]) -> Result<QueryResponse> {
         let mut form = url::form_urlencoded::Serializer::new(String::new());

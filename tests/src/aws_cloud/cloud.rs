@@ -18,9 +18,9 @@ use super::targets::{TargetGroup, TargetGroups};
 /// Durations of the simulated AWS operations.
 #[derive(Debug, Clone, Copy)]
 pub struct Timings {
-    /// Time from launch until the machine is running.
+    /// Time from an instance's launch until its machine is running.
     pub boot: Duration,
-    /// Duration of each stage that involves only AWS.
+    /// Duration of each stage of an instance's lifecycle that waits for neither the machine nor a lifecycle hook.
     pub step: Duration,
     /// Delay between an instance being listed in a `:Wait` state and AWS accepting lifecycle calls for it.
     pub hook_delay: Duration,
@@ -64,18 +64,20 @@ impl Timings {
 /// value of each field.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UndocumentedBehavior {
-    /// A repeated `Terminate` call with decrement lowers the desired capacity again.
+    /// Whether terminating the same instance again, with the option to decrement, lowers the group's desired capacity a
+    /// second time.
     pub repeated_terminate_decrements: bool,
-    /// Zone rebalancing terminates only unprotected instances.
+    /// Whether rebalancing between availability zones spares instances that are protected from scale-in.
     pub zone_balance_respects_protection: bool,
-    /// If the instance has already deregistered itself from its target groups, the `Terminating` state ends when that
-    /// earlier deregistration completes.
+    /// Whether an instance leaves the `Terminating` state sooner if it has already deregistered itself from its target
+    /// groups. If so, the state ends when that deregistration completes.
     pub self_deregistration_shortens_termination: bool,
-    /// The group re-registers an in-service instance that was deregistered from its target groups.
+    /// Whether the Auto Scaling group registers an in-service instance again after it was deregistered from its target
+    /// groups.
     pub group_registers_again: bool,
-    /// Lifecycle hooks run when a group is force-deleted.
+    /// Whether lifecycle hooks run when an Auto Scaling group is force-deleted.
     pub forced_deletion_runs_hooks: bool,
-    /// Termination hooks run for an instance whose launch was abandoned.
+    /// Whether termination hooks run for an instance whose launch was abandoned.
     pub abandoned_launches_run_termination_hooks: bool,
 }
 
@@ -319,7 +321,8 @@ impl Cloud {
         groups.chain(self.targets.next_due()).filter(|due| *due > self.now).min()
     }
 
-    /// Returns the groups as `Describe` calls report them, which is an earlier snapshot if `lists_lag` is set.
+    /// Returns the groups as `Describe` calls report them. If the `lists_lag` fault is set, this is an earlier
+    /// snapshot, which simulates eventual consistency.
     #[must_use]
     pub fn listed(&self) -> &BTreeMap<String, Group> {
         let shown = |(at, _): &&(Mono, _)| *at + self.faults.lists_lag <= self.now;

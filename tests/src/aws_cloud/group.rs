@@ -70,7 +70,8 @@ pub struct Group {
     pub protects_new_instances: bool,
     pub spot: bool,
     pub capacity_rebalance: bool,
-    /// Whether the group has `TerminateHookAbandon=retain`.
+    /// Whether the group keeps an instance whose termination hook was abandoned, instead of terminating it
+    /// (`TerminateHookAbandon=retain`).
     pub retains: bool,
     pub warm_pool: Option<WarmPool>,
     pub cooldown: Duration,
@@ -82,7 +83,7 @@ pub struct Group {
     pub swaps: Vec<Swap>,
     /// After a failed launch, the group does not try again before this time.
     pub not_before: Mono,
-    /// The end of the current cooldown.
+    /// The end of the group's current scaling cooldown.
     pub cooldown_until: Mono,
     /// If set, the group is removed once its last instance is gone.
     pub being_deleted: bool,
@@ -259,8 +260,9 @@ impl Group {
         Ok(())
     }
 
-    /// Implements `CompleteLifecycleAction` if a result is given, and `RecordLifecycleActionHeartbeat` otherwise. An
-    /// action that is not yet open, already completed or unknown gets the same error.
+    /// Implements `CompleteLifecycleAction` if a result is given, and `RecordLifecycleActionHeartbeat` otherwise.
+    ///
+    /// The error is the same whether the lifecycle action has not started yet, is already completed or is unknown.
     pub(super) fn answer_hook(
         &mut self,
         hook: &str,

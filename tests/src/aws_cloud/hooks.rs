@@ -80,7 +80,8 @@ impl Hook {
 pub struct Wait {
     pub hook: Hook,
     pub token: String,
-    /// Calls about this action are rejected before this time, although the instance is already listed as waiting.
+    /// Calls that complete this lifecycle action or send it a heartbeat are rejected before this time, although the
+    /// instance is already listed as waiting.
     opens: Mono,
     last_heartbeat: Mono,
     ends: Mono,

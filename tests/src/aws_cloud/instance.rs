@@ -100,7 +100,8 @@ pub struct Instance {
     pub missed_at: Option<Mono>,
     pub notices: Notices,
     pub launched: Mono,
-    /// Index of the activity that launches or terminates this instance.
+    /// The index, in the Auto Scaling group's list of scaling activities, of the activity that launches or terminates
+    /// this instance.
     pub activity: usize,
 }
 

@@ -33,7 +33,7 @@ pub struct Metadata {
     pub addresses: BTreeMap<String, Addresses>,
     /// User data by group name.
     pub user_data: BTreeMap<String, String>,
-    /// Models `InstanceMetadataTags=disabled`.
+    /// Whether the metadata service hides the instance's tags, as with `InstanceMetadataTags=disabled`.
     pub hides_tags: bool,
     /// How long after launch `target-lifecycle-state` becomes available.
     pub target_state_after: Duration,
@@ -55,7 +55,7 @@ pub struct MetadataRequest<'a> {
 pub struct Reply {
     pub status: u16,
     pub body: String,
-    /// The value for [`TTL_HEADER`], in seconds.
+    /// The lifetime of a session token in seconds, which the response sends in the [`TTL_HEADER`] header.
     pub ttl: Option<u64>,
 }
 

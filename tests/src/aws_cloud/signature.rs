@@ -32,7 +32,10 @@ pub struct Authorization<'a> {
 }
 
 impl<'a> Authorization<'a> {
+    /// Parses the request's AWS Signature Version 4 `Authorization` header.
+    ///
     /// # Errors
+    ///
     /// Returns the error that AWS sends for a missing or malformed signature.
     pub fn parse(headers: &'a BTreeMap<String, String>) -> Result<Self, AwsError> {
         let absent = || AwsError::new(403, "MissingAuthenticationToken", "Request is missing Authentication Token");
@@ -50,7 +53,10 @@ impl<'a> Authorization<'a> {
         Ok(Self { key_id, scope, signed_headers: field("SignedHeaders")?, signature: field("Signature")? })
     }
 
+    /// Verifies the request's signature with the secret access key.
+    ///
     /// # Errors
+    ///
     /// Fails if the request was modified after signing, or was signed with a different secret.
     pub fn check(&self, signed: &Signable<'_>, secret: &str) -> Result<(), AwsError> {
         if self.signature == signature(signed, self.signed_headers, self.scope, secret) {

@@ -63,14 +63,17 @@ pub struct TargetGroup {
     pub kind: BalancerKind,
     pub port: u16,
     pub deregistration_delay: Duration,
-    /// The attribute `deregistration_delay.connection_termination.enabled` (NLB only).
+    /// Whether a Network Load Balancer closes a target's connections when its deregistration delay ends
+    /// (`deregistration_delay.connection_termination.enabled`).
     pub cuts_drained: bool,
-    /// The attribute `target_health_state.unhealthy.connection_termination.enabled` (NLB only).
+    /// Whether a Network Load Balancer closes a target's connections when it becomes unhealthy
+    /// (`target_health_state.unhealthy.connection_termination.enabled`).
     pub cuts_unhealthy: bool,
     /// Time from registration until the first health check passes.
     pub first_checks: Duration,
     pub targets: Vec<Target>,
-    /// Targets that are no longer listed, but whose removal has not yet reached every NLB node.
+    /// Targets that are no longer listed but may still get connections, because their removal has not yet reached every
+    /// node of the Network Load Balancer.
     pub propagating: Vec<Target>,
 }
 

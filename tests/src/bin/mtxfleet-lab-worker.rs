@@ -21,11 +21,14 @@ use mtxfleet_ai_client::{Checkpoints, Codec, Item, Start, Stream, StreamConfig};
 use mtxfleet_tests::compare::vcl_hash_annex_b;
 use mtxfleet_tests::plain_reader::VideoCodec;
 
-/// Longer than a node needs to recover from a crash. If `MTXFLEET_LAB_IMPATIENT` is set, the library's default applies
-/// instead.
+/// How long live frames wait for a recording that delivers nothing, before the worker reports a gap. It is longer than
+/// a node needs to recover from a crash.
+///
+/// If `MTXFLEET_LAB_IMPATIENT` is set, the worker library's default applies instead.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(16);
 
-/// The arguments are URL, cluster, stream, worker, token, journal, Redis URL or `-`, and the agents' URLs.
+/// Runs the worker. Its arguments are the RTSP URL, cluster name, stream, worker ID, token, checkpoint directory, Redis
+/// URL or `-`, and the agents' URLs.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();

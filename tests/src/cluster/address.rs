@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-/// These ports are below Linux's ephemeral range, which starts at 32768.
+/// The range from which test ports are allocated. It is below Linux's ephemeral range, which starts at 32768.
 const PORTS: Range<u16> = 20_000..32_000;
 
 /// Ports for services that need the same port number on several addresses.

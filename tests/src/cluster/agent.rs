@@ -18,8 +18,8 @@ use super::wait::{TIMEOUT, wait_for};
 /// The timeout for a request to an agent. An agent that takes longer to respond is considered hung.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a camera must be connected before the agent remembers it. It is long enough for the agent to see the camera
-/// in three consecutive polls.
+/// How long a camera must be connected before the agent would report it as missing after a disconnect. This covers
+/// three consecutive polls by the agent.
 const KNOWN_AFTER: Duration = Duration::from_secs(20);
 
 /// An agent that the test cluster started directly, rather than through a cloud driver.
@@ -56,7 +56,8 @@ impl Api {
     /// Calls `GET /v1/orchestrators`, which returns each role's orchestrator with its plan and recent decisions.
     ///
     /// # Errors
-    /// See [`Self::fleet`].
+    ///
+    /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn orchestrators(&self) -> Result<Vec<OrchestratorView>> {
         self.get("/v1/orchestrators").await?.context("no orchestrators")
     }
@@ -89,7 +90,8 @@ impl Api {
     /// Calls `GET /v1/health`, which returns the fleet's health summary.
     ///
     /// # Errors
-    /// See [`Self::fleet`].
+    ///
+    /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn health(&self) -> Result<HealthView> {
         self.get("/v1/health").await?.context("no health summary")
     }
@@ -97,15 +99,17 @@ impl Api {
     /// Calls `GET /v1/node`, which describes this agent's own node.
     ///
     /// # Errors
-    /// See [`Self::fleet`].
+    ///
+    /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn member(&self) -> Result<MemberView> {
         self.get("/v1/node").await?.context("no node")
     }
 
-    /// Calls `GET /v1/streams`.
+    /// Calls `GET /v1/streams`, which lists the fleet's streams.
     ///
     /// # Errors
-    /// See [`Self::fleet`].
+    ///
+    /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn streams(&self) -> Result<Vec<StreamView>> {
         self.get("/v1/streams").await?.context("no streams")
     }
@@ -113,24 +117,28 @@ impl Api {
     /// Calls `GET /v1/orchestrators` and returns the entry for one role.
     ///
     /// # Errors
-    /// See [`Self::fleet`].
+    ///
+    /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn orchestrator(&self, role: Role) -> Result<OrchestratorView> {
         let views: Vec<OrchestratorView> = self.get("/v1/orchestrators").await?.context("no orchestrators")?;
         views.into_iter().find(|view| view.role == role).with_context(|| format!("no orchestrator of {role}"))
     }
 
-    /// Calls `GET /v1/decisions` for one role. The result includes decisions that the agent received from other nodes.
+    /// Calls `GET /v1/decisions`, which lists one role's scaling decisions, including those that the agent received
+    /// from other nodes.
     ///
     /// # Errors
-    /// See [`Self::fleet`].
+    ///
+    /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn decisions(&self, role: Role) -> Result<Vec<DecisionView>> {
         self.get(&format!("/v1/decisions?role={role}")).await?.context("no decisions")
     }
 
-    /// Calls `GET /v1/availability`. The agent computed the result within the last minute.
+    /// Calls `GET /v1/availability`, which returns uptime statistics that the agent computed within the last minute.
     ///
     /// # Errors
-    /// See [`Self::fleet`].
+    ///
+    /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn availability(&self) -> Result<AvailabilityView> {
         self.get("/v1/availability").await?.context("no availability")
     }
@@ -152,9 +160,10 @@ impl Api {
         .await
     }
 
-    /// Calls `POST /v1/pause`.
+    /// Calls `POST /v1/pause`, which pauses autoscaling for one role.
     ///
     /// # Errors
+    ///
     /// Fails if the agent does not respond or rejects the request.
     pub async fn pause(&self, role: Role, why: &str) -> Result<()> {
         let path = "/v1/pause";
@@ -167,7 +176,8 @@ impl Api {
     /// Calls `GET /v1/drain`. Returns the current or most recent drain, or `None` if there has been none.
     ///
     /// # Errors
-    /// See [`Self::fleet`].
+    ///
+    /// Fails if the agent does not respond or the response is invalid, as [`Self::fleet`] does.
     pub async fn drain_view(&self) -> Result<Option<DrainView>> {
         self.get("/v1/drain").await
     }

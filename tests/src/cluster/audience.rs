@@ -45,12 +45,12 @@ pub struct ReaderResult {
     pub stream: String,
     #[serde(flatten)]
     pub frames: Comparison,
-    /// How often the connection was lost. Only plain readers have this value.
+    /// How often the reader's connection was lost. This is `None` for workers, and set only for ordinary RTSP readers.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "times_cut_off")]
     pub disconnects: Option<usize>,
     /// Frames that arrived between a reconnect and the next keyframe, which a decoder cannot use. They are not counted
-    /// as lost. Only plain readers have this value.
+    /// as lost. This is `None` for workers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undecodable: Option<u64>,
     /// The worker library's own counters. The comparison in `frames` does not use them.

@@ -33,8 +33,8 @@ use machine::Machine;
 /// How often the model is polled for machine actions.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Settings for the test cluster's Auto Scaling group. The default is the distribution group from the CloudFormation
-/// template, with no instances.
+/// Settings for the test cluster's Auto Scaling group. The default is the distribution group from
+/// `packaging/aws/fleet.yaml`, with no instances.
 #[derive(Debug, Clone)]
 pub struct AwsSettings {
     pub group: Group,
@@ -147,7 +147,8 @@ impl Aws {
         Ok(Self { server, slots, image, machines, group, task })
     }
 
-    /// Returns all slots as HAProxy backend servers.
+    /// Returns an HAProxy backend server for each slot, which is a fixed set of addresses that one simulated machine
+    /// can occupy.
     pub(super) fn balanced(&self) -> impl Iterator<Item = Balanced> {
         self.slots.iter().map(|slot| Balanced::new(&slot.name, slot.at.rtsp, slot.agent_check))
     }
@@ -176,19 +177,21 @@ impl Aws {
         .await
     }
 
-    /// Sets the group's desired capacity.
+    /// Sets the Auto Scaling group's desired capacity.
     ///
     /// # Errors
-    /// See [`Self::call`].
+    ///
+    /// Fails if the call is still rejected after the retries of [`Self::call`].
     pub async fn set_desired(&self, desired: usize) -> Result<()> {
         let fields = [("AutoScalingGroupName", self.group.as_str()), ("DesiredCapacity", &desired.to_string())];
         self.call("SetDesiredCapacity", &fields).await
     }
 
-    /// Asks the group to terminate this instance and launch a replacement.
+    /// Asks the Auto Scaling group to terminate this instance and launch a replacement.
     ///
     /// # Errors
-    /// See [`Self::call`].
+    ///
+    /// Fails if the call is still rejected after the retries of [`Self::call`].
     pub async fn replace(&self, instance: &str) -> Result<()> {
         let fields = [("InstanceId", instance), ("ShouldDecrementDesiredCapacity", "false")];
         self.call("TerminateInstanceInAutoScalingGroup", &fields).await
@@ -309,7 +312,8 @@ fn slot(number: usize, tables: &str, shared: &Shared, loopback: &mut Loopback) -
     Ok(Slot { name, at, http, agent_check, config: config + tables })
 }
 
-/// Performs the model's machine actions and restarts agents that have exited.
+/// Starts and stops the processes of simulated machines as the AWS model requests, and restarts agents that have
+/// exited.
 async fn run(server: Arc<Server>, slots: Vec<Slot>, image: Arc<Image>, machines: Arc<Mutex<Machines>>) {
     loop {
         let actions = server.cloud().take_actions();
@@ -356,7 +360,10 @@ async fn boot(
 }
 
 impl TestCluster {
+    /// Returns the test cluster's simulated AWS account and its machines.
+    ///
     /// # Errors
+    ///
     /// Fails if the test cluster was built without AWS.
     pub fn aws(&self) -> Result<&Aws> {
         self.aws.as_ref().context("this test cluster has no AWS model; build it with Builder::aws")
@@ -395,10 +402,13 @@ impl TestCluster {
         })
     }
 
-    /// Returns each instance with its number of worker legs, busiest first. Waits until there is at least one leg,
-    /// because a moving worker may briefly be listed nowhere.
+    /// Returns each instance with the number of RTSP connections that workers have to it, busiest first.
+    ///
+    /// It waits until there is at least one connection, because a worker that is changing nodes may briefly be listed
+    /// nowhere.
     ///
     /// # Errors
+    ///
     /// Fails if no worker appears within [`TIMEOUT`].
     pub async fn aws_nodes_by_legs(&self) -> Result<Vec<(String, usize)>> {
         let aws = self.aws()?;

@@ -16,7 +16,7 @@ use super::process::{Process, ProcessSpec};
 use super::programs;
 use super::wait::{TIMEOUT, wait_for};
 
-/// The name with which HAProxy identifies itself in `agent-send`.
+/// The name with which HAProxy identifies itself to the agents in its agent checks (`agent-send`).
 pub const NAME: &str = "lab";
 
 /// The name that mediamtx-config gives the backend for cameras.

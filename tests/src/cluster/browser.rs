@@ -29,7 +29,7 @@ const MONITOR_SCRIPT: &str = "
     let before, stood;
     const picture = (video, now) => {
         const still = (now - seen.last) / 1000;
-        // A single frame does not end a freeze.
+        // If only a single frame was shown since the last freeze, count both freezes as one.
         if (still > 1) seen.cuts.push(still + (stood ? seen.cuts.pop() : 0));
         stood = still > 1;
         if (before && before !== video) seen.changes.push(still);
@@ -54,7 +54,8 @@ const MONITOR_SCRIPT: &str = "
             drew.set(video, 0);
             video.requestVideoFrameCallback(pictureOf(video));
         }
-        // The new element was playing behind the old one. If its frame is newer, the switch itself shows a new frame.
+        // The new `<video>` element was already playing, hidden behind the old one. If its frame is newer, the switch
+        // itself shows a new frame.
         const top = shown();
         if (top !== before && drew.get(top) > drew.get(before)) picture(top, performance.now());
     };
@@ -87,7 +88,8 @@ pub struct PlaybackState {
     /// The length in seconds of each finished freeze that lasted more than a second.
     #[serde(rename = "cuts")]
     pub freezes: Vec<f64>,
-    /// For each session switch by `players/mtxfleet.js`, the seconds between the last old frame and the first new one.
+    /// For each time that `players/mtxfleet.js` switched to a new playback session, the seconds between the old
+    /// session's last frame and the new session's first.
     pub changes: Vec<f64>,
     /// The longest gap in seconds between two frames of one session since [`Viewer::reset_longest_gap`].
     #[serde(rename = "longest")]
@@ -176,10 +178,10 @@ impl Browser {
     /// Fails if Chromium does not start or the page cannot be loaded.
     pub async fn open(name: &str, url: &str, directory: &Path, logs: &Path) -> Result<Self> {
         let profile = directory.join(name);
-        // The test cluster has its own certificate authority.
+        // Ignore certificate errors, because the test cluster's certificates come from its own certificate authority.
         let mut chromium = chromium(name, &profile)?.args(["--remote-debugging-port=0", "--ignore-certificate-errors"]);
         if url.starts_with("https://") {
-            // MoQ runs over QUIC.
+            // Media over QUIC (MoQ) needs QUIC, which the default arguments disable.
             chromium.args.retain(|argument| argument != "--disable-quic");
         }
         let chromium = chromium.args(["about:blank"]);

@@ -129,10 +129,11 @@ impl Camera {
         Self::with_keyframe_interval(2 * FRAME_RATE, name, kind, to, log_dir)
     }
 
-    /// Like [`Self::start`], but with a keyframe interval of `frames`.
+    /// Starts a camera as [`Self::start`] does, but with a keyframe every `frames` frames.
     ///
     /// # Errors
-    /// See [`Self::start`].
+    ///
+    /// Fails if ffmpeg is not installed or cannot be started.
     pub fn with_keyframe_interval(frames: u32, name: &str, kind: CameraKind, to: &str, log_dir: &Path) -> Result<Self> {
         let ffmpeg = programs::find("ffmpeg")?;
         // A moving test pattern with added noise makes almost every frame unique. The `realtime` filter paces frames

@@ -18,7 +18,8 @@ pub const USER: &str = "viewer";
 /// Tests search logs and responses for this password to check that it does not leak.
 pub const PASSWORD: &str = "s3cret-0f-the-cameras";
 
-/// The server and its source. Dropping this stops both.
+/// A mock RTSP server that plays the part of many cameras, and the ffmpeg process that feeds it. Dropping this value
+/// stops both.
 #[derive(Debug)]
 pub struct CameraBox {
     /// The RTSP address. The stream's path is `picture`.
@@ -29,7 +30,10 @@ pub struct CameraBox {
 }
 
 impl CameraBox {
+    /// Starts the mock camera server and the ffmpeg process that feeds it.
+    ///
     /// # Errors
+    ///
     /// Fails if the server or its source does not start.
     pub async fn start(dir: &Path, logs: &Path) -> Result<Self> {
         let mut loopback = Loopback::next();
@@ -57,7 +61,8 @@ impl CameraBox {
         Ok(Self { at, sender, server })
     }
 
-    /// Returns inventory entries for cameras with these names. All of them point to the same stream.
+    /// Returns the TOML entries that make the fleet pull cameras with these names. All of them point to the same
+    /// stream.
     #[must_use]
     pub fn inventory<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> String {
         let camera = |name| {

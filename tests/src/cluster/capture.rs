@@ -22,7 +22,10 @@ pub struct Capture {
 }
 
 impl Capture {
+    /// Starts capturing the packets to and from these addresses.
+    ///
     /// # Errors
+    ///
     /// Fails if this user may not open a packet socket.
     pub fn start(addresses: Vec<SocketAddr>) -> io::Result<Self> {
         let ipv4 = i32::from((libc::ETH_P_IP as u16).to_be());

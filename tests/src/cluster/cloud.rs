@@ -161,7 +161,8 @@ pub(super) async fn start(
         }
         groups.push(CloudGroup { settings, slots, at, dir: dir.clone(), log: log.clone() });
     }
-    // If the test cluster starts no nodes directly, the first slot of each group is a gossip seed.
+    // If the test cluster starts no nodes directly, use the gossip address reserved for each cloud group's first
+    // instance as a seed.
     let seeds = match shared.seeds.as_slice() {
         [] => groups.iter().filter_map(|cloud| Some(cloud.slots.first()?.gossip)).collect(),
         own => own.to_vec(),
@@ -192,12 +193,13 @@ impl CloudGroup {
         self.settings.group_min.unwrap_or(self.settings.min) as usize
     }
 
-    /// Returns all slots as HAProxy backend servers.
+    /// Returns an HAProxy backend server for each slot, which is a fixed set of addresses that one instance can occupy.
     pub(super) fn servers(&self) -> Vec<Server> {
         self.slots.iter().map(|slot| Server::new(&slot.name, slot.at.rtsp, slot.agent_check)).collect()
     }
 
-    /// Returns the agent URL of every slot, whether or not it is occupied.
+    /// Returns every URL at which an instance of this group can run its agent, whether or not an instance is running
+    /// there now.
     pub(super) fn agent_urls(&self) -> impl Iterator<Item = String> {
         self.slots.iter().map(|slot| format!("http://{}", slot.http))
     }
@@ -215,7 +217,8 @@ impl CloudGroup {
     /// Returns the number of instances that are launching or running.
     ///
     /// # Errors
-    /// See [`Self::group`].
+    ///
+    /// Fails if the cloud does not respond or the response is invalid, as [`Self::group`] does.
     pub async fn present(&self) -> Result<usize> {
         Ok(self.group().await?.present().count())
     }
@@ -345,9 +348,11 @@ impl CloudGroup {
         anyhow::bail!("no process has {named} on its command line")
     }
 
-    /// Returns the name of the node's slot, which is its server name in HAProxy.
+    /// Returns the node's server name in HAProxy, which is the name of the slot (a fixed set of addresses) that its
+    /// instance occupies.
     ///
     /// # Errors
+    ///
     /// Fails if the node occupies no slot.
     pub fn slot_of(&self, node: &CloudNode) -> Result<NodeId> {
         let slot = self.slots.iter().find(|slot| format!("http://{}", slot.http) == node.api.url);

@@ -29,7 +29,8 @@ pub fn cloud(steady: u32) -> CloudSettings {
     CloudSettings { max: 3, policy, ..CloudSettings::default() }
 }
 
-/// Returns settings that give viewers two seconds to leave, so that a cycle takes about 30 seconds.
+/// Returns agent settings that give viewers two seconds to leave a draining node, so that scaling out and back in takes
+/// about 30 seconds.
 #[must_use]
 pub fn settings() -> Settings {
     Settings {
@@ -39,7 +40,7 @@ pub fn settings() -> Settings {
     }
 }
 
-/// Returns the number of readers that join and leave in each cycle.
+/// Returns how many readers must join the `steady` permanent ones to make the cluster launch a third node.
 #[must_use]
 pub const fn crowd(steady: u32) -> u32 {
     2 * per_node(steady) + 1 - steady
@@ -49,7 +50,7 @@ const fn per_node(steady: u32) -> u32 {
     steady.div_ceil(2) + 1
 }
 
-/// The results of one cycle.
+/// The results of one autoscaling cycle, in which the cluster adds a node and then removes one.
 #[derive(Debug, Clone)]
 pub struct Cycle {
     /// Time from all readers receiving video until the orchestrator asked the cloud for another node.

@@ -87,10 +87,11 @@ pub async fn wait_phase(agent: &Agent, drain: &DrainId, phase: Phase, timeout: D
     }
 }
 
-/// Requests a drain and waits until it ends.
+/// Requests a drain with [`request`] and waits with [`follow`] until it ends.
 ///
 /// # Errors
-/// See [`request`] and [`follow`].
+///
+/// Fails if the drain is refused, the agent does not respond, or the drain does not end in time.
 pub async fn run(
     agent: &Agent,
     reason: &str,

@@ -24,8 +24,8 @@ const PLAYERS_BACKEND: &str = "distribution_players";
 #[derive(Debug)]
 pub struct FleetBalancer {
     process: Process,
-    /// The supervisor processes from before each upgrade. They are frozen rather than killed, because in these tests
-    /// their child processes would exit with them.
+    /// The `mtxfleet balancer` processes that an upgrade has replaced. They are frozen rather than killed, because in
+    /// these tests their child processes would exit with them.
     previous: Vec<Process>,
     spec: ProcessSpec,
     /// The address to which cameras publish.
@@ -46,20 +46,23 @@ impl FleetBalancer {
         Self::start_with(name, cluster, nodes, &[]).await
     }
 
-    /// Like [`Self::start`], with extra command-line options.
+    /// Starts a balancer as [`Self::start`] does, with the extra command-line options in `more`.
     ///
     /// # Errors
-    /// See [`Self::start`].
+    ///
+    /// Fails if HAProxy or `setpriv` is not installed, or the balancer does not start.
     pub async fn start_with(name: &str, cluster: &TestCluster, nodes: &[NodeId], more: &[&str]) -> Result<Self> {
-        // The balancer's children normally outlive it. Wrap them so that they cannot outlive the test.
+        // The balancer's child processes normally outlive it. Run them through `setpriv`, so that they exit with it and
+        // cannot outlive the test.
         Self::start_wrapped(name, cluster, nodes, more, "setpriv --pdeathsig TERM").await
     }
 
-    /// Like [`Self::start`], but the child processes outlive the supervisor. They end when the balancer is drained, or
-    /// after two minutes.
+    /// Starts a balancer as [`Self::start`] does, but its child processes outlive the supervisor. They end when the
+    /// balancer is drained, or after two minutes.
     ///
     /// # Errors
-    /// See [`Self::start`].
+    ///
+    /// Fails if a required program is not installed or the balancer does not start.
     pub async fn start_detached(name: &str, cluster: &TestCluster, nodes: &[NodeId]) -> Result<Self> {
         Self::start_wrapped(name, cluster, nodes, &["--drain-delay", "1s"], "timeout 120").await
     }
@@ -120,7 +123,8 @@ impl FleetBalancer {
     pub async fn upgrade(&mut self, cluster: &TestCluster) -> Result<()> {
         let old = self.rtsp_pid()?;
         self.process.freeze();
-        // Changing any option triggers the same handover as a new binary.
+        // Start the balancer with a different token file. Changing any option makes it replace the RTSP proxy, just as
+        // a new binary would.
         let new = Self::run(&self.spec, cluster, &self.dir.join(format!("worker-{old}.token")))?;
         self.previous.push(std::mem::replace(&mut self.process, new));
         let has_ended = async || -> Result<()> {

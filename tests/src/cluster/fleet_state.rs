@@ -121,9 +121,11 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Returns the distribution nodes that have worker legs on a stream, with the count that each node's agent reports.
+    /// Returns the distribution nodes from which workers read `stream`, each with the number of worker connections that
+    /// its agent reports.
     ///
     /// # Errors
+    ///
     /// Fails if an agent does not respond.
     pub async fn legs_of(&self, stream: &str) -> Result<Vec<(NodeId, usize)>> {
         let mut counted = Vec::new();
@@ -138,9 +140,10 @@ impl TestCluster {
         Ok(counted)
     }
 
-    /// Returns each distribution node with the number of worker legs that its agent reports, busiest first.
+    /// Returns each distribution node with the number of worker connections that its agent reports, busiest first.
     ///
     /// # Errors
+    ///
     /// Fails if an agent does not respond.
     pub async fn legs(&self) -> Result<Vec<(NodeId, usize)>> {
         let mut apis: Vec<agent::Api> = self.of_role(Role::Distribution).map(|node| node.agent.api.clone()).collect();

@@ -26,7 +26,7 @@ const MAX_FRAMES_IN_FLIGHT: usize = 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     Drain,
-    /// Kills both MediaMTX and its agent. `Freeze` also applies to both.
+    /// Kills both MediaMTX and the agent of a node. The `Freeze` variant suspends both instead.
     Kill,
     Freeze,
 }
@@ -40,7 +40,7 @@ pub struct Chain {
     worker: Worker,
 }
 
-/// The disconnects and frame comparisons of one [`Chain`].
+/// The disconnects and the lost frames of one camera and its viewer and worker (a [`Chain`]).
 #[derive(Debug, Clone)]
 pub struct ChainResult {
     pub camera_disconnects: u64,
@@ -57,9 +57,11 @@ impl ChainResult {
 }
 
 impl Chain {
-    /// Starts a chain through a balancer with these addresses for cameras and readers.
+    /// Starts a camera with one viewer and one worker. The camera connects to the balancer at `ingest`, and the readers
+    /// at `live`.
     ///
     /// # Errors
+    ///
     /// Fails if the camera cannot publish or the readers receive nothing.
     pub async fn start(cluster: &TestCluster, [ingest, live]: [SocketAddr; 2], stream: &str, gop: u64) -> Result<Self> {
         let start = async || QuirkyCamera::start(ingest, stream, Quirk::Gop(gop)).await;
@@ -91,7 +93,10 @@ impl Chain {
         .await
     }
 
+    /// Stops the viewer and the worker, and compares the frames that they received with those that the camera sent.
+    ///
     /// # Errors
+    ///
     /// Fails if the frames cannot be compared.
     pub async fn finish(self) -> Result<ChainResult> {
         self.wait_for_new_frames().await?;
@@ -125,10 +130,11 @@ impl Scenario {
         Self::start_with(server, gops, Settings::demo()).await
     }
 
-    /// Like [`Self::start`], with custom agent settings.
+    /// Starts the scenario as [`Self::start`] does, with custom agent settings.
     ///
     /// # Errors
-    /// See [`Self::start`].
+    ///
+    /// Fails if a process does not start.
     pub async fn start_with(server: ServerBinary, gops: &[u64], settings: Settings) -> Result<Self> {
         let cluster = TestCluster::builder().ingestion(2).settings(settings).server(server).start().await?;
         let nodes: Vec<NodeId> = cluster.nodes.iter().map(|node| node.id.clone()).collect();
@@ -140,11 +146,12 @@ impl Scenario {
         Ok(Self { chains, balancer, cluster })
     }
 
-    /// Applies `event` to the node of this role through which the balancer routes `stream`. Once all chains receive
-    /// frames again, the node returns to service.
+    /// Drains, kills or freezes the node of this role through which the balancer routes `stream`. Once all readers
+    /// receive frames again, the node returns to service.
     ///
     /// # Errors
-    /// Fails if a chain does not recover or the node does not return.
+    ///
+    /// Fails if a reader does not recover or the node does not return.
     pub async fn disrupt(&mut self, event: Event, role: Role, stream: &str) -> Result<NodeId> {
         let id = wait_for(format!("one {role} node for {stream}"), RECOVERY_TIMEOUT, async || {
             self.node_of(role, stream).await
@@ -195,8 +202,11 @@ impl Scenario {
         Ok(found.remove(0))
     }
 
+    /// Stops the readers of every camera and returns their results, using [`Chain::finish`].
+    ///
     /// # Errors
-    /// See [`Chain::finish`].
+    ///
+    /// Fails if the frames cannot be compared.
     pub async fn finish(&mut self) -> Result<Vec<ChainResult>> {
         futures::future::try_join_all(self.chains.drain(..).map(Chain::finish)).await
     }

@@ -496,14 +496,16 @@ impl TestCluster {
         }
     }
 
-    /// Like [`Self::worker_config`], but with the library's default recording timeout.
+    /// Returns a worker's configuration as [`Self::worker_config`] does, but with the worker library's default timeout
+    /// for fetching recordings.
     #[must_use]
     pub fn default_timeout_worker_config(&self, id: &str, stream: &str) -> mtxfleet_ai_client::StreamConfig {
         let recording_timeout = mtxfleet_ai_client::StreamConfig::new("", "", "", "").recording_timeout;
         mtxfleet_ai_client::StreamConfig { recording_timeout, ..self.worker_config(id, stream) }
     }
 
-    /// Returns the URLs of the directly started agents or, if there are none, of all cloud slots.
+    /// Returns the URLs of the agents that the test cluster started directly. If there are none, returns every URL at
+    /// which the local cloud may run an agent.
     fn agent_urls(&self) -> Vec<String> {
         match self.nodes.as_slice() {
             [] => self.groups.iter().flat_map(CloudGroup::agent_urls).collect(),
@@ -547,9 +549,11 @@ pub async fn turn() -> SemaphorePermit<'static> {
     TURNS.acquire().await.expect("it is never closed")
 }
 
-/// Like [`turn`], but excludes all other test clusters. Use this for tests that measure timing or run browsers.
+/// Waits until no other test cluster runs, by taking all the permits that [`turn`] hands out. Use this for tests that
+/// measure timing or run browsers.
 ///
 /// # Panics
+///
 /// Never panics, because the semaphore is never closed.
 pub async fn turn_alone() -> SemaphorePermit<'static> {
     TURNS.acquire_many(MAX_CONCURRENT_CLUSTERS).await.expect("it is never closed")

@@ -22,8 +22,8 @@ use crate::server_binary::ServerBinary;
 pub struct Settings {
     /// TOML lines for the `[drain]` table.
     pub drain: String,
-    /// Whether plain RTSP readers count as viewers, which leave in phase 4 of a drain. Otherwise they count as workers
-    /// that cannot be notified of the drain.
+    /// Whether ordinary RTSP readers count as viewers, which a drain disconnects in its viewer phase. Otherwise they
+    /// count as workers that cannot be notified of the drain.
     pub plain_readers_are_viewers: bool,
     /// TOML lines for the `[cameras]` table of ingestion nodes. If empty, the table is omitted. In paths, `..` is the
     /// test cluster's directory.
@@ -37,8 +37,8 @@ pub struct Settings {
     /// If not empty, only these distribution nodes relay streams, and the others redirect their server to the owner. By
     /// default all of them relay.
     pub relaying: Vec<&'static str>,
-    /// If set, this is the value of `cluster.tls`, and `cluster.strict` is enabled. If unset, the fleet is configured
-    /// like an earlier release. Nodes launched by a cloud ignore this.
+    /// The value of `cluster.tls`. Setting it also enables `cluster.strict`. If it is `None`, neither is configured, as
+    /// in an earlier release. Nodes launched by a cloud ignore it.
     pub tls: Option<&'static str>,
     /// Extra TOML tables. If they include `[access]`, `mtxfleet render` generates MediaMTX's configuration.
     pub more: String,
@@ -219,7 +219,7 @@ pub(super) struct Fields {
     pub(super) playback: String,
     pub(super) rtsp: String,
     pub(super) gossip: String,
-    /// The elements of a TOML array, without the brackets.
+    /// The gossip seed addresses, as the elements of a TOML array without the brackets.
     pub(super) seeds: String,
     pub(super) http: String,
     pub(super) resolver: String,

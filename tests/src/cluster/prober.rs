@@ -32,7 +32,7 @@ impl Prober {
         Self::start_at(balancer.live, balancer.statistics(), node)
     }
 
-    /// Like [`Self::start`], for the balancer at `live`.
+    /// Starts probing as [`Self::start`] does, but through the balancer that listens at `live`.
     #[must_use]
     pub fn start_at(live: SocketAddr, statistics: Statistics, node: &NodeId) -> Self {
         let (given, last_given) = watch::channel(None);

@@ -115,7 +115,10 @@ impl Process {
         self.ended
     }
 
+    /// Checks that the process is still running.
+    ///
     /// # Errors
+    ///
     /// Fails if the process has exited. The error includes the end of its log.
     pub fn check_alive(&mut self) -> Result<()> {
         match self.ended() {
@@ -163,7 +166,8 @@ impl Process {
     /// Stops the process if it is running, and starts it again with the same arguments.
     ///
     /// # Errors
-    /// See [`ProcessSpec::start`].
+    ///
+    /// Fails if the log cannot be opened or the program cannot be started, as [`ProcessSpec::start`] does.
     pub fn restart(&mut self) -> Result<()> {
         self.stop();
         self.child = spawn(&self.spec, &self.log)?;
@@ -231,7 +235,8 @@ fn spawn(spec: &ProcessSpec, log: &Path) -> Result<Child> {
         .stdin(Stdio::null())
         .stdout(out.try_clone()?)
         .stderr(out)
-        // Keep Ctrl-C away from the children, so that the demo can stop them in order.
+        // Put the child in its own process group, so that Ctrl-C does not reach it and the demo can stop its children
+        // in order.
         .process_group(0);
     command.current_dir(spec.directory.as_deref().unwrap_or(Path::new(".")));
     die_with_parent(&mut command);

@@ -73,7 +73,10 @@ impl PulledCamera {
         format!("rtsp://{}/{}", self.at, self.name)
     }
 
+    /// Checks that the camera is still running.
+    ///
     /// # Errors
+    ///
     /// Fails if the camera's ffmpeg has exited.
     pub fn check_alive(&mut self) -> Result<()> {
         self.sender.process.check_alive()

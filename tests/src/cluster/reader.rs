@@ -17,18 +17,19 @@ use crate::plain_reader::PlainReader;
 /// server refuses connections.
 const RECONNECT_AFTER: Duration = Duration::from_millis(50);
 
-/// How long the reference reader waits to receive the last frames of the other readers. The timeout expires only if
-/// another reader has frames that the camera never sent.
+/// How long the reader that records the camera's output waits for the last frames that the other readers received. It
+/// expires only if they have frames that the camera never sent.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How many of each reader's final frames the reference reader must have received before it stops. A static scene can
-/// repeat a frame, but not this many in a row.
+/// The reader that records the camera's output stops once it has this many of each other reader's final frames. A
+/// static scene can repeat a frame, but not this many in a row.
 const LAST_FRAMES: usize = 5;
 
-/// A plain RTSP reader that immediately reconnects to the same URL whenever it is disconnected. It does not stitch its
-/// connections.
+/// An ordinary RTSP reader that immediately reconnects to the same URL whenever it is disconnected. Frames sent in
+/// between are lost.
 ///
-/// The demo uses it for viewers, for control readers, and for the reference recording at the ingestion node.
+/// The demo uses it for viewers, as a baseline to compare workers with, and to record at the ingestion node what each
+/// camera sent.
 #[derive(Debug)]
 pub struct ReconnectingReader {
     history: Arc<Mutex<History>>,
@@ -91,11 +92,13 @@ impl ReconnectingReader {
         history.arrivals.iter().copied().chain(now).collect()
     }
 
-    /// Stops once this reader has received the last frames of the `others`, so that it can serve as their reference.
+    /// Stops once this reader has received the last frames of the `others`, so that their frames can be checked against
+    /// its own.
     pub async fn stop_when_caught_up<'a>(self, others: impl IntoIterator<Item = &'a Vec<Arrival>>) -> Recording {
         let last = others.into_iter().flat_map(|frames| frames.iter().rev().take(LAST_FRAMES));
         let mut awaited: Vec<u64> = last.map(|frame| frame.hash).collect();
-        // Ignore a timeout, because the comparison reports the missing frames as `foreign`.
+        // Ignore a timeout. The later comparison reports any frame that this reader is missing as one that the camera
+        // never sent (`foreign`).
         let _ = wait_for("the camera's last frames", CATCH_UP_TIMEOUT, async || {
             let history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
             let now = history.open.iter().flat_map(|reader| reader.frames()).map(|frame| frame.hash);

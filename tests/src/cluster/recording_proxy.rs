@@ -55,7 +55,10 @@ const NTP_OFFSET: usize = 40;
 const SEND_INTERVAL: Duration = Duration::from_millis(50);
 
 impl RecordingProxy {
+    /// Starts a proxy in front of the agent at the URL `agent`, which injects `faults`.
+    ///
     /// # Errors
+    ///
     /// Fails if no port can be bound.
     pub async fn start(agent: String, token: String, faults: RecordingFaults) -> Result<Self> {
         let proxy = Arc::new(Proxy { agent, token, faults, http: reqwest::Client::new() });
@@ -95,7 +98,7 @@ impl Proxy {
         }
     }
 
-    /// Forwards a request to the agent, with its start time converted back to the real clock.
+    /// Forwards a request to the agent, after removing the simulated clock skew from the requested start time.
     async fn forward(
         &self,
         what: &str,
@@ -121,7 +124,7 @@ async fn list(
     Query(mut query): QueryPairs,
 ) -> Result<Response, StatusCode> {
     if proxy.faults.by_time {
-        // Older agents ignore this parameter.
+        // Simulate an older agent, which ignores the `ago` parameter.
         query.retain(|(name, _)| name != "ago");
     }
     let answer = proxy.forward("recordings", &stream, query).await?;

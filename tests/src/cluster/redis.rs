@@ -27,8 +27,11 @@ pub struct Redis {
 }
 
 impl Redis {
+    /// Starts `redis-server` on a free loopback port.
+    ///
     /// # Errors
-    /// Fails if redis-server is not installed or does not respond.
+    ///
+    /// Fails if `redis-server` is not installed or does not respond.
     pub async fn start(loopback: &mut Loopback, persistence: Persistence, dir: &Path, logs: &Path) -> Result<Self> {
         let address = loopback.port()?;
         let data = dir.join("redis");

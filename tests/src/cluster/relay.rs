@@ -33,7 +33,8 @@ impl Relay {
     /// Starts a relay that reads from `upstream`, which may include a user name and password.
     ///
     /// # Errors
-    /// See [`Relay::start`].
+    ///
+    /// Fails if the relay does not listen in time, as [`Relay::start`] does.
     pub async fn reading(cluster: &TestCluster, worker_prefix: &str, upstream: &str) -> Result<Self> {
         let (address, metrics) = (Loopback::next().port()?, Loopback::next().port()?);
         let agents: Vec<String> = cluster.nodes.iter().map(|node| node.agent.url()).collect();
@@ -82,7 +83,10 @@ pub struct FfmpegReader {
 }
 
 impl FfmpegReader {
+    /// Starts ffmpeg, which copies the video from `url` to a file in `directory`.
+    ///
     /// # Errors
+    ///
     /// Fails if ffmpeg is not installed or cannot be started.
     pub fn start(name: &str, url: &str, codec: VideoCodec, directory: &Path, logs: &Path) -> Result<Self> {
         let format = if codec == VideoCodec::H265 { "hevc" } else { "h264" };
@@ -96,7 +100,10 @@ impl FfmpegReader {
         Ok(Self { process, codec, file })
     }
 
+    /// Checks that ffmpeg is running and has written video to its file.
+    ///
     /// # Errors
+    ///
     /// Fails if ffmpeg has exited or has not written anything yet.
     pub fn check_written(&mut self) -> Result<()> {
         self.process.check_alive()?;

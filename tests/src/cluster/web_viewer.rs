@@ -42,7 +42,8 @@ impl HlsViewer {
         Self::at(format!("http://{server}/{stream}/index.m3u8"), client().clone())
     }
 
-    /// Like [`Self::start`], with the URL of the stream's playlist, which may use `https://`.
+    /// Starts playing as [`Self::start`] does, but from the full URL of the stream's playlist, which may use
+    /// `https://`.
     #[must_use]
     pub fn at(url: String, client: reqwest::Client) -> Self {
         let (updates, progress) = watch::channel(HlsProgress::default());

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use crate::compare::{Arrival, vcl_hash_annex_b};
 use crate::plain_reader::VideoCodec;
 
-/// A worker that reads one stream. Dropping it closes its legs.
+/// A worker that reads one stream. Dropping it closes its RTSP connections.
 #[derive(Debug)]
 pub struct Worker {
     pub id: String,
@@ -56,7 +56,10 @@ pub struct WorkerRecording {
 }
 
 impl Worker {
+    /// Opens a stream with the worker library and starts recording the frames that it delivers.
+    ///
     /// # Errors
+    ///
     /// Fails if the stream cannot be opened.
     pub async fn open(config: StreamConfig) -> Result<Self> {
         let (id, name) = (config.worker.clone(), config.stream.clone());
@@ -116,8 +119,8 @@ impl Worker {
 }
 
 async fn consume(mut stream: Stream, received: Arc<Mutex<Received>>, mut stopped: watch::Receiver<bool>) {
-    // If the library switched legs without proving how they align, frames may be duplicates until the first new frame
-    // arrives.
+    // If the worker library switched connections without verifying where the new one continues the old one, it may
+    // deliver duplicates until the first new frame arrives.
     let (mut known, mut may_be_known) = (HashSet::new(), false);
     loop {
         let next = tokio::select! {

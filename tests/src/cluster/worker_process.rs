@@ -55,7 +55,7 @@ impl Progress {
 /// next.
 #[derive(Debug, Default)]
 pub struct RunHistory {
-    /// How each run started.
+    /// How the worker reported that it started, for each start of its process.
     pub starts: Vec<String>,
     /// The frames in order, excluding duplicates that the library flagged as possible duplicates.
     pub frames: Vec<Arrival>,
@@ -63,7 +63,8 @@ pub struct RunHistory {
     pub repeated: usize,
     /// The number of frames that came from recordings.
     pub recorded: usize,
-    /// The reported gaps. A gap that a later run reports again during its replay is listed once.
+    /// The gaps in the stream that the worker reported. A gap that is reported again after a restart, while the worker
+    /// replays a recording, is listed once.
     pub gaps: Vec<Gap>,
     pub errors: Vec<String>,
     /// The furthest that the worker was behind the camera while replaying a recording, in seconds.
@@ -89,9 +90,10 @@ impl WorkerProcess {
         Self::start_copy(cluster, id, id, stream, journal, redis)
     }
 
-    /// Like [`WorkerProcess::start`], with a separate name for the process and its log.
+    /// Starts a worker as [`WorkerProcess::start`] does, but with a process and log name that differs from its ID.
     ///
     /// # Errors
+    ///
     /// Fails if the process cannot be started.
     pub fn start_copy(
         cluster: &TestCluster,
@@ -132,17 +134,20 @@ impl WorkerProcess {
         Ok(spec.args(fixed.map(str::to_owned)).args(agents))
     }
 
-    /// Returns the total number of frames of all runs so far.
+    /// Returns the number of frames that the worker has received so far, across all restarts.
     ///
     /// # Errors
+    ///
     /// Fails if the log cannot be read.
     pub fn frames(&self) -> Result<usize> {
         Ok(self.progress()?.runs.iter().map(|run| run.frames).sum())
     }
 
-    /// Returns the progress of one run. Runs are numbered from 1.
+    /// Returns what the worker received between its start with this number and the next start. The first start has the
+    /// number 1.
     ///
     /// # Errors
+    ///
     /// Fails if the log cannot be read.
     pub fn run(&self, number: usize) -> Result<Run> {
         Ok(self.progress()?.runs.get(number - 1).copied().unwrap_or_default())
@@ -163,7 +168,10 @@ impl WorkerProcess {
         RunHistory::of(&self.log()?)
     }
 
+    /// Returns the text of the worker's log.
+    ///
     /// # Errors
+    ///
     /// Fails if the log cannot be read.
     pub fn log(&self) -> Result<String> {
         Ok(std::fs::read_to_string(self.process.log_path())?)

@@ -45,13 +45,14 @@ fn identical_frames_are_perfect_within_the_readers_range() {
 fn longest_delay_excludes_camera_jitter() {
     let start = Instant::now();
     let mut reference = sequence(start, &(0..200).collect::<Vec<_>>());
-    // The camera pauses for 300 ms, and frames reach the reader 5 ms earlier than the reference.
+    // The camera pauses for 300 ms. The reader under test gets each frame 5 ms before the reader that records the
+    // camera's output.
     reference[120..].iter_mut().for_each(|frame| frame.at += Duration::from_millis(300));
     let mut reader = reference.clone();
     reference.iter_mut().for_each(|frame| frame.at += Duration::from_millis(5));
     let ended = reader[199].at;
     assert_eq!(compare(&reference, &reader, ended).expect("the frames can be compared").longest_delay_ms, 0);
-    // A handover holds two frames back.
+    // Simulate a move to another node, which delays two frames.
     reader[60].at += Duration::from_millis(70);
     reader[61].at += Duration::from_millis(30);
     let seen = compare(&reference, &reader, ended).expect("the frames can be compared");
@@ -123,7 +124,7 @@ fn identical_frames_are_located_by_their_neighbours() {
     let all = compare(&reference, &sequence(start, &camera), reference[21].at).expect("the frames can be compared");
     assert!(all.is_perfect(), "{all:?}");
 
-    // One reader misses one of the pair, and another starts at the third occurrence.
+    // One reader misses one of the two consecutive copies of frame 7, and another starts at the third copy.
     let one_missing = compare(&reference, &sequence(start, &[1, 2, 7, 3, 4]), start + INTERVAL * 5)
         .expect("the frames can be compared");
     assert_eq!((one_missing.lost, one_missing.duplicated, one_missing.out_of_order), (1, 0, 0));

@@ -65,7 +65,7 @@ struct Report<'a> {
 
 const BALANCER: &str = "lb-2";
 
-/// The readers of each camera.
+/// How many readers of each kind the demo starts for each camera.
 const AUDIENCE: PerCamera = PerCamera { workers: 2, controls: 2, viewers: 0 };
 
 /// Frames that every worker must receive before the first drain and after each drain (3 seconds of video).
@@ -144,8 +144,10 @@ pub async fn run(options: Options) -> Result<Outcome> {
     Ok(outcome)
 }
 
-/// Chooses the node to drain. It should serve both a plain reader and the balancer, so that all kinds of reader go
-/// through the same drain. Among such nodes, the one with the most legs is chosen.
+/// Chooses the node to drain.
+///
+/// It should serve both an ordinary RTSP reader and the balancer, so that all kinds of reader go through the same
+/// drain. Among such nodes, the one with the most worker connections is chosen.
 async fn choose(cluster: &TestCluster) -> Result<NodeId> {
     let mut best: Option<([bool; 2], usize, NodeId)> = None;
     for (node, legs) in cluster.legs().await? {

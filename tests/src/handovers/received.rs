@@ -10,15 +10,17 @@ use crate::compare::Arrival;
 /// The frames that the worker library delivered to the application.
 #[derive(Debug, Default)]
 pub struct Received {
-    /// The counter and arrival time of each video frame. The counter is `None` if the frame was corrupted.
+    /// For each video frame, the frame number that the camera embedded in it, and its arrival time. The number is
+    /// `None` if the frame was corrupted.
     pub video_frames: Vec<(Option<u64>, Instant)>,
-    /// The counters received on the other tracks, by track index.
+    /// The frame numbers that the camera embedded in the other tracks, such as audio, as received. The key is the track
+    /// index.
     pub others: BTreeMap<usize, Vec<Option<u64>>>,
     /// The number of discontinuities that the library reported.
     pub gaps: u64,
 }
 
-/// Totals over workers and tracks.
+/// The counts of received and faulty frames and of handovers, summed over all workers and tracks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
     pub frames: u64,
@@ -45,8 +47,10 @@ impl Tally {
         self.unproven.add_assign(unproven);
     }
 
-    /// Returns whether every frame arrived once, in order and intact. It also requires that the library reported no
-    /// gaps, and proved the alignment of the two legs in every handover.
+    /// Whether every frame arrived once, in order and intact.
+    ///
+    /// The worker library must also have reported no gaps, and in every handover it must have verified where the new
+    /// connection continues the old one.
     #[must_use]
     pub const fn is_perfect(&self) -> bool {
         self.lost == 0
@@ -59,13 +63,13 @@ impl Tally {
     }
 }
 
-/// One handover.
+/// One move of a worker from one node to another.
 #[derive(Debug, Clone, Copy)]
 pub struct Move {
     pub ordered: Instant,
     /// When the worker's report of the move arrived.
     pub ended: Instant,
-    /// How far the new leg lags behind the old one, or zero if it is ahead.
+    /// How far the stream on the new connection lags behind the old connection, or zero if it is ahead.
     pub skew: Duration,
     /// The longest gap between two frames at the worker, minus the gap between the same frames at the camera.
     pub pause: Duration,

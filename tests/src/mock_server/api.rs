@@ -61,7 +61,7 @@ pub(super) fn router(server: Arc<Server>) -> Router {
         .with_state(server)
 }
 
-/// Middleware that rejects clients who are not allowed to perform the action in its state.
+/// Middleware that rejects a client unless it is allowed to perform `action`, such as using the API or reading metrics.
 pub(super) async fn authorize(
     State((server, action)): State<(Arc<Server>, Action)>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,

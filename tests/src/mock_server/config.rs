@@ -44,7 +44,7 @@ pub struct Config {
     pub hls: bool,
     /// Whether WebRTC is enabled. If so, the API serves an empty session list for it.
     pub webrtc: bool,
-    /// All clones share the users, so that a reload affects them all.
+    /// The users who may connect. All clones of the configuration share this list, so that a reload affects them all.
     users: Arc<RwLock<Vec<User>>>,
     pub(super) paths: Vec<Arc<PathConf>>,
     defaults: RawPath,
@@ -295,7 +295,8 @@ impl Config {
     }
 }
 
-/// Like [`Config::path`], but searches `paths`, which must be sorted by [`PathConf::rank`].
+/// Finds the settings and source URL for the path `name`, as [`Config::path`] does, but searches `paths`. They must be
+/// sorted by [`PathConf::rank`].
 pub(super) fn find_path(paths: &[Arc<PathConf>], name: &str, query: &str) -> Option<(Arc<PathConf>, Option<String>)> {
     paths.iter().find_map(|path| {
         let groups: Vec<String> = match &path.regex {

@@ -143,7 +143,7 @@ impl Server {
         });
     }
 
-    /// Returns the path settings in matching order.
+    /// Returns the settings of all configured paths, in the order in which a path name is matched against them.
     pub(super) fn configured(&self) -> Vec<Arc<PathConf>> {
         lock(&self.configured).clone()
     }
@@ -215,8 +215,8 @@ impl Server {
         }
         let mut phase = path.phase.subscribe();
         let reached = if path.close_after.is_some() {
-            // This wait needs no timeout of its own, because the pull task changes the phase from `Waiting` within the
-            // start timeout.
+            // This wait needs no timeout of its own, because the task that pulls the source leaves the `Waiting` state
+            // within the start timeout.
             phase.wait_for(|phase| !matches!(phase, Phase::Waiting)).await.map(|phase| phase.clone())
         } else {
             Ok(phase.borrow().clone())

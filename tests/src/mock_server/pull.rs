@@ -169,7 +169,7 @@ impl Source {
             tokio::select! {
                 message = timeout(read_timeout, self.connection.reader.next()) => match message {
                     Ok(Ok(Some(Incoming::Data { channel, data }))) => self.forward(&stream, channel, data),
-                    // Responses to keepalive requests.
+                    // Ignore other messages, which are responses to keepalive requests.
                     Ok(Ok(Some(_))) => {}
                     Ok(Ok(None)) => break tracing::info!("path {}: the source ended", path.name),
                     Ok(Err(error)) => break tracing::info!("path {}: the source failed: {error}", path.name),

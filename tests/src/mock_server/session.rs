@@ -133,7 +133,7 @@ impl Client {
     fn read_timeout(&self) -> Duration {
         match self.role {
             Role::Publishing { .. } => self.server.config.read_timeout,
-            // A dead TCP reader is detected when a write to it fails.
+            // A playing client needs no idle timeout, because a dead one is detected when a write to it fails.
             Role::Playing { .. } => Duration::MAX,
             _ => IDLE_TIMEOUT,
         }

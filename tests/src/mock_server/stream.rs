@@ -81,14 +81,14 @@ pub(super) struct Stream {
 struct Inner {
     tracks: Vec<TrackState>,
     readers: Vec<JoinedReader>,
-    /// Dropped when the stream closes, even if other tasks still hold the stream.
+    /// The stream's recorder. It is dropped when the stream closes, even if other tasks still hold the stream.
     recorder: Option<Recorder>,
 }
 
 #[derive(Debug)]
 struct TrackState {
     ssrc: u32,
-    /// False until the first packet at which decoding can start.
+    /// Whether the track has had a packet at which decoding can start, such as the start of a keyframe.
     started: bool,
     last: Option<LastPacket>,
     packets: u32,
@@ -231,7 +231,8 @@ impl Reader {
             Err(mpsc::error::TrySendError::Full(_)) if !rtcp => {
                 self.counters.outbound_discarded.fetch_add(1, Relaxed);
             }
-            // Either a sender report was dropped, and will be repeated, or the connection is closing.
+            // Ignore the failure. Either a sender report did not fit into the queue and will be repeated, or the
+            // connection is closing.
             Err(_) => {}
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Longer than any process takes to start or stop on a busy machine.
+/// The timeout for waits in tests. It is longer than any process takes to start or stop on a busy machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Finds a program on `PATH`, or MediaMTX at `$MEDIAMTX_BIN`. If it is missing, reports the test `what` as skipped.
@@ -45,7 +45,8 @@ pub fn free_address() -> SocketAddr {
     loop {
         let port = 20_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 12_000;
         let address = SocketAddr::from((ip, port as u16));
-        // Probe by connecting. A child that another test forks at this moment would inherit a bound socket.
+        // Check that the port is free by connecting instead of binding. A child that another test forks at this moment
+        // would inherit a bound socket and keep the port in use.
         if TcpStream::connect_timeout(&address, Duration::from_millis(100)).is_err() {
             return address;
         }

@@ -22,7 +22,7 @@ impl TestRedis {
         Self::start_with(Vec::new()).await
     }
 
-    /// Like [`Self::start`], with extra arguments for redis-server.
+    /// Starts a server as [`Self::start`] does, with extra arguments for `redis-server`.
     pub async fn start_with(arguments: Vec<String>) -> Option<Self> {
         if Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_err() {
             eprintln!("SKIPPED: redis-server is not installed (apt install redis-server)");
@@ -85,7 +85,7 @@ impl TestRedis {
     /// Waits until this replica has received all of `master`'s writes.
     pub async fn wait_for_replication(&self, master: &Self) {
         let mut connection = master.connection().await;
-        // WAIT covers only the writes of its own connection, so make one first.
+        // The Redis command WAIT covers only the writes of its own connection, so write a key on this connection first.
         redis::cmd("SET").arg("mark").arg(1).exec_async(&mut connection).await.expect("SET");
         let in_step = async {
             loop {

@@ -1,5 +1,5 @@
-//! Captures the traffic between the nodes of a strict fleet during normal operation, drains and a crash, and checks
-//! that no credentials or video are sent unencrypted.
+//! Captures the traffic between the nodes of a fleet with `cluster.strict` during normal operation, drains and a crash.
+//! It checks that no credentials or video are sent unencrypted.
 
 use std::collections::HashSet;
 
@@ -13,7 +13,8 @@ use super::*;
 /// The length of the video fragments that are searched for in the captured traffic.
 const PIECE: usize = 24;
 
-/// Runs the test. Pass `all` as `tls` only if the server supports HLS and WebRTC.
+/// Checks that no credentials or video pass between nodes unencrypted. `tls` is the value of `cluster.tls`, and may be
+/// `all` only if the server supports HLS and WebRTC.
 pub async fn nothing_secret_is_sent_in_cleartext(server: ServerBinary, tls: &'static str) -> Result<()> {
     let _turn = cluster::turn_alone().await;
     let settings = Settings { more: access("")?, relaying: vec!["dist-2"], tls: Some(tls), ..Settings::demo() };
@@ -97,7 +98,8 @@ pub async fn nothing_secret_is_sent_in_cleartext(server: ServerBinary, tls: &'st
     let secrets =
         [&basic(CAMERA), &basic(VIEWER), &token, &cluster.worker_token(), "uthorization: B", "mtxfleet-login"];
     let mut captured_bytes = 0;
-    // Skip `?warm=` sessions, in which an agent reads from its own server.
+    // Skip sessions with `?warm=` in their URL. In those, an agent reads from its own MediaMTX to open a stream before
+    // viewers arrive.
     for ((to, _), sent) in inside.iter().filter(|(_, sent)| !has(&sent[..sent.len().min(200)], "?warm=")) {
         let begin = String::from_utf8_lossy(&sent[..sent.len().min(200)]);
         ensure!(!secrets.iter().any(|secret| has(sent, secret)), "credentials are sent unencrypted to {to}: {begin}");

@@ -26,10 +26,12 @@ const PAGE: &str = include_str!("../../../docs/ref/security.md");
 
 const REDIS_USERS: &str = include_str!("../../../docs/ref/redis-users.acl");
 
-/// The row for an endpoint that exists only if an authentication server or JWTs are configured.
+/// The label of the row in the security page's access table whose endpoint exists only if an authentication server or
+/// JWTs are configured.
 const AUTH_ENDPOINT: &str = "Ask the agent to verify a client's credentials";
 
-/// The rows for which the agent counts authentication attempts. Each credential is tried with and without TLS.
+/// The rows of the security page's access table for which the agent counts authentication attempts. Each credential is
+/// tried with and without TLS.
 const COUNTED: [&str; 5] = [
     "Drain or protect a node, or pause autoscaling",
     "Read or change the fleet settings, including passwords",
@@ -95,7 +97,8 @@ fn table(heading: &str) -> Vec<Vec<&'static str>> {
     rows.enumerate().filter(|(number, _)| *number != 1).map(|(_, row)| row).collect()
 }
 
-/// Returns a tuple of row name, credential name and expected access for each row and each credential in `all`.
+/// Lists the cells of an access table. For each row and each credential in `all`, returns the row's name, the
+/// credential's name and whether access is expected.
 fn cells(table: &[Vec<&'static str>], all: &[&'static str]) -> Vec<(&'static str, &'static str, bool)> {
     let mut cells = Vec::new();
     for row in &table[1..] {
@@ -109,7 +112,7 @@ fn cells(table: &[Vec<&'static str>], all: &[&'static str]) -> Vec<(&'static str
     cells
 }
 
-/// The servers against which the table's rows are tested.
+/// The servers against which each row of the documented access table is tested.
 struct Endpoints {
     cluster: TestCluster,
     /// The TLS address of the ingestion agent's API.
@@ -143,8 +146,10 @@ impl Endpoints {
     }
 }
 
-/// Runs the test. `lines` are extra `[access]` settings. If they configure an authentication server or JWTs, `fallback`
-/// is the address to which MediaMTX sends authentication requests.
+/// Checks that each credential is accepted exactly where the access table in `docs/ref/security.md` says.
+///
+/// `lines` are extra `[access]` settings. If they configure an authentication server or JWTs, `fallback` is the address
+/// to which MediaMTX sends authentication requests.
 pub async fn check_access_table(server: ServerBinary, lines: &str, fallback: Option<SocketAddr>) {
     let _turn = cluster::turn().await;
     let endpoints = Endpoints::build(server, lines, fallback).await.expect("the fleet starts");
@@ -352,7 +357,8 @@ async fn gossip_is_accepted(cluster: &TestCluster, presented: &Credential) -> Re
     Ok(false)
 }
 
-/// Checks the Redis table, using the users from the ACL file that the project ships.
+/// Checks the documented table of which Redis user may do what, using the users from the ACL file that the project
+/// ships.
 async fn check_redis_access(cluster: &TestCluster) -> Result<()> {
     let redis = cluster.redis.as_ref().context("it is missing")?;
     let mut admin = redis.connect().await?;
@@ -391,15 +397,15 @@ async fn check_redis_access(cluster: &TestCluster) -> Result<()> {
     let users =
         log.into_iter().filter_map(|mut entry| redis::from_redis_value::<String>(entry.remove("username")?).ok());
     let in_log: BTreeSet<String> = users.collect();
-    // An unauthenticated client is rejected before Redis logs anything.
+    // Leave out the unauthenticated client, because Redis rejects it without logging anything.
     let refused = cells.iter().filter(|(_, user, may)| !may && *user != "nobody");
     let refused: BTreeSet<String> = refused.map(|(_, user, _)| (*user).to_owned()).collect();
     ensure!(refused.is_subset(&in_log), "{refused:?} were refused, and ACL LOG has {in_log:?}");
     Ok(())
 }
 
-/// Entries in the table of files that `mtxfleet init` does not create, because configuration keys name them or the
-/// agent writes them.
+/// The secret files in `docs/ref/security.md` that `mtxfleet init` does not create, because a configuration key names
+/// them or the agent writes them.
 const NAMED: [&str; 9] = [
     "http.token",
     "worker.token",
@@ -412,7 +418,7 @@ const NAMED: [&str; 9] = [
     "--certificate",
 ];
 
-/// Other users must not be able to read these files, as `mtxfleet init` or the systemd units create them.
+/// Checks that other users cannot read the secret files that `mtxfleet init` or the systemd units create.
 #[test]
 fn secret_files_are_not_readable_by_other_users() {
     let directory = tempfile::tempdir().expect("a temporary directory");

@@ -155,7 +155,8 @@ pub async fn kicked_reader_is_disconnected(pair: Arc<Pair>) -> Result<()> {
     Ok(())
 }
 
-/// Agents use this behaviour to disconnect publishing cameras.
+/// Checks that changing a path's settings disconnects its publisher. Agents rely on this to disconnect publishing
+/// cameras.
 pub async fn reconfiguring_a_path_disconnects_its_publisher(pair: Arc<Pair>) -> Result<()> {
     let _camera = pair.camera("cam1", Sample::H264).await?;
     let server = &pair.ingestion;

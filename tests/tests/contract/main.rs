@@ -27,7 +27,7 @@ const CASE_TIMEOUT: Duration = Duration::from_secs(180);
 /// One contract test.
 struct Case {
     name: &'static str,
-    /// Whether the case also runs with one mock and one real server.
+    /// Whether the test also runs with the mock server pulling from the real MediaMTX, or the reverse.
     mixed: bool,
     run: fn(Arc<Pair>) -> LocalBoxFuture<'static, anyhow::Result<()>>,
 }

@@ -19,7 +19,8 @@ pub struct Machine {
     pub ip: Ipv4Addr,
     pub rtsp: SocketAddr,
     http: SocketAddr,
-    /// The keys of `agent.toml` that keep this node apart from others on the same host.
+    /// The `agent.toml` settings, as `key=value`, that give this node its own ports and directories on the shared test
+    /// host.
     keys: Vec<String>,
     processes: Vec<Process>,
 }

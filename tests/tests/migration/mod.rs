@@ -22,7 +22,8 @@ use super::resume::real;
 const GUARD: &str = "guard:nightshift1@";
 const DESK: &str = "desk:testpass@";
 
-/// The password of `desk` is stored as a hash, and its permission cannot be written as a wildcard.
+/// The `mediamtx.yml` of the standalone server to migrate from. The user `desk` has a hashed password, and a path
+/// permission that no wildcard can express.
 const OLD_SERVER: &str = "
 rtspTransports: [tcp]
 rtmp: no

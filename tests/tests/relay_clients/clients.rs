@@ -48,7 +48,8 @@ pub struct Programs {
 impl Programs {
     pub async fn install() -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        // VLC writes here as another user.
+        // Make the directory accessible to other users, because VLC runs as a different user and writes its output
+        // below it.
         std::fs::set_permissions(directory.path(), Permissions::from_mode(0o711))?;
         let python = Python::install(&["av", "numpy", "opencv-python-headless"], directory.path()).await;
         let python = python.inspect_err(|error| notes::skipped("OpenCV and PyAV", &format!("{error:#}"))).ok();

@@ -99,14 +99,16 @@ async fn two_legs_cost_no_pause(server: ServerBinary) -> Result<()> {
             Ok(())
         })
         .await?;
-        // A newly opened leg must wait for a keyframe before it can replace the other.
+        // Wait until both of the worker's connections deliver the same frames. A newly opened connection needs a
+        // keyframe before it can replace the other.
         let both = || worker.counters().duplicates_dropped;
         let wanted = both() + SETTLE_FRAMES as u64;
         wait_for("both legs to deliver the same frames", TEST_TIMEOUT, async || {
             if both() >= wanted { Ok(()) } else { Err("few") }
         })
         .await?;
-        // Kill the first leg's node in the first round, and the second leg's node in the second.
+        // The worker reads from two nodes. Kill the first of them in the first round, and the second in the second
+        // round.
         let (node, _) = legs.swap_remove(killed.len());
         let server = &mut cluster.node_mut(&node)?.server;
         server.process.kill();

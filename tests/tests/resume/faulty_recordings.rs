@@ -89,7 +89,8 @@ async fn check_faulty_recordings(server: ServerBinary) -> Result<()> {
     for node in &killed {
         cluster.node_mut(node)?.server.process.kill();
     }
-    // Record that each worker lost its leg at some point, because it may reconnect to a remaining node immediately.
+    // Remember for each worker that it was disconnected at some point, because it may reconnect to a remaining node
+    // immediately.
     let mut without = vec![false; workers.len()];
     wait_for("all legs to have been gone", TEST_TIMEOUT, async || -> Result<()> {
         for ((gone, before), (_, _, worker)) in without.iter_mut().zip(&before).zip(&workers) {

@@ -29,8 +29,8 @@ const GAP_TOLERANCE: i64 = 30;
 /// recording and the frame that completes the part, plus a margin.
 const NOT_WRITTEN: usize = 15;
 
-/// A base length in frames. The time for which the worker is down, and the waits before and after it, are multiples of
-/// this.
+/// A unit of time for these tests, in frames. The worker's downtime, and the waits before and after it, are multiples
+/// of it.
 const DOWNTIME_FRAMES: usize = 50;
 
 /// The timeout for another node to take over a dead node's camera. A node is declared dead after about 5 s, and the
@@ -58,7 +58,8 @@ async fn ingestion_crash_loses_only_unrecorded_frames_and_reports_them_on_the_mo
     owners_are_killed(mock_binary()).await.expect("it runs");
 }
 
-/// The camera is in the inventory, so another node pulls it automatically when its owner dies.
+/// Tests a worker while the ingestion nodes that own its camera are killed. The camera is in the fleet's inventory, so
+/// another node pulls it automatically.
 async fn owners_are_killed(server: ServerBinary) -> Result<()> {
     let _turn = cluster::turn().await;
     let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
@@ -299,14 +300,17 @@ async fn restart(cluster: &mut TestCluster, id: &NodeId) -> Result<()> {
 /// A series of consecutive frames that the worker did not receive.
 struct Hole {
     frames: usize,
-    /// When the reference reader received the last frame before the hole and the first frame after it.
+    /// When the reader that records the camera's output received the last frame before the missing ones. `before` is
+    /// when it received the first frame after them.
     after: Instant,
     before: Instant,
 }
 
 impl Hole {
-    /// Checks that the worker library reported this hole with about the right size. The hole must not start before the
-    /// end of the crashed server's recording, and must not end after `span`, the start of the next recording.
+    /// Checks that the worker library reported these missing frames as a gap of about the right size.
+    ///
+    /// The gap must not start before the end of the crashed server's recording, and must not end after `span`, the
+    /// start of the next recording.
     fn check(&self, reported: i64, crash: Instant, span: Instant) -> Result<()> {
         ensure!(
             (reported - self.frames as i64).abs() <= GAP_TOLERANCE + self.frames as i64 / 4,
@@ -320,8 +324,8 @@ impl Hole {
     }
 }
 
-/// Returns the holes between the worker's first and last frame. Also checks that it received all other frames once and
-/// in order.
+/// Returns each series of frames that the worker missed between its first and last frame. Also checks that it received
+/// all other frames once and in order.
 fn holes(reference: &[Arrival], frames: &[Arrival]) -> Result<Vec<Hole>> {
     let has: HashSet<u64> = frames.iter().map(|frame| frame.hash).collect();
     let is_there = |frame: &Arrival| has.contains(&frame.hash);

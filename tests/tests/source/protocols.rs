@@ -93,7 +93,7 @@ async fn webrtc_viewer_gets_every_frame_in_an_ingestion_drain_on_mediamtx() -> R
 async fn ffmpeg_gets_every_frame(cluster: &TestCluster, protocol: &str, url: &str) -> Result<()> {
     let mut camera = Checksums::start(cluster, "camera", &["-rtsp_transport", "tcp", "-i", &cluster.pulled[0].url()])?;
     let mut viewer = Checksums::start(cluster, "viewer", &["-i", url])?;
-    // Both start at a keyframe, but not necessarily at the same one.
+    // The two ffmpeg readers each start at a keyframe, but not necessarily at the same one.
     viewer.wait_for_more().await?;
     camera.wait_for_more().await?;
     let first = camera.read().pop().context("no frames")?;

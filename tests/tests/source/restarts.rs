@@ -45,7 +45,7 @@ async fn viewers_lose_no_frame_when_the_agent_restarts_or_is_upgraded_on_mediamt
     plays(&cluster, "after a crash").await?;
     ensure!(only_relay(&cluster, None).await? == first, "a restarted agent must adopt the running relay");
 
-    // A copy counts as another executable.
+    // Simulate an upgrade by running a copy of the binary, which the agent treats as a different executable.
     let upgraded = dir.join("mtxfleet");
     std::fs::copy(programs::of_workspace("mtxfleet")?, &upgraded)?;
     cluster.node_mut(&node)?.agent.process.stop();

@@ -19,8 +19,8 @@ use crate::runtime::runtime;
 
 type Wait = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
-/// Signals asyncio when a Rust future may be ready. A bell serves one wait at a time and can be reused. Dropping it
-/// cancels the wait.
+/// Signals asyncio when a Rust future may be ready. A `Bell` tracks one future at a time and can be reused. Dropping it
+/// cancels that future.
 #[pyclass(frozen, module = "mtxfleet")]
 pub(crate) struct Bell {
     read_end: UnixStream,
@@ -28,7 +28,8 @@ pub(crate) struct Bell {
     waiting: Mutex<Option<Wait>>,
 }
 
-/// Wakes the event loop by writing one byte. It writes no more until that byte has been read.
+/// Wakes the asyncio event loop by writing one byte to a socket that the loop watches. No further byte is written until
+/// the loop has read that one.
 struct SocketWaker {
     write_end: UnixStream,
     has_rung: AtomicBool,
@@ -63,7 +64,8 @@ impl Bell {
         self.read_end.as_raw_fd()
     }
 
-    /// Returns whether the wait has finished, and raises its error if it failed. Call this when the socket is readable.
+    /// Returns whether the awaited future has finished, and raises its error if it failed. Call this when the wake-up
+    /// socket is readable.
     fn answer(&self) -> PyResult<bool> {
         match (&self.read_end).read(&mut [0]) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}

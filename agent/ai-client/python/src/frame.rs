@@ -99,19 +99,19 @@ impl Frame {
         self.frame.track
     }
 
-    /// `h264`, `h265` or `other`.
+    /// The name of the frame's codec: `h264`, `h265` or `other`.
     #[getter]
     fn codec(&self) -> &'static str {
         codec(self.frame.codec)
     }
 
-    /// The timestamp in ticks of the track's clock, continuous across moves.
+    /// The frame's timestamp in ticks of the track's clock. It stays continuous when the stream moves to another node.
     #[getter]
     fn rtp_time(&self) -> i64 {
         self.frame.rtp_time
     }
 
-    /// The capture time in Unix seconds, or `None` if not known yet.
+    /// The frame's capture time in Unix seconds, or `None` if it is not known yet.
     #[getter]
     fn wall(&self) -> Option<f64> {
         seconds(self.frame.taken()?)
@@ -215,8 +215,10 @@ pub(crate) struct Discontinuity {
     before: i64,
     /// The number of missing packets, or `None` if the sequence numbers do not reveal it.
     lost_packets: Option<u64>,
-    /// The kind of gap. `lost` means that some packets never arrived. `unproven_switch` means that the stream switched
-    /// connections without proof of continuity, so frames may be missing or repeated.
+    /// The kind of gap. `lost` means that some packets never arrived.
+    ///
+    /// `unproven_switch` means that the stream switched to a connection that could not be aligned with the old one, so
+    /// frames may be missing or repeated.
     kind: &'static str,
     /// The time between the frames on either side of the gap, or `None` if no frame preceded it.
     seconds: Option<f64>,
@@ -283,13 +285,14 @@ const UNPROVEN: &str = "unproven_switch";
 #[pyclass(frozen, get_all, module = "mtxfleet")]
 #[derive(Debug, Default)]
 pub(crate) struct Start {
-    /// `live`, `resumed` or `unknown`.
+    /// How the stream started. `live` means without a checkpoint, and `resumed` means from a checkpoint. `unknown`
+    /// means that it started live although a checkpoint may exist.
     kind: &'static str,
     /// If the stream resumed from a checkpoint, the number of frames that the worker processed before it restarted.
     done: u64,
-    /// If resumed, the `Frame.rtp_time` of the last processed frame.
+    /// If the stream resumed from a checkpoint, the `Frame.rtp_time` of the last processed frame.
     after: Option<i64>,
-    /// If resumed, the capture time of the last processed frame, in Unix seconds.
+    /// If the stream resumed from a checkpoint, the capture time of the last processed frame, in Unix seconds.
     at: Option<f64>,
     /// If the kind is `unknown`, the reason why no checkpoint could be read.
     why: Option<String>,

@@ -66,7 +66,7 @@ impl<'a, 'py> FromPyObject<'a, 'py> for Callback {
     }
 }
 
-/// The attributes of `mtxfleet.Checkpoints`.
+/// The checkpoint settings, read from the attributes of a Python `mtxfleet.Checkpoints` object.
 #[derive(FromPyObject)]
 struct Rules {
     every_frames: i64,

@@ -30,8 +30,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often a blocking wait lets Python run its signal handlers (Ctrl-C).
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The maximum number of items that one wait fetches from the worker library. If the `latest` option is set, items are
-/// fetched one at a time.
+/// The maximum number of frames and discontinuities that are fetched from the worker library in one batch. If the
+/// `latest` option is set, they are fetched one at a time.
 const BATCH: usize = 32;
 
 /// The native stream object, which runs without the GIL. Programs use the `mtxfleet.Stream` wrapper.
@@ -41,13 +41,16 @@ pub(crate) struct Source(Arc<SourceState>);
 
 #[derive(Debug)]
 struct SourceState {
-    /// Locked for the duration of a wait.
+    /// The stream's lifecycle state. A caller holds this lock for as long as it waits for the stream to open or to
+    /// deliver a frame.
     phase: tokio::sync::Mutex<Phase>,
-    /// Locked only briefly, never across an await.
+    /// The frames and discontinuities that Python has not read yet. The lock is held only briefly, never across an
+    /// await.
     buffered: Mutex<Buffered>,
     opened: OnceLock<Opened>,
     closed: watch::Sender<bool>,
-    /// The maximum number of items fetched per wait. These are queued in addition to the library's `buffer`.
+    /// The maximum number of frames and discontinuities that are fetched from the worker library in one batch. They are
+    /// queued in addition to the library's own `buffer`.
     batch: usize,
 }
 
@@ -76,7 +79,7 @@ enum Phase {
     Over,
 }
 
-/// An item returned to Python.
+/// A frame or discontinuity that is returned to Python.
 #[derive(IntoPyObject)]
 #[expect(clippy::large_enum_variant, reason = "nearly every item is a frame, so boxing would only add an allocation")]
 pub(crate) enum Taken {
@@ -219,7 +222,7 @@ impl Source {
         Ok(Start::from(&self.0.opened()?.start))
     }
 
-    /// Totals since the start.
+    /// Returns the stream's counters as a `dict`. The values are totals since the stream was opened.
     #[getter]
     fn counters<'py>(&self, python: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let counters = self.0.opened()?.status.borrow().counters;
@@ -308,7 +311,7 @@ fn close(python: Python<'_>, sources: Vec<Arc<SourceState>>) -> PyResult<()> {
     Ok(())
 }
 
-/// Returns the names of the streams that the fleet currently has. Only the options for reaching agents are used.
+/// Returns the names of the fleet's current streams. Of `options`, only the settings for reaching agents are used.
 #[pyfunction]
 pub(crate) fn published(python: Python<'_>, options: Options) -> PyResult<Vec<String>> {
     let (config, runtime) = (StreamConfig::try_from(options)?, runtime()?);
@@ -384,7 +387,7 @@ impl SourceState {
                     let stream = opened?;
                     metrics::ALL.add(&stream);
                     let (tracks, start) = (stream.tracks().to_vec(), stream.start().clone());
-                    // A source is opened only once, so this always succeeds.
+                    // A source is opened only once, so `set` always succeeds and its result can be ignored.
                     let _ = self.opened.set(Opened { tracks, start, status: stream.watch(), lag: stream.watch_lag() });
                     *phase = Phase::Open(Box::new(stream));
                 }

@@ -125,7 +125,7 @@ fn replayed_flag_uses_the_local_clock() {
             Item::Frame(frame) => (!frame.decode_only).then_some((frame.rtp_time / 3_600, frame.replayed)),
             Item::Discontinuity(_) => None,
         });
-        // Frames captured before the restart, plus half a second of tolerance, are marked as replayed.
+        // Frames captured before the worker restarted, or up to half a second later, are marked as `replayed`.
         let expected: Vec<_> = (20..100).map(|n| (n, n < 63)).collect();
         assert_eq!(frames.collect::<Vec<_>>(), expected, "{ahead:?} {behind:?}");
     }
@@ -186,7 +186,7 @@ async fn live_frames_are_held_again_when_the_recording_fails() {
 
 #[test]
 fn held_frames_are_limited_by_count_and_size() {
-    // Simulate other streams having used up the shared pool.
+    // Use an empty memory budget, as if other streams had used up the shared pool.
     static EMPTY_POOL: Budget = Budget::new(0);
     let many = PER_STREAM_BYTES / 60_000;
     for (size, bound, promised) in [(4, MAX_HELD_FRAMES, false), (60_000, many, false), (60_000, many, true)] {

@@ -53,14 +53,15 @@ async fn newest_instance_wins_after_redis_loses_its_data() {
     );
     assert_eq!(new.write(&record(&settings, 1)).await.expect("answered"), None);
 
-    // When an instance restores its claim after Redis has lost its data, the claim includes its start time. It
-    // therefore also wins against an older instance that has not claimed the checkpoint yet.
+    // When a worker instance claims the checkpoint again after Redis has lost its data, the claim includes the
+    // instance's start time. The instance therefore also wins against an older instance that has not claimed the
+    // checkpoint yet.
     lose().await;
     assert_eq!(new.write(&record(&settings, 2)).await.expect("answered"), None);
     old.epoch = 0;
     assert_eq!(old.write(&record(&settings, 9)).await.expect("answered"), Some(1));
 
-    // If the older instance writes first, the newer instance takes the claim back.
+    // If the older worker instance writes first after the data loss, the newer instance takes the checkpoint back.
     lose().await;
     old.epoch = 1;
     assert_eq!(old.write(&record(&settings, 9)).await.expect("answered"), None);
@@ -115,7 +116,7 @@ async fn data_loss_is_detected_before_agents_reconnect() {
     assert!(matches!(&start, Start::Unknown { .. }), "{start:?}");
 }
 
-/// Tokio's paused clock does not advance while the journal is being written.
+/// This test relies on Tokio's paused clock not advancing while the journal file is being written.
 #[tokio::test(start_paused = true)]
 async fn frames_processed_during_a_write_are_written_next() {
     let folder = tempfile::tempdir().expect("a folder");

@@ -21,10 +21,11 @@ const RETURN_DELAY: Duration = Duration::from_secs(1);
 /// open for two keyframe intervals.
 pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The timeout for a detour leg to the owner. It is short because the owner already receives the stream.
+/// The timeout for opening a temporary leg directly to the stream's owner. It is short because the owner already
+/// receives the stream.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait after a failed detour before the same owner is tried again.
+/// How long to wait after a direct leg to the stream's owner has failed before the same owner is tried again.
 const OWNER_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Why a leg is being opened.
@@ -38,9 +39,10 @@ pub(super) enum Purpose {
 
 #[derive(Debug, Default)]
 pub(super) struct Detour {
-    /// When to open a leg at a distribution node. `Some` while the current leg is a detour.
+    /// When to open a leg back to a distribution node. This is `Some` only while the stream is temporarily read
+    /// directly from its owner (a detour).
     return_at: Option<Duration>,
-    /// The owner at which the last detour failed, and when it may be tried again.
+    /// The owner to which the last direct leg (detour) failed, and the time at which that owner may be tried again.
     failed: Option<(NodeId, Duration)>,
 }
 
@@ -49,7 +51,8 @@ impl LegChange {
     /// video.
     pub(crate) fn may_detour(&self, leg: &LegId) -> bool {
         match &self.attempt {
-            // While a camera moves to another owner, the drain chooses the targets of legs, so no detour is allowed.
+            // While a camera moves to another owner, the drain chooses the targets of legs. The worker must not open
+            // its own direct leg to the owner.
             Some(Attempt { command: Some(command), .. }) if command.reason != MoveReason::NodeLeaves => false,
             Some(attempt) if attempt.leg == *leg => attempt.purpose == Purpose::Regular,
             _ => self.current.as_ref() == Some(leg),
@@ -69,7 +72,8 @@ impl LegChange {
             return false;
         }
         if self.current.is_none() {
-            // The silent leg stays open, so nothing is lost if the owner turns out to be unreachable.
+            // Make the leg that delivers no video the current leg. It then stays open, so nothing is lost if the owner
+            // turns out to be unreachable.
             self.promote(now);
         }
         let (command, left) = match self.attempt.take() {
@@ -108,8 +112,10 @@ impl LegChange {
         }
     }
 
-    /// Closes a returning leg. It may wait for a minute, which must not delay a drain. The next one opens only after a
-    /// while, because the drain would wait for that leg too.
+    /// Closes the leg that is being opened to return from the stream's owner to a distribution node.
+    ///
+    /// That leg may wait a minute for video, which must not delay a drain. The next attempt to return is postponed,
+    /// because the drain would wait for its leg too.
     pub(super) fn cancel_return(&mut self, now: Duration) {
         if let Some(Attempt { leg, .. }) = self.attempt.take_if(|attempt| attempt.purpose == Purpose::Return) {
             self.commands.retain(|(_, named)| named.leg != leg);
@@ -135,8 +141,8 @@ impl LegChange {
         }
     }
 
-    /// Ends the detour after the current leg was lost. If a leg is already waiting at a distribution node, it becomes
-    /// the ordinary replacement for the lost leg.
+    /// Stops reading directly from the owner after the current leg was lost. If a leg is already waiting at a
+    /// distribution node, it becomes the ordinary replacement for the lost leg.
     pub(super) fn current_leg_ended(&mut self, now: Duration) {
         self.detour.return_at = None;
         if self.attempt.as_ref().is_some_and(|attempt| attempt.purpose == Purpose::Return) {
@@ -177,7 +183,8 @@ mod tests {
         Action::Close { leg: id(leg) }
     }
 
-    /// Leg 1 plays at a distribution node and has delivered nothing. Later legs are numbered from 2.
+    /// Returns a state machine whose leg 1 is playing at a distribution node but has delivered nothing. Later legs are
+    /// numbered from 2.
     fn silent() -> LegChange {
         let mut numbers = 1..;
         let limits = Limits { via: Via::Direct, leg_timeout: 10 * SECOND, cover_timeout: 20 * SECOND };
@@ -196,7 +203,8 @@ mod tests {
         change.actions()
     }
 
-    /// Leg 2 delivers from the owner, and leg 3 waits at a distribution node.
+    /// Returns a state machine whose leg 2 delivers directly from the stream's owner, while leg 3 waits for video at a
+    /// distribution node.
     fn returning() -> LegChange {
         let mut change = silent();
         assert!(change.detour(SECOND, &id("1"), node("owner")));

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use mtxfleet_wire::{DrainId, EventId, LegId, NodeId};
 
-/// The number of event IDs remembered. Catching up reads a few hundred events at a time.
+/// The number of event IDs that are remembered to detect duplicates. After a reconnect, a few hundred events are read
+/// from the event log at a time.
 const EVENTS: usize = 4096;
 const LEGS: usize = 512;
 const DRAINS: usize = 64;

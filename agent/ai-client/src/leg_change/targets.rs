@@ -10,7 +10,8 @@ use crate::target::{Target, Via};
 /// attempt times out.
 const MAX_CANDIDATES: usize = 4;
 
-/// The number of attempts through the stable URL for each move command, if the worker can reach only the load balancer.
+/// The number of connection attempts through the load balancer's URL for each move command, if the worker cannot reach
+/// nodes directly.
 const STABLE_TRIES: usize = 3;
 
 /// The maximum number of [`Target::Apart`] moves per drain. For each such move the load balancer picks a random node,
@@ -48,8 +49,9 @@ pub(super) fn in_order(via: Via, named: &LegNotice, draining: &BTreeSet<NodeId>,
     nodes.chain(by_balancer).collect()
 }
 
-/// Moves the stable URL to the front after a node was unreachable. The worker may be able to reach only the load
-/// balancer, and trying every node would exceed the drain's deadline.
+/// Moves the load balancer's URL to the front of the remaining targets after a node was unreachable.
+///
+/// The worker may be able to reach only the load balancer, and trying every node would exceed the drain's deadline.
 pub(super) fn stable_url_first(left: &mut VecDeque<Target>) {
     if let Some(at) = left.iter().position(|target| *target == Target::StableUrl) {
         left.swap(0, at);

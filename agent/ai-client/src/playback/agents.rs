@@ -35,12 +35,12 @@ const AROUND: Duration = Duration::from_secs(15);
 /// downloads, so short requests let other readers take turns.
 const SPAN_CHUNK: Duration = Duration::from_secs(60);
 
-/// How far before the resume position the listing of recordings starts. This exceeds any clock difference but excludes
-/// most of a large archive.
+/// Recordings are listed from this long before the first missing frame. The margin exceeds any clock difference but
+/// excludes most of a large archive.
 const MARGIN: Duration = Duration::from_secs(24 * 3_600);
 
-/// How far before the resume position a request to MediaMTX's playback server starts. The overlap reveals whether a
-/// frame is missing directly after that position.
+/// A request to MediaMTX's playback server starts this long before the last delivered frame. The overlap reveals
+/// whether a frame is missing directly after that one.
 const BEFORE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
@@ -84,7 +84,8 @@ pub(super) struct Answer {
     agent: Url,
     response: reqwest::Response,
     within: Duration,
-    /// The origin of a span's timestamps, by the recording node's clock.
+    /// If the response is a time span from MediaMTX's playback server, the time from which its timestamps count, by the
+    /// recording node's clock.
     pub began: Duration,
 }
 
@@ -112,8 +113,10 @@ impl Answer {
 pub(super) struct Agents {
     http: reqwest::Client,
     pub settings: CheckedConfig,
-    /// The start of the time range for which recordings are listed. It must stay constant. MediaMTX reports a span that
-    /// began earlier as starting at this time, and a span is identified by its start time.
+    /// The start of the time range for which recordings are listed.
+    ///
+    /// It must stay constant, because a recorded time span is identified by its start time. If a span began before this
+    /// time, MediaMTX reports it as starting at this time.
     since: UnixMillis,
 }
 
@@ -164,7 +167,7 @@ impl Agents {
         self.get(agent, "playback", &query).await?.json().await
     }
 
-    /// Downloads the part of a span around `time`.
+    /// Downloads the video around `time` from a recorded time span on MediaMTX's playback server.
     pub(super) async fn around(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Answer, ReadError> {
         // The span's start time was rounded down and may lie just before the span, where MediaMTX would return nothing.
         // Start one millisecond later.

@@ -22,19 +22,21 @@ use crate::resume::alignment::{Clocks, FrameSignature, offset};
 use crate::resume::{DeliveredFrame, Entry, Need, ROUNDING, TAIL, repeating, shifted, timestamp_offset};
 use reading::Reading;
 
-/// The number of polls that find nothing new (`Request::Rest`) between two searches of the recordings. They take about
-/// half a second in total.
+/// The number of polls that find no new frames (`Request::Rest`) before the recordings are listed and searched again.
+/// These polls take about half a second in total.
 const RESTS_PER_SEARCH: u32 = 4;
 
-/// The maximum number of recording pieces whose frame index is fetched in one search, nearest in time first. This many
-/// usually cover a quarter of an hour. An archive may have tens of thousands of pieces.
+/// The maximum number of segment files or time spans whose frame index is fetched in one search, nearest in time first.
+///
+/// This many usually cover a quarter of an hour. An archive may have tens of thousands.
 const MAX_PROBES: usize = 32;
 
 /// If the recording that is being read has no new frame for this long, reading may continue in another node's
 /// recording. A delayed write to the first recording would have appeared by then.
 const OVER_AFTER: Duration = Duration::from_secs(1);
 
-/// The maximum number of repeated content hashes to remember.
+/// The maximum number of content hashes that are remembered as occurring in several frames. Such hashes cannot identify
+/// a position in a recording.
 const MAX_REPEATING: usize = 1 << 16;
 
 /// The time that a camera needs to reach another node after its node crashes. If the next recording starts within this
@@ -67,9 +69,10 @@ pub(crate) enum ReadFailure {
 pub(crate) enum Request {
     /// List the recordings through this agent.
     List(usize),
-    /// Fetch the frame index of a piece through this agent.
+    /// Fetch the frame index of a piece of a recording (a segment file or a time span) through this agent.
     Probe(usize, Piece),
-    /// Read from the cursor onwards. The entry is present only on the first read at a new position.
+    /// Read the recording from the cursor onwards. The `Entry` says how the recording joins the delivered frames, and
+    /// is present only on the first read at a new position.
     Read(Cursor, Option<Entry>),
     /// Nothing more is available for now.
     Rest,
@@ -80,13 +83,15 @@ pub(crate) enum Request {
 struct Candidate {
     agent: usize,
     piece: Piece,
-    /// The number of agents that failed to provide the piece's index.
+    /// The number of agents that failed to provide the frame index for this piece of the recording.
     tries: usize,
-    /// True if one of the agents that failed to provide the piece's index was at its download limit.
+    /// True if an agent could not provide this piece's frame index because the agent was at its download limit.
     waits: bool,
     probed: bool,
-    /// `behind` holds the cursor and the first frame at which to start reading this piece after a gap. `sought` is the
-    /// frame that was being searched for when `behind` was computed.
+    /// `behind` is where to start reading this piece if the gap cannot be filled: the cursor and the first frame after
+    /// the gap.
+    ///
+    /// `sought` is the delivered frame that was being searched for when `behind` was computed.
     behind: Option<(Cursor, PieceFrame)>,
     sought: Option<DeliveredFrame>,
 }
@@ -107,7 +112,7 @@ pub(crate) struct ReadPlanner {
     need: Need,
     turn: Turn,
     unasked: VecDeque<usize>,
-    /// The agent that the current search queried first.
+    /// The index of the agent that the current search of the recordings queried first.
     first: usize,
     candidates: Vec<Candidate>,
     /// `unreachable` holds the nodes that some agent could not reach in this search. `responsive` holds the nodes whose
@@ -119,9 +124,11 @@ pub(crate) struct ReadPlanner {
     reading: Option<Reading>,
     failures: usize,
     rests: u32,
-    /// The number of searches since the last new frame, or since live frames began to wait.
+    /// The number of searches of the recordings since the last new recorded frame, or since live frames began to be
+    /// held back.
     searches: u32,
-    /// The number of probes in the current search. `probing_since` is the time of the first.
+    /// `probes` is the number of frame index requests in the current search of the recordings. `probing_since` is the
+    /// time of the first such request.
     probes: usize,
     probing_since: Duration,
     /// The arrival time of the last new frame.
@@ -159,7 +166,8 @@ impl ReadPlanner {
         let before = std::mem::replace(&mut self.need, need);
         if before.filling != self.need.filling {
             (self.reading, self.progress, self.searches) = (None, now, 0);
-            // The new position may lie in a piece that was already probed for the old position.
+            // Fetch the frame indexes again. The new gap may lie in a piece of the recording that was already checked
+            // for the old gap.
             self.candidates.iter_mut().for_each(|known| (known.probed, known.tries, known.behind) = (false, 0, None));
             self.search();
         } else if self.need.waits && !before.waits && now.saturating_sub(self.progress) >= OVER_AFTER {
@@ -173,10 +181,11 @@ impl ReadPlanner {
             match (self.turn, &mut self.reading) {
                 (Turn::Search, reading) => {
                     let may_probe = match reading {
-                        // Finish the current recording before probing others, unless it is stalled.
+                        // Finish reading the current recording before fetching the frame indexes of others, unless its
+                        // download has stalled.
                         Some(reading) => reading.has_ended || reading.hangs,
-                        // Refresh the list of recordings first. A piece that has just started is closer to the missing
-                        // frames than the pieces left over from the last search.
+                        // Refresh the list of recordings first. A segment that has just started is closer to the
+                        // missing frames than those left over from the last search.
                         None => self.unasked.front() != Some(&self.first),
                     };
                     if self.probes == 0 {
@@ -239,8 +248,8 @@ impl ReadPlanner {
             && now.saturating_sub(self.progress) >= OVER_AFTER
     }
 
-    /// Starts a new search. The agent that had the recording is queried every time, and the others at exponentially
-    /// growing intervals.
+    /// Starts a new search of the recordings. The agent that had the recording is queried in every search, and the
+    /// other agents at exponentially growing intervals.
     fn search(&mut self) {
         self.searches += 1;
         let known_agent = || self.candidates.first().map(|known| known.agent);
@@ -270,8 +279,8 @@ impl ReadPlanner {
         }
     }
 
-    /// Returns the piece that is closest in time to the last delivered frame, among those whose frame index has not
-    /// been fetched yet.
+    /// Returns the piece of a recording that is closest in time to the last delivered frame, among those whose frame
+    /// index has not been fetched yet.
     fn nearest(&mut self) -> Option<&mut Candidate> {
         let last = self.need.tail.last()?.wall;
         let successor = self.successor().map(|successor| successor.piece.start);
@@ -279,7 +288,8 @@ impl ReadPlanner {
         let open = self.candidates.iter_mut().filter(|known| {
             let may_follow = reading.is_none_or(|piece| match known.piece.node == piece.node {
                 true => !known.piece.is_same_run(piece) && successor == Some(known.piece.start),
-                // A piece that ended before the current piece began cannot continue it.
+                // A piece of a recording cannot continue the piece that is being read if it ended before that piece
+                // began.
                 false => {
                     known.piece.end.is_none_or(|end| known.piece.to_local_time(end) > piece.to_local_time(piece.start))
                 }
@@ -321,8 +331,8 @@ impl ReadPlanner {
                 std::mem::swap(known, candidate);
             }
         }
-        // If a node responded but no longer lists a piece, that piece was deleted or is far from the resume position.
-        // Forget it.
+        // Forget the pieces of recordings that a responding node no longer lists. They were deleted or are far from the
+        // missing frames.
         before.retain(|known| !responsive.contains(&known.piece.node));
         self.candidates.append(&mut before);
         self.responsive.extend(responsive);
@@ -349,8 +359,8 @@ impl ReadPlanner {
             repeating(theirs.iter().map(|mark| mark.hash)).into_iter().chain(self.need.repeating.iter().copied()),
         );
         let found = offset(&ours, &theirs, clocks, rounding).filter(|found| clocks.agree(*found)).or_else(|| {
-            // If a match contradicts the capture times, accept it only on the evidence of frames whose content is
-            // unique.
+            // If the frames match at a position that contradicts their capture times, accept the match only if frames
+            // with unique content confirm it.
             let once = |marks: &[FrameSignature]| -> Vec<FrameSignature> {
                 marks.iter().filter(|mark| !self.repeating.contains(&mark.hash)).copied().collect()
             };
@@ -387,12 +397,12 @@ impl ReadPlanner {
             return;
         };
         if self.reading.is_some() && at + 1 == seen.len() {
-            // This piece has no frames that come after the end of the recording that is being read.
+            // This piece of a recording has no frames that are later than the end of the recording that is being read.
             return;
         }
         let begin = match self.need.fresh_decoder {
             true => seen[..=at].iter().rposition(|seen| seen.keyframe).unwrap_or(0),
-            // Start two frames earlier, so that a frame that is missing directly after the resume position is detected.
+            // Start two frames earlier, so that a missing frame directly after the last delivered frame is detected.
             false => at.saturating_sub(2),
         };
         let clock_ahead = seen[at].wall.as_millis() as i64 - wall.as_millis() as i64;
@@ -420,12 +430,12 @@ impl ReadPlanner {
         self.reading = Some(Reading::new(cursor, entry, last));
         (self.turn, self.rests, self.searches, self.failures) = (Turn::Read, 0, 0, 0);
         // The recording that is read now may be on a node with a different clock. That can change which frames count as
-        // being after the gap, so the other pieces must be probed again.
+        // being after the gap, so the frame indexes of the other pieces must be fetched again.
         self.candidates.iter_mut().for_each(|known| known.sought = None);
     }
 
-    /// Skips a gap by starting to read the next piece in time. This happens only when no other piece can still fill the
-    /// gap. Returns whether reading of a new piece started.
+    /// Skips a gap that no recording can fill, by starting to read the next segment file or time span after the gap.
+    /// Returns whether reading started.
     fn enter_behind_hole(&mut self, now: Duration) -> bool {
         let before = self.reading.as_ref();
         if before.is_some_and(|reading| !reading.has_ended) {
@@ -440,8 +450,8 @@ impl ReadPlanner {
         let Some((cursor, first)) = next else { return false };
         let before = before.filter(|reading| reading.cursor.piece.node == cursor.piece.node);
         let is_short = cursor.piece.to_local_time(first.wall) <= self.place() + FAILOVER_TIME;
-        // A piece whose frame index no agent could provide may contain the missing frames. Its index will be requested
-        // again.
+        // A piece of a recording may contain the missing frames if no agent could provide its frame index. That index
+        // will be requested again.
         let is_unseen = |known: &Candidate| known.tries >= self.agents && known.piece.start < cursor.piece.start;
         let timeout = match before {
             // The same node has started a later recording, so the missing frames will not appear and there is no need
@@ -455,8 +465,9 @@ impl ReadPlanner {
             return false;
         }
         let clock_ahead = match (before.map(|reading| reading.entry.clock_ahead), cursor.piece.ahead) {
-            // The previous run's times followed the camera's clock, whereas live frames use this machine's or the
-            // node's clock.
+            // Prefer a known clock offset (the one that the node reported, or zero) if the observed offset is close to
+            // it. The capture times in the previous recording followed the camera's clock, whereas live frames use this
+            // machine's or the node's clock.
             (Some(seen), Some(reported)) => {
                 let nearest = if seen.abs_diff(reported) < seen.unsigned_abs() { reported } else { 0 };
                 if seen.abs_diff(nearest) <= DRIFT.as_millis() as u64 { nearest } else { seen }
@@ -475,7 +486,8 @@ impl ReadPlanner {
         let offset = counted_on.unwrap_or_else(|| {
             let zero = timestamp_offset(self.need.tail.iter().map(|known| (known.time, known.wall)), rate);
             let time = zero + (shifted(first.wall, -clock_ahead).as_secs_f64() * rate) as i64;
-            // Ignore timestamps that are hours off.
+            // Ignore delivered frames whose timestamps are implausibly far ahead. Some cameras occasionally send a
+            // timestamp that is hours off.
             let is_sane =
                 |known: &&DeliveredFrame| known.time <= time + i64::from(self.clock_rate) * DRIFT.as_secs() as i64 * 2;
             let last = self.need.tail.iter().filter(is_sane).map(|known| known.time).max();
@@ -517,8 +529,10 @@ impl ReadPlanner {
         }
     }
 
-    /// Records a failed request and moves on to the next agent. Returns true if no agent could provide the piece's
-    /// frame index and at least one agent was busy. The caller should then pause before retrying.
+    /// Records a failed request and moves on to the next agent.
+    ///
+    /// Returns true if no agent could provide the requested frame index and at least one agent was busy. The caller
+    /// should then pause before retrying.
     pub(crate) fn failed(&mut self, ask: &Request, failure: ReadFailure) -> bool {
         let is_busy = failure == ReadFailure::Busy;
         match (ask, &mut self.reading) {

@@ -26,7 +26,7 @@ pub(crate) struct Piece {
     pub ahead: Option<i64>,
 }
 
-/// One entry in a piece's frame index.
+/// One entry in the frame index of a piece of a recording (a segment file or a time span).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PieceFrame {
     pub mark: FrameSignature,
@@ -37,7 +37,7 @@ pub(crate) struct PieceFrame {
     pub at: u64,
 }
 
-/// The position from which a piece is read.
+/// The position from which a piece of a recording (a segment file or a time span) is read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cursor {
     pub agent: usize,
@@ -46,12 +46,14 @@ pub(crate) struct Cursor {
     /// were already delivered.
     pub from: u64,
     pub lead: usize,
-    /// For a span, the capture time (by the node's clock) up to which frames were already delivered.
+    /// For a time span from MediaMTX's playback server, the capture time up to which frames were already delivered, by
+    /// the node's clock.
     pub after: Duration,
 }
 
 impl Piece {
-    /// Returns the pieces that `view` lists. `asked` and `came` are the local times of the request and the response.
+    /// Returns the segment files and time spans that `view` lists. `asked` and `came` are the local times of the
+    /// request and the response.
     pub(crate) fn all(view: &RecordingsView, asked: Duration, came: Duration) -> Vec<Self> {
         let time = |time: UnixMillis| Duration::from_millis(time.0);
         let clocks: BTreeMap<&NodeId, Duration> =
@@ -98,7 +100,7 @@ impl Piece {
         shifted(time, self.ahead.unwrap_or(0))
     }
 
-    /// Returns a key that identifies the piece and does not change as the piece grows.
+    /// Returns a key that identifies this piece of a recording. The key does not change as the piece grows.
     pub(crate) fn id(&self) -> (&NodeId, Option<&(String, u64)>, Option<Duration>) {
         (&self.node, self.segment.as_ref(), self.segment.is_none().then_some(self.start))
     }
@@ -117,7 +119,8 @@ impl Piece {
             }
     }
 
-    /// Returns the distance between the piece and a local time, or zero if the piece contains that time.
+    /// Returns how far `time` (by this machine's clock) lies outside this piece of a recording, or zero if the piece
+    /// contains that time.
     pub(crate) fn distance(&self, time: Duration) -> Duration {
         let time = self.to_node_time(time);
         match self.end {

@@ -13,8 +13,8 @@ pub(super) struct Samples {
     /// If the response is a time span, its requested start time by the node's clock. `None` if the response is a
     /// segment file.
     span: Option<Duration>,
-    /// Pre-roll samples. MediaMTX starts a span at the keyframe before the requested time, and sends these samples
-    /// without times.
+    /// Pre-roll samples. MediaMTX starts a playback response at the keyframe before the requested time, and sends the
+    /// samples up to that time without timestamps.
     untimed: Vec<Sample>,
     ready: VecDeque<Sample>,
 }
@@ -37,16 +37,18 @@ impl Samples {
         &self.parser
     }
 
-    /// Returns the time from which the timestamps in a time-span response are counted. This is the requested start
-    /// time, unless the response states a different start. Responses from the archive do.
+    /// Returns the time from which the timestamps in a time-span response are counted.
+    ///
+    /// This is the requested start time, unless the response states a different start, as responses from the archive
+    /// do.
     fn began(&self) -> Option<Duration> {
         let asked = self.span?;
         let own = self.parser.segment().and_then(|own| u64::try_from(own.ntp).ok());
         Some(own.map_or(asked, Duration::from_nanos))
     }
 
-    /// Returns the offset in ticks from this response's timestamps to the recording's timeline. A span's timestamps
-    /// restart in each response.
+    /// Returns the offset in ticks from this response's timestamps to the recording's timeline. When a time span is
+    /// requested, timestamps restart in each response.
     pub(super) fn zero(&self, clock_rate: u32) -> i64 {
         let began = self.began().unwrap_or_default().as_nanos() * u128::from(clock_rate) / 1_000_000_000;
         i64::try_from(began).unwrap_or_default()

@@ -6,8 +6,8 @@
 
 use std::collections::HashMap;
 
-/// An offset between two frame lists is proven if this many frames with unique content match at it. With fewer matches,
-/// the capture times must also support the offset.
+/// An offset between two frame lists is accepted if this many frames with unique content match at it. With fewer
+/// matches, the capture times must also support the offset.
 const MIN_UNIQUE_MATCHES: usize = 3;
 
 /// An offset whose score is at least this fraction of the best score counts as tied with the best offset.
@@ -45,8 +45,9 @@ impl Clocks {
     }
 }
 
-/// Returns the best-supported offset, breaking ties by the clocks. Timestamps of the same frame may differ by up to
-/// `rounding` ticks.
+/// Returns the timestamp offset between two frame lists at which their content matches best. Capture times break ties.
+///
+/// Timestamps of the same frame may differ by up to `rounding` ticks.
 pub(crate) fn offset(
     ours: &[FrameSignature],
     theirs: &[FrameSignature],
@@ -56,7 +57,8 @@ pub(crate) fn offset(
     best(ours, theirs, clocks, rounding).min_by_key(|offset| offset.ticks.abs_diff(clocks.expected))
 }
 
-/// Like [`offset`], but succeeds only if exactly one of the best offsets agrees with the clocks.
+/// Like [`offset`], but succeeds only if exactly one of the best-matching timestamp offsets agrees with the capture
+/// times.
 pub(crate) fn only_offset(
     ours: &[FrameSignature],
     theirs: &[FrameSignature],
@@ -67,7 +69,7 @@ pub(crate) fn only_offset(
     allowed.next().filter(|_| allowed.next().is_none())
 }
 
-/// Returns the offsets that tie for the best score.
+/// Returns the timestamp offsets between two frame lists that tie for the highest share of matching frames.
 fn best(
     ours: &[FrameSignature],
     theirs: &[FrameSignature],

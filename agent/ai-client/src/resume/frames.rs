@@ -1,4 +1,5 @@
-//! The inputs and outputs of a [`super::Splice`]. They are generic over the frame data, which the splice never reads.
+//! The inputs and outputs of a [`super::Splice`], which fills gaps in live video from a recording. They are generic
+//! over the frame data, which `Splice` never reads.
 
 use std::time::Duration;
 
@@ -45,7 +46,8 @@ pub(crate) struct Recorded<T> {
     /// The number of ticks until the next frame is decoded, or zero if the timestamps are meaningless.
     pub lasts: i64,
     pub keyframe: bool,
-    /// True if the frame comes before the resume position, which means that it was already delivered.
+    /// True if the frame was already delivered before the gap, and is only read again because the download starts
+    /// slightly earlier.
     pub lead: bool,
     /// The capture time, by the recording node's clock.
     pub wall: Duration,
@@ -60,7 +62,7 @@ impl<T> Recorded<T> {
     }
 }
 
-/// An output of the splice.
+/// A live frame, recorded frame or gap that `Splice` emits for the application.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Out<T> {
     Live {
@@ -84,11 +86,11 @@ pub(crate) struct Need {
     pub filling: u64,
     /// The most recently delivered frames, oldest first. Never empty.
     pub tail: Vec<DeliveredFrame>,
-    /// The content hashes that occurred more than once and so cannot identify a position.
+    /// The content hashes that occurred in more than one frame, and so cannot identify a position in a recording.
     pub repeating: Vec<u64>,
     /// True if reading must start at a keyframe to initialize the decoder.
     pub fresh_decoder: bool,
-    /// True if live frames are being held for the recording.
+    /// True if live frames are being held back until the recording has filled the gap.
     pub waits: bool,
 }
 

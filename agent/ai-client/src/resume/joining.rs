@@ -1,5 +1,5 @@
-//! Finds the point at which live frames continue from recorded frames, and reports a gap if continuity cannot be
-//! proven.
+//! Finds the point at which live frames continue from recorded frames. A gap is reported unless it is certain that no
+//! frame is missing there.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -26,20 +26,22 @@ const MIN_MATCHES_WITHOUT_CLOCKS: usize = 8;
 /// a limit, a static scene would hold the frame back forever.
 const LOOK_AHEAD: usize = 16;
 
-/// Up to one in this many frames may have an invalid timestamp.
+/// When live frames are ordered by timestamp, up to one in this many may have an implausible timestamp. With more, the
+/// timestamps are not trusted.
 const OUTLIER_RATIO: usize = 4;
 
-/// The tolerated clock difference. The camera's arrival jitter is added to it.
+/// The tolerated clock difference when the capture times of live and recorded frames are compared. The camera's arrival
+/// jitter is added to it.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 impl<T> Splice<T> {
-    /// Returns to live frames if the held frames continue from the last delivered frame. Otherwise delivers the
-    /// recorded frames that precede them.
+    /// Resumes live delivery if the held-back live frames continue from the last delivered frame. Otherwise delivers
+    /// the recorded frames that precede them.
     pub(super) fn join(&mut self) {
         let Some(filling) = &self.filling else { return };
         let waits = matches!(self.held.front(), Some(Waiting::Unit(_)));
         if waits && filling.gap.is_none() && filling.frames == 0 && !filling.restarted {
-            // The stitch found nothing missing.
+            // The stitch found no frames missing, so deliver the held-back live frames.
             return self.release();
         }
         match self.live_offset() {
@@ -103,8 +105,10 @@ impl<T> Splice<T> {
         found.or_else(|| self.against_clocks(&ours, &theirs, reported)).map(|found| found.ticks)
     }
 
-    /// Returns the number of matching frames to require. This is `many`, unless fewer live frames are held before the
-    /// next gap. Two losses may be only one or two frames apart.
+    /// Returns how many frames must match to align the live frames with the recording. This is `many`, unless fewer
+    /// live frames are held back before the next gap.
+    ///
+    /// The exception is needed because two gaps may be only one or two frames apart.
     fn required_matches(&self, many: usize) -> usize {
         let count = self.waiting().count();
         if count < self.held.len() { many.min(count) } else { many }
@@ -125,12 +129,12 @@ impl<T> Splice<T> {
         (came_once && all_came).then(|| last.time - time)
     }
 
-    /// Finds an offset that contradicts the capture times. It uses only frames whose content is unique in the whole
-    /// history of frame hashes.
+    /// Finds a timestamp offset between recorded and live frames even though it contradicts their capture times.
     ///
-    /// The history must cover more time than the clocks differ by, because a looping scene would have repeated within
-    /// that time. Once the recording has been read to its end, a full history is enough. If the recording is being read
-    /// as it is written, a short history is enough.
+    /// Only frames whose content is unique in the history of frame hashes are compared. That history must normally
+    /// cover more time than the clocks differ by, because a looping scene would have repeated within that time. Once
+    /// the recording has been read to its end, a history that has reached its maximum length is enough. If the
+    /// recording is being read as it is written, a short history is enough.
     fn against_clocks(&self, ours: &[FrameSignature], theirs: &[FrameSignature], clocks: Clocks) -> Option<Offset> {
         let many = self.required_matches(MIN_MATCHES_WITHOUT_CLOCKS);
         if theirs.len() < many {
@@ -152,8 +156,8 @@ impl<T> Splice<T> {
         (self.hashes.len() as u64 >= needed).then_some(found)
     }
 
-    /// Applies the offset `delta` to the held frames, and resumes live delivery once the recording and the live frames
-    /// meet.
+    /// Applies the timestamp offset `delta` to the held-back live frames, and resumes live delivery once they continue
+    /// from the recorded frames.
     fn meet(&mut self, delta: i64) {
         let Some(mut filling) = self.filling.take() else { return };
         let (shift, rounding) = (self.shift + delta, self.rounding as u64);
@@ -211,7 +215,10 @@ impl<T> Splice<T> {
         self.join();
     }
 
-    /// Counts losses that the stitch reported as repaired by a recording, including losses among skipped frames.
+    /// Updates the repair counters after a recording has filled `gap`.
+    ///
+    /// `all` holds the losses among live frames that were dropped in favour of the recording. They also count as
+    /// repaired.
     pub(super) fn count_repaired(&mut self, gap: Option<Discontinuity>, mut all: Undecided) {
         gap.into_iter().for_each(|gap| all.add(gap));
         self.repaired_packets += all.packets;

@@ -1,5 +1,5 @@
-//! Feeds recorded frames into the splice. It places them on the output timeline, drops those already delivered, and
-//! detects gaps between them.
+//! Adds recorded frames to a `Splice`, which fills gaps in live video. It places the frames on the output timeline,
+//! drops those already delivered, and detects gaps between them.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! Tests the splice with a 25 fps camera that sends a keyframe every 25 frames. Frame `n` has content `n`, RTP
-//! timestamp 3600 n and capture time 40 n ms. Recordings have their own timeline and small rounding errors, as in
-//! MediaMTX.
+//! Tests filling gaps from recordings, with a 25 fps camera that sends a keyframe every 25 frames.
+//!
+//! Frame `n` has content `n`, RTP timestamp 3600 n and capture time 40 n ms. Recordings have their own timeline and
+//! small rounding errors, as in MediaMTX.
 
 use super::*;
 
@@ -53,7 +54,7 @@ fn gap(after: u64, before: u64, kind: DiscontinuityKind) -> Discontinuity {
     Discontinuity { track: 0, after: Some(3600 * after as i64), before: 3600 * before as i64, lost_packets, kind }
 }
 
-/// Drains the splice and checks each timestamp. Returns the frame numbers, with `None` for a gap.
+/// Takes all pending output from `splice` and checks each timestamp. Returns the frame numbers, with `None` for a gap.
 fn drained(splice: &mut Line) -> Vec<Option<u64>> {
     let mut found = Vec::new();
     while let Some(out) = splice.poll() {
@@ -74,7 +75,7 @@ fn frames(range: std::ops::Range<u64>) -> Vec<Option<u64>> {
     range.map(Some).collect()
 }
 
-/// Returns a splice that has delivered frames `0..n`.
+/// Returns a `Splice` that has already delivered the live frames `0..n`.
 fn after(n: u64) -> Line {
     let mut splice = Line::new(0, 90_000);
     (0..n).for_each(|n| splice.live(live(n, 0)));
@@ -179,8 +180,8 @@ fn one_repeated_frame_does_not_prevent_alignment() {
 
 #[test]
 fn wrong_clock_does_not_block_live_with_unique_content() {
-    // To match against the capture times, the history of frame hashes must either be full or cover more time than the
-    // clocks differ by.
+    // A content match overrides the capture times only if the history of frame hashes is full, or covers more time than
+    // the clocks differ by.
     for (last, apart) in [(250, 3), (1_100, 3 * 3_600)] {
         let mut splice = after(last);
         splice.gap(gap(last - 1, last + 50, DiscontinuityKind::UnprovenSwitch));

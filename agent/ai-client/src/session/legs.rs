@@ -15,8 +15,8 @@ use crate::running::Running;
 use crate::target::Target;
 use crate::{Error, StreamConfig};
 
-/// A leg counts as silent only after this many frame intervals. This matters for slow cameras, such as three frames per
-/// minute.
+/// A leg counts as dead only after it has sent nothing for this many frame intervals. This matters for slow cameras,
+/// such as those that send three frames per minute.
 const SILENT_INTERVALS: u32 = 3;
 /// Opening the stream fails after this many consecutive authentication failures. A single failure is retried, because a
 /// server may not have received new credentials yet.
@@ -208,7 +208,7 @@ impl Session {
         let since = now.saturating_sub(std::mem::replace(&mut self.ticked, now));
         let is_read = self.may_read();
         if !is_read {
-            // While reading is paused, silence does not mean that a leg is dead.
+            // Reading is paused, so a lack of packets does not mean that a leg is dead.
             self.legs.iter_mut().for_each(|running| running.last_seen = now);
             self.outage.record_packet(now);
         }
@@ -234,7 +234,8 @@ impl Session {
             self.check_stalls(now, is_read && since < MAX_TICK_DELAY);
         }
         self.apply(Input::Tick);
-        // A replay delivers frames as fast as the application reads, so a full queue is not lag.
+        // While a recording is catching up, it delivers frames as fast as the application reads them. A full queue then
+        // does not mean that the application is too slow.
         let excused =
             self.assembly.as_ref().is_some_and(|assembly| assembly.splice.wants_recording()) && self.replay.gains();
         self.unread.update(now, super::waiting_in(&self.to_app), excused);

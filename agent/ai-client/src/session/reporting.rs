@@ -19,8 +19,8 @@ const FRAME_AFTER_RETURN: Duration = Duration::from_secs(20);
 
 /// A completed handover that is waiting for its first frame before it is reported.
 pub(super) struct Moved {
-    /// How the handover happened. This is [`Action::Moved`] or [`Action::Returned`] if a drain expects a report, or
-    /// [`Action::Replaced`] after a lost leg.
+    /// How the handover happened. [`Action::Moved`] and [`Action::Returned`] are caused by a drain, which expects a
+    /// report. [`Action::Replaced`] follows a lost leg.
     how: Action,
     at: Duration,
     frames: u64,

@@ -38,8 +38,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(10);
 const FAST_LOOKUP_PERIOD: Duration = Duration::from_secs(6);
 const SLOW_LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The maximum number of times that the stall timeouts are doubled. It limits them to about 17 minutes for a video
-/// track that never sends.
+/// The maximum number of times that the timeouts for detecting stalled video are doubled. For a video track that never
+/// sends, they grow to about 17 minutes.
 const MAX_DOUBLINGS: u32 = 12;
 
 /// The minimum time between two attempts to replace a leg's credentials.
@@ -47,7 +47,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Stalls {
-    /// At most one running search for the owner.
+    /// The task that is looking up the stream's owner. At most one runs at a time.
     pub lookup: JoinSet<Option<Target>>,
     next_lookup: Duration,
     /// The number of detours (temporary legs directly to the owner) since the last video packet. Each one doubles the
@@ -103,13 +103,14 @@ impl Session {
         if self.leg_changes.first_mut().detour(now, &leg, owner.clone()) {
             tracing::info!(%leg, ?silent_for, %owner, "the leg delivers no video, so the stream is read from its owner");
             self.stalls.fruitless_detours += 1;
-            // Starting the detour may have made this leg the current leg, although it has delivered nothing. Mark it as
-            // flowing, so that it can time out like any other leg.
+            // Opening a leg to the owner may have made this stalled leg the current leg, although it has delivered
+            // nothing. Mark it as `flowing`, so that it can time out like any other leg.
             self.legs.iter_mut().filter(|running| running.id == leg).for_each(|running| running.flowing = true);
         }
     }
 
-    /// Returns the newest leg that needs a detour, and how long it has delivered no video.
+    /// Returns the newest leg that should be bypassed by reading directly from the stream's owner, and how long that
+    /// leg has delivered no video.
     fn stalled_leg(&self, now: Duration) -> Option<(LegId, Duration)> {
         let camera_pause = self.camera_pause();
         for leg in self.legs.iter().rev() {

@@ -11,7 +11,7 @@ use super::*;
 /// A simulated input. It applies to the leg being opened unless stated otherwise.
 #[derive(Debug, Clone)]
 enum Happening {
-    /// A move command for the current leg, with this many candidates.
+    /// A move command for the current leg that suggests this many target nodes.
     Order(u8),
     /// A move command for the leg being opened.
     OrderAhead,

@@ -133,7 +133,8 @@ async fn invalid_record_is_an_error_and_is_left_unchanged() -> Result<()> {
         text.extend(std::error::Error::source(&error).map(ToString::to_string));
         assert!(matches!(error, Error::Checkpoint(CheckpointError::Invalid { .. })), "{error:?}");
         assert!(text.contains(expected) && text.contains(&key()), "{text}");
-        // The existing claim is untouched, so an instance that can read the record keeps running.
+        // The existing claim on the checkpoint is unchanged, so a worker instance that can read the record keeps
+        // running.
         let kept: [String; 3] = redis.hmget(key(), &["record", "epoch", "holder"]).await?;
         assert_eq!(kept, [record, "3", "x"]);
         let _: () = redis.del(key()).await?;
@@ -220,8 +221,8 @@ async fn newer_instance_wins_if_the_older_started_without_redis() -> Result<()> 
     let mut redis = wait_for("Redis", BOUND, async || server.connect().await).await?;
     register_node(&mut redis).await?;
     let mut second = Stream::open(config).await?;
-    // The first instance has had no checkpoint to write until now. It may have claimed the checkpoint when Redis became
-    // reachable again.
+    // The first worker instance has had no checkpoint to write until now. It may already have claimed the checkpoint
+    // when Redis became reachable again.
     let ended = async {
         loop {
             match first.next().await {

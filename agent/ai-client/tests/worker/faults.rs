@@ -1,4 +1,4 @@
-//! Tests a worker under failures: dead nodes, unreachable candidates, restarting cameras and slow applications.
+//! Tests a worker under failures: dead nodes, unreachable move targets, restarting cameras and slow applications.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -234,7 +234,7 @@ async fn firewalled_worker_moves_through_the_balancer_in_time() -> Result<()> {
     let ordered = Instant::now();
     scene.agent.send("a", EventKind::DrainMove(order));
     worker.leg_after(&leg).await?;
-    // Trying all candidates in turn would take 40 s, but a drain waits only 30 s.
+    // Trying all suggested nodes in turn would take 40 s, but a drain waits only 30 s.
     assert!(ordered.elapsed() < Duration::from_secs(30), "{:?}", ordered.elapsed());
     let report = scene.agent.report().await?;
     assert!(matches!(report, WorkerReport::Moved { to: None, .. }), "{report:?}");

@@ -28,7 +28,7 @@ pub struct Got {
     pub error: Option<String>,
 }
 
-/// One worker on one camera, with reference readers at the ingestion node.
+/// A test worker that reads one camera. Reference readers at the ingestion node record what the camera really sent.
 pub struct Worker {
     pub status: watch::Receiver<Status>,
     pub got: Arc<Mutex<Got>>,

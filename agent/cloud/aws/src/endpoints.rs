@@ -92,7 +92,8 @@ impl Endpoints {
                 .unwrap_or_else(|| METADATA.to_owned()),
             autoscaling: checked("cloud.aws.autoscaling_url", self.autoscaling.or_else(|| services_url.clone()))?,
             elb: checked("cloud.aws.elb_url", self.elb.or_else(|| services_url.clone()))?,
-            // Few callers use these services, so a missing URL is an error only when one of them is called.
+            // Few callers use the AWS services that lack their own configuration key. A missing URL for them is
+            // therefore an error only when one of them is called.
             others: match self.others.or(services_url) {
                 Some(url) => checked(SERVICES_URL, Some(url))?,
                 None => None,

@@ -3,7 +3,7 @@
 use aws_sdk_autoscaling::error::{ProvideErrorMetadata, SdkError};
 use mtxfleet_leader::cloud::CloudError;
 
-/// Codes for requests that had no effect and can be retried later.
+/// AWS error codes for requests that had no effect and can be retried later.
 const BUSY: [&str; 8] = [
     "Throttling",
     "ThrottlingException",

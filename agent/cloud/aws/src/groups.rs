@@ -110,7 +110,8 @@ impl Aws {
     async fn end(&self, instance: &InstanceId, decrement: bool) -> Result<CloudResponse, CloudError> {
         let known = self.in_group(instance).await?;
         let decrement = match known.as_ref().map(|known| known.state.as_str()) {
-            // The group retains the instance for inspection and no longer counts it.
+            // The Auto Scaling group is keeping this instance for inspection and no longer counts it, so its size must
+            // not be decremented.
             Some("Terminating:Retained") => false,
             Some(state) if state.starts_with("Terminat") => return Ok(CloudResponse::Done),
             Some(state) if state.starts_with("Detach") => {
@@ -157,6 +158,7 @@ impl Aws {
     }
 
     /// Suspends the Auto Scaling group's zone rebalancing, which a CloudFormation template cannot do for a new group.
+    ///
     /// Returns false if the request should be retried the next time the group's instances are listed.
     async fn suspend_rebalancing(&self, group: &str) -> bool {
         let Ok(client) = self.autoscaling().await else { return false };
@@ -247,7 +249,8 @@ fn read(listed: &Listed) -> Result<Instance, CloudError> {
     Ok(Instance {
         id: id.map_err(|error| CloudError::Incomplete(error.to_string()))?,
         state: state(listed),
-        // The launch time is available only from the group's activity history.
+        // The instance's age is unknown here, because AWS gives the launch time only in the Auto Scaling group's
+        // activity history.
         age: None,
         node: None,
         zone: listed.availability_zone().unwrap_or_default().to_owned(),

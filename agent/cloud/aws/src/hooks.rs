@@ -27,7 +27,8 @@ const TERMINATING: &str = "autoscaling:EC2_INSTANCE_TERMINATING";
 /// The default heartbeat timeout of an AWS lifecycle hook.
 const HEARTBEAT: Duration = Duration::from_secs(3_600);
 
-/// The group's hooks for one transition. They are fetched once, because they do not change during the transition.
+/// The Auto Scaling group's lifecycle hooks for either launch or termination. They are fetched once, because they do
+/// not change while the instance launches or terminates.
 #[derive(Debug)]
 pub(crate) struct Hooks {
     ours: Vec<LifecycleHook>,
@@ -41,7 +42,8 @@ enum Stage {
     Before,
     Open,
     After,
-    /// The hook was abandoned, and the group retains the instance for inspection.
+    /// The lifecycle hook was abandoned, and the Auto Scaling group is keeping the instance for inspection instead of
+    /// terminating it.
     Retained,
 }
 
@@ -138,7 +140,8 @@ impl Aws {
         }
     }
 
-    /// Sends an action to all of the fleet's hooks. Returns `None` if none of them is waiting for this instance.
+    /// Sends an action to all of the fleet's lifecycle hooks. Returns `None` if none of them is waiting for this
+    /// instance.
     async fn send_to_all(
         &self,
         group: &str,
@@ -153,7 +156,7 @@ impl Aws {
             min_timeout = min_timeout.min(timeout.map_or(HEARTBEAT, Duration::from_secs));
             match self.send_action(group, instance, name, action).await {
                 Ok(()) => accepted = true,
-                // One of several hooks may already be complete.
+                // Ignore this error, because one of several lifecycle hooks may already be complete.
                 Err(CloudError::Refused(why)) if why.contains("No active Lifecycle Action") => {}
                 Err(error) => failed = Some(error),
             }

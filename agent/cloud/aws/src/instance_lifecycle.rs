@@ -20,13 +20,14 @@ pub const PROTECTED: &str = "mtxfleet:protected";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InstanceLifecycle {
-    /// Whether the group is terminating the instance. The metadata shows this well before the lifecycle hook opens.
+    /// Whether the Auto Scaling group is terminating the instance. The instance metadata shows this well before the
+    /// lifecycle hook starts waiting.
     pub is_terminating: bool,
     /// Whether the instance is in a warm pool or entering one. It should initialize but not serve clients.
     pub is_warm: bool,
     /// Whether the instance has been put in standby.
     pub is_in_standby: bool,
-    /// Whether the group has not published a target lifecycle state yet.
+    /// Whether the instance has only just launched, so that its metadata has no target lifecycle state yet.
     pub is_new: bool,
     /// Spot interruption notices, rebalance recommendations and maintenance events. Each has a description and, if
     /// known, the time of termination.
@@ -90,7 +91,7 @@ impl LifecyclePoller {
 
     fn lifecycle(&self) -> InstanceLifecycle {
         let text = |value: &Option<Option<String>>| value.clone().flatten();
-        // The target state is absent just after launch.
+        // The metadata has no target lifecycle state just after launch.
         let target = text(&self.target);
         let (is_new, target) = (target.is_none(), target.unwrap_or_default());
         let recommended = text(&self.rebalance).map(|_| "AWS expects to reclaim this spot instance soon".to_owned());

@@ -10,7 +10,8 @@ use crate::endpoints::Resolved;
 
 /// The request timeout. The service is local and normally responds within a millisecond.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum token lifetime. An expired token causes a 401 response, after which a new token is fetched.
+/// The requested lifetime of an IMDSv2 session token, which is the maximum that AWS allows. An expired token causes a
+/// 401 response, after which a new token is fetched.
 const TOKEN_SECONDS: &str = "21600";
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

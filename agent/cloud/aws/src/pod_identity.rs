@@ -44,9 +44,11 @@ struct Issued {
 }
 
 impl PodIdentity {
-    /// Returns `None` if the environment configures neither mechanism.
+    /// Reads the pod's identity from the environment. Returns `None` if neither IAM roles for service accounts nor EKS
+    /// Pod Identity is configured.
     ///
     /// # Errors
+    ///
     /// Fails if an endpoint in the environment is invalid.
     pub fn from_env() -> Result<Option<Self>, String> {
         Self::from_variables(|name| std::env::var(name).ok().filter(|value| !value.is_empty()))

@@ -47,9 +47,9 @@ pub enum Keys {
 /// A bucket, or a key prefix within one. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Storage {
-    /// The possible locations of the bucket, most likely first.
+    /// The possible addresses of the bucket (path style or virtual-host style), most likely first.
     locations: Arc<[Location]>,
-    /// The index of the location at which a listing has succeeded.
+    /// The index in `locations` of the bucket address that works. It is set by the first successful listing.
     found: Arc<OnceLock<usize>>,
     region: String,
     keys: Keys,

@@ -8,8 +8,8 @@ use mtxfleet_leader::cloud::CloudError;
 
 use crate::aws::Aws;
 
-/// The default port of the agent's HTTP API. A target group on this port carries no streams, and its clients simply
-/// retry.
+/// The default port of the agent's HTTP API. A target group on this port carries no video and its clients simply retry,
+/// so a drain need not wait out its deregistration delay.
 const AGENTS_PORT: i32 = 8780;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -20,7 +20,8 @@ use crate::settings::CloudDriver;
 
 #[async_trait]
 pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
-    /// Lists the group, sets its size or terminates an instance. Dropping the future must leave nothing running.
+    /// Lists the instances of the role's scaling group, sets the group's size, or terminates an instance. Dropping the
+    /// future must leave nothing running.
     async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudResponse, CloudError>;
 
     /// Returns true if calls may take minutes rather than seconds.
@@ -28,7 +29,8 @@ pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
         false
     }
 
-    /// Answers a lifecycle hook. This is only called on a driver that has reported a hook to the node.
+    /// Sends a response to a cloud lifecycle hook that is waiting for this instance. It is called only on a driver that
+    /// has reported such a hook to the node.
     async fn answer_hook(&self, _: HookRequest) -> Result<HookResponse, CloudError> {
         Ok(HookResponse::Over)
     }

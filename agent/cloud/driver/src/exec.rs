@@ -12,7 +12,8 @@ use tokio::process::{Child, Command};
 
 use super::{Driver, Listing};
 
-/// The protocol version. Increase it if an existing command would misread a request.
+/// The version of the JSON request format for the operator's commands. Increase it if an existing command would misread
+/// a request.
 const VERSION: u32 = 1;
 
 /// The maximum size of a command's output, which is enough for several thousand instances.

@@ -53,7 +53,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The capacity of the event channel.
 const EVENT_CAPACITY: usize = 64;
 
-/// A group listing from the `local` or `exec` driver. It is only used if it is marked as complete.
+/// A list of a scaling group's instances from the `local` or `exec` driver. It is used only if `complete` is true.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     #[serde(default)]
@@ -203,7 +203,8 @@ impl CloudHandle {
     }
 
     async fn call(&self, ask: CloudRequest) -> Result<CloudResponse, CloudError> {
-        // Check the lease again, because this process may have been paused since the call was requested.
+        // Check again that the orchestrator's lease will outlast the call, because this process may have been paused
+        // since the call was requested.
         if ask.not_after.is_some_and(|limit| self.clock.mono() + CALL_TIMEOUT > limit) {
             return Err(CloudError::TooLate);
         }
@@ -222,7 +223,8 @@ impl CloudHandle {
         }
     }
 
-    /// Reports progress to the node until the command times out or the lease is lost. Returns the reason.
+    /// Tells the node periodically that a command is still running, until the command times out or the orchestrator's
+    /// lease is lost. Returns which of the two happened.
     async fn supervise(&self, number: u64, timeout: Duration, needs_lease: bool) -> String {
         let mut is_orchestrator = self.is_orchestrator.subscribe();
         let until = tokio::time::Instant::now() + timeout;

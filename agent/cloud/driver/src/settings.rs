@@ -25,11 +25,11 @@ pub struct Cloud {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CloudDriver {
-    /// `mtxfleet local-cloud` at this URL.
+    /// The `local` driver, which calls `mtxfleet local-cloud` at this URL.
     Local {
         url: Url,
     },
-    /// The operator's commands, each as a program followed by its arguments.
+    /// The `exec` driver, which runs the operator's commands. Each command is a program followed by its arguments.
     Exec {
         list: Vec<String>,
         grow: Vec<String>,

@@ -48,7 +48,7 @@ impl CloudStats {
         }
     }
 
-    /// Records the timings of the most recent launch that made progress.
+    /// Records the timings of the most recent instance launch in `launches`, for `/metrics`.
     pub fn launched(&self, launches: &[LaunchTimes]) {
         let Some(last) = launches.last() else { return };
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);

@@ -15,17 +15,17 @@ pub struct Faults {
     pub fail: u32,
     /// The number of calls that are throttled with status 429, after the calls counted by `fail`.
     pub throttle: u32,
-    /// Setting the desired size fails with status 500.
+    /// If true, requests to set a group's desired size fail with status 500.
     pub fail_desired: bool,
-    /// Listings omit half of the instances and are marked as incomplete.
+    /// If true, instance listings omit half of the instances and are marked as incomplete.
     pub half_list: bool,
-    /// No instance is launched, regardless of the desired size.
+    /// If true, no instance is launched, regardless of the desired size.
     pub launch_nothing: bool,
-    /// Twice as many instances as needed are launched.
+    /// If true, twice as many instances as needed are launched.
     pub launch_twice: bool,
     /// Termination requests are refused with this reason.
     pub refuse_end: Option<String>,
-    /// Limits `refuse_end` to this instance.
+    /// If set, only requests to terminate this instance are refused with the reason in `refuse_end`.
     pub refuse_end_of: Option<InstanceId>,
     /// Calls take effect immediately, but the response is delayed by this many milliseconds.
     pub answer_after_ms: u64,

@@ -19,7 +19,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 pub(super) struct Launch {
     pub(super) instance: InstanceId,
     pub(super) node: NodeId,
-    /// Index into the group's slots.
+    /// The index of the instance's slot, which is a set of per-instance values such as addresses.
     pub(super) slot: usize,
 }
 
@@ -117,7 +117,8 @@ impl Group {
         let number = self.launched.to_string();
         let instance = InstanceId::new(format!("i-{}-{number}", self.settings.role));
         let node = NodeId::new(self.settings.node.replace("{n}", &number));
-        // Both names were validated with a sample number when the settings were read.
+        // The instance ID and the node name are always valid here, because both patterns were checked with a sample
+        // number when the settings were read.
         let (Ok(instance), Ok(node)) = (instance, node) else { return false };
         self.slots[slot] = None;
         let launch = Launch { instance: instance.clone(), node, slot };
@@ -174,8 +175,8 @@ impl Group {
         let has_processes = !matches!(machine.stage, Stage::Waiting { .. });
         machine.stage = Stage::Ending;
         if !has_processes {
-            // The instance never started, so its slot was never used. Record the earliest possible release time, so
-            // that this slot is reused first.
+            // The instance never started, so its slot (its addresses and other per-instance values) was never used.
+            // Record the earliest possible release time, so that this slot is reused first.
             self.gone(Mono::default(), instance, None);
         }
         Ok(has_processes)

@@ -49,8 +49,8 @@ pub struct GroupSettings {
     pub prepare: Vec<Step>,
     #[serde(rename = "program")]
     pub programs: Vec<Program>,
-    /// The slots that instances occupy, one instance per slot. A slot's values, such as addresses, are available as
-    /// placeholders.
+    /// One set of placeholder values, such as addresses, for each instance that can run at the same time. Each instance
+    /// occupies one of these slots.
     #[serde(rename = "slot")]
     pub slots: Vec<BTreeMap<String, String>>,
 }

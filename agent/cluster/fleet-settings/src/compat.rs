@@ -23,10 +23,12 @@ pub const NEWER_SECTIONS: &[&str] = &["recording"];
 
 const MARK: &str = "#@";
 
-/// Starts a string that holds a regular expression. The TOML literal follows in hexadecimal.
+/// The prefix of a stored permission that encodes a regular expression. The original TOML literal follows in
+/// hexadecimal.
 const ENCODED_REGEX: &str = "\"/regex/";
 
-/// Turns the newer sections into comments at the end of the text, and encodes regular expressions.
+/// Rewrites the settings into a form that older agents accept. Sections that they do not know become comments at the
+/// end of the text, and regular expressions are encoded.
 pub(crate) fn hide(text: &str) -> Cow<'_, str> {
     if !text.contains('~') && !NEWER_SECTIONS.iter().any(|section| text.contains(section)) {
         return text.into();
@@ -162,7 +164,8 @@ fn by_section(text: &str) -> impl Iterator<Item = (&str, Statement<'_>)> {
     })
 }
 
-/// Splits TOML into statements. A parser is not needed for that, and would slow down every save of the history.
+/// Splits TOML into statements (table headers and key-value pairs). A full parser is not needed for that, and would
+/// slow down every save of the settings history.
 fn statements(mut rest: &str) -> impl Iterator<Item = Statement<'_>> {
     std::iter::from_fn(move || {
         let is_comment = |line: &&str| line.trim().is_empty() || line.trim_start().starts_with('#');
@@ -271,7 +274,8 @@ mod tests {
 
     #[test]
     fn only_a_single_regular_expression_is_decoded() {
-        // These are no hexadecimal text, `"a"`, and `"~", "*"`.
+        // None of these is an encoded regular expression. The first is not hexadecimal, the next two decode to `"a"`
+        // and `"~", "*"`, and the last is unterminated.
         for text in ["a = \"/regex/xyz\"", "a = \"/regex/226122\"", "a = \"/regex/227e222c20222a22\"", "a = \"/regex/"]
         {
             assert_eq!(reveal(text.to_owned()), text);

@@ -190,7 +190,7 @@ impl History {
         })
     }
 
-    /// Returns the summary of this history that is gossiped.
+    /// Returns the summary of this settings history that is sent to other nodes by gossip.
     pub fn report(&self) -> SettingsReport {
         SettingsReport {
             version: self.newest().map(|newest| newest.id.clone()),

@@ -1,4 +1,5 @@
-//! Unit tests for a single history. `tests/agree.rs` tests the convergence of several.
+//! Unit tests for one node's history of fleet settings. `tests/agree.rs` tests that the histories of several nodes
+//! converge.
 
 use super::*;
 

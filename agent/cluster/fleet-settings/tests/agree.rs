@@ -130,7 +130,8 @@ impl World {
         }
         let lost: BTreeSet<&SettingsId> = first.lost().map(|lost| &lost.id).collect();
         for id in &self.made {
-            // The change must be the current version, a reported lost version, or an ancestor of one of them.
+            // Every acknowledged change must be the current version, a version that is reported as having lost a
+            // conflict, or an ancestor of one of those.
             let is_known = |end: &SettingsId| {
                 let mut next = Some(end.clone());
                 while let Some(id_of) = next {

@@ -7,8 +7,8 @@ use zstd::bulk::{Compressor, Decompressor};
 
 use super::counters::RejectReason;
 
-/// The maximum message size, compressed or not. A delta is at most 65,507 bytes, and a digest has about 60 bytes per
-/// node.
+/// The maximum size of a gossip message in bytes, compressed or not. A chitchat delta is at most 65,507 bytes, and a
+/// digest has about 60 bytes per node.
 pub const MAX_MESSAGE: usize = 1 << 20;
 
 /// The zstd compression level. chitchat already compresses deltas, so only digests benefit. Their entries differ in

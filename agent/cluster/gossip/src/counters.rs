@@ -68,9 +68,11 @@ pub struct GossipCounters {
     metrics: Mutex<GossipMetrics>,
     /// The number of handshakes that this node started and completed by sending the peer its missing values.
     pub(super) handshakes: AtomicU64,
-    /// The number of urgent handshakes that must not be skipped, regardless of the fleet's size.
+    /// The number of pending gossip handshakes that carry an urgent update. They are never skipped, although a large
+    /// fleet skips some routine handshakes.
     pub(super) urgent_handshakes: AtomicU64,
-    /// How many handshakes to skip for each one that is sent. The failure detector updates this on every poll.
+    /// How many routine gossip handshakes to skip for each one that is sent, which saves CPU in a large fleet. The
+    /// failure detector updates this on every poll.
     pub(super) handshakes_to_skip: AtomicU64,
     /// Whether this node has published anything other than routine metrics since the last poll.
     pub(super) has_updates: AtomicBool,
@@ -124,7 +126,8 @@ pub struct GossipMetrics {
     pub unreadable_values: u64,
     /// This node's values that were not gossiped because they exceed the size limit.
     pub oversize_values: u64,
-    /// This node's streams that are currently not fully gossiped because their shard is full.
+    /// The number of this node's streams that are currently not fully gossiped, because the gossip value (shard) that
+    /// holds them has reached its size limit.
     pub streams_not_gossiped: u64,
     pub seed_lookup_failures: u64,
     /// The number of rejected datagrams for each reason. [`RejectReason::Unreadable`] counts messages instead.

@@ -46,7 +46,7 @@ const MAX_RELAYED_PROBES: usize = 16;
 /// The maximum number of probes sent between two polls. If every peer seems unresponsive, more probes would not help.
 const MAX_TO_SEND: usize = 512;
 
-/// The gossiped state of one generation of a peer, at the time of a poll.
+/// A peer's gossiped heartbeat at the time of a poll, with the generation (start time) of the process that sent it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerHeartbeat {
     pub generation: u64,
@@ -80,7 +80,7 @@ pub struct Detector {
     random: Random,
     watched: BTreeMap<NodeId, Watched>,
     polls: u64,
-    /// The number of consecutive late polls.
+    /// The number of consecutive polls of the failure detector that ran later than scheduled.
     late: u32,
     since_counted: Duration,
     counts: bool,
@@ -129,8 +129,9 @@ impl Detector {
         self.late = if since_last > LATE { self.late + 1 } else { 0 };
         self.since_counted += since_last;
         let is_late = !self.late.is_multiple_of(LATE_POLLS_PER_COUNT);
-        // While the detector is strained (many peers are unresponsive), only about one poll in four counts. Choose it
-        // by elapsed time, because with a fixed cycle the chosen poll could be a late one every time.
+        // While many peers are unresponsive at once (`is_strained`), only about one poll in four counts towards their
+        // timeouts. Choose that poll by elapsed time. With a fixed cycle, the chosen poll could be a late one every
+        // time, and late polls do not count.
         self.counts = !is_late && (!self.is_strained || self.since_counted >= STRAINED_PACE);
         if self.counts {
             self.since_counted = Duration::ZERO;
@@ -239,7 +240,8 @@ impl Detector {
         changed
     }
 
-    /// Returns the state of the peer generation that a probe refers to, if this node tracks it.
+    /// Returns the tracked state of the peer that a probe refers to, or `None` if this node does not track that peer
+    /// with that generation (start time).
     fn about(&mut self, about: &NodeRun) -> Option<&mut Watched> {
         let watched = self.watched.get_mut(&about.node)?;
         (watched.latest.generation == about.generation && !watched.latest.left).then_some(watched)

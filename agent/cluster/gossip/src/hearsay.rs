@@ -9,8 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chitchat::{Chitchat, ChitchatId, ChitchatMessage, Deserializable, Serializable as _};
 
-/// A newly learned node is listed in outgoing digests for this many polls (3 s), even if it shows no sign of life.
-/// Peers send only the values of nodes that the digest lists.
+/// A newly discovered node is listed in outgoing gossip digests for this many polls (3 s), even if it shows no sign of
+/// life.
+///
+/// This is needed because peers send only the values of nodes that the digest lists.
 const LISTED_POLLS: u32 = 30;
 
 /// The bytes that follow the ID in a digest entry: the heartbeat and two versions.

@@ -58,7 +58,7 @@ use seeds::Seeder;
 
 /// The capacity of the queue of received probes. Further probes are dropped.
 const PROBE_QUEUE_CAPACITY: usize = 256;
-/// The number of peers that receive an urgent update directly. They spread it to the rest.
+/// The number of peers to which an urgent gossip update is pushed directly. They spread it to the rest of the fleet.
 const PUSH_FANOUT: usize = 8;
 /// The number of completed handshakes that [`Gossip::flush`] waits for.
 const FLUSH_HANDSHAKES: u64 = 3;
@@ -258,8 +258,10 @@ impl Gossip {
         Ok(())
     }
 
-    /// Publishes all of this node's streams. The streams are spread over several gossip values (shards). If a shard is
-    /// too large, some of its streams are published without all their legs. Returns the number of such streams.
+    /// Publishes all of this node's streams, spread over several gossip values (shards).
+    ///
+    /// If a shard is too large, some of its streams are published without all their legs. Returns the number of such
+    /// streams.
     pub async fn set_streams(&self, streams: &[StreamReport]) -> usize {
         let (shards, truncated) = publish::encode_streams(streams);
         self.counters.metrics().streams_not_gossiped = truncated as u64;

@@ -10,13 +10,14 @@
 /// A fleet with at least this many live peers is large.
 const LARGE: usize = 16;
 
-/// If there are no updates for this many quiet periods (0.4 s each), the node enters idle mode and skips most
+/// After this many periods of 0.4 s without updates, the node enters idle mode, in which it skips most gossip
 /// handshakes.
 const IDLE_AFTER_PERIODS: u32 = 5;
-/// After the node leaves idle mode, it skips no handshake for this many quiet periods (0.4 s each), because peers that
+/// After the node leaves idle mode, it sends every gossip handshake for this many periods of 0.4 s, because peers that
 /// are still idle are slow to ask for updates.
 const CATCH_UP_PERIODS: u32 = 1;
-/// After the node leaves idle mode, delayed heartbeats may still arrive for this many quiet periods (0.4 s each).
+/// For this many periods of 0.4 s after the node leaves idle mode (in which most gossip handshakes are skipped),
+/// received heartbeats may still be outdated.
 const OLD_HEARTBEATS: u32 = 3;
 
 #[derive(Debug)]
@@ -45,8 +46,10 @@ impl Pace {
         self.since_update = 0;
     }
 
-    /// Records that some node has asked its peers to probe a node that was considered alive. If this is the first such
-    /// request in a while, other nodes may have been in idle mode even if this node was not.
+    /// Records that some node suspects a peer and has asked others to probe it.
+    ///
+    /// If this is the first such request in a while, other nodes may have been skipping most gossip handshakes (idle
+    /// mode) even if this node was not.
     pub const fn on_suspicion(&mut self) {
         if self.is_large && self.since_suspicion >= IDLE_AFTER_PERIODS * self.quiet {
             self.since_idle = 0;

@@ -21,8 +21,8 @@ use super::hearsay::Hearsay;
 use super::probe::{NodeRun, Received};
 use super::publish::{CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LEFT, LOAD, MOVES, PLAN, SETTINGS, STREAMS, TERMS};
 
-/// Peers may know another process with this node's ID. That process is considered stopped if its heartbeat does not
-/// advance for this many polls (5 s).
+/// The number of polls (5 s) without a new heartbeat after which another process with this node's ID, known from peers'
+/// gossip, is considered stopped.
 const RUN_ENDED_POLLS: u64 = 50;
 
 /// The most important change that a poll found.
@@ -31,7 +31,8 @@ pub enum Change {
     None,
     /// Only routine metrics changed, such as a load report or stream bitrates.
     Metrics,
-    /// A node joined, left or stopped responding, or its state, streams, facts or drain changed.
+    /// A node joined, left or stopped responding, or there was a change in its state, streams, drain or general
+    /// information (`facts`).
     Significant,
 }
 
@@ -54,10 +55,10 @@ struct ParsedPeer {
     seen_at: u64,
     version: (u64, u64),
     left: bool,
-    /// The parsed version of each key, or 0 if the key is absent.
+    /// For each gossip key, the version at which its value was last parsed, or 0 if the key is absent.
     versions: BTreeMap<&'static str, u64>,
-    /// The parsed state. The detector supplies `alive`, and `streams` is rebuilt from `shards` whenever a shard
-    /// changes.
+    /// The peer's parsed state. The failure detector supplies `alive`. `streams` is rebuilt whenever one of the gossip
+    /// values that hold the stream list (`shards`) changes.
     peer: Peer,
     controls: Option<Arc<[Control]>>,
     shards: [Option<Vec<StreamReport>>; STREAM_SHARDS as usize],
@@ -72,7 +73,7 @@ struct Reading<'a> {
 }
 
 impl View {
-    /// Creates an empty view. `random` seeds the nonces that probe responses must echo.
+    /// Creates an empty view of the other nodes. `random` seeds the nonces that probe responses must echo.
     pub fn new(me: NodeId, my_generation: u64, round: Duration, random: u64, counters: Arc<GossipCounters>) -> Self {
         let detector = Detector::new(NodeRun { node: me, generation: my_generation }, round, random);
         Self {

@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use super::seal::Sender;
 
-/// Matches a response to its request, so that a replayed response proves nothing.
+/// A random value that matches a probe response to its request, so that a replayed response is not taken as a sign of
+/// life.
 pub type Nonce = u64;
 
-/// Identifies one run of a node.
+/// Identifies one agent process by its node ID and its generation, which changes with each restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRun {
     pub node: NodeId,

@@ -6,7 +6,8 @@ use serde::Serialize;
 pub const FACTS: &str = "facts";
 pub const LOAD: &str = "load";
 pub const DRAIN: &str = "drain";
-/// The key for cameras that a node hands over while it stays in service. Its value has the same format as `drain`.
+/// The gossip key that lists the cameras that a node is handing to other nodes while it stays in service. Its value has
+/// the same format as that of the `drain` key.
 pub const MOVES: &str = "moves";
 pub const TERMS: &str = "terms";
 pub const PLAN: &str = "plan";
@@ -16,7 +17,7 @@ pub const CAMERAS: &str = "cameras";
 pub const SETTINGS: &str = "settings";
 /// The presence of this key means that the node has left the fleet permanently. Its value is ignored.
 pub const LEFT: &str = "left";
-/// The keys of the stream shards, indexed by shard number.
+/// The gossip keys over which a node's list of streams is split, indexed by shard number.
 pub const STREAMS: [&str; STREAM_SHARDS as usize] = [
     "streams/0",
     "streams/1",
@@ -155,7 +156,7 @@ mod tests {
 
     #[test]
     fn full_shard_drops_legs_before_streams() {
-        // A leg takes about 100 bytes, so 300 legs fill half a shard.
+        // A leg takes about 100 bytes, so 300 legs fill half of one gossip value (shard).
         let mut streams: Vec<_> = (0..120).map(|n| stream(format!("a{n}"), false, 300)).collect();
         streams.extend((0..16).map(|n| stream(format!("z{n}"), true, 1)));
         let (shards, truncated) = encode_streams(&streams);

@@ -51,7 +51,8 @@ pub struct Sender {
 /// The position of a datagram within its message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Part {
-    /// The sender's datagram counter for this run. The fragments of a message have consecutive counters.
+    /// The sender's datagram counter, which restarts when the sender does. The fragments of a message have consecutive
+    /// counters.
     pub counter: u64,
     pub index: u16,
     pub count: u16,
@@ -86,7 +87,8 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// Creates a sealer. `random` must be freshly drawn from the operating system's generator on each start.
+    /// Creates a `Sealer`, which encrypts datagrams. `random` must be freshly drawn from the operating system's
+    /// generator on each start.
     #[must_use]
     pub fn new(cluster: &ClusterName, key: &[u8; 32], sender: &Sender, random: [u8; 16]) -> Self {
         let mut nonce = [0; NONCE];

@@ -23,8 +23,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ADDRESSES: usize = 1_024;
 /// The number of seeds contacted per round while no peer is known.
 const SEEDS_PER_ROUND: usize = 3;
-/// Once peers are known, this node contacts one seed that is not a live peer every this many rounds. This merges a
-/// fleet that started as two separate groups.
+/// Once peers are known, the number of gossip rounds between contacts with a seed that is not a live peer. These
+/// contacts merge a fleet that started as two separate groups.
 const ROUNDS_BETWEEN_SEEDS: u32 = 10;
 
 /// One entry of `gossip.seeds`.

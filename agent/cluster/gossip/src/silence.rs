@@ -17,8 +17,10 @@
 
 use super::probe::Nonce;
 
-/// In idle mode, each peer is pinged by one designated node. The other nodes probe that peer only after this many quiet
-/// periods (0.4 s each) without a heartbeat, instead of after one.
+/// In idle mode (a large fleet without updates), a peer is probed only after this many periods of 0.4 s without a
+/// heartbeat, instead of after one.
+///
+/// Failures are still detected quickly, because one designated node keeps pinging each peer.
 const IDLE_QUIET_PERIODS: u32 = 8;
 /// The number of polls after the first unanswered ping at which other nodes (helpers) are asked to probe the peer.
 const ASK_HELPERS_AFTER: u32 = 2;
@@ -37,7 +39,7 @@ const MAX_POLLS_WITHOUT_HEARTBEAT: u32 = 50;
 const RECHECK_INTERVAL: u32 = 5;
 const SLOW_RECHECK_INTERVAL: u32 = 50;
 const LONG_SILENCE: u32 = 600;
-/// The maximum number of nodes that can wait for this node to confirm that one peer is alive.
+/// The maximum number of other nodes whose requests to probe one peer can be pending at this node.
 const MAX_ASKERS: usize = 64;
 
 /// The action to take for a peer.
@@ -47,7 +49,7 @@ pub enum ProbeAction {
     Ping,
     /// Ping the peer, and ask other nodes (helpers) to ping it too.
     AskHelpers,
-    /// Ping a silent peer and ask a few helpers to ping it.
+    /// Ping a peer that was declared unresponsive, and ask a few other nodes to ping it too.
     Recheck,
     /// Notify the other nodes that the peer is silent.
     ReportFailure,
@@ -64,8 +66,10 @@ pub struct Silence<A> {
     ask_helpers_at: u32,
     reported_by_peer: bool,
     silent: bool,
-    /// The number of new heartbeats since the peer was declared silent. One is not proof of life, because it may have
-    /// been sent before the failure and delayed.
+    /// The number of new heartbeats since the peer was declared unresponsive.
+    ///
+    /// A single heartbeat does not show that the peer is alive, because it may have been sent before the failure and
+    /// delayed.
     rises: u32,
     askers: Vec<(A, Nonce)>,
 }
@@ -224,7 +228,7 @@ impl<A> Silence<A> {
 mod tests {
     use super::*;
 
-    /// Two rounds of 200 ms, in polls.
+    /// The number of polls without a heartbeat after which a peer is pinged. It equals two gossip rounds of 200 ms.
     const QUIET_AT: u32 = 4;
 
     fn alive_peer() -> Silence<u8> {

@@ -9,8 +9,8 @@ use super::{Backoff, ConnectError, Link, RegistryEvent};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A change is accepted only if the hash is unchanged this much later, because an operator may be writing it field by
-/// field.
+/// A change to the camera inventory in Redis is accepted only if the inventory is still the same this much later,
+/// because an operator may be writing the hash field by field.
 const SETTLED_AFTER: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(link: Link, events: mpsc::Sender<RegistryEvent>) {

@@ -1,5 +1,5 @@
-//! The task that sends lease requests. It has its own connection, because `WAIT` blocks the connection and no other
-//! command may delay a renewal.
+//! The task that sends the orchestrator's lease requests to Redis. It has its own connection, because `WAIT` blocks the
+//! connection and no other command may delay a renewal.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use super::scripts::unexpected_reply;
 use super::stats::add;
 use super::{ConnectError, Link, RegistryEvent, within};
 
-/// The capacity of the request queue. The election sends one request at a time, plus an occasional release.
+/// The capacity of the queue of lease requests. The orchestrator election sends one request at a time, plus an
+/// occasional release.
 const QUEUE_CAPACITY: usize = 16;
 
 static LEASE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("lease.lua")));

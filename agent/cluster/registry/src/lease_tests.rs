@@ -1,4 +1,5 @@
-//! Tests leases, terms and fenced writes against a real Redis, with a replica where replication matters.
+//! Tests orchestrator leases, their epochs and fenced writes against a real Redis, with a replica where replication
+//! matters.
 
 use std::time::Duration;
 
@@ -100,7 +101,8 @@ impl Client {
         tokio::time::timeout(LIMIT, found).await.expect("an answer in time")
     }
 
-    /// Acquires the lease, which must be free. Returns the epoch and whether the holder must wait.
+    /// Acquires the orchestrator's lease, which must be free. Returns the lease's epoch and whether the new holder must
+    /// wait before it may act.
     async fn take(&mut self, floor: u64) -> (u64, bool) {
         match self.send(LeaseOperation::Take { floor }).await {
             LeaseResponse::Granted { epoch, wait } => (epoch, !wait.is_zero()),
@@ -136,12 +138,14 @@ async fn lease_is_exclusive_and_epochs_increase() {
     assert_eq!(b.send(LeaseOperation::Release { epoch: first }).await, LeaseResponse::Released);
     let granted = LeaseResponse::Granted { epoch: first, wait: Duration::ZERO };
     assert_eq!(a.send(LeaseOperation::Renew { epoch: first }).await, granted, "a release by another run has no effect");
-    // If a response was lost, repeating the request returns the same term with the remaining wait.
+    // If a response was lost, repeating the lease request returns the same epoch, and the time that the holder must
+    // still wait before it may act.
     let LeaseResponse::Granted { epoch, wait } = a.send(LeaseOperation::Take { floor: first - 1 }).await else {
         panic!("lost")
     };
     assert!(epoch == first && wait > Duration::ZERO && wait < TTL, "{wait:?}");
-    // A caller that has given up its epoch gets a new epoch, but must still finish the wait before it may act.
+    // A caller that has given up its lease epoch gets a new one. It must still finish the waiting period of a new lease
+    // holder before it may act.
     assert_eq!(a.take(first).await, (first + 1, true));
     assert_eq!(a.send(LeaseOperation::Release { epoch: first }).await, LeaseResponse::Released);
     assert!(
@@ -196,13 +200,13 @@ async fn lossy_failover_voids_the_lease_and_reuses_no_epoch() {
     replica.follow(&redis).await;
     let (first, _) = a.take(0).await;
     replica.wait_for_replication(&redis).await;
-    // The detached replica misses the end of this term and the start of the next.
+    // Detach the replica, so that it misses the release of this lease and the grant of the next one.
     run(redis::cmd("REPLICAOF").arg("NO").arg("ONE"), &mut on_replica).await;
     a.send(LeaseOperation::Release { epoch: first }).await;
     let mut b = Client::new(&redis, "b", 2);
     let (second, _) = b.take(0).await;
     assert_eq!(second, first + 1);
-    // After the failover, all clients use the replica, which still believes that `a` holds the first term.
+    // After the failover, all clients use the replica, which still has the first lease epoch, held by `a`.
     let known = redis::cmd("HGET").arg(keys().term(ROLE)).arg("epoch").query_async::<u64>(&mut on_replica).await;
     assert_eq!(known.expect("replicated"), first);
     let mut a = Client::new(&replica, "a", 1);

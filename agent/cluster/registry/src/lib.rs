@@ -59,7 +59,7 @@ pub const MAX_EVENT_AGE: Duration = Duration::from_secs(60);
 /// The maximum number of events queued for Redis. Beyond it, the oldest are dropped and counted.
 const MAX_QUEUED_EVENTS: usize = 1_000;
 
-/// The capacity of the command queue. The task keeps draining it while Redis is unreachable.
+/// The capacity of the command queue. The registry task keeps reading from the queue even while Redis is unreachable.
 const COMMAND_QUEUE_CAPACITY: usize = 1_024;
 
 /// The `COUNT` argument for each `HSCAN`.
@@ -186,8 +186,10 @@ pub struct RegistryHandle {
 }
 
 impl RegistryHandle {
-    /// Writes a projection, which is this node's set of records for Redis. Only the changes since the last accepted
-    /// projection are sent. An earlier projection that has not been sent yet is replaced.
+    /// Queues this node's current set of records (its projection) for writing to Redis, replacing any set that has not
+    /// been sent yet.
+    ///
+    /// Only the changes since the last set that Redis accepted are sent.
     pub fn project(&self, projection: Projection) {
         self.projection.send_replace(Some(Arc::new(projection)));
     }
@@ -210,8 +212,9 @@ impl RegistryHandle {
         }
     }
 
-    /// Performs a write that Redis accepts only if the orchestrator's term is still the latest. A
-    /// [`RegistryEvent::Fenced`] always follows. The write is not retried if Redis is unreachable.
+    /// Performs an orchestrator's write, which Redis accepts only if no other orchestrator has been elected since.
+    ///
+    /// A [`RegistryEvent::Fenced`] always follows. The write is not retried if Redis is unreachable.
     pub fn write_fenced(&self, writes: FencedWrites) {
         let number = writes.number;
         if self.commands.try_send(Command::Fenced(writes)).is_err() {
@@ -220,10 +223,11 @@ impl RegistryHandle {
         }
     }
 
-    /// Releases the node's drain slot, which is its admission in Redis to drain. If Redis is unreachable, the slot is
-    /// released after the agent reconnects.
+    /// Releases the node's drain slot, which is the permission to drain that Redis granted. If Redis is unreachable,
+    /// the slot is released after the agent reconnects.
     pub fn release(&self, node: NodeId) {
-        // A leaked slot would block other drains, so wait for room in the queue instead of dropping this command.
+        // A drain slot that is never released would block other nodes' drains, so wait for room in the queue instead of
+        // dropping this command.
         if let Err(mpsc::error::TrySendError::Full(release)) = self.commands.try_send(Command::Release(node)) {
             let commands = self.commands.clone();
             tokio::spawn(async move { commands.send(release).await });
@@ -231,7 +235,9 @@ impl RegistryHandle {
     }
 
     /// Publishes an event and appends it to the event log. The record of a finished drain is also appended to the drain
-    /// records. Delivery is at least once, because an event is written again with the same ID after a timeout.
+    /// records.
+    ///
+    /// Delivery is at least once, because an event is written again with the same ID after a timeout.
     pub fn announce(&self, event: &FleetEvent) {
         let sent = QueuedEvent::new(event).map(|queued| self.commands.try_send(Command::Announce(queued)));
         if !matches!(sent, Some(Ok(()))) {

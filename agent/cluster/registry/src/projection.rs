@@ -10,24 +10,26 @@ use mtxfleet_wire::{LegRecord, NodeRecord, StreamRecord};
 /// The records that Redis last accepted, keyed by name.
 #[derive(Debug, Default)]
 pub(super) struct Written {
-    /// The projection that Redis holds.
+    /// The complete set of this node's records that Redis last accepted, or `None` if there is none.
     pub held: Option<Arc<Projection>>,
     /// The node record as last written, or an empty string before the first write.
     pub node: String,
     streams: HashMap<String, StreamRecord>,
-    /// The list from which `streams` was built, if Redis accepted every stream in it. Keeping it avoids comparing an
-    /// unchanged list every second.
+    /// The list of stream records from which `streams` was built, if Redis accepted every stream in it. Keeping it
+    /// avoids comparing an unchanged list every second.
     streams_source: Option<Arc<[StreamRecord]>>,
     legs: HashMap<String, LegRecord>,
     offline: HashMap<String, NodeRecord>,
 }
 
-/// The changes to send. They borrow from the projection.
+/// The differences between this node's current records and those that Redis holds. The entries borrow from the current
+/// records.
 pub(super) struct Delta<'a> {
     pub node: String,
     pub streams: Changes<'a, StreamRecord>,
     pub legs: Changes<'a, LegRecord>,
-    /// The records of dead peers. When a peer leaves this list, no deletion is sent to Redis.
+    /// Changes to the records that mark dead peers as offline. Such a record is not deleted from Redis when this node
+    /// stops listing the peer.
     pub offline: Changes<'a, NodeRecord>,
 }
 
@@ -51,8 +53,10 @@ impl Written {
         (!is_held).then_some(Delta { node, streams, legs, offline })
     }
 
-    /// Records that Redis accepted `delta`. Redis did not write the streams in `kept_by_others`, because other nodes
-    /// have a newer claim to them. Those streams will be sent again.
+    /// Records that Redis accepted `delta`.
+    ///
+    /// Redis did not write the streams in `kept_by_others`, because other nodes became their owners more recently.
+    /// Those streams will be sent again.
     pub(super) fn commit(&mut self, wanted: &Arc<Projection>, delta: Delta<'_>, kept_by_others: &[String]) {
         (self.held, self.node) = (Some(Arc::clone(wanted)), delta.node);
         delta.streams.apply(&mut self.streams);

@@ -12,14 +12,15 @@ use super::{Backoff, ConnectError, Link, RegistryEvent, within};
 /// How long one read blocks. A longer time would delay noticing that Redis has hung.
 const BLOCK: Duration = Duration::from_secs(5);
 
-/// How far back reading starts. An agent that restarts during a drain must not miss the reports sent in the meantime.
+/// How far back the Redis stream of worker reports is read at startup. An agent that restarts during a drain must not
+/// miss the reports sent in the meantime.
 const LOOK_BACK: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(link: Link, events: mpsc::Sender<RegistryEvent>) {
     let mut last = None;
     let mut backoff = Backoff::new();
     loop {
-        // The main task already reports connection errors.
+        // Ignore the error, because the registry's main task already reports connection errors.
         let _ = follow(&link, &events, &mut last, &mut backoff).await;
         tokio::time::sleep(backoff.pause()).await;
     }

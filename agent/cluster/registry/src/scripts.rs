@@ -12,8 +12,9 @@ use redis::{RedisResult, Script, ScriptInvocation};
 use super::AdmitRequest;
 use super::projection::{Delta, json};
 
-/// How long Redis keeps a drain slot (a node's admission to drain) that is never released. This is far longer than any
-/// agent needs to learn from gossip that the node has stopped serving.
+/// How long Redis keeps a node's permission to drain (its drain slot) if it is never released.
+///
+/// This is far longer than any agent needs to learn from gossip that the node has stopped serving.
 const DRAIN_SLOT_TTL: Duration = Duration::from_secs(3_600);
 
 /// The approximate number of orchestrator decisions kept in the log. If consecutive decisions are identical, only the
@@ -28,14 +29,14 @@ static PROJECT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("pr
 static ADMIT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("admit.lua")));
 static FENCED: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("fenced.lua")));
 
-/// The options for writing a delta.
+/// The options for writing this node's changed records to Redis.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WriteMode<'a> {
-    /// The node record as last written, which Redis must still hold.
+    /// The node record as this agent last wrote it. If Redis holds something else, all records must be sent again.
     pub expected: &'a str,
-    /// Whether to remove this node's entries that the delta does not list.
+    /// If true, this is a full write, and Redis removes those of this node's records that the write does not include.
     pub full: bool,
-    /// Whether to release this node's drain slot.
+    /// Whether to release this node's permission to drain (its drain slot) in the same write.
     pub release: bool,
     /// Whether this node's record is expected to exist. If it is missing, Redis has lost its data.
     pub recorded: bool,
@@ -60,13 +61,13 @@ pub(super) enum Admitted {
     Below {
         left: u32,
     },
-    /// The scaling plan that requested the drain comes from an earlier orchestrator term. `epoch` is the epoch of the
-    /// latest term.
+    /// The scaling plan that requested the drain comes from an orchestrator that has since been superseded. `epoch`
+    /// identifies the latest orchestrator term.
     Superseded {
         epoch: u64,
     },
     Late,
-    /// This node's record is missing, so Redis may have lost the drain slots too.
+    /// This node's record is missing, so Redis may have lost its data, including the list of drains in progress.
     Emptied,
 }
 
@@ -101,8 +102,10 @@ pub(super) async fn project(
     }
 }
 
-/// Runs the admission script. `not_after` is the caller's deadline on the Redis clock, in milliseconds since the Unix
-/// epoch. `recorded` is described in [`WriteMode`].
+/// Runs the Lua script that admits or refuses a drain.
+///
+/// `not_after` is the caller's deadline on the Redis clock, in milliseconds since the Unix epoch. `recorded` is true if
+/// this node's record should exist in Redis (see [`WriteMode`]).
 pub(super) async fn admit(
     connection: &mut MultiplexedConnection,
     keys: &RegistryKeys,

@@ -10,7 +10,8 @@ use mtxfleet_sys::metrics;
 use mtxfleet_sys::metrics::Collector;
 use mtxfleet_wire::NodeId;
 
-/// Redis is reported as slow if a response takes this long. Leases and admissions each need several round trips.
+/// Redis is reported as slow if a response takes this long. Taking a lease and admitting a drain each need several
+/// round trips.
 const SLOW: Duration = Duration::from_millis(500);
 
 /// Counters since the agent started.
@@ -21,7 +22,8 @@ pub struct RegistryStats {
     /// Commands and connection attempts that failed or timed out.
     pub failures: AtomicU64,
     pub projections: AtomicU64,
-    /// Projections that were sent in full, after a new connection or because Redis did not hold the last write.
+    /// The number of times that all of this node's records were written instead of only the changes. That happens on a
+    /// new connection, or if Redis did not hold the last write.
     pub full_projections: AtomicU64,
     pub events_written: AtomicU64,
     /// Events that were dropped because they were too old or the queue was full.

@@ -1,5 +1,7 @@
-//! The registry's main task, which owns the connection used for writes. It writes projections and events, runs
-//! admissions and fenced writes, and reports whether Redis is reachable.
+//! The registry's main task, which owns the Redis connection that is used for writes.
+//!
+//! It writes this node's records and events, requests admission for drains, performs the orchestrator's fenced writes,
+//! and reports whether Redis is reachable.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,9 +29,10 @@ use super::{
 /// The interval at which an idle connection is pinged, so that an outage is noticed.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval at which the list of nodes is read.
+/// The interval at which the list of nodes is read from Redis, to provide seed addresses for gossip.
 const SEEDS_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval between full writes, which also remove stale records.
+/// The interval at which all of this node's records are rewritten instead of only the changes. Such a write also
+/// removes stale records.
 const FULL_WRITE_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// After Redis loses its data, no drain is admitted for this long. The record of running drains is lost too, and this
@@ -41,7 +44,7 @@ const EVENT_BATCH_SIZE: usize = 64;
 
 const LATE: &str = "an admission request reached Redis after its deadline; the Redis clock may have jumped";
 
-/// The approximate number of drain records kept.
+/// The approximate number of records of finished drains that Redis keeps.
 const DRAIN_RECORDS: usize = 1_000;
 
 pub(super) struct Task {
@@ -61,11 +64,11 @@ pub(super) struct Task {
     written: Written,
     events: VecDeque<QueuedEvent>,
     flushes: Vec<oneshot::Sender<()>>,
-    /// Whether this agent holds a drain slot that it has not released.
+    /// Whether Redis has admitted a drain of this node, and this agent has not released that admission yet.
     admitted: bool,
-    /// The node whose drain slot still has to be released.
+    /// The node whose permission to drain (its drain slot) still has to be released in Redis.
     release: Option<NodeId>,
-    /// Whether the missing permission to publish has already been logged.
+    /// Whether the warning that the Redis user may not publish to the event channel has already been logged.
     may_not_publish: bool,
     /// When Redis was last found to have lost this node's data.
     emptied: Option<Instant>,
@@ -84,7 +87,7 @@ struct Up {
     connection: MultiplexedConnection,
     /// A reading of the Redis clock in milliseconds since the Unix epoch, and the local instant when it was taken.
     clock: (u64, Instant),
-    /// Whether the next projection must be a full write.
+    /// Whether the next write must include all of this node's records instead of only the changes.
     fresh: bool,
     last_full_write: Instant,
     answered: Instant,
@@ -222,7 +225,7 @@ impl Task {
         }
     }
 
-    /// Returns the newest projection if Redis does not hold it yet.
+    /// Returns the newest set of this node's records, if Redis does not hold it yet.
     fn unwritten_projection(&self) -> Option<Arc<Projection>> {
         let newest = self.newest.borrow();
         let held = matches!((&*newest, &self.written.held), (Some(newest), Some(held)) if Arc::ptr_eq(newest, held));
@@ -241,8 +244,9 @@ impl Task {
             self.written.held = Some(Arc::clone(wanted));
             return Ok(());
         };
-        // An active node that this agent has not had admitted is not draining. A drain slot in its name must be left
-        // over from before the agent lost its state, or from an admission whose response was lost. Release it.
+        // If the node is in service and this agent has not been granted a drain, any drain slot that Redis holds for
+        // the node is stale. It is left over from before the agent lost its state, or from an admission whose response
+        // was lost. Release it.
         let release = up.fresh && !self.admitted && wanted.node.state == NodeState::Active;
         let mode = WriteMode { expected: &self.written.node, full: up.fresh, release, recorded };
         let node = &wanted.node.node;

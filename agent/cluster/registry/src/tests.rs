@@ -1,4 +1,4 @@
-//! Tests projections, drain admission, events and reconnection against a real Redis.
+//! Tests writing a node's records, drain admission, events and reconnection against a real Redis.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -238,7 +238,7 @@ async fn dead_peer_loses_its_streams_and_restores_them_on_return() {
     assert_eq!(names(&mut other, &keys().streams()).await, ["cam1"]);
     assert_eq!(names(&mut other, &keys().legs()).await, ["l1"]);
 
-    // The peer was not really dead. Its next projection restores all its entries, although they did not change.
+    // The peer was not really dead. Its next write restores all its records in Redis, although they have not changed.
     b.project(projection("b", 2, vec![stream("cam2", "b", 1)], vec![leg("l2", "b")]));
     assert!(b.flush(LIMIT).await);
     assert_eq!(names(&mut other, &keys().streams()).await, ["cam1", "cam2"]);
@@ -378,7 +378,7 @@ async fn leaked_drain_slot_expires() {
     let mut other = redis.connection().await;
     let (b, mut events) = Registry::start(settings(redis.url())).expect("starts");
     assert!(reachable(&mut events).await);
-    // `a` is back in service, and its slot is two hours old.
+    // `a` is back in service, and its drain slot in Redis is two hours old.
     let long_ago = mtxfleet_sys::clock::Clock::wall().0 - 2 * 3_600_000;
     let slot = serde_json::json!({ "drain": "d1", "role": "distribution", "at": long_ago });
     let mut set = redis::cmd("HSET");
@@ -591,7 +591,7 @@ async fn start_does_not_wait_for_redis_and_connects_later() {
 async fn redis_that_rejects_writes_is_unreachable_without_flapping() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
-    // Give the key of the nodes the wrong type, so that every projection fails.
+    // Give the Redis key that lists the nodes the wrong type, so that every write of this node's records fails.
     redis::cmd("SET").arg(keys().nodes()).arg("x").exec_async(&mut other).await.expect("SET");
     let (registry, mut events) = Registry::start(settings(redis.url())).expect("starts");
     registry.project(projection("a", 1, vec![], vec![]));

@@ -6,7 +6,7 @@ use mtxfleet_wire::{NodeId, StreamName, WorkerId, counted, counted_as};
 // This is not an error type. It derives `thiserror::Error` only to keep each `Display` text next to its variant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Blocker {
-    /// The worker has not acknowledged the notice.
+    /// The worker has not acknowledged the drain notice.
     #[error("{} has not acknowledged", .worker.describe())]
     Unacknowledged { worker: WorkerId },
     /// The load balancer has not polled again since it received the `drain` state.
@@ -50,7 +50,8 @@ pub enum Blocker {
     /// The camera is sending no data and no other node has it. The drain waits briefly in case the camera recovers.
     #[error("camera {stream} is sending no data; waiting briefly for it to recover")]
     CameraStalled { stream: StreamName },
-    /// The next owner has the camera, but the distribution nodes may not know that yet.
+    /// The camera's next owner already receives it, but the distribution nodes may not have learned that through gossip
+    /// yet.
     #[error("{owner} has only just taken over {stream}")]
     OwnerIsNew { stream: StreamName, owner: NodeId },
     /// The worker was told to open a temporary leg (a bridge) directly to the camera's next owner.

@@ -25,10 +25,11 @@ use crate::phase_3_camera_migration as phase_3;
 use crate::settings::DrainSettings;
 use crate::transition;
 
-/// A handover of some of this node's cameras to other nodes.
+/// A handover of some of this node's cameras to other nodes, while this node stays in service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CameraMove {
-    /// A drain that starts in phase 3 and never leaves it.
+    /// The drain state machine that performs the handover. It starts in phase 3 (camera migration) and never leaves
+    /// that phase.
     drain: Drain,
     /// When each camera started to move. Each camera has its own deadline.
     moving: BTreeMap<StreamName, Mono>,
@@ -97,8 +98,8 @@ impl CameraMove {
         let in_time = filter_cameras(&seen, |stream| !overdue.contains(stream));
         let Some(side) = &seen.ingestion else { return actions };
         self.drain.note_cameras(seen.now, side);
-        // If the next owner has lost a camera that this node already released, readers may connect to this node again.
-        // Undo the release.
+        // If the next owner has lost a camera that this node was about to drop (`released`), readers may connect to
+        // this node again. Keep the camera here.
         for camera in self.drain.cameras.values_mut().filter(|camera| camera.live.owner_seen.is_none()) {
             camera.released = false;
         }
@@ -148,7 +149,8 @@ impl CameraMove {
         self.moving.contains_key(stream) && self.drain.is_released(stream)
     }
 
-    /// See [`Drain::worker_reported`].
+    /// Records a worker's report that it acknowledged the handover, moved or failed to move. See
+    /// [`Drain::worker_reported`].
     pub fn worker_reported(&mut self, report: WorkerReport) {
         self.drain.worker_reported(report);
     }

@@ -23,7 +23,8 @@ pub(crate) struct CameraProgress {
     /// When a publishing camera was disconnected.
     pub(crate) disconnected: Option<UnixMillis>,
     pub(crate) away_ms: Option<u64>,
-    /// The longest gap that any worker reported for this camera. `frame_interval_us` comes from the same report.
+    /// The longest gap in video, in milliseconds, that any worker reported for this camera. `frame_interval_us` comes
+    /// from the same report.
     pub(crate) worker_misses_ms: Option<u64>,
     pub(crate) frame_interval_us: u64,
     #[serde(skip)]
@@ -42,7 +43,8 @@ pub(crate) struct LiveCamera {
     pub(crate) silent_since: Option<Mono>,
     /// When this node stopped advertising itself as the owner of a publishing camera's stream.
     pub(crate) withdrawn: Option<Mono>,
-    /// [`CameraProgress::disconnected`] in monotonic time. After an agent restart, this is the time of the restart.
+    /// When a publishing camera was disconnected: [`CameraProgress::disconnected`] in monotonic time. After an agent
+    /// restart, this is the time of the restart.
     pub(crate) disconnected_at: Option<Mono>,
     /// When a publishing camera was last disconnected a second time, because it had reconnected to this node.
     pub(crate) disconnected_again: Option<Mono>,
@@ -130,6 +132,9 @@ impl Drain {
     }
 
     /// Returns how long after the start of the current phase its deadline starts to count.
+    ///
+    /// This is zero except in phase 3, where the deadline counts from the last camera move or from when disconnects are
+    /// allowed, whichever is later.
     pub(crate) fn progress(&self) -> Duration {
         if self.phase == Phase::WorkerMigration {
             self.moved_after.max(self.disconnect_delay())
@@ -177,9 +182,9 @@ impl Drain {
             let owner = side.owners.get(stream);
             let here = side.has(stream);
             if here {
-                // A publishing camera that is on both this node and another must be held by the balancer. That does not
-                // apply if the drain has disconnected the camera: it has then come back here, and the other node's
-                // claim to it is stale.
+                // A publishing camera that is on both this node and another must be publishing through `mtxfleet
+                // balancer`, which sends its stream to both. That does not apply if the drain has disconnected the
+                // camera. It has then come back here, and the other node's claim to it is stale.
                 camera.live.is_held =
                     camera.source == CameraSource::Pushed && owner.is_some() && camera.disconnected.is_none();
             }

@@ -19,15 +19,18 @@ use crate::phase_3_worker_migration::forget_disconnected;
 use crate::settings::DrainSettings;
 use crate::transition;
 
-/// The maximum number of nodes listed per leg in a notice, which is as many as a worker tries. Listing every node of a
-/// large fleet would exceed the message size that workers accept.
+/// The maximum number of suggested target nodes per leg in a drain notice, which is as many as a worker tries.
+///
+/// Listing every node of a large fleet would exceed the message size that workers accept.
 pub(crate) const MAX_CANDIDATES: usize = 4;
 
-/// The byte budget for streams and moving legs in the drain's gossip report. Gossip accepts 60,000 bytes per value. The
-/// rest is reserved for the blockers and for the names of up to 255 nodes that can take over.
+/// The byte budget for streams and moving legs in the drain's gossip report.
+///
+/// Gossip accepts 60,000 bytes per value. The rest is reserved for the reasons why the drain is waiting, and for the
+/// names of up to 255 nodes that can take over.
 const MAX_STREAM_BYTES: usize = 40_000;
 
-/// The byte budget for the names of successor nodes in a report.
+/// The byte budget, in the drain's gossip report, for the names of the nodes that can take over streams.
 const MAX_NODE_NAME_BYTES: usize = 15_000;
 
 /// MediaMTX counts as unresponsive after this long without a sample. It is polled five times per second during a drain.
@@ -45,7 +48,8 @@ pub struct DrainSpec {
     /// The drain was requested manually, not by a scaling plan or a node replacement.
     #[serde(rename = "by_hand")]
     pub manual: bool,
-    /// See [`DrainRecord::ordered_by`].
+    /// The source of a manual drain request, or `None` for an automatic drain. It is copied to
+    /// [`DrainRecord::ordered_by`].
     pub ordered_by: Option<RequestedBy>,
     /// The scaling plan that selected this node.
     pub plan: Option<PlanId>,
@@ -88,9 +92,11 @@ pub struct Drain {
     pub(crate) moved_after: Duration,
     /// The wall-clock time at which the phase began. Used by [`Drain::resume`].
     pub(crate) phase_entered_wall: UnixMillis,
-    /// [`Live::terminates_at`] in wall-clock time. Used by [`Drain::resume`].
+    /// When the machine will be terminated, if known. This is [`Live::terminates_at`] in wall-clock time, saved so that
+    /// [`Drain::resume`] can restore it.
     pub(crate) gone_wall: Option<UnixMillis>,
-    /// [`Live::newcomers_until`] in wall-clock time. Used by [`Drain::resume`].
+    /// The time until which load balancers may still route new clients here. This is [`Live::new_clients_until`] in
+    /// wall-clock time, saved so that [`Drain::resume`] can restore it.
     #[serde(default)]
     pub(crate) newcomers_until_wall: UnixMillis,
     #[serde(skip)]
@@ -113,8 +119,8 @@ pub(crate) struct Live {
     pub(crate) disconnecting: BTreeMap<String, Mono>,
     /// The viewer sessions in the last poll, with their streams.
     pub(crate) viewers_here: BTreeMap<String, String>,
-    /// The highest number of connections seen in one poll during this phase. It determines the grace period for
-    /// disconnects.
+    /// The highest number of connections seen in one poll during this phase. It determines how much extra time after
+    /// the phase's deadline is allowed for disconnecting clients.
     pub(crate) peak_connections: usize,
     pub(crate) over: bool,
 }
@@ -216,8 +222,9 @@ impl Drain {
                     *known = leg.moved_to.clone();
                 }
             }
-            // The leg already reads from the next owner, so this node need not wait for it. Some cameras deliver no video
-            // through a distribution node. The worker tries to return by itself when the drain ends.
+            // The worker failed to return from its temporary leg to the camera's next owner (a bridge). That leg does
+            // not depend on this node, so stop waiting for it. The return can fail because some cameras deliver no
+            // video through a distribution node. The worker tries again automatically when the drain ends.
             WorkerReport::Failed { .. } if leg.bridge => leg.bridge = false,
             WorkerReport::Failed { why, .. } => leg.failed = Some(why),
         }
@@ -288,7 +295,8 @@ impl Drain {
         legs.sort_unstable();
         let (mut moving, mut streams, mut bytes_left) = (Vec::new(), BTreeSet::new(), MAX_STREAM_BYTES);
         for (stays, stream, id) in legs {
-            // The JSON size of `"ID",` and `"STREAM":[254,253,252],`, plus another `"STREAM",` for a publishing camera.
+            // Estimate the bytes that this entry adds to the JSON report: `"ID",` for the leg,
+            // `"STREAM":[254,253,252],` for the stream, and another `"STREAM",` for a publishing camera.
             let of_leg = if stays { 0 } else { id.as_str().len() + 3 };
             let names = 1 + usize::from(publishes(stream));
             let of_stream = if streams.contains(stream) { 0 } else { names * (stream.as_str().len() + 3) + 14 };
@@ -318,7 +326,7 @@ impl Drain {
             nodes.push(node.clone());
             Some(at)
         };
-        // Three choices are enough for a worker, and keep the report small.
+        // List three target nodes per stream. That is enough for a worker, and keeps the report small.
         let streams = streams.into_iter().map(|stream| {
             let order = self.order_of_nodes.get(stream).map(Vec::as_slice).unwrap_or_default();
             (stream.clone(), order.iter().take(3).filter_map(&mut index).collect())
@@ -361,8 +369,9 @@ impl Drain {
         seen.sampled_at.is_some_and(|sampled_at| sampled_at >= self.live.phase_entered)
     }
 
-    /// Returns the blockers to show while a phase waits for its first MediaMTX sample. The list is empty until
-    /// `UNRESPONSIVE_AFTER` has passed, because the sample usually arrives immediately.
+    /// Returns the reasons for waiting to show while a phase has no MediaMTX sample yet.
+    ///
+    /// The list is empty until `UNRESPONSIVE_AFTER` has passed, because the sample usually arrives immediately.
     pub(crate) fn sample_blockers(&self, now: Mono) -> Vec<Blocker> {
         let is_silent = now.since(self.live.phase_entered) >= UNRESPONSIVE_AFTER;
         is_silent.then_some(Blocker::ServerUnresponsive).into_iter().collect()

@@ -19,8 +19,8 @@ pub struct LegProgress {
     /// distribution node.
     pub bridge: bool,
     pub acknowledged: bool,
-    /// The notice has been sent since the agent started. This is not saved, because an agent may be killed between
-    /// saving a leg and notifying its worker.
+    /// Whether this leg's worker has been sent the drain notice since the agent started. This is not saved, because an
+    /// agent may be killed between saving a leg and notifying its worker.
     #[serde(skip)]
     pub notified: bool,
     /// The leg has been told to move since the agent started.

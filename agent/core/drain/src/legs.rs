@@ -21,8 +21,8 @@ impl Drain {
         let all = keep_order(&mut self.order_of_nodes, &stream, candidates)
             .into_iter()
             .map(|node| node.to_candidate(&stream));
-        // Reserve the last place in the candidate list for a node that already has the stream open, regardless of its
-        // rank.
+        // Reserve the last place in the list of suggested nodes for a node that already has the stream open (`warm`),
+        // regardless of its rank.
         let told = all.enumerate().filter(|(place, candidate)| candidate.warm || *place < MAX_CANDIDATES - 1);
         let candidates = told.map(|(_, candidate)| candidate).take(MAX_CANDIDATES).collect();
         Some(LegNotice { leg: leg.clone(), worker, candidates, stream, reason: MoveReason::NodeLeaves })
@@ -76,7 +76,8 @@ impl Drain {
         let mut unnotified = Vec::new();
         for (id, leg) in &mut self.legs {
             leg.retry_if_due(seen.now);
-            // A leg that counted as moved has reappeared. It may just have been missing from one report of its node.
+            // A leg that counted as moved has reappeared, so treat it as still connected. It may just have been missing
+            // from one report of its node.
             if matches!(leg.end, LegEnd::Moved(_)) && listed.contains(id) {
                 leg.end = LegEnd::Here;
             }

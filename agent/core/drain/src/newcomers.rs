@@ -30,7 +30,8 @@ impl Drain {
         self.live.new_clients_until > now
     }
 
-    /// Returns a blocker while phase 3 must postpone disconnects.
+    /// Returns the reason for waiting if phase 3 must postpone disconnects because load balancers may still route
+    /// clients back to this node.
     pub(crate) fn disconnect_blocker(&self, seen: &Observation) -> Option<Blocker> {
         let until = self.disconnects_allowed_at();
         let left = until.since(seen.now);
@@ -51,14 +52,15 @@ impl Drain {
         }
     }
 
-    /// The time that viewers get in phase 4, including the period in which they are disconnected.
+    /// The time that viewers get to leave in phase 4, including the period in which the remaining ones are
+    /// disconnected.
     pub(crate) fn viewer_window(&self) -> Duration {
         let (window, spared) = (self.settings.viewer_window, self.disconnect_delay());
         if spared.is_zero() { window } else { window.max(spared + self.settings.viewer_cut) }
     }
 
-    /// Returns the drain's end time `end`, postponed if load balancers still route new clients here. The phases after
-    /// that wait then keep their full duration.
+    /// Returns the drain's end time `end`, postponed if load balancers still route new clients here. The phases that
+    /// follow the wait for the load balancers then keep their full duration.
     pub(crate) fn end_after_newcomers(&self, end: UnixMillis) -> UnixMillis {
         let rest = self.rest(Phase::WorkerMigration).as_millis() as u64;
         let late = UnixMillis(self.newcomers_until_wall.0 + rest);

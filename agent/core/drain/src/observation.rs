@@ -25,11 +25,11 @@ pub struct Observation {
     pub last_new_session: Option<Mono>,
     /// Load balancers may route new connections here until this time, although they have received the `drain` state.
     pub new_clients_until: Option<Mono>,
-    /// The other healthy nodes with the same role.
+    /// The other healthy nodes with the same role, which can take over this node's clients.
     pub candidates: Vec<Successor>,
     /// The upload progress of recordings, if an archive is configured.
     pub archived: Option<Archived>,
-    /// Present only on an ingestion node.
+    /// The state of this node's cameras and their readers. It is `None` unless this is an ingestion node.
     pub ingestion: Option<IngestionSide>,
 }
 
@@ -48,10 +48,11 @@ impl Observation {
     }
 }
 
-/// The progress of uploading recordings to object storage. The default value means that no check has run yet.
+/// The progress of uploading recordings to object storage. The default value means that the upload status has not been
+/// checked yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Archived {
-    /// When the check ran. It covers the recordings written up to this time.
+    /// When the upload status was checked. The check covers the recordings written up to this time.
     pub sampled_at: Mono,
     /// The number of recordings that have not been uploaded yet.
     pub left: u32,
@@ -66,7 +67,7 @@ pub struct IngestionSide {
     pub cameras: Vec<ObservedCamera>,
     /// Legs that read this node's cameras through nodes that pull from this node.
     pub legs_elsewhere: Vec<ObservedLeg>,
-    /// Legs on other ingestion nodes.
+    /// The worker legs that are connected directly to other ingestion nodes.
     pub legs_at_owners: Vec<ObservedLeg>,
     /// Healthy distribution nodes.
     pub distribution: Vec<Successor>,
@@ -155,7 +156,7 @@ pub struct Successor {
 }
 
 impl Successor {
-    /// Describes this node for a notice to a worker of `stream`.
+    /// Describes this node as a move target in a drain notice for a worker that reads `stream`.
     pub(crate) fn to_candidate(&self, stream: &StreamName) -> Candidate {
         Candidate { node: self.node.clone(), rtsp: self.rtsp.clone(), warm: self.warm.contains(stream) }
     }

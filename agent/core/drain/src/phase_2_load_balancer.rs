@@ -12,7 +12,8 @@ use crate::drain::Drain;
 use crate::observation::Observation;
 use crate::transition::Step;
 
-/// The first poll receives `drain`, and the second shows that the balancer has processed it.
+/// The number of polls that each load balancer must make. The first poll receives the `drain` state, and the second
+/// shows that the balancer has processed it.
 const POLLS_NEEDED: u32 = 2;
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation) -> Step {
@@ -31,8 +32,8 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation) -> Step {
     }
     let quiet_since = seen.last_new_session.unwrap_or_default().max(drain.live.begun);
     let quiet_for = seen.now.since(quiet_since);
-    // If load balancers are known to keep routing new connections here, do not wait for a quiet period. Phase 3 waits
-    // for those connections to stop, and workers can start moving in the meantime.
+    // If load balancers are known to keep routing new connections here, do not wait for new sessions to stop. Phase 3
+    // waits for that instead, and workers can start moving in the meantime.
     if quiet_for < drain.settings.quiet && !drain.expects_newcomers(seen.now) {
         blockers.push(Blocker::NotQuiet { session_ago_ms: quiet_for.as_millis() as u64 });
     }

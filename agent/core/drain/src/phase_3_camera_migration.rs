@@ -39,8 +39,8 @@ use crate::phase_3_worker_migration::{
 use crate::ranking::rank;
 use crate::transition::Step;
 
-/// How long the next owner must be known before distribution nodes are forced to resolve the stream again. This is
-/// several times the gossip propagation time.
+/// How long this node must have known of a camera's next owner before it makes distribution nodes look up the owner
+/// again. This is several times the gossip propagation time.
 const GOSSIP_DELAY: Duration = Duration::from_secs(1);
 /// How long a distribution node's relay gets to switch to the next owner after that owner appears. After this time the
 /// relay is disconnected, and its node looks up the owner again.
@@ -50,11 +50,13 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a worker's loss report after its camera has reconnected. The worker may be waiting for a
 /// keyframe.
 const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Each camera that reconnects to another node shows that reconnecting works. It raises the number of cameras that may
-/// be disconnected concurrently by this amount.
+/// Each camera that reconnects to another node raises the number of cameras that may be disconnected concurrently by
+/// this amount, because it shows that reconnecting works.
 const SLOTS_PER_RECONNECT: usize = 3;
-/// Most cameras reconnect within this time. A camera that was disconnected more recently is expected to reconnect soon
-/// and make room for another, so this node already stops advertising the cameras that are next in line.
+/// Most disconnected cameras reconnect to another node within this time.
+///
+/// A camera that was disconnected more recently is expected to finish soon and let the next camera be disconnected.
+/// This node therefore already stops advertising itself as the owner of the cameras that are next in line.
 const TYPICAL_RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// The maximum number of cameras that reconnect concurrently, which limits the load on the balancer and the other
 /// nodes.
@@ -67,8 +69,8 @@ const REDISCONNECT_DELAY: Duration = Duration::from_secs(3);
 ///
 /// So many failures suggest that the cameras cannot reach the other nodes.
 const MAX_MISSING: usize = 3;
-/// A pulled camera that sends no data for this long stops blocking the drain. This covers two MediaMTX retries, 5 s
-/// apart.
+/// The drain stops waiting for a pulled camera that has sent no data for this long. This covers two MediaMTX retries, 5
+/// s apart.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, side: &IngestionSide, actions: &mut Vec<Action>) -> Step {
@@ -102,7 +104,8 @@ fn without_next_owner(drain: &Drain, side: &IngestionSide) -> Vec<Blocker> {
     without_next_owner.map(|camera| Blocker::NoNextOwner { stream: camera.stream.clone() }).collect()
 }
 
-/// Performs one step of the graceful handover, which runs until the deadline.
+/// Performs one step of moving cameras and their readers to other nodes without loss. After the deadline,
+/// `force_hand_over` is used instead.
 pub(crate) fn hand_over(
     drain: &mut Drain,
     seen: &Observation,
@@ -163,10 +166,11 @@ impl MoveBatch {
         let Some(progress) = drain.cameras.get_mut(stream).filter(|camera| !camera.must_reconnect()) else { return };
         let silent_since = (!camera.available).then(|| progress.live.silent_since.unwrap_or(seen.now));
         progress.live.silent_since = silent_since;
-        // If the next owner disappeared before MediaMTX dropped the path, no other node has the stream. Undo the
-        // release.
+        // If the next owner disappeared before MediaMTX dropped the camera's path, no other node has the stream. Keep
+        // the camera here.
         progress.released &= progress.live.owner_seen.is_some();
-        // Release the camera if it has no readers here, or if it is unavailable here while another node has it.
+        // Let MediaMTX drop the camera if it has no readers here, or if it is unavailable here while another node has
+        // it.
         if progress.released || (progress.live.owner_seen.is_some() && !camera.available && !progress.live.is_held) {
             progress.released = true;
             blockers.push(Blocker::Releasing { stream: stream.clone() });

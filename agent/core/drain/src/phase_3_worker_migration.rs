@@ -93,7 +93,7 @@ fn move_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     blockers
 }
 
-/// The bandwidth budget for legs that move concurrently.
+/// The spare bandwidth of the destination nodes, which limits how many legs move concurrently.
 pub(crate) struct SpareBandwidth {
     bandwidth: Option<u64>,
     legs: usize,
@@ -168,7 +168,8 @@ pub(crate) fn disconnect_some(
     first_time
 }
 
-/// The window of the rate limit: one second, or longer for rates below one disconnect per second.
+/// The time window over which the disconnect rate is limited: one second, or longer for rates below one disconnect per
+/// second.
 fn pace_window(pace: f64) -> Duration {
     Duration::from_secs_f64((1.0 / pace).max(1.0))
 }

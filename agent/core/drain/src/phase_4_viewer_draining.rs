@@ -25,8 +25,8 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     let earliest = PLAYER_SWITCH_TIME.max(drain.disconnect_delay()).min(latest);
     drain.speed_up_disconnects(seen.now + earliest.saturating_sub(spent), left);
     let pace = drain.settings.pace();
-    // With many viewers, disconnecting them at the permitted rate takes longer than `viewer_cut`. Disconnects then
-    // start earlier and may also end later.
+    // With many viewers, disconnecting them at the permitted rate takes longer than the time configured for it
+    // (`viewer_cut`). Disconnects then start earlier and may also end later.
     let cut_at = window.saturating_sub(Duration::from_secs_f64(left as f64 / pace)).clamp(earliest, latest);
     if spent < cut_at {
         let cut_in_ms = (cut_at - spent).as_millis() as u64;

@@ -55,8 +55,8 @@ fn wanted_recordings(drain: &Drain, seen: &Observation) -> Option<Blocker> {
     wanted.then_some(Blocker::Recordings { workers, left_ms: left.as_millis() as u64 })
 }
 
-/// Returns a blocker for each pending loss report. A worker that never acknowledged the drain is not expected to send
-/// one.
+/// Returns a blocker for each worker that has not yet reported how many frames it lost. A worker that never
+/// acknowledged the drain is not expected to report.
 fn pending_loss_reports(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
     if drain.spent_in_phase(seen.now) >= LOSS_REPORT_TIMEOUT.min(drain.settings.cleanup_deadline) {
         return Vec::new();

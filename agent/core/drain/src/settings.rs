@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DrainSettings {
-    /// Phase 1 waits this long for acknowledgements.
+    /// How long phase 1 waits for workers to acknowledge the drain notice.
     pub notice: Duration,
-    /// Phase 2 waits this long for the load balancers.
+    /// How long phase 2 waits for the load balancers to stop sending connections to the node.
     pub balancer_deadline: Duration,
     /// Phase 2 treats the balancers as done once no new session has started for this long.
     pub quiet: Duration,
@@ -20,7 +20,8 @@ pub struct DrainSettings {
     pub expected_pollers: Vec<String>,
     /// Phase 3 disconnects the legs that remain after this long.
     pub worker_deadline: Duration,
-    /// A leg is told to move as soon as another node has opened its stream, or after this timeout.
+    /// The maximum time that a leg waits for another node to open its stream. After that, the leg is told to move
+    /// anyway.
     #[serde(rename = "warm_patience")]
     pub warm_timeout: Duration,
     /// The share of the other nodes' spare bandwidth that moving legs may use concurrently, from 0.0 to 1.0.
@@ -33,13 +34,13 @@ pub struct DrainSettings {
     pub disconnects_per_second: f64,
     /// Phase 5 waits this long for the last connection to close.
     pub cleanup_deadline: Duration,
-    /// Replaces `worker_deadline` on an ingestion node. When no camera has moved for this long, the remaining cameras
-    /// are dropped.
+    /// The phase 3 deadline on an ingestion node, used instead of `worker_deadline`. When no camera has moved for this
+    /// long, the remaining cameras are dropped.
     pub camera_deadline: Duration,
     /// Phase 5 of an ingestion node waits this long for workers that may still need its recordings.
     pub recording_grace: Duration,
-    /// How long the next owner must have had a pulled camera before this node releases it. Until the next owner
-    /// receives a keyframe, only this node records the camera.
+    /// How long the next owner must have received a pulled camera before this node stops pulling it. Until the next
+    /// owner receives a keyframe, only this node records the camera.
     #[serde(rename = "let_go_after")]
     pub release_after: Duration,
 }
@@ -71,7 +72,8 @@ impl DrainSettings {
         self.disconnects_per_second.max(0.1)
     }
 
-    /// The sum of all phase deadlines, without the grace periods for disconnects.
+    /// Returns the sum of all phase deadlines. It excludes the extra time that is allowed after a deadline for
+    /// disconnecting clients.
     pub fn total(&self, is_ingestion: bool) -> Duration {
         let (third, grace) = match is_ingestion {
             true => (self.camera_deadline, self.recording_grace),

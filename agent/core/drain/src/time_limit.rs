@@ -11,13 +11,18 @@ use crate::settings::DrainSettings;
 /// One tenth of the time until the machine is terminated is reserved for writing the drain record and for confirming
 /// the termination to the cloud provider.
 const RESERVE_DIVISOR: u32 = 10;
-/// The combined minimum grace period of the two phases that disconnect readers, 2 s each.
+/// The time reserved for disconnecting readers after a phase's deadline. Two phases disconnect readers, and each is
+/// allowed at least 2 s.
 const DISCONNECT_GRACE: Duration = Duration::from_secs(4);
 /// The disconnect rate when the machine is about to be terminated. A lower rate would not help, because termination
-/// drops every remaining client anyway. Viewers are still spread evenly over `viewer_cut`.
+/// drops every remaining client anyway.
+///
+/// Viewer disconnects are still spread evenly over the configured period (`viewer_cut`).
 const DISCONNECTS_PER_SECOND: f64 = 500.0;
-/// Some blockers, such as unarchived recordings, keep a phase running after its deadline. The drain stops waiting for
-/// them this long before the machine is terminated, to leave time for writing the drain record.
+/// How long before the machine's termination the drain stops waiting, to leave time for writing the drain record.
+///
+/// This applies to conditions that otherwise keep a phase running after its deadline, such as recordings that are not
+/// archived yet.
 const RECORD_MARGIN: Duration = Duration::from_secs(5);
 
 impl Drain {

@@ -54,8 +54,9 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
 /// per minute.
 const NO_DATA_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// While MediaMTX lacks a camera's path, its paths are compared with the desired paths at most this often. The delay is
-/// needed because the latest sample may predate the command that added the path.
+/// The minimum interval between checks of MediaMTX's paths while a pulled camera's path is missing.
+///
+/// The delay is needed because the latest MediaMTX sample may predate the command that added the path.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum number of streams in one event. Longer lists are split across several events.
@@ -87,14 +88,15 @@ pub enum InventoryUpdate {
 pub struct Cameras {
     inventory: Option<Arc<Inventory>>,
     problem: Option<String>,
-    /// MediaMTX's paths at the last comparison. `None` before the first comparison.
+    /// MediaMTX's camera paths when they were last compared with the desired paths. `None` before the first comparison.
     paths: Option<Arc<PullsReport>>,
     eligible_nodes: EligibleNodes,
-    /// The cached state for assigning the inventory's cameras to nodes. It belongs to the inventory that `placed` was
-    /// computed from.
+    /// The cached state for assigning cameras to nodes. It is valid only for the inventory from which the current
+    /// assignment (`placed`) was computed.
     placer: Placer,
     placed: BTreeMap<StreamName, NodeId>,
-    /// The inventory hash and the nodes that `placed` was computed from.
+    /// The inventory hash and the set of nodes from which the current assignment of cameras to nodes (`placed`) was
+    /// computed.
     placement_inputs: Option<(String, BTreeSet<NodeId>)>,
     /// The cameras that this node pulls but that are assigned to another node, each with the time at which that node
     /// began to deliver it.
@@ -119,14 +121,16 @@ pub struct Cameras {
 }
 
 impl Cameras {
-    /// Whether the camera is assigned to a node other than `me`, and that node delivers it. This node then does not
-    /// advertise itself as the owner, even if an old MediaMTX configuration file has restored the camera's path here.
+    /// Whether the camera is assigned to a node other than `me`, and that node receives video from it.
+    ///
+    /// This node then does not advertise itself as the owner, even if an old MediaMTX configuration file has restored
+    /// the camera's path here.
     pub(super) fn is_withdrawn(&self, stream: &StreamName, me: &NodeId, fleet: &Fleet) -> bool {
         let target = self.placed.get(stream).filter(|target| *target != me);
         target.and_then(|target| fleet.get(target)).is_some_and(|member| member.is_alive() && delivers(member, stream))
     }
 
-    /// Returns the cameras pulled here that their next owner already delivers.
+    /// Returns the cameras that this node still pulls although their next owner already receives video from them.
     pub(super) fn delivered_elsewhere(&self) -> impl Iterator<Item = &StreamName> {
         let is_here = |stream: &&StreamName| self.paths.as_ref().is_some_and(|paths| paths.ours.contains(*stream));
         self.elsewhere.keys().filter(is_here)
@@ -269,10 +273,10 @@ impl Cameras {
         }
     }
 
-    /// Records which of this node's cameras their next owner already delivers.
+    /// Records which of this node's cameras their next owner already receives video from.
     ///
-    /// A camera that this node has released stays in the list while the latest MediaMTX sample still shows it. That
-    /// sample may predate the release, and must not make this node advertise itself as the owner again.
+    /// A camera that this node has stopped pulling stays in the list while the latest MediaMTX sample still shows it.
+    /// That sample may be outdated, and must not make this node advertise itself as the owner again.
     fn track_next_owners(&mut self, view: View<'_>, paths: &PullsReport) {
         let before = std::mem::take(&mut self.elsewhere);
         let released = before.keys().filter(|stream| !paths.ours.contains(*stream) && view.server.has_path(stream));
@@ -326,8 +330,8 @@ impl Cameras {
     ) -> bool {
         // The camera has no next owner, because there is no inventory or no eligible node.
         let Some(target) = self.placed.get(stream) else { return false };
-        // Release the camera if it delivers nothing here and rejects the next owner's credentials. Otherwise the local
-        // MediaMTX would retry its credentials forever.
+        // Stop pulling the camera if it sends no video here and has rejected the credentials on the next owner.
+        // Otherwise the local MediaMTX would keep retrying its own credentials forever.
         let refuses = |member: &Member| {
             let why = member.peer.cameras.as_ref().and_then(|cameras| cameras.why.get(stream));
             let is_refused = why.is_some_and(|why| why.is_auth_failure()) && self.has_our_inventory(member);

@@ -93,7 +93,8 @@ impl OwnDrain {
         self.drain.as_ref().map(Drain::report)
     }
 
-    /// Whether the last drain was requested with `keep`, so the instance must not be terminated.
+    /// Whether the last drain was requested with the `keep` option, which means that the instance must not be
+    /// terminated afterwards.
     pub(super) fn keeps_machine(&self) -> bool {
         self.last_record.as_ref().is_some_and(|record| record.keep)
     }

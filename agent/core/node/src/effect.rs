@@ -41,11 +41,11 @@ pub enum Effect {
         role: Role,
         serving: Vec<NodeId>,
         minimum: u32,
-        /// The fencing token of the plan that requested the drain. Redis refuses the drain if it knows a different
-        /// term. `None` if no plan requested it.
+        /// The fencing token of the scaling plan that requested the drain, or `None` if no plan requested it. Redis
+        /// refuses the drain if the token is not from the current orchestrator term.
         plan: Option<Token>,
     },
-    /// Release the drain slot that the admission script granted. Sent when a drain ends.
+    /// Release the node's permission to drain (its drain slot) in Redis. Sent when a drain ends.
     ReleaseAdmission {
         node: NodeId,
     },
@@ -60,14 +60,16 @@ pub enum Effect {
     Cloud(CloudRequest),
     /// Respond to a lifecycle hook of this instance's scaling group. Answered by [`super::event::Event::HookAnswered`].
     AnswerHook(HookRequest),
-    /// Write the election terms to disk. [`super::event::Event::TermsSaved`] reports whether that succeeded.
+    /// Write the orchestrator election's terms to disk. [`super::event::Event::TermsSaved`] reports whether that
+    /// succeeded.
     SaveTerms(Terms),
-    /// Set the state that the agent-check reports to load balancers from now on.
+    /// Set the state (such as up, drain or down) that the agent reports from now on when a load balancer polls it.
     BackendState(BackendState),
-    /// Set the availability zones whose load balancers should send almost no clients to this node (see
-    /// [`super::publishing`]).
+    /// Set the other availability zones that have enough capacity of their own. Their load balancers should send almost
+    /// no clients to this node (see [`super::publishing`]).
     ServedZones(BTreeSet<String>),
-    /// Give the resolver the owners of all streams.
+    /// Update the table of stream owners in the resolver, which tells MediaMTX which ingestion node to pull a stream
+    /// from.
     Owners(Vec<(StreamName, StreamOwner)>),
     /// Keep these streams open by reading them locally. The list replaces the previous one.
     KeepWarm(Vec<StreamName>),
@@ -97,13 +99,13 @@ pub enum Effect {
     Check(CheckList),
     /// Run `mediamtx.restart_command`.
     RestartServer,
-    /// Write [`super::Node::availability_record`] to disk. This is not urgent.
+    /// Write the availability history ([`super::Node::availability_record`]) to disk. This is not urgent.
     SaveAvailability,
     /// Forward a worker's report to the agent at this URL, which runs the drain that the report is about.
     ForwardReport {
         http: String,
-        /// Whether the target agent accepts the credential that only agents have. See
-        /// [`mtxfleet_wire::NodeFacts::knows_agents`].
+        /// Whether the target agent accepts the agent-to-agent credential. Older agents require a worker's credential
+        /// instead. See [`mtxfleet_wire::NodeFacts::knows_agents`].
         knows_agents: bool,
         report: WorkerReport,
     },

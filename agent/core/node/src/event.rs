@@ -37,9 +37,9 @@ pub enum Event {
     Names(StableNames),
     /// The number of downloads of this node's recordings that are in progress.
     RecordingsFetched(u32),
-    /// MediaMTX requested a stream, and the resolver directed it to the stream's owner.
+    /// MediaMTX asked the agent where to pull a stream from, and the agent directed it to the stream's owner.
     SentToOwner,
-    /// The result of [`super::effect::Effect::Check`].
+    /// The results of the RTSP health checks that [`super::effect::Effect::Check`] requested.
     Checked(Checked),
     /// The current gossip state of all other nodes.
     Peers(Vec<Peer>),
@@ -49,7 +49,7 @@ pub enum Event {
     },
     /// The other nodes that the registry does not list as out of service.
     Registered(Vec<NodeId>),
-    /// The result of [`super::effect::Effect::Admit`].
+    /// Whether Redis admitted the drain. This answers [`super::effect::Effect::Admit`].
     Admission {
         drain: DrainId,
         answer: Admission,
@@ -88,7 +88,8 @@ pub enum Event {
         number: u64,
         answer: Result<HookResponse, CloudError>,
     },
-    /// The result of [`super::effect::Effect::SaveTerms`].
+    /// Whether the orchestrator election's terms were written to disk. This answers
+    /// [`super::effect::Effect::SaveTerms`].
     TermsSaved {
         terms: Terms,
         done: bool,
@@ -99,8 +100,8 @@ pub enum Event {
     PathsCompared(PullsReport),
     /// The results of camera probes. They are batched, because each event makes the node reconsider every camera.
     CamerasProbed(Vec<ProbeResult>),
-    /// A load balancer polled the agent-check and received `state`. `poller` is the name that it sent with
-    /// `agent-send`.
+    /// A load balancer polled this agent for the node's state and received `state`. `poller` is the name that the load
+    /// balancer sent (HAProxy's `agent-send`).
     BalancerPolled {
         poller: String,
         state: BackendState,
@@ -115,7 +116,8 @@ pub enum Event {
         report: WorkerReport,
         via: Via,
     },
-    /// An API request to drain this node. The node replies with [`super::effect::Effect::Answer`] and the same ticket.
+    /// An API request to drain this node. The node replies with [`super::effect::Effect::Answer`], which carries the
+    /// same `ticket` to identify the request.
     DrainRequested {
         ticket: Ticket,
         order: DrainCommand,
@@ -143,7 +145,8 @@ pub enum Event {
     ForgetRequested {
         stream: StreamName,
     },
-    /// Another agent's availability history, from which this node learns about cameras.
+    /// Another agent's availability history, from which this node learns which cameras exist and when they are usually
+    /// up.
     PeerAvailability(Record),
     /// The version of the fleet settings that this node has.
     Settings(SettingsReport),
@@ -160,7 +163,7 @@ pub enum Via {
     Http,
 }
 
-/// Matches an HTTP request with its answer.
+/// An ID that matches an HTTP API request with the node's answer to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Ticket(pub u64);
 
@@ -204,7 +207,7 @@ pub struct Checked {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeResult {
     pub stream: StreamName,
-    /// Identifies the inventory entry that was probed.
+    /// The hash of the camera's inventory entry at the time of the probe.
     pub hash: String,
     pub answer: Result<(), CameraFault>,
 }

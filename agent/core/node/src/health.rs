@@ -53,8 +53,8 @@ impl Health {
     pub fn tick(&mut self, view: View<'_>, machines: InstanceReports, out: &mut Outbox) {
         self.probing.tick(view);
         let now = view.now.mono;
-        // If a change of the RTSP port has not been applied yet, do not restart MediaMTX for an RTSP fault. It would
-        // only come back on the old port.
+        // If MediaMTX's only fault is its RTSP port and a change of that port has not been applied yet, do not restart
+        // MediaMTX. It would only come back on the old port.
         let keeps_its_port = view.server.waits_for("rtspAddress") && self.faults.faults(now) == [HealthFault::Rtsp];
         let in_service = view.state == NodeState::Active && !keeps_its_port;
         if self.faults.update(now, self.signals(view), in_service, view.settings.health) {
@@ -83,8 +83,8 @@ impl Health {
         }
     }
 
-    /// Whether the RTSP port or all streams have failed, so that load balancers must not send clients here. Other
-    /// faults are checked separately.
+    /// Whether the RTSP port or all streams have failed, so that load balancers must not send clients here. This method
+    /// ignores all other health faults.
     pub fn delivers_nothing(&self) -> bool {
         self.report.faults.iter().any(|fault| matches!(fault, HealthFault::Rtsp | HealthFault::Streams))
     }
@@ -151,8 +151,8 @@ impl Health {
         if view.uptime() < SETTLED_AFTER || !self.availability.is_due(now.mono) || view.is_cut_off() {
             return;
         }
-        // A node serves only if it can find the streams' owners. That is known only for this node, so other nodes are
-        // assumed to find them.
+        // A node counts as available only if it can find the ingestion nodes that own the streams. That is known only
+        // for this node, so other nodes are assumed to find them.
         let finds_streams = |member: &Member| !view.is_me(member) || self.probing.finds_streams(view) != Some(false);
         let serves = |role| view.fleet.everyone().any(|member| member.serves(role) && finds_streams(member));
         // Record the availability of both the ingestion and the distribution cluster, even if one of them has no nodes.

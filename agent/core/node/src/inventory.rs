@@ -40,7 +40,8 @@ pub struct Camera {
     transport: &'static str,
     /// The SHA-256 fingerprint of the camera's certificate, for `rtsps` with a self-signed certificate.
     fingerprint: Option<String>,
-    /// MediaMTX's `useAbsoluteTimestamp`. `None` uses the value from `pathDefaults`.
+    /// MediaMTX's `useAbsoluteTimestamp` setting for this camera's path. `None` uses the value from `pathDefaults` in
+    /// `mediamtx.yml`.
     absolute_timestamp: Option<bool>,
     record: Option<bool>,
     /// Whether the camera accepts only one connection at a time, so that it must be released before its next owner can
@@ -52,7 +53,8 @@ pub struct Camera {
     /// An HMAC of the camera's host and port, the user and the password. It identifies the credentials to other nodes
     /// without revealing them.
     pub credentials_hash: Option<String>,
-    /// An HMAC of everything except the credentials.
+    /// An HMAC of the camera's settings without its credentials. It shows whether two entries differ only in their
+    /// credentials.
     pub settings_hash: String,
 }
 
@@ -147,12 +149,12 @@ impl Camera {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inventory {
     pub cameras: BTreeMap<StreamName, Arc<Camera>>,
-    /// The names of invalid or duplicated entries. Every entry with such a name is skipped, so their order does not
-    /// matter.
+    /// The camera names of invalid or duplicated inventory entries. Every entry with such a name is skipped, so the
+    /// order of the entries does not matter.
     pub invalid: BTreeSet<StreamName>,
-    /// Whether some entry has no readable name, and so could refer to any camera.
+    /// Whether some inventory entry has no readable name, and so could refer to any camera.
     pub has_nameless: bool,
-    /// The errors in the skipped entries.
+    /// The errors in the inventory entries that were skipped as invalid or duplicated.
     pub problems: ConfigErrors,
     /// A keyed hash that distinguishes inventories without revealing their contents.
     pub hash: String,
@@ -160,11 +162,11 @@ pub struct Inventory {
     pub has_password_files: bool,
 }
 
-/// The contents of the Redis hash. Each camera name maps to a JSON object with the same keys as the file, except
-/// `name`.
+/// The camera inventory as stored in a Redis hash. Each camera name maps to a JSON object with the same keys as an
+/// entry in the inventory file, except `name`.
 pub type CameraFields = BTreeMap<String, String>;
 
-/// Whether the fields exceed the limit on cameras or on bytes.
+/// Whether an inventory from Redis has more cameras or more bytes than an inventory may have.
 pub fn exceeds_limits(fields: &CameraFields) -> bool {
     let bytes: usize = fields.iter().map(|(name, json)| name.len() + json.len()).sum();
     fields.len() > MAX_CAMERAS || bytes > MAX_INVENTORY_BYTES
@@ -254,7 +256,8 @@ impl Inventory {
         Ok(Self::of(all, "cameras in Redis", key))
     }
 
-    /// Returns the names of all entries, including skipped ones. Placement is computed from these names.
+    /// Returns the names of all cameras in the inventory, including those with invalid entries. The assignment of
+    /// cameras to nodes is computed from these names.
     pub fn names(&self) -> impl Iterator<Item = &StreamName> {
         self.cameras.keys().chain(&self.invalid)
     }
@@ -297,8 +300,8 @@ impl Inventory {
     fn of(entries: Entries, file_name: &str, key: &ClusterKey) -> Self {
         let Entries { cameras, invalid, has_nameless, has_files, errors } = entries;
         let taken = cameras.values().map(|c| format!("{} {} {}\n", c.name, c.hash, c.single_connection));
-        // A stream name cannot begin with an exclamation mark, so the lines for invalid entries cannot collide with
-        // those for valid entries.
+        // Build the lines that represent invalid entries in the inventory's hash. A stream name cannot begin with an
+        // exclamation mark, so they cannot collide with the lines for valid entries.
         let left_out = invalid.iter().map(|name| format!("! {name}\n")).chain(has_nameless.then(|| "!\n".to_owned()));
         let all: String = taken.chain(left_out).collect();
         let problems = ConfigErrors::new(file_name, errors);
@@ -332,8 +335,8 @@ fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries
         let noted = reader.error_count();
         all.has_files |= section.has("password_file");
         let (name, camera) = camera(&section);
-        // This is checked here rather than in `path_name`, so that the name still takes part in camera placement. Older
-        // agents accept the name, and all agents must compute the same placement.
+        // `~` is rejected here rather than in `path_name`, so that the name still counts when cameras are assigned to
+        // nodes. Older agents accept the name, and all agents must compute the same assignment.
         if name.as_ref().is_some_and(|name| name.as_str().contains('~')) {
             section.refuse("name", "contains ~, which MediaMTX 1.17 and later do not allow in a name; use - instead");
         }

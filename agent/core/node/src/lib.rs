@@ -163,8 +163,8 @@ impl Node {
         self.publish(now)
     }
 
-    /// Passes the event to the component that handles it. Returns the drain request that the event contains, if any,
-    /// and the peers that have just become suspect or dead.
+    /// Passes the event to the component that handles it. Returns any drain request that results from the event, and
+    /// the peers that have just become suspect or dead.
     fn dispatch(&mut self, now: Now, event: Event) -> (Option<DrainRequest>, Vec<Change>) {
         let (mut requested, mut changes) = (None, Vec::new());
         match event {
@@ -220,7 +220,8 @@ impl Node {
             Event::FencedWritten { number, answer } => self.sizing.fenced(now.mono, number, answer),
             Event::CloudAnswered { number, answer } => {
                 let kept = self.sizing.cloud.as_mut().and_then(|cloud| cloud.answered(now.mono, number, answer));
-                // Returning here skips the update of the peers' liveness below. The next event performs that update.
+                // If the cloud refused to terminate this node's instance, pass that on to the drain. Returning early
+                // skips the update of the peers' liveness below, which the next event performs.
                 return (kept.map(|why| DrainRequest::TerminationRefused { why }), changes);
             }
             Event::CloudCallPending { number } => {
@@ -332,8 +333,8 @@ impl Node {
         }));
     }
 
-    /// Collects the drain requests that do not come from an operator: from plans, from the cloud and from a
-    /// replacement.
+    /// Collects the drain requests that do not come from an operator, but from a scaling plan, the cloud, a shutdown or
+    /// the replacement of this node.
     fn drain_requests(&mut self, now: Now) -> Vec<DrainRequest> {
         let role = self.settings.facts.role;
         let is_kept = self.sizing.controls.is_protected() || self.sizing.controls.paused(role).is_some();
@@ -359,7 +360,8 @@ impl Node {
                 keep: false,
             });
         }
-        // A drain that was waiting for admission when the shutdown began may have been refused since.
+        // Request the shutdown's drain again if the node is still in service. A drain that was waiting for permission
+        // to start when the shutdown began may have been refused since.
         let shutdown = self.drain.shutdown_deadline().filter(|_| self.drain.state == NodeState::Active);
         drain_requests.extend(shutdown.map(|deadline| DrainRequest::ShutDown { deadline }));
         drain_requests.extend(self.machine.drain_request(view!(self, now), self.drain.is_kept_by_cloud()));
@@ -381,7 +383,8 @@ impl Node {
         }
     }
 
-    /// Advances the drain with the current observation. A node that is already drained disconnects new clients instead.
+    /// Advances this node's drain, based on the clients that are currently connected. A node that is already drained
+    /// disconnects new clients instead.
     fn step_drain(&mut self, now: Now) {
         self.drain.expire_admission(now.mono, &mut self.out);
         self.publishing.balancers.follow(self.drain.state);

@@ -1,5 +1,7 @@
-//! Tracks what the cloud plans to do with this node's instance. It turns termination notices and standby into drain
-//! requests, and responds to the scaling group's lifecycle hooks.
+//! Tracks what the cloud plans to do with this node's instance.
+//!
+//! It requests a drain when the instance gets a termination notice or is put in standby, and responds to the scaling
+//! group's lifecycle hooks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +27,8 @@ pub struct OwnMachine {
     pub has_others: Option<bool>,
     /// Whether the instance is in standby. `None` if the cloud does not report that.
     pub is_in_standby: Option<bool>,
-    /// Until this time, load balancers that have received `drain` may still send new clients here.
+    /// The time until which new clients may still arrive, because load balancers need a while to act on the node's
+    /// `drain` state.
     pub new_clients_until: Option<Mono>,
 }
 
@@ -99,8 +102,8 @@ impl Node {
         self.fleet.others_alive().filter_map(Member::instance).cloned().collect()
     }
 
-    /// Returns the instances that other orchestrators, alive or dead, have replaced. Instances whose agents may still
-    /// be running are excluded.
+    /// Returns the instances that other nodes, alive or dead, have replaced while acting as orchestrator. Instances
+    /// whose agents may still be running are excluded.
     pub fn replaced_instances(&self) -> BTreeSet<InstanceId> {
         let may_live = self.fleet.everyone().filter(|member| member.liveness != Liveness::Dead);
         let spoken_for: BTreeSet<_> = may_live.filter_map(Member::instance).collect();

@@ -20,7 +20,7 @@ impl Outbox {
         Self { node, started, events: 0, wall: UnixMillis(0), effects: Vec::new() }
     }
 
-    /// Starts collecting for a new event. The previous event's effects must have been taken.
+    /// Starts collecting the effects of a new event. The previous event's effects must have been taken.
     pub(super) const fn begin(&mut self, now: Now) {
         self.wall = now.wall;
     }

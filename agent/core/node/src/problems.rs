@@ -33,7 +33,8 @@ use names::StableNames;
 pub use supervisor::Supervisor;
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(900);
-/// A problem is resolved only after it has been absent for this long, because a report may be late.
+/// A problem counts as resolved only after it has not been detected for this long, because a node's gossip report may
+/// arrive late.
 const RESOLVE_AFTER: Duration = Duration::from_secs(3);
 /// No problems are reported for this long after startup, because the agent does not know all nodes yet.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
@@ -42,14 +43,15 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 pub struct ProblemTracker {
     pub recordings: recordings::RecordingHolders,
     updated_at: Option<Mono>,
-    /// The problems that this node's adapters have detected.
+    /// The problems that this node's I/O code has detected and reported to the state machine.
     pub diagnostics: Vec<ProblemReport>,
     pub names: StableNames,
     /// The problems to include in this node's next load report.
     pub own: Vec<ProblemReport>,
     /// Cameras in MediaMTX's own configuration file that deliver nothing, with the time at which each stopped.
     silent_paths: BTreeMap<StreamName, Mono>,
-    /// Whether all other known nodes were drained. If so, having no peers is expected and is not reported as a problem.
+    /// Whether all other known nodes have left service. If so, having no peers is expected and is not reported as a
+    /// problem.
     is_last: bool,
     /// The open problems, keyed by problem ID and subject name.
     known: BTreeMap<(&'static str, String), OpenProblem>,
@@ -66,7 +68,7 @@ struct OpenProblem {
 }
 
 impl ProblemTracker {
-    /// Whether it is time for the next update. Returns true at most once per interval.
+    /// Whether it is time to recompute the fleet's problems. Returns true at most once per `UPDATE_INTERVAL`.
     pub fn is_due(&mut self, now: Mono) -> bool {
         is_due(&mut self.updated_at, now, UPDATE_INTERVAL)
     }
@@ -113,7 +115,8 @@ impl ProblemTracker {
         let problems = problems(self.known.values().filter(|known| known.reported), view);
         let is_settled = self.updated_at.is_some_and(|updated_at| updated_at.since(view.started) >= SETTLED_AFTER);
         let is_fine = problems.iter().all(|problem| problem.severity == Severity::Note);
-        // MediaMTX gets a minute to start before its absence is a problem.
+        // While MediaMTX is starting, for up to a minute, no problem is reported, but the fleet does not count as
+        // healthy yet either.
         let health = view.fleet.me().health();
         let has_reached_server = view.state == NodeState::Offline || !health.is_some_and(|health| health.starting);
         let well = is_settled && is_fine && has_reached_server;
@@ -223,8 +226,8 @@ pub fn starting(cluster: &str, node: &NodeId, at: UnixMillis) -> HealthView {
     }
 }
 
-/// Whether the member is configured as a candidate for orchestrator. By default, that is the case if it has a `[cloud]`
-/// section, which may be true for only one role.
+/// Whether the member may be elected orchestrator. By default it may if its configuration has a `[cloud]` section,
+/// which may be true for the nodes of only one role.
 pub(crate) fn is_candidate(view: View<'_>, member: &Member) -> bool {
     if view.is_me(member) {
         return view.settings.leadership.candidate;

@@ -32,14 +32,15 @@ use neighbours::Neighbours;
 pub use neighbours::announce_liveness_changes;
 use projection::Records;
 
-/// The interval between load reports. It also applies while MediaMTX is sampled more often.
+/// The interval between gossiped load reports. It stays the same while MediaMTX is polled more often, such as during a
+/// drain.
 const LOAD_INTERVAL: Duration = Duration::from_millis(900);
 
 /// The minimum time between two load reports when the number of clients changes. Such a change is reported before the
 /// regular interval, because orchestrators scale on these counts.
 const MIN_COUNTS_INTERVAL: Duration = Duration::from_millis(150);
 
-/// A removed path that MediaMTX still lists after this long is removed again.
+/// If MediaMTX still lists a path this long after the agent removed it, the agent removes the path again.
 const REMOVED_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -64,13 +65,16 @@ struct Published {
     plan: Option<Option<PlanId>>,
     state: Option<BackendState>,
     served_zones: BTreeSet<String>,
-    /// The fleet version that `served_zones` was computed from.
+    /// The value of the fleet state's change counter when `served_zones` was last computed. The zones are recomputed
+    /// only if the counter has changed.
     served_at: u64,
     records: Option<Records>,
     owners: Option<Vec<(StreamName, StreamOwner)>>,
-    /// The fleet version that `owners` was computed from.
+    /// The value of the fleet state's change counter when `owners` was last computed. It is used to skip needless
+    /// recomputation.
     owners_at: Option<u64>,
-    /// The certificate fingerprint that MediaMTX trusted when `owners` was computed.
+    /// The certificate fingerprint that MediaMTX trusted for ingestion nodes when `owners` was last computed. If it
+    /// changes, `owners` is recomputed.
     trusts: String,
     warm: Option<Vec<StreamName>>,
     released: Option<Vec<StreamName>>,
@@ -99,7 +103,7 @@ pub struct Parts<'a> {
 }
 
 impl Publishing {
-    /// When a delayed report is due, if there is one.
+    /// Returns when a postponed load report with changed client counts is due, if there is one.
     pub(super) const fn next_wake(&self) -> Option<Mono> {
         self.reported.counts_at
     }
@@ -200,7 +204,7 @@ impl Publishing {
     }
 
     fn publish_owners(&mut self, view: View<'_>, out: &mut Outbox) {
-        // Ownership changes only through gossip, so most events need no recomputation.
+        // Which node owns a stream changes only through gossip, so most events need no recomputation.
         let (version, trusts) = (view.fleet.version(), &view.server.own_file.trusts);
         if self.reported.owners_at.replace(version) == Some(version) && self.reported.trusts == *trusts {
             return;
@@ -223,7 +227,7 @@ impl Publishing {
         }
     }
 
-    /// Publishes which streams the local MediaMTX must keep open and which paths it must remove.
+    /// Publishes which streams the local MediaMTX must keep open even without readers, and which paths it must remove.
     fn publish_paths(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let warm = neighbours::wanted_warm(view, &of.health.probing.streams);
         if update_if_changed(&mut self.reported.warm, &warm) {

@@ -32,7 +32,8 @@ pub struct Server {
     pub health: ServerHealth,
     /// When MediaMTX stopped being healthy. `None` while it is healthy.
     pub unhealthy_since: Option<Mono>,
-    /// When the current sample was taken. `None` if the latest attempt failed, because older data is then unreliable.
+    /// When MediaMTX's state was last read from its API. `None` if the latest attempt failed, because older data is
+    /// then unreliable.
     pub sampled_at: Option<Mono>,
     /// MediaMTX's paths, sorted by name.
     pub paths: Vec<PathSample>,
@@ -52,7 +53,8 @@ pub struct Server {
     /// MediaMTX's configuration as last seen. It is kept while MediaMTX is down.
     pub own_file: Arc<OwnFile>,
     pub refused: refused::Refused,
-    /// When each stream with a long retention was last recorded here. Used only while `stored` is `None`.
+    /// When each stream with a long retention was last recorded on this node. It replaces `stored` as evidence of
+    /// recordings while their directory cannot be read.
     last_recorded: BTreeMap<StreamName, Mono>,
     /// When each session was first seen.
     sessions: BTreeMap<String, Mono>,
@@ -62,7 +64,7 @@ pub struct Server {
 /// The node's load. It is computed once per sample, because the node's record is rebuilt for every event.
 #[derive(Debug, Default)]
 pub struct Carried {
-    /// The number of owned streams that are ready.
+    /// The number of cameras that this node receives directly and whose streams are ready to be read.
     pub cameras: u32,
     pub workers: u32,
     pub players: players::Counted,
@@ -75,7 +77,8 @@ impl Server {
         Self { unhealthy_since: Some(now), ..Self::default() }
     }
 
-    /// Applies a MediaMTX sample. `is_claimed` returns false for streams that another node owns or is about to own.
+    /// Updates the state from one poll of MediaMTX's API. `is_claimed` returns false for streams whose camera another
+    /// node has taken over or is about to take over.
     pub fn update(
         &mut self,
         now: Mono,
@@ -99,7 +102,8 @@ impl Server {
             report.owned = is_claimed(&report.name);
         }
         self.claims.number(&mut streams, fleet);
-        // Most samples change nothing. Keep the same `Arc` then, so that users can compare pointers.
+        // Most polls change nothing. Keep the same `Arc` then, so that other components can detect a change by
+        // comparing pointers.
         if *self.streams != streams[..] {
             self.streams = streams.into();
         }

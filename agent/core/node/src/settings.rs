@@ -31,7 +31,8 @@ pub struct NodeSettings {
     pub anonymous_rtsp: AnonymousRtsp,
     /// The minimum free bytes on the recording disk. Below this, the node takes no new connections.
     pub min_disk_free: u64,
-    /// Whether a registry is configured. Without one, drains are admitted based on gossip.
+    /// Whether Redis is configured. Without Redis, the node uses gossip to check that enough other nodes remain in
+    /// service before it drains.
     pub has_registry: bool,
     pub drain: mtxfleet_drain::DrainSettings,
     /// Whether MediaMTX should record. This applies only to ingestion nodes.
@@ -51,7 +52,7 @@ pub struct NodeSettings {
     pub cameras: Option<CameraSettings>,
     /// The orchestrator with the scaling policy of this node's role. `None` disables autoscaling.
     pub orchestrator: Option<Orchestrator>,
-    /// The operator controls loaded from disk at startup.
+    /// The operator's autoscaling overrides, such as a paused role or a protected node, as loaded from disk at startup.
     pub controls: SavedControls,
     /// The cloud settings. If `None`, the fleet does not launch or terminate instances.
     pub cloud: Option<CloudSettings>,
@@ -62,7 +63,7 @@ pub struct NodeSettings {
     pub replace: ReplaceSettings,
     pub expected: Expected,
     pub supervisor: crate::problems::Supervisor,
-    /// The networks that `[access]` users may connect from, excluding the load balancers that it lists.
+    /// The networks that users in `[access]` are restricted to, excluding the load balancers listed in that section.
     pub client_networks: Vec<Network>,
 }
 

@@ -41,15 +41,16 @@ use fenced::FencedWrites;
 use plans::Plans;
 use renewing::Renewing;
 
-/// The interval between decisions while nothing changes. A changed count or the end of a policy window triggers a
-/// decision sooner.
+/// The interval between scaling decisions while nothing changes. A changed count of nodes or clients, or the end of a
+/// stabilization window, triggers a decision sooner.
 const DECISION_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The minimum interval between decisions.
+/// The minimum interval between scaling decisions.
 const MIN_DECISION_INTERVAL: Duration = Duration::from_millis(100);
 
-/// No decisions are made for this long after startup, because the agent does not know the whole fleet yet. A gossip
-/// round takes 200 ms, and a silent node becomes suspect within this time.
+/// No scaling decisions are made for this long after startup, because the agent does not know the whole fleet yet.
+///
+/// A gossip round takes 200 ms, and an unresponsive node becomes suspect within this time.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// A placeholder fencing token for scaling decisions that are only evaluated and never published as a plan.
@@ -58,7 +59,7 @@ const NO_TERM: Token = Token { epoch: 0, run: RunId(0) };
 #[derive(Debug)]
 pub struct Sizing {
     pub election: Election,
-    /// The election report that was last gossiped.
+    /// The report on the orchestrator election that this node last gossiped.
     reported_terms: Option<TermsReport>,
     pub controls: Controls,
     pub plans: Plans,
@@ -70,13 +71,14 @@ pub struct Sizing {
     pub log: DecisionLog,
 }
 
-/// The time and inputs of this node's last decision, and when the next is due.
+/// The time and inputs of this node's last scaling decision, and when the next is due.
 #[derive(Debug)]
 struct LastDecision {
     at: Mono,
     nodes: Vec<NodeView>,
     next: Mono,
-    /// The versions of the inputs when the list of nodes was last built. That may have been after the last decision.
+    /// The versions of the scaling inputs when the list of nodes was last built, which may have been after the last
+    /// decision. The list is rebuilt only if they change.
     known: InputVersions,
 }
 
@@ -85,7 +87,7 @@ struct LastDecision {
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct InputVersions {
     fleet: u64,
-    /// The time of the local MediaMTX sample.
+    /// When the local MediaMTX was last polled. A new value means that this node's own load may have changed.
     sampled_at: Option<Mono>,
     /// The version of the cloud's instance listing. Cloud requests are based only on decisions that saw the latest
     /// listing.
@@ -93,7 +95,7 @@ struct InputVersions {
 }
 
 impl Sizing {
-    /// Creates the component, moving the orchestrator and the saved controls out of `settings`.
+    /// Creates the autoscaling state, moving the scaling engine and the operator's saved overrides out of `settings`.
     pub fn new(settings: &mut NodeSettings) -> Self {
         let was_here = settings.leadership.terms != Terms::default();
         Self {
@@ -163,7 +165,7 @@ impl Sizing {
         }
     }
 
-    /// When the next decision is due if no event triggers one sooner.
+    /// Returns when the next scaling decision is due if no event triggers one sooner.
     pub fn next_decision(&self) -> Option<Mono> {
         self.last.as_ref().map(|last| last.next)
     }
@@ -196,7 +198,7 @@ impl Sizing {
         self.orchestrator = Some(orchestrator);
     }
 
-    /// Makes and publishes one decision. Returns how long it stays valid if nothing changes.
+    /// Makes and publishes one scaling decision. Returns how long it stays valid if nothing changes.
     fn decide_on(
         &mut self,
         nodes: &[NodeView],
@@ -237,8 +239,8 @@ impl Sizing {
         InputVersions { fleet: view.fleet.version(), sampled_at: view.server.sampled_at, listing }
     }
 
-    /// Whether a decision is due. A change in the nodes, their clients or the cloud listing shortens the interval to
-    /// its minimum.
+    /// Whether a scaling decision is due. A change in the nodes, their clients or the cloud's list of instances
+    /// shortens the interval to its minimum.
     fn is_due(&mut self, now: Mono, known: InputVersions, nodes: &[NodeView]) -> bool {
         let Some(last) = &mut self.last else { return true };
         let before = std::mem::replace(&mut last.known, known);
@@ -294,7 +296,8 @@ impl Sizing {
             // Do not drain a node that the cloud would refuse to terminate.
             node.protected |= launched.is_some_and(|(cloud, instance)| cloud.keeps(now, instance));
             node.outdated = renewing.left.contains(&node.node) && !is_protected;
-            // A drain can be cancelled only by publishing a plan, which this node may do only if it holds a term.
+            // Cancelling a drain requires a new scaling plan, which this node may publish only if it is the elected
+            // orchestrator.
             if let Condition::Draining { cancellable } = &mut node.condition {
                 *cancellable &= has_term;
             }
@@ -303,7 +306,7 @@ impl Sizing {
         nodes
     }
 
-    /// Returns the explanations to log in addition to the engine's own reasons.
+    /// Returns the explanations to log with a scaling decision, in addition to the scaling engine's own reasons.
     fn notes(&self, view: View<'_>, steered: &Evaluation, renewing: &Renewing<'_>) -> Vec<Note> {
         let of_cloud = self.cloud.iter().flat_map(|cloud| cloud.notes(view, steered));
         of_cloud.chain(unreachable_nodes(view)).chain(renewing.notes()).collect()
@@ -317,7 +320,7 @@ impl Sizing {
         if let Some((news, token)) = news.zip(context.token)
             && let Ok(decision) = serde_json::to_string(news)
         {
-            // If this write fails, the decision is still available in gossip and in memory.
+            // Log the decision in Redis. If that write fails, the decision is still available in gossip and in memory.
             let (number, role) = (None, context.role);
             out.push(Effect::WriteFenced(FencedWrites { number, role, token, decision: Some(decision) }));
         }
@@ -330,7 +333,7 @@ impl Sizing {
         }
     }
 
-    /// Advances the election and issues cloud requests. Call this after the node's own drain step.
+    /// Advances the orchestrator election and issues cloud requests. Call this after advancing the node's own drain.
     pub fn execute(&mut self, view: View<'_>, when_drained: WhenDrained, out: &mut Outbox) {
         self.elect(view.now.mono, view.state, out);
         // Do not terminate the instance yet if the node has just started. It does not know yet whether another node

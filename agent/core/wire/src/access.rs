@@ -1,4 +1,4 @@
-//! Request and response bodies for tickets and revocations.
+//! Request and response bodies with which a balancer authenticates clients and learns of revoked access.
 //!
 //! A balancer exchanges a client's password for a ticket, which is a credential that MediaMTX can verify cheaply. The
 //! balancer also asks the agents which of its client sessions have had their access revoked.
@@ -7,15 +7,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::UnixMillis;
 
-/// Separates the user's name from the password tag in the user name of a ticket.
+/// Separates the real user name from the tag that identifies the password, in the substitute credentials (a ticket)
+/// that a balancer sends to MediaMTX.
 const TICKET_SEPARATOR: &str = ".ticket-";
 
-/// Returns the user name of a ticket. `tag` identifies which of the user's passwords the ticket was issued for.
+/// Returns the user name for a ticket, the substitute credentials that a balancer sends to MediaMTX. `tag` identifies
+/// which of the user's passwords it was issued for.
 pub fn ticket_user(name: &str, tag: &str) -> String {
     format!("{name}{TICKET_SEPARATOR}{tag}")
 }
 
-/// Splits the user name of a session into the user's own name and, if the session used a ticket, the password tag.
+/// Splits a session's user name into the real user name and the tag that identifies the password. Only a balancer's
+/// substitute credentials (a ticket) have a tag.
 pub fn split_ticket_user(user: &str) -> (&str, Option<&str>) {
     user.rsplit_once(TICKET_SEPARATOR).map_or((user, None), |(name, tag)| (name, Some(tag)))
 }
@@ -36,11 +39,13 @@ impl std::fmt::Debug for BasicCredentials {
     }
 }
 
-/// The response of `POST /v1/tickets`.
+/// The response of `POST /v1/tickets`, with which a balancer exchanges a client's password for credentials that
+/// MediaMTX can verify cheaply.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TicketView {
-    /// The credentials to send to this node's MediaMTX. If absent, send the client's own credentials.
+    /// The credentials that the balancer sends to this node's MediaMTX in place of the client's. If absent, it sends
+    /// the client's own credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<BasicCredentials>,
 }
@@ -61,7 +66,8 @@ pub struct BalancerSession {
     pub age_ms: u64,
 }
 
-/// The body of `POST /v1/revocations/check`.
+/// The body of `POST /v1/revocations/check`, with which a balancer asks which of its clients have had their access
+/// revoked.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SessionCheck {
@@ -75,10 +81,10 @@ pub struct SessionCheck {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SessionCheckResult {
-    /// A number that changes whenever this agent might give a different result for the same sessions. Zero if no access
-    /// was revoked recently.
+    /// A number that changes whenever this agent's answer about which sessions are revoked might change. Zero if no
+    /// access was revoked recently.
     pub revision: u64,
-    /// Indices of the sessions that the balancer must disconnect.
+    /// The sessions that the balancer must disconnect, as indices into the `sessions` list of the request.
     pub revoked: Vec<usize>,
 }
 
@@ -97,12 +103,13 @@ pub struct EndedSession {
     /// The balancer that held the session. Absent for a session at the node's MediaMTX.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancer: Option<String>,
-    /// The name of the worker, if the session was a worker's leg.
+    /// The name of the worker, if the session was a worker's connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub worker: Option<String>,
 }
 
-/// The response of `GET /v1/revocations`.
+/// The response of `GET /v1/revocations`, which lists the sessions that were disconnected because their access was
+/// revoked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RevocationsView {

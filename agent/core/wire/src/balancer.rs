@@ -70,7 +70,7 @@ pub struct BalancerStatus {
     pub connections: u32,
     /// The number of connections that the current drain has closed.
     pub disconnected: u32,
-    /// The ID of the last request that the balancer has carried out.
+    /// The ID of the last drain or undrain request that the balancer has carried out.
     pub last_request: Option<String>,
 }
 
@@ -88,11 +88,12 @@ pub struct BalancerView {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BalancerReply {
-    /// The operator's request that the balancer has yet to carry out, if any.
+    /// The operator's drain or undrain request that the balancer has yet to carry out, if any.
     pub request: Option<BalancerRequest>,
 }
 
-/// An operator's request. The agent repeats it until the balancer reports its ID in `last_request`.
+/// An operator's request to drain a balancer or return it to service. The agent repeats it until the balancer reports
+/// its ID in `last_request`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BalancerRequest {

@@ -19,9 +19,11 @@ impl WorkerId {
         without_process(prefix)
     }
 
-    /// Like [`WorkerId::balancer`], but also recognizes balancers of earlier releases. Their IDs have the form
-    /// `NAME-PID.STREAM` and lack the `~balancer` marker, so they are identified by matching them against the records
-    /// in `balancers`.
+    /// Returns the name of the load balancer that reads under this ID, like [`WorkerId::balancer`], but also recognizes
+    /// balancers of earlier releases.
+    ///
+    /// Their IDs have the form `NAME-PID.STREAM` and lack the `~balancer` marker, so they are identified by matching
+    /// them against the records in `balancers`.
     pub fn balancer_among<'a>(&'a self, balancers: &'a [BalancerRecord]) -> Option<&'a str> {
         let reads_as_this = |name: &&str| {
             let rest = self.as_str().strip_prefix(*name).and_then(|rest| rest.split_once('.'));

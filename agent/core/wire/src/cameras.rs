@@ -11,7 +11,7 @@ use crate::{NodeId, StreamName, WorkerId};
 /// size fit in one gossip value.
 const MAX_NAME_LIST_BYTES: usize = 8 << 10;
 
-/// The JSON overhead of each name, in bytes, including the camera's [`CameraFault`].
+/// The JSON overhead, in bytes, of each camera name in a gossiped list, including the camera's [`CameraFault`].
 const BYTES_PER_NAME_OVERHEAD: usize = 20;
 
 /// The state of the cameras that one ingestion node pulls.

@@ -10,7 +10,8 @@ use crate::{StreamName, UnixMillis, WorkerId};
 /// The schema version of [`Checkpoint`]. Readers reject newer versions.
 pub const CHECKPOINT_SCHEMA: u16 = 1;
 
-/// A checkpoint in Redis expires when its worker has not been seen for this long.
+/// A worker's saved position in a stream (its checkpoint) expires from Redis when the worker has not been seen for this
+/// long.
 pub const CHECKPOINT_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The last few frames that a worker has processed. After a restart, the worker searches for these frames to find its
@@ -24,7 +25,8 @@ pub struct Checkpoint {
     pub encoding: String,
     /// The track's clock rate, in ticks per second.
     pub clock_rate: u32,
-    /// The number of frames processed since the worker's first checkpoint, across all restarts.
+    /// The number of frames that the worker has processed since it first saved its position in this stream, across all
+    /// restarts.
     pub done: u64,
     /// The most recently processed frames, oldest first.
     pub frames: Vec<CheckpointFrame>,

@@ -53,8 +53,8 @@ pub enum EventKind {
     /// replacement.
     #[serde(rename = "node.replaced")]
     NodeReplaced { instance: InstanceId, why: String },
-    /// Drain phase 1 announces the worker connections that will have to move. Any that remain after `deadline` are
-    /// disconnected.
+    /// Announces, in drain phase 1, the worker connections that will have to move. Any that remain after the notice's
+    /// `deadline` are disconnected.
     #[serde(rename = "drain.notice")]
     DrainNotice(DrainNotice),
     /// A drain entered a new phase.
@@ -133,7 +133,7 @@ impl EventKind {
         "problem.solved",
     ];
 
-    /// Returns the legs listed in a drain notice or a move command, or `None` for other events.
+    /// Returns the worker connections listed in a drain notice or a move command, or `None` for other events.
     pub const fn legs_mut(&mut self) -> Option<&mut Vec<LegNotice>> {
         match self {
             Self::DrainNotice(DrainNotice { legs, .. }) | Self::DrainMove(MoveCommand { legs, .. }) => Some(legs),

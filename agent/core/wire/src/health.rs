@@ -72,8 +72,8 @@ pub struct HealthReport {
     /// Live nodes whose RTSP port this node could not reach.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<NodeId>,
-    /// The replacements that this node recently requested as its role's orchestrator. The next orchestrator counts them
-    /// against its own rate limit.
+    /// The instance replacements that this node recently requested as orchestrator. The next orchestrator counts them
+    /// against its own limit on replacements.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Replaced>,
     /// Instances that the cloud is terminating on its own initiative. A node reports these while it is the
@@ -88,8 +88,8 @@ pub struct HealthReport {
 pub struct Replaced {
     /// The cloud instance ID.
     pub instance: InstanceId,
-    /// The age of the request when this report was sent. An age is used so that nodes do not depend on each other's
-    /// clocks.
+    /// How many seconds before this report the replacement was requested. An age is used so that nodes do not depend on
+    /// each other's clocks.
     pub seconds_ago: u32,
 }
 

@@ -133,11 +133,11 @@ pub struct WorkersView {
     /// The records, sorted by worker and stream. A killed worker stays in the list until its record expires, but its
     /// `updated` time stops advancing.
     pub workers: Vec<WorkerRecord>,
-    /// The number of records that were omitted to limit the size of the response.
+    /// The number of worker records that were omitted to limit the size of the response.
     #[serde(default)]
     pub left_out: usize,
-    /// Whether the list is complete. It is incomplete if Redis cannot be read, or if an agent is not responding or does
-    /// not accept worker records.
+    /// Whether the list of workers is complete. It is incomplete if Redis cannot be read, or if an agent is not
+    /// responding or does not accept worker records.
     #[serde(default)]
     pub whole: bool,
     /// The records of load balancers, sorted by name and process.
@@ -254,8 +254,8 @@ pub struct DrainCommand {
     /// is already in progress. Agents that do not support this field reject the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub within_seconds: Option<u32>,
-    /// The source of the request. It is stored in the drain's record so that the requester can recognize its own
-    /// drains. Agents that do not support this field reject the request.
+    /// Who requested the drain. It is stored in the drain's record so that the requester can recognize its own drains.
+    /// Agents that do not support this field reject the request.
     #[serde(skip_serializing_if = "RequestedBy::is_operator")]
     pub ordered_by: RequestedBy,
 }
@@ -306,8 +306,8 @@ pub enum DrainRefusal {
     /// Redis is unreachable, so concurrent drains cannot be checked against the minimum number of nodes.
     #[error("Redis is unreachable, so concurrent drains could leave too few nodes; wait for Redis, or use --force")]
     NoRegistry,
-    /// The drain was requested by an orchestrator's plan, and a newer term has begun. HTTP requests never get this
-    /// error.
+    /// A scaling plan requested the drain, but a new orchestrator election has superseded that plan. HTTP requests
+    /// never get this error.
     #[error(
         "the plan that requested this drain is from term {epoch}, which has been superseded; waiting for the \
      next plan"
@@ -395,7 +395,7 @@ pub struct DrainView {
     /// The preview of the drain. Present only in the response to a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outlook: Option<DrainPreview>,
-    /// The final record. Null until the drain has ended.
+    /// The result of the drain. Null until the drain has ended.
     pub record: Option<crate::DrainRecord>,
 }
 
@@ -404,10 +404,11 @@ pub struct DrainView {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "DrainOutlook"))]
 pub struct DrainPreview {
-    /// The worker connections that would move, with their destinations. A connection without candidates waits for its
-    /// camera's next owner.
+    /// The worker connections that would move, with the nodes that they could move to. A connection with no such node
+    /// waits until another ingestion node has its camera.
     pub legs: Vec<LegNotice>,
-    /// The number of plain RTSP readers. They cannot be notified, and are disconnected after the workers have moved.
+    /// The number of RTSP readers that do not use the client library. They cannot be notified, and are disconnected
+    /// after the workers have moved.
     pub readers: u32,
     /// The number of readers on other nodes that watch this ingestion node's cameras. They are disconnected once, when
     /// the cameras change owner.

@@ -100,9 +100,11 @@ id!(
     LegId, "leg id", max 64, slash false
 );
 impl LegId {
-    /// Whether this leg's worker reports its status ([`crate::WorkerRecord`]) to Redis or to an agent. The client
-    /// library indicates that by using a version 8 UUID (RFC 9562, section 5.8) as the leg ID. The status of other
-    /// workers is unknown.
+    /// Whether the worker that opened this connection reports its status ([`crate::WorkerRecord`]) to Redis or to an
+    /// agent.
+    ///
+    /// The client library indicates that by using a version 8 UUID (RFC 9562, section 5.8) as the connection's ID. The
+    /// status of other workers is unknown.
     pub fn has_record(&self) -> bool {
         self.0.len() == 36 && self.0.as_bytes()[14] == b'8'
     }

@@ -37,14 +37,17 @@ pub enum MoveReason {
     /// The node that the worker reads from is being drained.
     #[default]
     NodeLeaves,
-    /// The camera is moving to a new owner, which restarts the packet numbering. The new owner is the only candidate,
-    /// because other nodes may still receive the stream from the old owner. The worker uses this temporary connection
-    /// (a *bridge*) until it is asked to move back.
+    /// The camera is moving to another ingestion node, which restarts the packet numbering.
+    ///
+    /// The worker must connect directly to that node, because other nodes may still receive the stream from the old
+    /// one. It uses this temporary connection (a *bridge*) until it is asked to move back.
     OwnerChanges,
-    /// The distribution nodes now receive the stream from the new owner, so the worker should move back to one of them.
+    /// The distribution nodes now receive the stream from the camera's new ingestion node. The worker, which read
+    /// directly from that node, should move back to one of them.
     OwnerChanged,
-    /// The camera publishes to this node and is about to be disconnected so that it reconnects to another node. There
-    /// is no candidate to move to. The worker's connection ends with the camera's connection, and the worker reconnects
+    /// The camera publishes to the draining node and is about to be disconnected so that it reconnects to another node.
+    ///
+    /// The worker has no node to move to yet. Its connection ends with the camera's connection, and it reconnects
     /// automatically.
     CameraLeaves,
 }
@@ -80,8 +83,9 @@ pub struct DrainNotice {
     pub legs: Vec<LegNotice>,
 }
 
-/// Asks workers to move the listed connections now. It is sent in drain phase 3. The candidates are listed again
-/// because more nodes may have opened the stream since the notice.
+/// Asks workers to move the listed connections now. It is sent in drain phase 3.
+///
+/// The nodes to move to are listed again, because more nodes may have opened the stream since the drain notice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "MoveOrder"))]
@@ -102,8 +106,8 @@ pub struct StitchCounters {
     pub frames: u64,
     /// The number of times that the worker has switched to another connection.
     pub handovers: u64,
-    /// The number of handovers in which the two connections could not be proven to align, so that frames may be
-    /// missing.
+    /// The number of switches to another connection in which the worker could not match the packets of the two
+    /// connections, so that frames may be missing.
     pub unproven_handovers: u64,
     /// The number of RTP packets known to be lost.
     pub lost_packets: u64,
@@ -138,14 +142,15 @@ pub enum WorkerReport {
         worker: WorkerId,
         leg: LegId,
         new_leg: LegId,
-        /// The node that the worker moved to. Null if the worker connected through the stable URL and does not know the
-        /// node.
+        /// The node that the worker moved to. Null if the worker connected through the fleet's load-balanced URL and
+        /// does not know the node.
         to: Option<NodeId>,
         /// The longest gap between two frames during the handover, minus the frame interval, in milliseconds.
         extra_pause_ms: u64,
         counters: StitchCounters,
     },
-    /// The worker receives frames again after its camera was disconnected for the reason `camera_leaves`.
+    /// The worker receives frames again after the drain disconnected its camera to make the camera reconnect to another
+    /// node.
     Returned {
         drain: DrainId,
         worker: WorkerId,

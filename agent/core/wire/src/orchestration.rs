@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ImageId, NodeId, Role, UnixMillis};
 
-/// Identifies a plan. Plans are ordered by the term of the orchestrator that made them, then by their number within
-/// that term.
+/// Identifies a scaling plan. Plans are ordered by the election term of the orchestrator that made them, then by their
+/// number within that term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanId {
-    /// The orchestrator's term.
+    /// The election term of the orchestrator that made the plan. The number increases with every election.
     pub epoch: u64,
-    /// The number of the plan within the term.
+    /// The sequence number of the plan within the orchestrator's election term.
     pub number: u64,
 }
 
@@ -37,29 +37,31 @@ pub struct OrchestratorView {
     pub role: Role,
     /// The node that currently acts as the orchestrator, if the agent knows one.
     pub leader: Option<NodeId>,
-    /// The number of the leader's term.
+    /// The orchestrator's election term. The number increases with every election.
     pub epoch: Option<u64>,
-    /// The responding agent's status in this role's election.
+    /// The responding agent's own status in the election of this role's orchestrator.
     pub standing: ElectionStatusView,
-    /// A human-readable explanation of `standing`. It may be empty.
+    /// A human-readable explanation of the agent's election status (`standing`). It may be empty.
     #[serde(default)]
     pub why: String,
     /// Autoscaling is off for this role, because none of its nodes has the orchestrator enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub off: bool,
-    /// The leader records its decisions but does not execute them.
+    /// Whether the orchestrator only records its scaling decisions and does not execute them.
     #[serde(default)]
     pub dry_run: bool,
-    /// Present while the role is paused. It says which node paused the role and why.
+    /// The operator's pause request, present while autoscaling is paused for the role. It says which node received the
+    /// request and why it was made.
     #[serde(default)]
     pub paused: Option<Control>,
     /// The most recent request to replace all machines of this role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<Renewal>,
-    /// The plan that is in effect.
+    /// The scaling plan that is in effect.
     #[serde(default)]
     pub plan: Option<PlanView>,
-    /// The most recent decisions, oldest first. `GET /v1/decisions` on the leader returns a longer history.
+    /// The most recent scaling decisions, oldest first. `GET /v1/decisions` on the orchestrator's node returns a longer
+    /// history.
     #[serde(default)]
     pub decisions: Vec<DecisionView>,
 }
@@ -70,14 +72,13 @@ pub struct OrchestratorView {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(feature = "schema", schemars(rename = "StandingView"))]
 pub enum ElectionStatusView {
-    /// The agent holds the lease. It makes scaling decisions and executes them.
+    /// The agent is the elected orchestrator. It makes scaling decisions and executes them.
     Acting,
     /// Redis is unreachable. This agent is the only one that may add nodes, and it removes none.
     GrowOnly,
-    /// The agent is a candidate, but another agent is the leader.
+    /// The agent could be elected, but another agent is the orchestrator.
     Following,
-    /// The agent is not a candidate, because it has the other role, is out of service, or has the orchestrator
-    /// disabled.
+    /// The agent cannot be elected, because it has the other role, is out of service, or has the orchestrator disabled.
     Idle,
 }
 
@@ -126,9 +127,9 @@ pub struct DecisionView {
     pub role: Role,
     /// The node that made the decision.
     pub by: NodeId,
-    /// The term of the orchestrator that made the decision.
+    /// The election term of the orchestrator that made the decision. The number increases with every election.
     pub epoch: Option<u64>,
-    /// The sequence number of the decision since that agent started.
+    /// The sequence number of the decision, counted since the deciding node's agent started.
     pub number: u64,
     /// When the decision was first made.
     pub first: UnixMillis,
@@ -223,7 +224,7 @@ pub struct InputsView {
 pub struct MetricView {
     /// The metric's name: `cameras`, `readers`, `inbound` or `outbound`. The last two are in bits per second.
     pub metric: String,
-    /// The sum of the reported values.
+    /// The sum of the metric over the nodes that reported it.
     pub known: f64,
     /// The number of nodes that did not report the metric.
     pub missing: u32,
@@ -268,7 +269,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// Whether this value is newer than `other`.
+    /// Whether this pause state is newer than `other`, and so replaces it.
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.version, &self.by) > (other.version, &other.by)
     }
@@ -287,7 +288,7 @@ pub struct ControlCommand {
     pub why: String,
 }
 
-/// A request to replace all machines of a role, one at a time.
+/// A request to replace all machines of a role, one at a time (a renewal).
 ///
 /// Renewals use version numbers instead of clocks. Each machine remembers the renewal version that was current when it
 /// joined (`joined_after` in its load report), and is replaced if that version is lower than `since`. If the request
@@ -297,9 +298,10 @@ pub struct ControlCommand {
 pub struct Renewal {
     /// A counter that increases with every change.
     pub version: u64,
-    /// The version that started this renewal. Stopping and continuing the renewal do not change it.
+    /// The value of `version` when this replacement of the machines was started. Stopping and continuing the
+    /// replacement do not change it.
     pub since: u64,
-    /// Whether an operator has stopped the renewal.
+    /// Whether an operator has stopped replacing the machines.
     pub stopped: bool,
     /// Machines with one of these images are replaced, regardless of when they joined. Only images that were in use at
     /// the time of the request are listed. Any other image counts as new, even if it is not the image that the request
@@ -319,15 +321,17 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Whether this value is newer than `other`. For equal versions, the copy with `old_images` or `force` wins,
-    /// because older agents drop those fields when they relay the value.
+    /// Whether this request to replace machines is newer than `other`.
+    ///
+    /// For equal versions, the copy with `old_images` or `force` wins, because older agents drop those fields when they
+    /// relay the request.
     pub fn supersedes(&self, other: &Self) -> bool {
         let (own, others) = ((self.old_images.is_some(), self.force), (other.old_images.is_some(), other.force));
         (self.version, &self.by, own) > (other.version, &other.by, others)
     }
 }
 
-/// The body of `POST /v1/renew`.
+/// The body of `POST /v1/renew`, which controls the rolling replacement of all machines of a role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -335,7 +339,7 @@ impl Renewal {
 pub struct RenewalCommand {
     /// The role that this applies to.
     pub role: Role,
-    /// Whether to start, stop or resume the renewal.
+    /// Whether to start, stop or resume replacing the machines.
     #[serde(default)]
     pub step: RenewalStep,
     /// For the `begin` step: keep the machines that have this image and replace the others. Agents that do not support
@@ -358,9 +362,9 @@ pub enum RenewalStep {
     /// Start replacing all machines that currently exist.
     #[default]
     Begin,
-    /// Stop the renewal. A machine that is already draining is still replaced.
+    /// Stop replacing machines. A machine that is already draining is still replaced.
     Stop,
-    /// Resume a stopped renewal with the remaining machines.
+    /// Resume a stopped replacement with the remaining machines.
     Continue,
 }
 

@@ -32,15 +32,17 @@ pub struct RecordingsView {
     pub unanswered: Vec<UnansweredNode>,
 }
 
-/// One recording file. Frames are contiguous within a file and across the files of the same run.
+/// One recording file. Frames are contiguous within a file, and across consecutive files that have the same `run`
+/// value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RecordedSegment {
     /// The node that has the file.
     pub node: NodeId,
-    /// Identifies an uninterrupted recording run. The value changes whenever recording restarts.
+    /// Identifies the period of uninterrupted recording that the file belongs to. The value changes whenever recording
+    /// restarts.
     pub run: String,
-    /// The position of the file within its run.
+    /// The position of the file among the files of one uninterrupted recording (those with the same `run`).
     pub number: u64,
     /// The start time, according to the node's clock.
     pub start: UnixMillis,
@@ -82,7 +84,7 @@ pub struct NodeClock {
 pub struct UnansweredNode {
     /// The name of the node.
     pub node: NodeId,
-    /// The error.
+    /// The error that prevented listing the node's recordings.
     pub why: String,
 }
 
@@ -91,7 +93,8 @@ pub struct UnansweredNode {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct RecordingReport {
-    /// How long MediaMTX keeps the recordings of cameras without an override. 0 means forever. Absent if unknown.
+    /// How long MediaMTX keeps the recordings of cameras that have no retention of their own. 0 means forever. Absent
+    /// if unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_seconds: Option<u64>,
     /// Whether `[recording]` sets a retention for any camera.
@@ -107,13 +110,13 @@ pub struct RecordingReport {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct KeptRecordings {
-    /// The number of streams.
+    /// The number of streams whose recordings exist only on this node.
     pub streams: u32,
-    /// The names of the first ten streams.
+    /// The names of the first ten streams whose recordings exist only on this node.
     pub first: Vec<StreamName>,
-    /// The approximate period that the recordings cover. Absent if the agent cannot read the files.
+    /// The approximate start of the period that the recordings cover. Absent if the agent cannot read the files.
     pub from: Option<UnixMillis>,
-    /// The end of that period.
+    /// The approximate end of the period that the recordings cover. Absent if the agent cannot read the files.
     pub to: Option<UnixMillis>,
 }
 

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::Mono;
 
-/// A client that has not retried for this long is forgotten.
+/// A client that failed authentication is forgotten if it has not retried for this long.
 const RETENTION: Duration = Duration::from_secs(300);
-/// A client is reported after this many failures. A single failure may be a typo, and RTSP clients always send their
-/// first request without credentials.
+/// A client is reported after this many authentication failures. A single failure may be a typo, and RTSP clients
+/// always send their first request without credentials.
 const MIN_FAILURES: u32 = 4;
 const MAX_TRACKED: usize = 1000;
 const MAX_REPORTED: usize = 50;
@@ -51,8 +51,8 @@ struct Refused {
 }
 
 impl Refusals {
-    /// Records the result of an attempt. `refused` describes what is wrong with the credentials, or is `None` if the
-    /// client was accepted.
+    /// Records the result of an authentication attempt. `refused` describes what is wrong with the credentials, or is
+    /// `None` if the client was accepted.
     pub fn record(&mut self, now: Mono, attempt: Attempt<'_>, refused: Option<&str>) {
         let short = |text: &str| text.chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect::<String>();
         let key = (attempt.address.to_owned(), attempt.publishes, short(attempt.stream));

@@ -44,18 +44,21 @@ impl RegistryKeys {
         self.key("streams")
     }
 
-    /// The key of the hash that maps each leg ID to its [`LegRecord`].
+    /// The key of the hash that maps the ID of each worker connection to its [`LegRecord`].
     pub fn legs(&self) -> String {
         self.key("legs")
     }
 
-    /// The key of the hash that maps each [`worker_field`] to its [`WorkerRecord`].
+    /// The key of the hash that holds a [`WorkerRecord`] for each pair of worker and stream. [`worker_field`] builds
+    /// the field names.
     pub fn workers(&self) -> String {
         self.key("workers")
     }
 
-    /// The key of the hash that holds one worker's checkpoint for one stream. The fields `epoch` and `holder` identify
-    /// the current claim, `record` is the [`crate::Checkpoint`], and `written` is the epoch that wrote the record.
+    /// The key of the hash that holds one worker's saved position in one stream.
+    ///
+    /// The field `record` is the [`crate::Checkpoint`]. The fields `holder` and `epoch` identify the worker process
+    /// that may currently write it, and `written` is the `epoch` that wrote the record.
     pub fn checkpoint(&self, worker: &WorkerId, stream: &StreamName) -> String {
         self.key(&format!("checkpoint:{}", worker_field(worker, stream)))
     }
@@ -73,7 +76,8 @@ impl RegistryKeys {
         self.key("cameras")
     }
 
-    /// The key of the hash that maps each draining node's ID to its [`DrainSlot`]. Only the admission scripts write it.
+    /// The key of the hash that maps each draining node's ID to its [`DrainSlot`]. Only the Redis scripts that let
+    /// drains start and end write it.
     pub fn drains_in_progress(&self) -> String {
         self.key("drains-under-way")
     }
@@ -83,15 +87,19 @@ impl RegistryKeys {
         self.key("drain-records")
     }
 
-    /// The key of the expiring hash that holds the `node`, `run` and `epoch` of a role's orchestrator. The key is
+    /// The key of the expiring hash that holds the lease of a role's orchestrator.
+    ///
+    /// Its fields are the `node`, the ID of the agent process (`run`) and the election term (`epoch`). The key is
     /// absent while no node holds the lease. Only the lease script writes it.
     pub fn lease(&self, role: crate::Role) -> String {
         self.key(&format!("lease:{role}"))
     }
 
-    /// The key of the hash that holds the `epoch`, `run` and `node` of a role's latest term. Its field `history` is the
-    /// Redis replication ID at the time that the term was granted. The key never expires, and an orchestrator's writes
-    /// are checked against it.
+    /// The key of the hash that identifies a role's most recently elected orchestrator. The key never expires, and an
+    /// orchestrator's writes are checked against it.
+    ///
+    /// Its fields are the `node`, the ID of the agent process (`run`), the election term (`epoch`), and the Redis
+    /// replication ID at the time of the election (`history`).
     pub fn term(&self, role: crate::Role) -> String {
         self.key(&format!("term:{role}"))
     }
@@ -140,8 +148,10 @@ pub struct StreamRecord {
     pub flowing: bool,
     pub bitrate: Option<Bitrate>,
     pub since: UnixMillis,
-    /// The generation of the ownership claim (see [`crate::StreamReport::claim`]). If two nodes receive the stream, the
-    /// record with the higher claim is kept.
+    /// A number that increases each time a node starts to receive the stream from its camera (see
+    /// [`crate::StreamReport::claim`]).
+    ///
+    /// If two nodes receive the stream, the record with the higher number is kept.
     #[serde(default)]
     pub claim: u64,
 }
@@ -180,7 +190,7 @@ pub struct WorkerRecord {
     pub updated: UnixMillis,
 }
 
-/// A drain that the registry has admitted and that is still in progress.
+/// A drain that Redis has allowed to start and that is still in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainSlot {
@@ -298,7 +308,7 @@ pub enum CameraEnd {
     /// The camera is still on the draining node. This occurs only while the drain is in progress or if it was
     /// cancelled.
     Here,
-    /// The camera moved to this node.
+    /// The camera moved to the given node.
     At(NodeId),
     /// The camera was disconnected and did not appear on another node in time.
     NotSeenElsewhere,
@@ -337,11 +347,11 @@ pub struct DrainRecord {
     pub phases: Vec<PhaseTime>,
     /// What happened to each worker connection.
     pub legs: Vec<LegOutcome>,
-    /// The number of finished connections omitted from `legs`. A client that reconnects constantly can exceed the limit
-    /// of that list.
+    /// The number of finished worker connections that the `legs` list omits because it is full. A client that
+    /// reconnects constantly can fill that list.
     #[serde(default, skip_serializing_if = "crate::is_zero")]
     pub legs_more: u32,
-    /// The number of plain RTSP readers that were disconnected. These readers have no leg ID and cannot be notified.
+    /// The number of RTSP readers that were disconnected without notice because they do not use the client library.
     pub readers_disconnected: u32,
     /// The number of viewers that left voluntarily.
     pub viewers_left: u32,

@@ -118,15 +118,15 @@ pub struct NodeFacts {
     /// The image from which the machine was launched, if the cloud reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageId>,
-    /// Whether the agent accepts the credential that only agents have. Older agents require a worker's credential
-    /// instead.
+    /// Whether the agent accepts a dedicated credential for requests from other agents. Older agents require a worker's
+    /// credential for those requests instead.
     #[serde(default)]
     pub knows_agents: bool,
     /// The instance name of the node's systemd units, `mtxfleet@UNIT` and `mediamtx@UNIT`. If it is empty, the units
     /// are `mtxfleet` and `mediamtx`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub unit: String,
-    /// The path of the agent's configuration file, if it differs from the default for those units.
+    /// The path of the agent's configuration file. Empty if it is the default path for the node's systemd units.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub config: String,
     /// The TLS endpoints that the node offers.
@@ -176,7 +176,7 @@ impl NodeTls {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Rtsps {
-    /// The port, on the same host as the node's `rtsp` address.
+    /// The RTSPS port, on the same host as the node's `rtsp` address.
     pub port: u16,
     /// The fingerprint of the certificate that MediaMTX presents.
     pub fingerprint: String,
@@ -208,18 +208,20 @@ pub struct LoadReport {
     pub state: NodeState,
     /// Whether MediaMTX is responding.
     pub server: ServerHealth,
-    /// On an ingestion node, the number of owned streams that are ready, plus pulled cameras that are not responding.
+    /// On an ingestion node, the number of cameras whose streams are ready here, plus the cameras that it tries to pull
+    /// but that are not responding.
     pub cameras: Option<u32>,
     /// The number of AI workers that read from this node. A worker with several connections counts once.
     pub workers: Option<u32>,
     /// The number of viewer connections. A load balancer has one for each stream, however many viewers share it.
     pub viewers: Option<u32>,
-    /// Web players that have just opened their next session on this node and should no longer be counted on their
-    /// previous node. Each entry is a hash of the player's name and the session number.
+    /// Web players that have just reconnected to this node and should no longer be counted on their previous node.
+    ///
+    /// Each entry holds a hash of the player's name and the sequence number of its new session.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub arrived: Vec<(u32, u32)>,
-    /// The inbound bitrate. A camera that is moving to another node is included only while `cameras` counts it, because
-    /// its next owner also reports it.
+    /// The inbound bitrate. A camera that another node has taken over is excluded, as it is from `cameras`, because
+    /// that node also reports it.
     pub inbound: Option<Bitrate>,
     /// The outbound bitrate.
     pub outbound: Option<Bitrate>,
@@ -253,10 +255,12 @@ pub struct LoadReport {
     /// Whether an operator has protected the node, so that no scaling plan drains it.
     #[serde(default)]
     pub protected: bool,
-    /// The reason why the node would currently decline a plan that drains it. Absent if it would accept one.
+    /// The reason why the node would currently refuse to be drained by autoscaling. Absent if it would accept the
+    /// drain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declines: Option<String>,
-    /// The version of the last request to replace this role's machines at the time when this machine joined the fleet.
+    /// The version of the last `mtxfleet renew` request for this role when this machine joined the fleet. It shows
+    /// whether the machine is older than a later request.
     #[serde(default)]
     pub joined_after: u64,
     /// Whether the cloud is reclaiming the machine with enough notice to launch a replacement first.
@@ -265,7 +269,8 @@ pub struct LoadReport {
     /// The number of recordings that must be kept and exist only on this node.
     #[serde(default)]
     pub unarchived: u32,
-    /// The retention and the recordings that exist only on this node. Distribution nodes and older agents omit it.
+    /// How long the node keeps recordings, and which of them exist only on this node. Distribution nodes and older
+    /// agents omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recording: Option<crate::RecordingReport>,
     /// A keyed hash of the settings in `mediamtx.own_settings` that all nodes of a role should share. Empty if there
@@ -314,15 +319,16 @@ pub struct StreamReport {
     pub flowing: bool,
     /// When the stream became ready, according to its node's clock. It is used only to display the stream's age.
     pub since: UnixMillis,
-    /// The generation of the node's ownership claim. It is one higher than any claim that the node had seen when the
-    /// stream became ready. If two nodes receive the stream, the higher claim wins. 0 if the node does not own the
-    /// stream.
+    /// A number that decides ownership if two nodes receive the stream from its camera. The higher number wins. 0 if
+    /// this node does not own the stream.
+    ///
+    /// It is one higher than any such number that the node had seen when the stream became ready.
     #[serde(default)]
     pub claim: u64,
     /// The worker connections that read the stream from this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub legs: Vec<Leg>,
-    /// The number of other readers on this node, excluding other nodes of the fleet.
+    /// The number of readers on this node that are neither workers nor other nodes of the fleet.
     pub readers: u32,
     /// Whether any reader plays the stream over HLS.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -362,28 +368,32 @@ pub struct DrainReport {
     pub started: UnixMillis,
     /// The latest time at which the drain will end.
     pub deadline: UnixMillis,
-    /// The nodes that take over. The indices in `streams` refer to this list.
+    /// The nodes that take over the draining node's streams. The indices in `streams` refer to this list.
     pub nodes: Vec<NodeId>,
-    /// For each stream that workers read from this node, the candidate nodes as indices into `nodes`, best first. The
-    /// first candidate opens the stream in advance. An ingestion node also lists streams that workers read through
-    /// other nodes.
+    /// For each stream that workers read from this node, the nodes that they can move to, as indices into `nodes`, best
+    /// first.
+    ///
+    /// The first of those nodes opens the stream in advance. An ingestion node also lists streams that workers read
+    /// through other nodes.
     pub streams: BTreeMap<StreamName, Vec<u8>>,
     /// The current batch of worker connections that have been asked to move.
     pub moving: Vec<LegId>,
-    /// On an ingestion node, the streams in `streams` whose cameras publish to the node.
+    /// The drained streams whose cameras publish to this node, as opposed to being pulled. Used only on ingestion
+    /// nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pushed: Vec<StreamName>,
     /// Human-readable descriptions of what the phase is waiting for, up to a limit of 5. They appear on every agent's
     /// status page. `GET /v1/drain` on the draining node returns the full list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_for: Vec<String>,
-    /// The number of entries omitted from `waiting_for`.
+    /// The number of things that the drain is waiting for but that did not fit into the `waiting_for` list.
     #[serde(default)]
     pub waiting_more: u32,
 }
 
 impl DrainReport {
-    /// The maximum length of `waiting_for`. A longer list is hard to read, and every change to it is gossiped.
+    /// The maximum number of entries in `waiting_for`, the list of things that a drain is waiting for. A longer list is
+    /// hard to read, and every change to it is gossiped.
     pub const MAX_WAITING_FOR: usize = 5;
 }
 
@@ -394,7 +404,7 @@ pub fn stream_shard(name: &StreamName) -> u8 {
 }
 
 impl NodeFacts {
-    /// Creates facts that contain only a role. All other fields have placeholder values.
+    /// Creates the static properties of a node with this role. All other fields have placeholder values.
     pub const fn of(role: Role) -> Self {
         Self {
             schema: SCHEMA,

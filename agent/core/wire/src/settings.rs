@@ -10,15 +10,18 @@ use crate::{SettingsId, UnixMillis};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct SettingsReport {
-    /// The version that is in effect. Absent if the node has not received any version.
+    /// The version of the fleet settings that is in effect on the node. Absent if the node has not received any
+    /// version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<SettingsId>,
-    /// A digest of the versions that the node knows. Two nodes that know the same versions have the same digest.
+    /// A digest of the versions of the fleet settings that the node knows. Two nodes that know the same versions have
+    /// the same digest.
     pub known: u64,
-    /// Whether the node rejected the newest version because it conflicts with the node's own configuration.
+    /// Whether the node rejected the newest version of the fleet settings because it conflicts with the node's own
+    /// configuration.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
-    /// Whether the agent has this version but has not yet passed its users to MediaMTX.
+    /// Whether the agent has the current fleet settings but has not yet passed their users to MediaMTX.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unwritten: bool,
     /// Whether the node rejects all clients until it has received the fleet settings and applied them to MediaMTX.
@@ -32,7 +35,7 @@ pub struct SettingsReport {
 pub struct SettingsVersion {
     /// The name of the version, such as `14-6bf7dacf`.
     pub version: SettingsId,
-    /// The version on which this version is based.
+    /// The earlier version of the settings on which this change was based.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<SettingsId>,
     /// When the change was made.
@@ -97,7 +100,8 @@ pub struct SettingsCommand {
     /// The reason for the change, which is recorded in the history.
     #[serde(default)]
     pub why: String,
-    /// Versions that lost a conflict and that this change marks as resolved, so that they are no longer reported.
+    /// Versions of the settings that lost a conflict with a concurrent change. This change marks them as resolved, so
+    /// that they are no longer reported.
     #[serde(default)]
     pub settles: Vec<SettingsId>,
 }

@@ -44,7 +44,7 @@ impl std::fmt::Display for Severity {
 pub struct Subject {
     /// The name of the node, camera or worker, or the address.
     pub name: String,
-    /// Details that are specific to this subject. It may be empty.
+    /// Details of the problem that are specific to this node, camera, worker or address. It may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
 }
@@ -67,9 +67,9 @@ pub struct Problem {
     pub problem: String,
     /// How serious the problem is.
     pub severity: Severity,
-    /// The affected subjects, up to a limit of 20.
+    /// The affected nodes, cameras, workers or addresses, up to a limit of 20.
     pub concerns: Vec<Subject>,
-    /// The number of affected subjects omitted from `concerns`.
+    /// The number of affected nodes, cameras, workers or addresses that did not fit into the `concerns` list.
     #[serde(default, skip_serializing_if = "crate::is_zero")]
     pub more: u32,
     /// A one-sentence explanation of the problem.
@@ -78,14 +78,15 @@ pub struct Problem {
     /// A command that fixes the problem or shows more detail.
     #[serde(rename = "helps")]
     pub remedy: String,
-    /// When the responding agent first detected the problem for any of the subjects that it currently affects.
+    /// When the responding agent first detected the problem for any of the nodes, cameras or other subjects that it
+    /// currently affects.
     pub since: UnixMillis,
 }
 
 impl Problem {
     pub const MAX_SUBJECTS: usize = 20;
 
-    /// Returns the total number of affected subjects.
+    /// Returns the total number of nodes, cameras and other subjects that the problem affects.
     pub fn count(&self) -> usize {
         self.concerns.len() + self.more as usize
     }
@@ -103,7 +104,7 @@ pub struct HealthView {
     pub seen_by: NodeId,
     /// When this response was created.
     pub at: UnixMillis,
-    /// Whether the fleet is healthy. A healthy fleet can still have notes.
+    /// Whether the fleet is healthy. A healthy fleet can still have problems of the lowest severity, `note`.
     #[serde(rename = "well")]
     pub healthy: bool,
     /// A one-sentence summary. It describes the healthy fleet, or says how many problems there are.

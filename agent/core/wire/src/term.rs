@@ -1,8 +1,8 @@
-//! Orchestrator terms, which determine whose plans a node accepts for each role.
+//! Election terms of orchestrators, which determine whose scaling plans a node accepts for each role.
 //!
-//! Every plan carries the fencing [`Token`] of the orchestrator that made it. Epochs come from a counter in Redis,
-//! which can lose its last writes and issue the same number twice. The token therefore also contains the run ID of the
-//! agent that received the epoch.
+//! Every plan carries the fencing [`Token`] of the orchestrator that made it. The number of a term (its epoch) comes
+//! from a counter in Redis, which can lose its last writes and issue the same number twice. The token therefore also
+//! contains a random ID of the agent process that received the number.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, Role};
 
-/// Larger epochs are treated as corrupt and ignored. Redis scripts compute with doubles, which are exact only up to
-/// 2^53.
+/// The highest valid number of an orchestrator's election term. Larger ones are treated as corrupt and ignored.
+///
+/// Redis scripts compute with doubles, which are exact only up to 2^53.
 pub const MAX_EPOCH: u64 = 1 << 52;
 
 /// Identifies one run of an agent process. It is chosen at random on each start, and is serialized as 16 hexadecimal
@@ -53,13 +54,15 @@ impl From<RunId> for String {
     }
 }
 
-/// An orchestrator's fencing token. Nodes use it to decide whether to accept a plan.
+/// An orchestrator's fencing token, which identifies its election. Nodes accept a scaling plan only if it carries the
+/// latest token that they know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Token {
-    /// The number of the term, from 1 to [`MAX_EPOCH`]. Nodes follow the highest epoch that they know.
+    /// The number of the orchestrator's election term, from 1 to [`MAX_EPOCH`]. Nodes follow the orchestrator with the
+    /// highest number that they know.
     pub epoch: u64,
-    /// The agent process that won the term. If two processes received the same epoch, a node follows only the one that
-    /// it saw first.
+    /// The agent process that won the election. If two processes received the same term number (`epoch`), a node
+    /// follows only the one that it saw first.
     pub run: RunId,
 }
 
@@ -69,7 +72,8 @@ impl fmt::Display for Token {
     }
 }
 
-/// The highest known token for each role. It is stored on disk and gossiped as part of [`TermsReport`].
+/// The fencing token of the latest known orchestrator of each role. It is stored on disk and gossiped as part of
+/// [`TermsReport`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Terms {
@@ -85,8 +89,9 @@ impl Terms {
         }
     }
 
-    /// Stores `token` if its epoch is higher than the known one, and returns whether it did. A token from a different
-    /// run with the same epoch is ignored.
+    /// Stores `token` if it is from a later election than the role's known token, and returns whether it did.
+    ///
+    /// A token with the same `epoch` from a different agent process is ignored.
     pub fn observe(&mut self, role: Role, token: Token) -> bool {
         if token.epoch == 0 || token.epoch > MAX_EPOCH {
             return false;
@@ -102,35 +107,38 @@ impl Terms {
         is_later
     }
 
-    /// Whether `token` is exactly the known token for `role`. A token from a later term is accepted only after it has
-    /// been passed to [`Terms::observe`].
+    /// Whether `token` is exactly that of the latest known orchestrator of `role`. A token from a later election is
+    /// accepted only after it has been passed to [`Terms::observe`].
     pub fn accepts(&self, role: Role, token: Token) -> bool {
         self.of(role) == Some(token)
     }
 }
 
-/// The holder of an unexpired lease in Redis.
+/// The node that holds an unexpired orchestrator lease in Redis.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseHolder {
     pub node: NodeId,
     pub token: Token,
 }
 
-/// A node's view of the orchestrator terms, published under the gossip key `terms` whenever it changes.
+/// A node's view of the orchestrator elections, published under the gossip key `terms` whenever it changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TermsReport {
-    /// The highest tokens that the node knows. It accepts only plans with these tokens.
+    /// The fencing tokens of the latest orchestrators that the node knows. It accepts only scaling plans with these
+    /// tokens.
     pub known: Terms,
-    /// The unexpired lease that the node sees in Redis for its own role, whichever node holds it.
+    /// The unexpired orchestrator lease that the node sees in Redis for its own role, whichever node holds it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseHolder>,
-    /// Whether the node is unable to launch nodes while Redis is unreachable. That is the case if it is not a candidate
-    /// for orchestrator, or has not read the registry since it started. Other nodes then do not leave that task to it.
+    /// Whether the node is unable to launch nodes while Redis is unreachable. Other nodes then do not leave that task
+    /// to it.
+    ///
+    /// That is the case if it cannot be elected orchestrator, or has not read the registry since it started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cannot_grow: bool,
-    /// Whether the node may become its role's orchestrator. Older agents omit this field, and count as candidates
-    /// unless `cannot_grow` is set.
+    /// Whether the node may become its role's orchestrator. Older agents omit this field, and are assumed to be
+    /// eligible unless `cannot_grow` is set.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub candidate: bool,
 }

@@ -48,7 +48,7 @@ impl KeyframeDetector {
         Self { codec, found: is_other.then_some(Keyframe::Idr), has_slice: is_other, buffered: Vec::new() }
     }
 
-    /// The result for the payloads pushed so far.
+    /// Returns the kind of keyframe found in the RTP payloads that were pushed so far, if any.
     pub const fn found(&self) -> Option<Keyframe> {
         self.found
     }

@@ -1,5 +1,5 @@
-//! Parses RTP packets and the H.264 and H.265 data in them. This is the only place that reads NAL units, so the stitch,
-//! the balancer and the worker library agree on what a keyframe is.
+//! Parses RTP packets and the H.264 and H.265 data in them. This is the only crate that reads NAL units, so the
+//! balancer and the worker library agree on what a keyframe is.
 //!
 //! The crate does no I/O. All input comes from the network, so nothing here fails or panics on malformed data: a
 //! payload that cannot be parsed is [`Payload::Opaque`], and callers forward it unchanged.

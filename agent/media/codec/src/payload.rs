@@ -105,8 +105,10 @@ impl Codec {
         }
     }
 
-    /// Applies H.264 section 7.4.1.2.3 and H.265 section 7.4.2.4.4. The first bit after the header marks the first slice
-    /// of a picture: it is `first_mb_in_slice` = 0 in H.264, and `first_slice_segment_in_pic_flag` in H.265.
+    /// Determines whether a NAL unit can start an access unit (H.264 section 7.4.1.2.3, H.265 section 7.4.2.4.4).
+    ///
+    /// The first bit after the header marks the first slice of a picture. It is `first_mb_in_slice` = 0 in H.264, and
+    /// `first_slice_segment_in_pic_flag` in H.265.
     fn nal_start(self, header: u8, first_byte: Option<&u8>) -> UnitStart {
         let is_first_slice = first_byte.is_some_and(|byte| byte & 0x80 != 0);
         match (self, self.nal_type(header)) {

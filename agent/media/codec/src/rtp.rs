@@ -61,7 +61,7 @@ pub struct RtpPacket {
     pub timestamp: u32,
     pub marker: bool,
     pub payload: Bytes,
-    /// `None` for the usual packet that has only the fixed header.
+    /// The CSRC list, header extension and padding. `None` for the usual packet that has only the fixed header.
     pub extras: Option<Box<HeaderExtras>>,
 }
 

@@ -16,7 +16,8 @@ use crate::writer::Outgoing;
 pub(crate) struct Backlog {
     queue: mpsc::Receiver<Outgoing>,
     counters: Arc<Counters>,
-    /// The queue that drops old frames. It is `None` if every frame is written, however old it is.
+    /// A queue that drops old frames, used if the viewer asked for only the latest ones. `None` if every frame is
+    /// written, however old it is.
     newest: Option<Newest<Outgoing>>,
     /// Responses and other items that are never dropped. They are written before frames.
     messages: VecDeque<Outgoing>,
@@ -31,7 +32,7 @@ impl Backlog {
         Self { messages, ..self }
     }
 
-    /// Returns `None` when the queue is closed and empty. Cancel-safe.
+    /// Waits for the next item to write to the viewer. Returns `None` when the queue is closed and empty. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<Outgoing> {
         loop {
             if let Some(next) = self.try_next() {

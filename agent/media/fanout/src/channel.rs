@@ -20,7 +20,8 @@ use tokio_util::sync::CancellationToken;
 use crate::packet::{InputFrame, Numbering, Unit};
 use crate::writer::Outgoing;
 
-/// The limits of the cached group of pictures. It must fit into a viewer's queue.
+/// The maximum number of frames in the group of pictures that is cached for new viewers. The next constant limits its
+/// bytes. The cache must fit into a viewer's queue.
 const MAX_CACHED_UNITS: usize = 1024;
 const MAX_CACHED_BYTES: usize = 8 << 20;
 
@@ -32,7 +33,7 @@ const MAX_KEYFRAME_WAIT: Duration = Duration::from_secs(30);
 /// byte.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The kind of client that reads from a channel.
+/// The kind of client that a stream's frames are distributed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Audience {
     Viewers,
@@ -42,7 +43,7 @@ pub(crate) enum Audience {
     MediaMtx,
 }
 
-/// Whether another frame is already waiting to be pushed after the current one.
+/// Whether another frame of the stream is already waiting to be sent to the viewers after the current one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NextFrame {
     Later,
@@ -50,7 +51,7 @@ pub(crate) enum NextFrame {
     Ready,
 }
 
-/// Where a viewer's packets of one track start, for the `RTP-Info` header.
+/// The first sequence number and timestamp that a viewer will get on one track, for the `RTP-Info` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StartPosition {
     pub sequence: u16,
@@ -160,8 +161,8 @@ impl Channel {
         let cached = if use_cache { &cache.units[..] } else { &[] };
         let start = |track: usize| match cached.iter().find(|unit| unit.track == track) {
             Some(unit) => Some(StartPosition { sequence: unit.sequence, timestamp: unit.timestamp }),
-            // Like MediaMTX, report a slightly earlier timestamp, because the next frame may be a B-frame with a lower
-            // timestamp than the latest frame.
+            // In `RTP-Info`, report a timestamp slightly before the latest frame's, as MediaMTX does, because the next
+            // frame may be a B-frame with a lower timestamp.
             None => tracks[track].numbering.position().map(|(sequence, latest)| StartPosition {
                 sequence,
                 timestamp: latest.wrapping_sub(self.tracks[track].clock_rate / 10),
@@ -223,7 +224,8 @@ impl Channel {
     /// Records that frames are missing before the next frame of `track`. Forwarding continues, as in MediaMTX, but new
     /// viewers no longer start from the damaged group of pictures.
     ///
-    /// If the size of the gap is unknown, a MediaMTX is shown one lost packet, so that its workers notice the gap.
+    /// If the size of the gap is unknown and the reader is a MediaMTX server, one sequence number is skipped, so that
+    /// the workers behind that server notice the gap.
     pub(crate) fn gap(&self, track: usize, lost_packets: Option<u64>) {
         if self.main_track == Some(track) {
             self.lock().cache = Cache::default();
@@ -231,7 +233,8 @@ impl Channel {
         self.skip_sequence_numbers(track, lost_packets.unwrap_or(u64::from(self.audience == Audience::MediaMtx)));
     }
 
-    /// Keeps a gap in the sequence numbers of `track` visible, even if the next frame comes from another leg.
+    /// Skips `count` outgoing sequence numbers of `track`, so that viewers see the packet loss even if the next frame
+    /// comes from another connection to the fleet.
     pub(crate) fn skip_sequence_numbers(&self, track: usize, count: u64) {
         self.lock().tracks.get_mut(track).into_iter().for_each(|track| track.numbering.skip(count));
     }

@@ -1,7 +1,7 @@
 //! Serializes each frame once for all viewers.
 //!
 //! Packets are forwarded unchanged except for three fields. The SSRC is replaced, and offsets are added to the sequence
-//! number and the timestamp so that both continue from one leg to the next.
+//! number and the timestamp so that both continue when the stream moves to another node.
 
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -22,9 +22,10 @@ const RECEIVER_REPORT: u8 = 201;
 #[derive(Debug)]
 pub(crate) struct Unit {
     pub track: usize,
-    /// A viewer that has skipped frames may resume here.
+    /// Whether a viewer that has skipped frames may resume at this frame.
     pub is_resume_point: bool,
-    /// The packets with their interleaved prefixes, on the track's default channel.
+    /// The frame's RTP packets with their RTSP interleaved prefixes, which carry the channel number that most viewers
+    /// choose for the track.
     pub bytes: Vec<u8>,
     pub packets: u64,
     /// The sequence number of the first packet.
@@ -37,12 +38,13 @@ pub(crate) struct Unit {
     pub is_time_estimated: bool,
 }
 
-/// A frame from the upstream.
+/// A frame that was received from the fleet and is about to be sent to the viewers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct InputFrame<'a> {
     pub track: usize,
     pub packets: &'a [RtpPacket],
-    /// The leg whose sequence numbers the packets carry, or `None` for a frame from a recording.
+    /// The connection to a node that delivered the packets and determines their sequence numbers. `None` for a frame
+    /// from a recording.
     pub leg: Option<LegKey>,
     pub timestamp: u32,
     pub is_keyframe: bool,
@@ -67,12 +69,13 @@ pub(crate) struct Numbering {
     payload_type: u8,
     /// The interleaved channel that most viewers choose for this track.
     channel: u8,
-    /// `leg` is the leg that delivered the previous frame. `offset` is added to that leg's sequence numbers.
+    /// The connection to a node that delivered the previous frame. When it changes, the `offset` that is added to
+    /// sequence numbers is recomputed.
     leg: Option<LegKey>,
     offset: u16,
     /// The next sequence number and the latest timestamp. `None` before the first packet.
     position: Option<(u16, u32)>,
-    /// The totals for sender reports.
+    /// The total packets sent on the track, for RTCP sender reports. The next field counts their payload bytes.
     packet_count: u32,
     octet_count: u32,
 }
@@ -96,7 +99,8 @@ impl Numbering {
         self.position
     }
 
-    /// Leaves a gap in the sequence numbers, so that viewers can see that packets were lost between two legs.
+    /// Leaves a gap in the sequence numbers, so that viewers can see that packets were lost while the stream moved to
+    /// another connection.
     pub(crate) fn skip(&mut self, lost_packets: u64) {
         if let Some((next, _)) = &mut self.position {
             *next = next.wrapping_add(lost_packets as u16);
@@ -108,8 +112,8 @@ impl Numbering {
     pub(crate) fn unit(&mut self, frame: InputFrame<'_>, parameter_sets: &[u8]) -> Unit {
         let InputFrame { track, packets, leg, timestamp, is_keyframe, wall } = frame;
         let first = packets.first().map_or(0, |packet| packet.sequence);
-        // Within one leg, the sequence number offset stays constant, so viewers still see any gaps in the camera's own
-        // numbering.
+        // Recompute the sequence number offset only when the source connection changes or the frame is from a
+        // recording. Otherwise it stays constant, so viewers still see any gaps in the camera's own numbering.
         if std::mem::replace(&mut self.leg, leg) != leg || leg.is_none() {
             self.offset = self.position.map_or(0, |(next, _)| next.wrapping_sub(first));
         }
@@ -156,7 +160,7 @@ impl Numbering {
         packet.write(out, self.payload_type, sequence, timestamp, self.ssrc);
     }
 
-    /// Returns interleaved packets with `parameter_sets`, numbered so that they directly precede `unit`.
+    /// Returns interleaved packets with `parameter_sets`, numbered so that they directly precede the frame `unit`.
     pub(crate) fn parameter_sets_before(&self, unit: &Unit, channel: u8, parameter_sets: &[u8]) -> Vec<u8> {
         let mut sequence = unit.sequence.wrapping_sub(nal_units(parameter_sets).count() as u16);
         let mut bytes = Vec::new();

@@ -24,19 +24,21 @@ const MAX_WORKER_ID_LEN: usize = 128;
 /// The delay after `accept` fails. Without it the loop would spin while no file descriptor is free.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// `REFUSAL_TIMEOUT` is how long a viewer that will be refused may take to send its request. `MAX_PENDING_REFUSALS` is
-/// how many such viewers the relay waits for at a time.
+/// How long a viewer that will be refused may take to send its request. The next constant limits how many such viewers
+/// the relay waits for at a time.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_PENDING_REFUSALS: usize = 64;
 
-/// Start from [`RelayConfig::new`] and change fields as needed.
+/// The settings of a relay, a local RTSP server for the fleet's streams. Start from [`RelayConfig::new`] and change
+/// fields as needed.
 #[derive(Debug, Clone)]
 pub struct RelayConfig {
     /// The address that viewers connect to.
     pub listen: SocketAddr,
     /// The template for each stream's connection to the fleet (its upstream). The relay fills in `stream` and `worker`.
     pub upstream: StreamConfig,
-    /// Each stream is read as the worker `PREFIX.STREAM`. Every relay of a fleet needs its own prefix.
+    /// The prefix of the worker IDs under which the relay reads streams, as in `PREFIX.STREAM`. Every relay of a fleet
+    /// needs its own prefix.
     pub worker_prefix: String,
     /// How long the relay keeps reading a stream from the fleet after its last viewer has left.
     pub linger: Duration,
@@ -52,7 +54,8 @@ pub struct RelayConfig {
 }
 
 impl RelayConfig {
-    /// The defaults are a linger time of 10 s, 64 streams, 256 connections and no metrics endpoint.
+    /// Creates a configuration with the defaults: at most 64 streams and 256 connections, no metrics endpoint, and
+    /// streams that stay open for 10 s after their last viewer.
     pub fn new(listen: SocketAddr, upstream: StreamConfig, worker_prefix: impl Into<String>) -> Self {
         Self {
             listen,
@@ -86,7 +89,7 @@ pub enum Error {
     Listen(SocketAddr, #[source] std::io::Error),
 }
 
-/// A running relay. Dropping it stops it. [`Relay::stop`] also waits until the upstreams are closed.
+/// A running relay. Dropping it stops it. [`Relay::stop`] also waits until its connections to the fleet are closed.
 #[derive(Debug)]
 pub struct Relay {
     address: SocketAddr,
@@ -95,9 +98,10 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Starts listening. Upstreams are opened when viewers ask for them.
+    /// Starts listening. A stream is read from the fleet only once a viewer asks for it.
     ///
     /// # Errors
+    ///
     /// Fails if the upstream configuration is invalid or an address cannot be bound.
     pub async fn start(config: RelayConfig) -> Result<Self, Error> {
         let probe = StreamConfig {
@@ -152,7 +156,7 @@ impl Relay {
         self.streams.status()
     }
 
-    /// Disconnects the viewers and closes the upstreams with TEARDOWN. This takes a few seconds at most.
+    /// Disconnects the viewers and closes the connections to the fleet with TEARDOWN. This takes a few seconds at most.
     pub async fn stop(self) {
         self.streams.shutdown.cancel();
         self.streams.tasks.close();

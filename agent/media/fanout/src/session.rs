@@ -81,8 +81,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection. A lease keeps one stream open for a viewer. If `lease` is given, the connection is
-    /// authorized only for that stream.
+    /// Creates the state for a viewer's connection. If `lease` is given, it keeps one stream open for the viewer, and
+    /// the connection is authorized only for that stream.
     pub(crate) fn new(streams: Arc<Streams>, lease: Option<Lease>) -> Self {
         let (queue, outgoing) = mpsc::channel(QUEUE_ITEMS);
         let (id, is_restricted) = (uuid::Uuid::new_v4().simple().to_string(), lease.is_some());
@@ -148,8 +148,8 @@ impl Connection {
             }),
         };
         if let End::HandedOver(_pause) = end {
-            // The writer task must have ended before the guard that pauses it is dropped. It then never touches the
-            // socket again.
+            // The socket now belongs to the new process. Stop the writer task before `_pause` is dropped, because that
+            // would resume it and let it write to the socket again.
             writer.abort();
             _ = writer.await;
             return None;
@@ -206,12 +206,13 @@ struct Session {
     lease: Option<Lease>,
     /// True if the connection is authorized only for the one stream that it was created for.
     is_restricted: bool,
-    /// The viewer's ID in the channel while it is playing.
+    /// The viewer's ID among the stream's subscribers. `None` unless it is playing.
     subscription: Option<u64>,
-    /// The session has played before, so cached frames would be duplicates.
+    /// Whether the session has played before. If so, it is not sent the cached frames on PLAY, because they would be
+    /// duplicates.
     has_played: bool,
-    /// True if the writer adds an offset to this viewer's sequence numbers. The channel's own sequence numbers are then
-    /// wrong for this viewer.
+    /// True if an offset is added to this viewer's RTP sequence numbers, so that the stream's shared sequence numbers
+    /// do not apply to it.
     is_shifted: bool,
 }
 

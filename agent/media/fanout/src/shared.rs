@@ -80,7 +80,7 @@ impl Shared {
     ///
     /// # Errors
     ///
-    /// See [`JoinError`].
+    /// Returns a [`JoinError`] if the stream cannot be opened or too many streams are open.
     pub async fn join(&self, stream: &StreamName, sdp: Option<&Description>) -> Result<Joined, JoinError> {
         let lease = self.streams.join(stream).await?;
         if sdp.is_none_or(|sdp| lease.channel.has_tracks_of(sdp)) {
@@ -139,7 +139,8 @@ impl Shared {
         self.streams.status()
     }
 
-    /// Returns the keyframe clock of an open stream.
+    /// Returns the predictor of an open stream's next keyframe, which a drain uses to time the disconnection of
+    /// viewers.
     pub fn keyframes(&self, stream: &StreamName) -> Option<KeyframeClock> {
         self.streams.keyframes(stream)
     }

@@ -61,11 +61,13 @@ pub(crate) struct Position {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct LastFrame {
-    /// The hash of the payloads.
+    /// A hash of the frame's RTP payloads, by which the new process recognizes the last frame that the viewer got.
     content: u64,
     age: Duration,
-    /// The frame's timestamp before the viewer's offset is added. The old and the new process have the same value,
-    /// unless the camera reconnected while only one of them was reading it.
+    /// The frame's RTP timestamp before the per-viewer offset is added.
+    ///
+    /// During an upgrade, the old and the new process have the same value, unless the camera reconnected while only one
+    /// of them was reading it.
     own_timestamp: u32,
     /// The sequence number and timestamp that the viewer saw.
     sequence: u16,
@@ -98,7 +100,8 @@ impl Written {
 }
 
 impl Position {
-    /// Finds the viewer's last frame among this process's `units`. The position was recorded at `recorded_at`.
+    /// Finds, among the frames in `units`, the last frame that the previous process sent to the viewer. The position
+    /// was recorded at `recorded_at`.
     ///
     /// Silence and still scenes produce identical frames, so the frame with the same timestamp is preferred. Unless
     /// `exact_only` is set, the fallback is the identical frame that arrived closest in time.

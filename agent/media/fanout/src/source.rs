@@ -24,7 +24,7 @@ const LINGER: Duration = Duration::from_secs(5);
 /// The timeout for opening a stream. It is below the 10 s that MediaMTX gives a source to answer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// After this long without a response, the connection to the owner is retried.
+/// If the ingestion node that has a stream does not respond for this long, the connection to it is retried.
 const LEG_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long to keep reconnecting to a stream's owner. MediaMTX closes a source after 10 s without data, so retrying for
@@ -35,13 +35,14 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 pub struct SourceConfig {
     /// The node that the streams are pulled for.
     pub node: NodeId,
-    /// Opens the connections to owners. Without it, plain TCP is used, without credentials.
+    /// Opens the connections to ingestion nodes. Without it, plain TCP is used, without credentials.
     pub connector: Option<Arc<dyn Connector>>,
     /// The maximum number of streams that MediaMTX reads.
     pub max_streams: usize,
 }
 
-/// Returns a receiver that tracks a stream's owner, or `None` if no usable owner is known.
+/// A function that looks up the ingestion node that has a stream. It returns a receiver that follows changes of that
+/// node, or `None` if no usable node is known.
 pub type Find = dyn Fn(&StreamName) -> Option<watch::Receiver<Option<Owner>>> + Send + Sync;
 
 /// The streams that a node relays to its MediaMTX. Dropping it closes all of them.
@@ -51,7 +52,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// Opens nothing and needs no Tokio runtime until the first connection is served.
+    /// Creates the relay's source. It opens no stream and needs no Tokio runtime until the first connection is served.
     pub fn new(config: SourceConfig, find: Box<Find>) -> Self {
         let SourceConfig { node, connector, max_streams } = config;
         let upstream = move |stream: &StreamName| {

@@ -20,13 +20,15 @@ use crate::channel::{Audience, Channel, KEEPALIVE_INTERVAL, NextFrame};
 use crate::metrics;
 use crate::packet::InputFrame;
 
-/// A frame that is older than this was held back, for example behind a recording, so a burst of frames follows it.
+/// A frame that was received longer ago than this was held back, for example while a recording played. A burst of
+/// frames follows it, so viewers get time to empty their queues.
 const BURST_AGE: Duration = Duration::from_secs(1);
 
-/// How often the viewers' queues are checked while a burst waits for them.
+/// How often the viewers' queues are checked for room while a burst of frames, such as from a recording, waits to be
+/// sent.
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The minimum interval between warnings about gaps. It limits the log volume for a camera that loses packets
+/// The minimum interval between warnings about missing frames. It limits the log volume for a camera that loses packets
 /// constantly.
 const GAP_WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -49,11 +51,12 @@ pub struct Totals {
     pub packets: u64,
     /// Packets skipped because a viewer read too slowly.
     pub discarded_packets: u64,
-    /// How often one leg took over from another.
+    /// How often a stream switched from one connection to a node to another.
     pub handovers: u64,
-    /// Handovers in which frames may have been lost.
+    /// Switches between connections in which the packets of the two could not be matched, so that frames may have been
+    /// lost.
     pub unproven_handovers: u64,
-    /// Packets that neither a leg nor a recording supplied.
+    /// Packets that were lost, because no connection to a node and no recording supplied them.
     pub lost_packets: u64,
 }
 
@@ -72,7 +75,7 @@ pub enum JoinError {
 pub(crate) struct Streams {
     pub settings: StreamsSettings,
     open: Mutex<Open>,
-    /// The worker metrics of all upstreams.
+    /// The client library's metrics for the connections that read all streams from the fleet.
     upstreams: Metrics,
     /// Cancelled when the server stops.
     pub shutdown: CancellationToken,
@@ -91,7 +94,8 @@ pub(crate) struct StreamsSettings {
     /// Frames are skipped for viewers that fall further behind than this.
     pub latest: Option<Duration>,
     pub audience: Audience,
-    /// Keepalives continue while no node delivers the stream, so that viewers wait for the camera to return.
+    /// Whether viewers are still sent keepalives while no node delivers the stream, so that they wait for the camera to
+    /// return.
     pub waits_for_camera: bool,
 }
 
@@ -104,7 +108,7 @@ impl std::fmt::Debug for StreamsSettings {
 #[derive(Debug)]
 struct Entry {
     state: watch::Receiver<Opening>,
-    /// The number of connections that hold a lease on the stream.
+    /// The number of viewer connections that are keeping the stream open.
     leases: watch::Sender<usize>,
 }
 
@@ -118,7 +122,8 @@ enum Opening {
 #[derive(Debug, Default)]
 struct Open {
     streams: HashMap<StreamName, Entry>,
-    /// Streams that have been removed from `streams`, but whose counts have not been added to `past` yet.
+    /// Streams that are closing. They are kept here until their packet counts have been added to the totals of closed
+    /// streams (`past`).
     closing: Vec<Entry>,
     /// The totals of closed streams.
     past: Totals,
@@ -236,7 +241,7 @@ impl Streams {
         Ok((state, held))
     }
 
-    /// Owns one upstream from its opening to its end.
+    /// Reads one stream from the fleet and forwards it to the viewers, from opening the connection until it ends.
     async fn run(self: Arc<Self>, name: StreamName, state: watch::Sender<Opening>, leases: watch::Sender<usize>) {
         tracing::info!(stream = %name, "opening the upstream");
         let opening = async {
@@ -346,7 +351,7 @@ impl Streams {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an open stream that has no upstream.
+    /// Adds an open stream that is not read from the fleet, so that a test can supply its frames.
     #[cfg(test)]
     pub(crate) fn adopt(&self, stream: &StreamName, channel: Arc<Channel>) {
         let (_, status) = watch::channel(Status::opening());
@@ -360,7 +365,7 @@ impl Streams {
     }
 }
 
-/// Pushes frames to the channel until the upstream ends, and returns the reason.
+/// Forwards frames from the fleet to the stream's viewers until the stream ends, and returns the reason why it ended.
 pub(crate) async fn forward(name: &StreamName, upstream: &mut Stream, channel: &Channel) -> String {
     let mut last_warning = None;
     loop {

@@ -40,7 +40,8 @@ type PauseRequest = oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>;
 pub(crate) enum Outgoing {
     /// Bytes to send as they are: an RTSP response or interleaved packets.
     Message(Vec<u8>),
-    /// A frame, with the viewer's channels for its track. `with_report` sends the frame's sender report before it.
+    /// A frame, with the viewer's interleaved RTP and RTCP channel numbers for its track. `with_report` sends the
+    /// frame's sender report before it.
     Unit { rtp: u8, rtcp: u8, unit: Arc<Unit>, with_report: bool, is_video: bool },
     /// An interleaved packet of filler data for this viewer only. It carries the sequence number and timestamp of the
     /// track's latest packet.
@@ -52,7 +53,7 @@ pub(crate) enum Outgoing {
 /// The state of a viewer that was handed over by the previous process.
 #[derive(Debug, Default)]
 pub(crate) struct Inherited {
-    /// One entry per track.
+    /// What the previous process has written to the viewer, with one entry per track.
     pub written: Vec<Written>,
     /// Items that were already taken from the queue and must be written first.
     pub pending: VecDeque<Outgoing>,
@@ -63,8 +64,8 @@ struct Writer {
     batch: Batch,
 }
 
-/// Holds a viewer's writer while its queue is empty. The channel can then write a frame without queueing it and
-/// without waking a task.
+/// Holds a viewer's socket writer while the viewer's queue is empty. A new frame can then be written directly, without
+/// queueing it and without waking a task.
 #[derive(Default)]
 pub(crate) struct IdleWriter(Mutex<Option<Writer>>);
 
@@ -95,7 +96,8 @@ impl IdleWriter {
         true
     }
 
-    /// Makes the writer available for direct writes by the channel, until `backlog` has an item or is closed.
+    /// Lends out `writer` so that new frames are written directly, without this task. Takes it back when `backlog` has
+    /// an item or is closed.
     #[expect(clippy::expect_used, reason = "only this function removes the writer")]
     async fn park(&self, writer: Writer, backlog: &mut Backlog) -> (Writer, Option<Outgoing>) {
         let (mut writer, mut next) = (Some(writer), pin!(backlog.next()));

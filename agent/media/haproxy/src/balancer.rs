@@ -44,7 +44,7 @@ pub struct Config {
     /// The directory for HAProxy's configuration, its sockets and the saved fleet.
     pub dir: PathBuf,
     pub haproxy: PathBuf,
-    /// The program that serves RTSP. It is this executable or a wrapper that runs it.
+    /// The program to start as the RTSP proxy process. It is this executable or a wrapper that runs it.
     pub rtsp: PathBuf,
     /// The file with the worker token, which is needed to read recordings.
     pub worker_token_file: Option<PathBuf>,
@@ -98,14 +98,17 @@ pub struct Balancer {
     program: Program,
     rtsp: Process,
     known: SavedFleet,
-    /// Whether HAProxy hashes server IDs (see [`Running::hashes_ids`]).
+    /// Whether this HAProxy version positions servers in its consistent hash by a hash of their IDs (see
+    /// [`Running::hashes_ids`]).
     hashes_ids: bool,
     /// The servers that HAProxy has, or had when it last ran.
     servers: Vec<Server>,
     description: String,
-    /// The TLS certificate that is included in the `description` hash, or an empty string without TLS.
+    /// The TLS certificate that HAProxy should use, or an empty string without TLS. It is part of the `description`
+    /// hash, so a change reloads HAProxy.
     certificate: String,
-    /// The certificate that was on disk at the last poll.
+    /// The TLS certificate that was on disk at the last poll. A renewed certificate is used only after two polls have
+    /// read the same content.
     renewed: String,
     started: Instant,
     /// Whether HAProxy has been seen running since this process started.
@@ -216,7 +219,8 @@ impl Balancer {
             let is_up = |name: &str| servers.iter().any(|server| server.name == name && server.is_up);
             self.known.fleet.forget(|id| is_up(&server_name(id)));
         }
-        // Update the RTSP process first, because HAProxy may be about to be reloaded without its RTSP frontends.
+        // Update the RTSP proxy process before HAProxy, because the proxy must have taken over the RTSP ports if
+        // HAProxy is about to be reloaded without them.
         let has_other_settings = running.as_ref().is_some_and(|running| running.description != self.description);
         let rtsp = self.rtsp.ensure_running(has_other_settings).await;
         let are_ports_taken = rtsp.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);

@@ -91,8 +91,8 @@ pub fn must_reload(live: &[Server], wanted: &[LiveServer]) -> bool {
         || live.len() > wanted.len() + MAX_RETIRED_SERVERS
 }
 
-/// The inputs for a server's initial state. The previous state is kept if it is known, and otherwise the fleet's state
-/// is used.
+/// The inputs that decide the state in which HAProxy starts a server. The server's previous state is kept if it is
+/// known, and otherwise its node's state in the fleet is used.
 #[derive(Debug)]
 pub struct InitialState<'a> {
     pub server: &'a LiveServer,

@@ -49,7 +49,8 @@ impl Program {
         Self { binary: binary.to_owned(), config, stats, master, child: None, started: None }
     }
 
-    /// Returns [`Running::hashes_ids`] for the configured binary, or false if its version cannot be determined.
+    /// Returns whether the configured HAProxy binary hashes server IDs for its consistent hash
+    /// ([`Running::hashes_ids`]). Returns false if its version cannot be determined.
     pub fn hashes_ids(&self) -> bool {
         let text = std::process::Command::new(&self.binary).arg("-v").stdin(Stdio::null()).output();
         let text = text.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
@@ -132,7 +133,8 @@ fn version(text: &str) -> &str {
     text.split_once("version ").map_or("", |(_, version)| version)
 }
 
-/// Whether a version such as `3.0.11-1+deb13u1` is one of the releases that hash server IDs.
+/// Whether an HAProxy version such as `3.0.11-1+deb13u1` positions servers in its consistent hash by a hash of their
+/// IDs.
 fn hashes_ids(version: &str) -> bool {
     let mut numbers = version.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse().ok());
     let (branch, patch) = ((numbers.next(), numbers.next()), numbers.next().unwrap_or(0));

@@ -14,7 +14,7 @@ pub const TRUSTED: &str = "nodes.pem";
 /// The addresses on which the balancer accepts clients, and its other options.
 #[derive(Debug, Clone, Default)]
 pub struct Frontends {
-    /// This balancer's unique name. Phase 2 of a drain waits for each balancer by name.
+    /// This balancer's unique name. Agents use it to confirm that every balancer has seen that a node is draining.
     pub name: String,
     /// The address for cameras that publish over RTSP.
     pub ingestion: Option<SocketAddr>,
@@ -122,8 +122,10 @@ fn is_fleet_certificate(node: &Member, fingerprint: &str) -> bool {
     mtxfleet_tls::fingerprints(node.offers.pem.as_bytes()).any(|candidate| candidate == fingerprint)
 }
 
-/// Returns the contents of [`TRUSTED`], or an empty string if no server is verified. HAProxy reads the file only when
-/// it loads a configuration that has a verified server.
+/// Returns the node certificates that HAProxy trusts, for the file [`TRUSTED`]. Returns an empty string if no server's
+/// certificate is verified.
+///
+/// HAProxy reads the file only when it loads a configuration that has a verified server.
 pub fn trusted(settings: &Haproxy, fleet: &Fleet) -> String {
     let is_read = settings.live_servers().iter().any(|server| server.is_verified);
     let all = fleet.nodes.values().filter(|_| is_read).map(|node| node.offers.pem.as_str());

@@ -14,10 +14,12 @@ use tokio::task::JoinSet;
 
 use crate::settings::Frontends;
 
-/// The delay after a drain starts, by which time HAProxy has stopped sending new clients to the node.
+/// How long after a node starts to drain its HLS streams are opened on other nodes. By then, HAProxy has stopped
+/// sending new clients to the node.
 const BEGIN_AFTER: Duration = Duration::from_secs(2);
 
-/// The interval between requests. MediaMTX closes an HLS stream that has had no player for a minute.
+/// The interval between the requests that keep a draining node's HLS streams open on other nodes. MediaMTX closes an
+/// HLS stream that has had no player for a minute.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The request timeout, which allows for the wait for a keyframe and a segment.
@@ -28,7 +30,8 @@ pub struct HlsWarmer {
     client: reqwest::Client,
     /// The base URL of HAProxy's own HLS frontend.
     hls: String,
-    /// The query string. Its `warm` parameter tells agents not to count the request as a viewer.
+    /// The query string of the requests that open HLS streams in advance. Its `warm` parameter tells agents not to
+    /// count the request as a viewer.
     query: String,
     next: Option<Mono>,
 }
@@ -56,8 +59,8 @@ impl HlsWarmer {
         }))
     }
 
-    /// Whether the streams should be requested now. That is shortly after a drain starts, and periodically while it
-    /// lasts.
+    /// Whether to open the draining nodes' HLS streams on other nodes now. That is due shortly after a drain starts,
+    /// and periodically while it lasts.
     pub fn is_due(&mut self, now: Mono, is_draining: bool) -> bool {
         if !is_draining {
             self.next = None;

@@ -7,7 +7,7 @@ use mtxfleet_rtsp::node::Node;
 use mtxfleet_wire::{NodeId, Role, rendezvous_score};
 
 /// The bounded-load factor. Once a node has this multiple of its fair share of cameras, a new camera goes to the next
-/// node in that camera's ranking.
+/// node in its rendezvous hash order.
 const MAX_LOAD_FACTOR: f64 = 1.25;
 
 /// Returns the nodes that accept new cameras in order of preference, using rendezvous hashing with bounded loads.

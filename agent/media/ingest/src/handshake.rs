@@ -21,7 +21,8 @@ use crate::{Publishing, rtmp};
 /// MediaMTX delays its response to wrong credentials by 2 s, so this must be longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The camera's requests that the first node accepted.
+/// The requests with which a camera started publishing to its first node. They are replayed to move the camera to
+/// another node.
 #[derive(Debug, Clone)]
 pub(crate) struct Handshake {
     pub client: SocketAddr,
@@ -72,7 +73,8 @@ impl Handshake {
         }
     }
 
-    /// Finds out why a node closed the camera's connection.
+    /// Finds out why a node closed the camera's connection, by checking whether the node is still up and another
+    /// publisher has the path.
     pub(crate) async fn path_state(&self, publishing: &Publishing, node: &Node) -> PathState {
         match &self.requests {
             Requests::Rtsp(requests) => requests.path_state(publishing, node, self.client).await,
@@ -116,8 +118,8 @@ impl RtspRequests {
         Ok(connection)
     }
 
-    /// Asks with DESCRIBE. The camera may lack permission to read, so any response other than 404 counts as another
-    /// publisher.
+    /// Sends DESCRIBE to learn whether another publisher has the camera's path on `node`. The camera may lack
+    /// permission to read, so any response other than 404 counts as yes.
     async fn path_state(&self, publishing: &Publishing, node: &Node, client: SocketAddr) -> PathState {
         let mut describe = self.announce.clone().replace_body(Vec::new());
         describe.set_method(Method::Describe);

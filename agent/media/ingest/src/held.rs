@@ -29,7 +29,7 @@ use crate::publishing::{Claim, Publishing};
 use crate::ring::{Ring, StartPoint};
 use crate::video::Video;
 
-/// How often the choice of nodes for the camera (its `Plan`) is re-evaluated against the current node list.
+/// How often the choice of nodes to which the camera is published is re-evaluated against the current node list.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a node may take to record and forward a packet that it has read. After a node fails, this much extra data
@@ -75,7 +75,7 @@ enum Event {
     Read,
     /// The camera's connection closed.
     Ended,
-    /// An event from the leg at this index.
+    /// An event from the connection to a node at this index in `legs`.
     Leg(usize, LegEvent),
     Opened(LegId, NodeId, Result<Connection, OpenError>),
     /// The connection to the camera's current node closed. The value is the state of the camera's path on that node, as
@@ -142,7 +142,8 @@ impl Held {
             stream: self.claim.path.clone(),
             authenticated: self.handshake.authenticated,
         });
-        // All cameras tick at the same instants, so the process wakes up only once for all of them.
+        // Start the timer from a time that all cameras share, so that they tick together and the process wakes up only
+        // once for all of them.
         let mut ticks = interval_at(self.publishing.began, POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         self.process_input();
@@ -239,7 +240,8 @@ impl Held {
         match event {
             LegEvent::Data(data) if is_owner && !self.handshake.is_srtp() => self.buffers.send_to_camera(&data),
             LegEvent::Data(_) => {}
-            // The camera is gone, so send the remaining data and probe again immediately.
+            // The camera has disconnected, so send the remaining data and immediately ask the node again to confirm
+            // that it has read everything.
             LegEvent::Acknowledged if self.disconnected_at.is_some() => self.send(),
             LegEvent::Acknowledged => {}
             LegEvent::Closed(why) => {
@@ -263,7 +265,7 @@ impl Held {
         }
     }
 
-    /// Returns the arrival time of the oldest packet that the leg's node may not have processed.
+    /// Returns the arrival time of the oldest packet that the node behind the connection `leg` may not have processed.
     fn unprocessed_since(&self, leg: &Leg) -> Mono {
         let unread = self.buffers.ring.arrival_time(leg.acknowledged()).unwrap_or(self.now);
         Mono(unread.0.saturating_sub(NODE_PROCESSING_DELAY))
@@ -290,7 +292,8 @@ impl Held {
         self.send();
     }
 
-    /// Executes the plan's commands. Returns the reason if the camera must be disconnected.
+    /// Opens and closes connections to nodes as the camera's `Plan` decides. Returns the reason if the camera must be
+    /// disconnected.
     fn follow_plan(&mut self) -> Option<EndReason> {
         let now = self.now;
         let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());

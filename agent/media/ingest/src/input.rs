@@ -1,4 +1,4 @@
-//! Turns the bytes that a held camera sends into packets in the ring and responses to the camera. `rtsp` and `rtmp`
+//! Parses the bytes that a publishing camera sends, buffers its packets and responds to its requests. `rtsp` and `rtmp`
 //! each do this for one protocol. This module does no I/O.
 
 mod rtmp;
@@ -14,8 +14,10 @@ pub(crate) use rtsp::RtspInput;
 
 use crate::ring::{MAX_BYTES, Ring, StartPoint};
 
-/// The maximum backlog sent to a new node. If packets run 5 s ahead of the clock, MediaMTX restarts its recording after
-/// a 2 s gap (`ntpDriftTolerance`, v1.20.1).
+/// The maximum duration of buffered video that is sent to a camera's new node.
+///
+/// If packets run 5 s ahead of the clock, MediaMTX restarts its recording after a 2 s gap (`ntpDriftTolerance`,
+/// v1.20.1).
 const MAX_REPLAY: Duration = Duration::from_millis(4500);
 
 /// The limit for unsent responses and RTCP reports. Further ones are dropped if the camera does not read them.
@@ -73,7 +75,7 @@ impl Input {
         }
     }
 
-    /// Puts a chunk of the previous process's ring into this ring.
+    /// Restores a chunk of the camera's recent packets that the previous process had buffered before an upgrade.
     pub(crate) fn restore(&mut self, buffers: &mut Buffers, arrived: Mono, chunk: &[u8]) {
         match self {
             Self::Rtsp(input) => {

@@ -61,7 +61,8 @@ impl KeyframeInjector {
         self.keyframe.iter().flat_map(move |piece| of_channel(piece, channel))
     }
 
-    /// Returns the slice header layout and the picture order count for the copy.
+    /// Returns the H.264 slice header layout, and the picture order count that the repeated keyframe must have to stand
+    /// in for the frame at the start of `replaced`.
     fn picture_order(&self, channel: u8, replaced: &[u8]) -> Option<(Layout, u32)> {
         let sent =
             self.keyframe(channel).flat_map(|(_, payload)| Payload::parse(Codec::H264, payload).complete_units());

@@ -1,6 +1,8 @@
-//! Sends a held camera's packets to one node. To learn how far the node has read, the leg inserts probes between the
-//! packets, which the node answers in order. A probe is `GET_PARAMETER` in RTSP and a ping in RTMP. Successful writes
-//! prove nothing, because the kernel buffers megabytes even for a frozen server.
+//! Sends a publishing camera's packets to one node, and tracks how far the node has read.
+//!
+//! To learn that, it inserts requests (probes) between the packets, which the node answers in order. A probe is
+//! `GET_PARAMETER` in RTSP and a ping in RTMP. Successful writes prove nothing, because the kernel buffers megabytes
+//! even for a frozen server.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -19,19 +21,21 @@ use crate::handshake::Connection;
 use crate::plan::LegId;
 use crate::ring::{MAX_BYTES, Ring, StartPoint};
 
-/// How often the node is probed while packets are flowing.
+/// How often the node is asked to confirm how far it has read, while packets are flowing.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the node is probed while the camera is paused. These probes keep the session alive.
+/// How often the node is sent a request while the camera is paused. These requests keep the session alive.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// A node that takes longer than this to read the data sent to it is frozen or too slow.
 const READ_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The timeout that is used instead of `READ_TIMEOUT` while a new node catches up on several seconds of buffered
-/// packets.
+/// How long a new node may take to read the several seconds of buffered packets that it gets first. It replaces the
+/// shorter `READ_TIMEOUT` during that time.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The camera is not read while a working node is this far behind. A publisher that sends faster than real time is
-/// then slowed down, as it would be by MediaMTX, instead of losing data.
+/// The balancer stops reading from the camera while this many bytes wait for a working node.
+///
+/// A publisher that sends faster than real time is then slowed down, as it would be by MediaMTX, instead of losing
+/// data.
 const MAX_UNSENT_BYTES: u64 = MAX_BYTES as u64 / 2;
 
 /// An event on the connection to the node.
@@ -39,7 +43,8 @@ const MAX_UNSENT_BYTES: u64 = MAX_BYTES as u64 / 2;
 pub(crate) enum LegEvent {
     /// An interleaved packet for the camera, normally an RTCP receiver report.
     Data(Bytes),
-    /// The node answered a probe, so it has read everything sent before the probe.
+    /// The node answered a request that was inserted between the packets, so it has read everything sent before that
+    /// request.
     Acknowledged,
     /// The connection closed for the given reason.
     Closed(String),
@@ -50,19 +55,20 @@ pub(crate) struct Leg {
     pub id: LegId,
     pub connection: Connection,
     probe: Bytes,
-    /// Bytes to write before any more data from the ring: a probe, an injected keyframe, or the rest of a partially
-    /// written chunk.
+    /// Bytes to write before any more buffered packets: a request that checks the node's progress, a repeated keyframe,
+    /// or the rest of a partially written chunk.
     first: Bytes,
-    /// The ring offset of the next byte to send.
+    /// The offset, in the ring buffer of the camera's packets, of the next byte to send.
     next: u64,
-    /// The ring offset and time of the outstanding probe.
+    /// The stream offset and time at which the node was asked to confirm its progress, if it has not answered yet.
     pending_probe: Option<(u64, Mono)>,
-    /// The time of the most recent probe.
+    /// When the node was last asked to confirm how far it has read.
     last_probe_at: Mono,
     acknowledged: u64,
     /// The time since which writes have been blocked.
     blocked_since: Option<Mono>,
-    /// The end of the ring when the leg was opened. The node is catching up until it has acknowledged this offset.
+    /// The offset of the end of the buffered packets when this connection was opened. The node is catching up until it
+    /// has acknowledged this offset.
     backlog_end: u64,
     /// Bytes that were skipped because the node was too slow.
     pub skipped_bytes: u64,
@@ -92,37 +98,39 @@ impl Leg {
         }
     }
 
-    /// Returns the ring offset of the first packet that the node may not have read.
+    /// Returns the offset, in the ring buffer, of the first packet that the node may not have read.
     pub(crate) const fn acknowledged(&self) -> u64 {
         self.acknowledged
     }
 
-    /// Returns the ring offset of the next byte to send.
+    /// Returns the offset, in the ring buffer, of the next byte to send to the node.
     pub(crate) const fn sent(&self) -> u64 {
         self.next
     }
 
-    /// Whether the camera must wait for this node. A stuck node does not count, because the camera is about to leave it.
+    /// Whether reading from the camera must pause until this node catches up. A node that has stopped reading does not
+    /// count, because the camera is about to leave it.
     pub(crate) fn is_far_behind(&self, ring: &Ring, now: Mono) -> bool {
         ring.end() - self.next > MAX_UNSENT_BYTES && !self.is_stuck(now)
     }
 
-    /// Whether the node has read everything in the ring.
+    /// Whether the node has confirmed that it has read all of the camera's buffered packets.
     pub(crate) fn is_done(&self, ring: &Ring) -> bool {
         self.acknowledged >= ring.end()
     }
 
-    /// Marks the whole ring as sent and read. Used after a handover, because the previous process has already sent it.
+    /// Marks all buffered packets as sent to the node and read by it. Used after an upgrade, because the previous
+    /// process has already sent them.
     pub(crate) const fn mark_caught_up(&mut self, ring: &Ring) {
         (self.next, self.acknowledged) = (ring.end(), ring.end());
     }
 
-    /// Whether everything has been sent and no probe is outstanding.
+    /// Whether all buffered packets have been sent, and the node has answered every request to confirm its progress.
     pub(crate) fn is_idle(&self, ring: &Ring) -> bool {
         self.first.is_empty() && self.next == ring.end() && self.pending_probe.is_none()
     }
 
-    /// Makes the next probe due immediately.
+    /// Makes the next request that checks how far the node has read due immediately.
     pub(crate) fn probe_now(&mut self) {
         self.last_probe_at = Mono::default();
     }
@@ -132,12 +140,12 @@ impl Leg {
     }
 
     /// Whether the node is slow to respond but has not timed out yet. The fleet's failure detector may report a frozen
-    /// node before this leg times out.
+    /// node before this connection times out.
     pub(crate) fn is_late(&self, now: Mono) -> bool {
         self.waited_for(now) >= PROBE_INTERVAL
     }
 
-    /// Returns how long a probe has been unanswered or writes have been blocked.
+    /// Returns how long the node has left a progress check unanswered, or writes to it have been blocked.
     fn waited_for(&self, now: Mono) -> Duration {
         let since = [self.pending_probe.map(|(_, since)| since), self.blocked_since].into_iter().flatten().min();
         since.map_or(Duration::ZERO, |since| now.since(since))
@@ -261,7 +269,7 @@ mod tests {
         Mono(Duration::from_millis(ms))
     }
 
-    /// Returns a leg at the start of `ring`, and the node's end of its connection.
+    /// Returns a connection that sends `ring` to a node from its start, and the node's end of that connection.
     fn leg(ring: &Ring) -> (Leg, tokio::io::DuplexStream) {
         // With this buffer size, no write ends on a packet boundary.
         let (socket, node) = tokio::io::duplex(37);
@@ -297,7 +305,7 @@ mod tests {
         packets.iter().for_each(|packet| ring.push(at(0), packet.clone().into()));
         let (wanted, mut read) =
             ([packets[..3].concat(), leg.probe.to_vec(), packets[3..].concat()].concat(), Vec::with_capacity(2048));
-        // The probe becomes due while the third packet is partially written.
+        // A `GET_PARAMETER` probe becomes due while the third packet is partially written.
         for now in (0..wanted.len().div_ceil(37)).map(|turn| at(40 * turn as u64)) {
             leg.send(&ring, now).expect("open");
             let reading = tokio::time::timeout(READ_TIMEOUT, node.read_buf(&mut read));

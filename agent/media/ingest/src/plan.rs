@@ -24,14 +24,14 @@ pub const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node is avoided after it rejected the camera or stopped reading.
 const REJECTED_BACKOFF: Duration = Duration::from_secs(10);
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(1);
-/// How long the news of a drain may take to arrive. A node can close a connection for a drain before the balancer knows
-/// of the drain.
+/// How long the news of a drain may take to reach the balancer. A draining node can close a camera's connection before
+/// the balancer knows of the drain.
 const DRAIN_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
-/// How long the old leg stays open after the camera has moved to another node, if the old node stays in service. By
-/// then, all readers have switched to the new owner.
+/// How long the connection to a camera's old node stays open after the camera has moved, if that node stays in service.
+/// By then, all readers have switched to the new node.
 const SUPERSEDED_LEG_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the old leg stays open after the camera has moved away from a draining node. Normally the draining node
-/// closes the leg sooner.
+/// How long the connection to a draining node stays open after the camera has moved away. Normally the draining node
+/// closes it sooner.
 const DRAINING_LEG_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub type LegId = u64;
@@ -52,7 +52,7 @@ pub enum EndReason {
     Refused,
 }
 
-/// Why a leg could not be opened.
+/// Why a connection that publishes a camera to a node could not be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     #[error("the node rejected the camera: {0}")]
@@ -82,7 +82,8 @@ pub enum PathState {
 struct PlannedLeg {
     id: LegId,
     node: NodeId,
-    /// The time at which the leg started opening or, once `is_recording` is set, started recording.
+    /// When the connection to the node started opening or, once `is_recording` is set, when the node accepted the
+    /// camera.
     since: Mono,
     is_recording: bool,
 }
@@ -94,26 +95,26 @@ struct Failure {
     is_refusal: bool,
 }
 
-/// The legs of one camera.
+/// Tracks the connections that publish one camera to nodes, and decides when to open and close them.
 #[derive(Debug, Default)]
 pub struct Plan {
     legs: Vec<PlannedLeg>,
     next: LegId,
-    /// Recent failures by node. Entries are kept until the camera has a healthy leg, so that retries rotate through the
-    /// nodes.
+    /// Recent failures by node. Entries are kept until the camera is published to a healthy node, so that retries
+    /// rotate through the nodes.
     failed: BTreeMap<NodeId, Failure>,
-    /// The node that appears to have deliberately closed the camera's newest leg, and when it did so.
+    /// The node that appears to have deliberately closed the camera's newest connection, and when it did so.
     closed_by: Option<(NodeId, Mono)>,
 }
 
 impl Plan {
-    /// Creates a plan with one recording leg, on the node that first accepted the camera.
+    /// Creates the state for a camera that is published over one connection, to the node that first accepted it.
     pub fn new(node: NodeId, now: Mono) -> Self {
         let first = PlannedLeg { id: 0, node, since: now, is_recording: true };
         Self { legs: vec![first], next: 1, ..Self::default() }
     }
 
-    /// Returns the newest leg that is recording.
+    /// Returns the camera's newest connection that a node has accepted for publishing. That node owns the stream.
     pub fn owner(&self) -> Option<LegId> {
         Some(self.newest()?.id)
     }
@@ -122,7 +123,8 @@ impl Plan {
         self.legs.iter().filter(|leg| leg.is_recording).max_by_key(|leg| (leg.since, leg.id))
     }
 
-    /// Whether the camera has exactly one leg, and that leg is recording.
+    /// Whether the camera is not moving, meaning that it has exactly one connection to a node and the node has accepted
+    /// it.
     pub fn is_settled(&self) -> bool {
         matches!(&self.legs[..], [leg] if leg.is_recording)
     }
@@ -145,7 +147,8 @@ impl Plan {
         self.failed.insert(node, Failure { at, avoided_until: at + time, is_refusal });
     }
 
-    /// Records that a leg's connection has closed.
+    /// Records that a connection to a node has closed. `found` says whether that node is down or another publisher has
+    /// taken the path.
     pub fn closed(&mut self, id: LegId, found: PathState, now: Mono) {
         let is_owner = self.owner() == Some(id);
         let Some(leg) = self.remove(id) else { return };
@@ -161,8 +164,10 @@ impl Plan {
         Some(self.legs.remove(at))
     }
 
-    /// Returns the commands to execute now. `ranked` returns the nodes that accept new cameras, in order of preference.
-    /// `is_stuck` reports whether a leg's node has stopped reading.
+    /// Returns the commands to execute now, such as opening or closing a connection to a node.
+    ///
+    /// `ranked` returns the nodes that accept new cameras, in order of preference. `is_stuck` reports whether a
+    /// connection's node has stopped reading.
     pub fn step(
         &mut self,
         now: Mono,

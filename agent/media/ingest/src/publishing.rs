@@ -32,16 +32,16 @@ pub struct PublishSettings {
     pub sessions: Sessions,
 }
 
-/// The currently held cameras, and counters since the process started.
+/// The cameras whose connections currently end at this balancer, and counters since the process started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
-    /// The paths of the held cameras.
+    /// The paths of the cameras whose connections end at this balancer, which republishes them to nodes.
     pub cameras: Vec<String>,
     /// Moves of a camera to another node.
     pub moved: u64,
-    /// Moves that were caused by a node failure.
+    /// The number of times that a camera was moved to another node because its node had failed.
     pub rescued: u64,
-    /// Cameras that could not be held and were forwarded to a single node.
+    /// The number of cameras that the balancer could not republish itself, and forwarded straight to a single node.
     pub passed_on: u64,
     /// Cameras that were rejected because of the connection limit.
     pub refused: u64,
@@ -59,7 +59,7 @@ pub struct SilentCamera {
     pub supersede: CancellationToken,
 }
 
-/// What other tasks can see of a held camera.
+/// The state of a publishing camera that is shared with tasks other than the one that serves it.
 #[derive(Debug, Default)]
 pub(crate) struct CameraState {
     /// Cancelled when another camera takes over the path.
@@ -83,9 +83,9 @@ pub struct Publishing {
     load: Load<NodeId>,
     /// The connections that are passed straight through to one node. A drain or failure of that node disconnects them.
     pub unprotected: Unprotected,
-    /// The held cameras by path.
+    /// The cameras that this balancer republishes to nodes, by path.
     cameras: Mutex<BTreeMap<String, Arc<CameraState>>>,
-    /// The counters. The `cameras` field is always empty here.
+    /// The counters since the process started. The `cameras` list of this value is unused and always empty.
     counters: Mutex<Status>,
 }
 
@@ -111,9 +111,10 @@ impl Publishing {
         rtmp::setup::serve(self, socket, client, slot).await
     }
 
-    /// Takes over a held camera from the previous process and serves it.
+    /// Takes over a publishing camera from the previous process in an upgrade, and serves it.
     ///
     /// # Errors
+    ///
     /// Fails if the handover does not complete or the connection breaks.
     pub async fn take_over(self: &Arc<Self>, call: HandoverConnection) -> io::Result<()> {
         held::take_over(self, call).await
@@ -137,12 +138,14 @@ impl Publishing {
         lock(&self.cameras).iter().filter_map(silent).collect()
     }
 
-    /// Returns the keyframe clock of the camera that publishes `path`.
+    /// Returns the predictor of the next keyframe of the camera that publishes `path`. A drain uses it to time the
+    /// camera's disconnection.
     pub fn keyframes(&self, path: &str) -> Option<KeyframeClock> {
         lock(&self.cameras).get(path).map(|state| state.keyframes.clone())
     }
 
-    /// Counts a camera that cannot be held, and returns its entry for the list of unprotected clients.
+    /// Counts a camera that must be forwarded straight to one node, and returns its entry for the list of clients that
+    /// a node's drain would disconnect.
     pub(crate) fn report_unprotected(&self, client: SocketAddr, path: &str, why: &'static str) -> Fallback {
         self.counters().passed_on += 1;
         tracing::info!(%client, path, why, "cannot hold this camera, so it will be disconnected when its node drains or fails");
@@ -194,7 +197,7 @@ impl Publishing {
     }
 }
 
-/// A held camera's claim to its path.
+/// Keeps a camera registered as the publisher of its path until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Claim {
     publishing: Arc<Publishing>,

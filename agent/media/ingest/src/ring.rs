@@ -13,8 +13,8 @@ use crate::keyframe_injector::KeyframeInjector;
 /// How long packets are kept for a node that lags behind.
 pub const RETENTION: Duration = Duration::from_secs(10);
 
-/// How long packets are kept once every node has been sent them. It covers `MAX_REPLAY` in `input`, and the frame
-/// before that.
+/// How long packets are kept once every node has been sent them. It covers the backlog that a new node may get
+/// (`MAX_REPLAY` in `input`), and the frame before that.
 const SENT_RETENTION: Duration = Duration::from_secs(5);
 
 /// The buffer size limit per camera, regardless of bit rate.
@@ -50,17 +50,20 @@ struct Frame {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct StartPoint {
     pub at: u64,
-    /// What the node needs first: an injected keyframe unless the stream has one at `at`, and the headers for RTMP.
+    /// The bytes that the node needs first: a copy of the last keyframe unless the stream has one at the starting
+    /// offset `at`, and the headers for RTMP.
     pub first: Bytes,
 }
 
-/// A starting point without the data that must precede it.
+/// The offset at which a new node starts to receive the stream, without the keyframe and headers that it may need
+/// first.
 #[derive(Debug, Clone, Copy)]
 pub struct Position {
     pub at: u64,
     /// Whether `at` is the start of a frame other than a keyframe.
     needs_keyframe: bool,
-    /// In that case, the offset of the frame whose place an injected keyframe takes.
+    /// If a repeated keyframe must precede the starting point, the offset of the earlier frame that the keyframe stands
+    /// in for.
     pub replaced: Option<u64>,
 }
 
@@ -72,7 +75,7 @@ pub struct Ring {
     pub bridge: KeyframeInjector,
     /// The offset of the keyframe that is still being received.
     keyframe_begun: Option<u64>,
-    /// No leg still has to send the bytes before this offset.
+    /// The offset up to which the buffered bytes have been sent to every node that the camera is published to.
     pub sent: u64,
     end: u64,
     max_bytes: usize,
@@ -136,8 +139,10 @@ impl Ring {
         self.frames.clear();
     }
 
-    /// Returns a position that covers everything that arrived since `wanted`. This is the last keyframe before
-    /// `wanted`, unless that keyframe arrived before `oldest`. In that case it is the last frame before `wanted`.
+    /// Returns where a new node must start in order to get everything that arrived since the time `wanted`.
+    ///
+    /// This is the last keyframe before `wanted`, unless that keyframe arrived before `oldest`. In that case it is the
+    /// last frame before `wanted`.
     pub fn position(&self, wanted: Mono, oldest: Mono) -> Position {
         let before = |frame: &&Frame| frame.arrived <= wanted && frame.arrived >= oldest;
         let keyframe = self.frames.iter().filter(before).rfind(|frame| frame.is_keyframe);
@@ -154,8 +159,8 @@ impl Ring {
         Position { at: since.map_or(self.end, |chunk| chunk.at), needs_keyframe: false, replaced: None }
     }
 
-    /// Like [`Self::position`]. If the ring holds RTP packets, a frame other than a keyframe is preceded by a copy of
-    /// the latest keyframe.
+    /// Returns where a new node must start, as [`Self::position`] does. For RTP, the result includes a copy of the
+    /// latest keyframe if the start is not a keyframe.
     pub fn start(&self, wanted: Mono, oldest: Mono) -> StartPoint {
         let Position { at, needs_keyframe, replaced } = self.position(wanted, oldest);
         let inject =

@@ -1,5 +1,6 @@
-//! Handles a new RTSP connection from a camera until the balancer knows whether it can hold it. Requests and responses
-//! are forwarded unchanged between the client and one node.
+//! Handles a new RTSP connection from a camera until the balancer knows whether it can move the camera between nodes.
+//!
+//! Requests and responses are forwarded unchanged between the client and one node.
 
 use std::io;
 use std::net::SocketAddr;

@@ -82,7 +82,7 @@ struct Cipher {
 }
 
 impl Cipher {
-    /// Derives the session key with this label (section 4.3.1).
+    /// Derives the SRTP session key with this label from the master key (RFC 3711, section 4.3.1).
     fn derive(master: &MasterKey, label: u8) -> Self {
         let (master, mut derived) = (Self { key: master.key, salt: master.salt }, Self { key: [0; 16], salt: [0; 14] });
         master.apply(label.into(), 0, &mut derived.key);
@@ -90,7 +90,7 @@ impl Cipher {
         derived
     }
 
-    /// Applies the AES counter mode keystream of one packet (section 4.1.1).
+    /// Applies the AES counter mode keystream of one packet (RFC 3711, section 4.1.1).
     fn apply(&self, ssrc: u32, index: u64, data: &mut [u8]) {
         let salt = self.salt.iter().fold(0_u128, |salt, byte| salt << 8 | u128::from(*byte));
         let iv = (salt ^ u128::from(ssrc) << 48 ^ u128::from(index)) << 16;
@@ -128,7 +128,8 @@ impl Track {
         let packet = &mut packet[..length];
         let word = |packet: &[u8], at: usize| Some(u32::from_be_bytes(*packet.get(at..)?.first_chunk()?));
         if channel == self.channels.1 {
-            // The last word holds the encryption flag and the index (section 3.4).
+            // The last 32-bit word of an SRTCP packet holds the encryption flag and the packet index (RFC 3711, section
+            // 3.4).
             let end = length.checked_sub(4)?;
             let (ssrc, index) = (word(packet, 4)?, word(packet, end)?);
             if index >> 31 == 1 {
@@ -146,7 +147,8 @@ impl Track {
         Some(packet)
     }
 
-    /// Extends a sequence number with the rollover counter (section 3.3.1).
+    /// Returns a packet's SRTP index, which is its sequence number extended with the rollover counter (RFC 3711,
+    /// section 3.3.1).
     fn index(&mut self, ssrc: u32, sequence: u16) -> Option<u64> {
         if self.positions.len() >= MAX_SSRCS && !self.positions.contains_key(&ssrc) {
             return None;
@@ -184,7 +186,8 @@ impl Decrypting {
         Socket::Right(Box::new(Self { socket, tracks, received, plain: BytesMut::new() }))
     }
 
-    /// Moves the next packet or message to `plain`. Returns `None` if it is not complete yet.
+    /// Decrypts the next packet, or copies the next RTSP message, into the `plain` buffer. Returns `None` if it has not
+    /// arrived completely.
     fn decrypt_next(&mut self) -> Option<()> {
         let length = match self.received[..] {
             [b'$', channel, high, low, ..] => {

@@ -19,7 +19,8 @@ pub struct Video {
     codec: Codec,
     /// The track's `fmtp` attribute from the SDP.
     format: String,
-    /// The timestamp of the frame that is arriving, and what its packets have shown so far.
+    /// The RTP timestamp of the frame that is arriving, and the detector that checks whether its packets form a
+    /// keyframe.
     current_frame: Option<(u32, KeyframeDetector)>,
     /// The latest presentation timestamp seen so far.
     newest: Option<u32>,

@@ -63,8 +63,9 @@ pub(crate) fn without_user_data(moov: &[u8]) -> (BytesMut, Vec<u8>) {
     (rest, user_data)
 }
 
-/// Returns one track's samples in a fragment, with `track` set to 0. `before` is the number of bytes from the start of
-/// the `moof` to `data`, which is the body of the `mdat`.
+/// Returns the samples of the track `id` in a fragment. Their `track` field is left at 0.
+///
+/// `before` is the number of bytes from the start of the `moof` to `data`, which is the body of the `mdat`.
 pub(crate) fn track_samples(moof: &Moof, id: u32, before: usize, data: &Bytes) -> Result<Vec<MediaSample>, Fmp4Error> {
     let mut samples = Vec::new();
     // A 20-byte `trun` box can claim any number of empty samples, so limit the count to the fragment's size.

@@ -36,7 +36,7 @@ pub(crate) struct Track {
     pub timescale: u32,
     is_video: bool,
     codec: Option<Discriminant<SampleEntry>>,
-    /// Set for H.264 and H.265.
+    /// How to split the track's samples into NAL units. `None` unless the codec is H.264 or H.265.
     nal_format: Option<VideoTrack>,
 }
 

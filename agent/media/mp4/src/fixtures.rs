@@ -13,8 +13,9 @@ pub const TWO_SECONDS: &[u8] = include_bytes!("../tests/data/two-seconds.mp4");
 
 /// Adds the `mtxi` box with which MediaMTX marks a segment file.
 ///
-/// The byte `run` is repeated to form the ID of the recording run. `dts` is the segment's start in nanoseconds since
-/// the start of the run, and `ntp` is the same instant in nanoseconds since the Unix epoch.
+/// The byte `run` is repeated to form the ID of the uninterrupted recording that the segment belongs to. `dts` is the
+/// segment's start in nanoseconds since the start of that recording, and `ntp` is the same instant in nanoseconds since
+/// the Unix epoch.
 pub fn as_segment(file: &[u8], run: u8, number: u64, dts: i64, ntp: i64) -> Vec<u8> {
     let fields = [&[0; 4][..], &[run; 16], &number.to_be_bytes(), &dts.to_be_bytes(), &ntp.to_be_bytes()].concat();
     let (mut out, mut user_data) = (Vec::new(), Vec::new());
@@ -53,12 +54,13 @@ pub fn numbers(samples: &[MediaSample]) -> Vec<u32> {
     samples.iter().filter(|sample| sample.track == 0).map(number).collect()
 }
 
-/// Like [`numbers`], for a fragmented file.
+/// Returns the numbers of the video frames in a fragmented MP4 test file, as [`numbers`] does for samples.
 pub fn numbers_in(file: &[u8]) -> Vec<u32> {
     numbers(&Demuxer::default().push(file).expect("a valid file"))
 }
 
-/// Two consecutive two-second segments, at Unix times 1,000 s and 1,002 s, one hour into their run.
+/// Returns two consecutive two-second segment files, at Unix times 1,000 s and 1,002 s, one hour into an uninterrupted
+/// recording.
 pub fn run() -> [Vec<u8>; 2] {
     let of_number = |number: i64| {
         let since = number * 2 * 1_000_000_000;

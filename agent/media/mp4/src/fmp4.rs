@@ -33,8 +33,8 @@ pub enum Fmp4Error {
 /// One access unit of the first video track.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sample {
-    /// The decode time in track ticks, relative to the requested start or, for a segment file, to the start of its
-    /// recording run.
+    /// The decode time in track ticks. It counts from the requested start of playback or, for a segment file, from when
+    /// MediaMTX last started recording.
     pub dts: i64,
     /// The presentation time, on the same timeline as `dts`.
     pub pts: i64,
@@ -51,12 +51,13 @@ pub struct Sample {
 /// The segment metadata that MediaMTX writes into each recording file (box `mtxi`, see its `internal/recordstore`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Segment {
-    /// The hexadecimal ID of the recording run. It changes whenever recording restarts.
+    /// The hexadecimal ID of the uninterrupted recording that the segment belongs to. It changes whenever recording
+    /// restarts.
     pub run: String,
-    /// The index of the segment within its run. Consecutive segments are contiguous.
+    /// The index of the segment within one uninterrupted recording. Consecutive segments are contiguous.
     pub number: u64,
-    /// The segment's start in nanoseconds since the start of the run. `ntp` is the same instant in nanoseconds since
-    /// the Unix epoch.
+    /// The segment's start in nanoseconds since MediaMTX last started recording. The next field, `ntp`, is the same
+    /// instant in nanoseconds since the Unix epoch.
     pub dts: i64,
     pub ntp: i64,
 }
@@ -173,19 +174,23 @@ impl Parser {
         self.segment.as_ref()
     }
 
-    /// Returns the start time of the pending fragment, according to the recording node's clock.
+    /// Returns the start time, by the recording node's clock, of the fragment whose `moof` has been parsed but whose
+    /// `mdat` has not.
     pub fn next_begin(&self) -> Option<UnixMillis> {
         self.times(self.fragment.as_ref()?.0.traf.first()?).map(|times| UnixMillis(millis(times.start)))
     }
 
-    /// Returns the latest end time among the tracks of the pending fragment.
+    /// Returns the latest end time among the tracks of the fragment whose `moof` has been parsed but whose `mdat` has
+    /// not.
     pub fn next_end(&self) -> Option<UnixMillis> {
         let tracks = self.fragment.as_ref()?.0.traf.iter();
         tracks.filter_map(|track| self.times(track)).map(|times| UnixMillis(millis(times.end))).max()
     }
 
-    /// Returns the time range of a fragment of this segment, and whether it has a keyframe. The range is that of the
-    /// main track, or of the first track if the fragment lacks the main track.
+    /// Returns the time range of a fragment of this segment, and whether it has a keyframe.
+    ///
+    /// The range is that of the file's first video track, or of the fragment's first track if the fragment has no
+    /// video.
     pub fn extent(&self, fragment: &[u8]) -> Option<(Range<Duration>, bool)> {
         let (_, moof) = boxes(fragment).find(|(kind, _)| kind == b"moof")?;
         let tracks = Moof::decode_body(&mut &moof[..]).ok()?.traf;

@@ -18,22 +18,24 @@ use mtxfleet_wire::UnixMillis;
 use crate::demux::{Demuxer, Init, MediaSample, NANOS};
 use crate::fmp4::Fmp4Error;
 
-/// How far before the end of one piece of a recording the next piece should start. It is also the largest clock
-/// difference between two nodes at which the pieces can still be joined exactly.
+/// How long two consecutive recordings should overlap when they are requested for joining.
+///
+/// It is also the largest clock difference between two nodes at which their recordings can still be joined exactly.
 pub const OVERLAP: Duration = Duration::from_secs(10);
 
-/// The number of frame hashes that are remembered, which covers twice the [`OVERLAP`] at 100 frames per second.
+/// The number of recent frame hashes that are kept to find where the next recording continues. It covers twice the
+/// [`OVERLAP`] at 100 frames per second.
 const HISTORY_FRAMES: usize = 2_000;
 
-/// The number of consecutive frames that must be equal in two pieces to join them there. One frame is not enough,
+/// The number of consecutive frames that must be equal in two recordings to join them there. One frame is not enough,
 /// because a still scene can repeat a frame byte for byte.
 const MATCH_FRAMES: usize = 8;
 
-/// The number of frames at the end of a piece that may be damaged, because the camera's connection closed.
+/// The number of frames at the end of a node's recording that may be damaged, because the camera's connection closed.
 const DAMAGED_FRAMES: usize = 3;
 
-/// The maximum number of bytes of a piece that are buffered while searching for the frame at which it continues the
-/// previous piece.
+/// The maximum number of bytes of a recording that are buffered while searching for the frame at which it continues the
+/// previous recording.
 const MAX_PENDING_BYTES: usize = 64 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -44,17 +46,18 @@ pub enum JoinError {
     CodecChanged,
 }
 
-/// Joins the pieces of a recording. For each piece in order, call [`Joiner::begin`], then [`Joiner::push`] for each
-/// chunk, then [`Joiner::finish`].
+/// Joins several recordings (pieces) of one camera into one. For each in order, call [`Joiner::begin`], then
+/// [`Joiner::push`] for each chunk, then [`Joiner::finish`].
 #[derive(Debug, Default)]
 pub struct Joiner {
-    /// The tracks of the first piece that has a frame. They are the tracks of the output.
+    /// The tracks of the output. They are taken from the first input recording that has a frame.
     init: Option<Init>,
     /// The time at which the output's timeline starts, in nanoseconds since the Unix epoch.
     origin: i128,
     /// For each track, the end of its last sample in the output.
     ends: Vec<Option<i64>>,
-    /// The hashes of the last frames of the main track in the output, oldest first.
+    /// The hashes of the output's last video frames, oldest first. They are used to find where the next recording
+    /// continues the output.
     history: VecDeque<u64>,
     piece: Piece,
 }
@@ -62,30 +65,33 @@ pub struct Joiner {
 #[derive(Debug, Default)]
 struct Piece {
     demuxer: Demuxer,
-    /// The time that the piece was requested from, in nanoseconds since the Unix epoch.
+    /// The start time with which this input recording was requested, in nanoseconds since the Unix epoch.
     requested: i128,
-    /// The time from which the piece's samples are dropped, in nanoseconds since the Unix epoch.
+    /// The time from which this input recording's samples are dropped, in nanoseconds since the Unix epoch.
     end: Option<i128>,
-    /// For each track of the piece, the index of the matching track in the output. Empty until the piece has a sample.
+    /// For each track of this input recording, the index of the matching track in the output. Empty until the recording
+    /// has a sample.
     tracks: Vec<Option<usize>>,
-    /// The samples that were read before the joining point was found. Their `track` field already holds the index of
-    /// the output track.
+    /// The samples that were read while searching for the frame at which this recording continues the output. Their
+    /// `track` field already holds the index of the output track.
     pending: Vec<MediaSample>,
-    /// The nanoseconds to add to the piece's times, once the join has been found.
+    /// The nanoseconds to add to this input recording's times to place them on the output's timeline. `None` until the
+    /// frame at which it continues the output is found.
     shift: Option<i128>,
 }
 
 impl Joiner {
-    /// Starts the next piece. `start` is the time from which it was requested, which is where the timeline of MediaMTX's
-    /// playback starts.
+    /// Starts the next input recording. `start` is the time from which it was requested, which is where the timeline of
+    /// MediaMTX's playback starts.
     pub fn begin(&mut self, start: UnixMillis) {
         self.piece = Piece { requested: i128::from(start.0) * 1_000_000, ..Piece::default() };
     }
 
-    /// Cuts the current piece where both the output and the piece's own clock have reached `end`.
+    /// Cuts the current input recording where both the output and the recording's own clock have reached `end`.
     ///
     /// A node that takes over a camera first receives the frames since the last keyframe, so it records every frame
-    /// with a later time than the previous node. Request its piece up to [`OVERLAP`] past `end`, or the clip ends early.
+    /// with a later time than the previous node. Request its recording up to [`OVERLAP`] past `end`, or the clip ends
+    /// early.
     pub fn end_at(&mut self, end: UnixMillis) {
         self.piece.end = Some(i128::from(end.0) * 1_000_000);
     }
@@ -102,10 +108,11 @@ impl Joiner {
         u64::try_from(end / 1_000_000).ok().map(UnixMillis)
     }
 
-    /// Reads the next chunk of the current piece, and returns the output that it completes.
+    /// Reads the next chunk of the current input recording, and returns the output samples that it completes.
     ///
     /// # Errors
-    /// Fails if the piece is invalid or has another codec. The output so far remains valid.
+    ///
+    /// Fails if the recording is invalid or has another codec. The output so far remains valid.
     pub fn push(&mut self, chunk: &[u8]) -> Result<Vec<MediaSample>, JoinError> {
         let samples = self.piece.demuxer.push(chunk)?;
         if samples.is_empty() {
@@ -121,7 +128,7 @@ impl Joiner {
         Ok(if self.piece.shift.is_some() || self.has_read_enough() { self.flush() } else { Vec::new() })
     }
 
-    /// Ends the current piece and returns its remaining output.
+    /// Ends the current input recording and returns its remaining output samples.
     pub fn finish(&mut self) -> Vec<MediaSample> {
         self.flush()
     }
@@ -148,14 +155,14 @@ impl Joiner {
         Ok(())
     }
 
-    /// Returns the offset between the current piece's timeline and the output's timeline according to their clocks, in
-    /// nanoseconds.
+    /// Returns the offset between the current input recording's timeline and the output's timeline according to their
+    /// clocks, in nanoseconds.
     fn shift_by_clock(&self) -> i128 {
         self.piece.demuxer.init().and_then(|init| init.origin).unwrap_or(self.piece.requested) - self.origin
     }
 
-    /// Whether the pending samples reach so far past the end of the output that they must contain the frame at which
-    /// the piece continues the output.
+    /// Whether the buffered samples of the current input recording reach so far past the end of the output that they
+    /// must contain the frame that continues it.
     fn has_read_enough(&self) -> bool {
         let Some(init) = &self.init else { return false };
         let track = &init.tracks[init.main];
@@ -166,7 +173,8 @@ impl Joiner {
             || pending.iter().map(|sample| sample.data.len()).sum::<usize>() > MAX_PENDING_BYTES
     }
 
-    /// Moves the pending samples to the output's timeline, and returns those that the output does not have yet.
+    /// Moves the buffered samples of the current input recording to the output's timeline, and returns those that the
+    /// output does not have yet.
     fn flush(&mut self) -> Vec<MediaSample> {
         let mut samples = std::mem::take(&mut self.piece.pending);
         let Some(init) = &self.init else { return Vec::new() };
@@ -192,7 +200,7 @@ impl Joiner {
             }
             let end = &mut self.ends[sample.track];
             if sample.track == init.main {
-                // A piece from the archive starts with the whole fragment that contains the keyframe, so skip the
+                // A recording from the archive starts with the whole fragment that contains the keyframe, so skip the
                 // frames before that keyframe.
                 if end.is_none() && !sample.keyframe {
                     return false;
@@ -208,8 +216,10 @@ impl Joiner {
         samples
     }
 
-    /// Finds where the current piece continues the output. Returns how many of the piece's `frames` to skip, and the
-    /// nanoseconds to add to their times. Returns `None` if no frame can continue the output.
+    /// Finds where the current input recording continues the output.
+    ///
+    /// Returns how many of its `frames` to skip, and the nanoseconds to add to their times. Returns `None` if no frame
+    /// can continue the output.
     fn find_join(&self, init: &Init, frames: &[&MediaSample]) -> Option<(usize, i128)> {
         let track = &init.tracks[init.main];
         let end = track.nanos(self.ends[init.main].unwrap_or_default());
@@ -228,7 +238,7 @@ impl Joiner {
             }
         }
 
-        // The piece may end before the output does, and then has no new frames.
+        // This input recording may end before the output does, and then has no new frames.
         let known: HashSet<&u64> = self.history.iter().collect();
         let start = |index: &usize| track.nanos(frames[*index].dts) + by_clock;
         if frames.is_empty() || start(&0) < end && hashes.iter().all(|hash| known.contains(hash)) {

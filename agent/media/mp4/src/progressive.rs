@@ -26,7 +26,7 @@ pub struct FileWriter<W> {
     tracks: Vec<Vec<Entry>>,
 }
 
-/// What the index holds for one sample.
+/// What the file's index (the sample tables in `moov`) holds for one sample.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     offset: u64,
@@ -118,8 +118,8 @@ struct Table<'a> {
     durations: Vec<u32>,
     /// The duration in the track's ticks.
     ticks: u64,
-    /// `delay` is the time before the track's first sample, and `duration` is the track's duration. Both are in the
-    /// movie's ticks.
+    /// The time before the track's first sample, in ticks of the movie's timescale. The next field, `duration`, uses
+    /// the same unit.
     delay: u64,
     duration: u64,
 }

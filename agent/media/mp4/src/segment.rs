@@ -26,9 +26,10 @@ const AROUND: u64 = 60_000;
 /// The metadata in a segment file's header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
-    /// The ID of the recording run. Segments of one run have no gaps between them.
+    /// The ID of the uninterrupted recording that the segment belongs to. Segments with the same ID have no gaps
+    /// between them.
     pub run: String,
-    /// The index of the segment within its run.
+    /// The index of the segment within one uninterrupted recording.
     pub number: u64,
     /// The time of the first frame, by the node's clock.
     pub start: UnixMillis,
@@ -126,9 +127,9 @@ pub struct Index {
 /// One frame in an [`Index`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Indexed {
-    /// The content hash, computed in the same way as in workers.
+    /// A hash of the frame's content. Workers compute the same hash, so they can find a frame that they received live.
     pub hash: u64,
-    /// The presentation time on the run's timeline.
+    /// The presentation time in track ticks, counted from when MediaMTX last started recording.
     pub ticks: i64,
     /// The frame's time, by the node's clock.
     pub wall: UnixMillis,

@@ -71,7 +71,7 @@ impl Agents {
         view
     }
 
-    /// Returns the URL of the most recently polled agent, and whether it is a seed agent.
+    /// Returns the URL of the most recently polled agent, and whether that agent was named on the command line.
     pub fn last(&self) -> (&str, bool) {
         (&self.last, self.seeds.contains(&self.last))
     }

@@ -1,5 +1,7 @@
-//! A local TCP proxy that forwards each connection to one of the fleet's agents. Shared streams use it as a stable
-//! agent address, because the set of agents can change while a stream is open.
+//! A local TCP proxy that forwards each connection to one of the fleet's agents.
+//!
+//! The balancer's stream readers use it as a stable agent address, because the set of agents can change while a stream
+//! is open.
 
 use std::sync::Arc;
 

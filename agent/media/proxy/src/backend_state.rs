@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A normal response is about ten bytes long.
+/// The maximum length of an agent-check response that is read. A normal response is about ten bytes long.
 const MAX_RESPONSE_BYTES: u64 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -18,7 +18,8 @@ pub struct DrainFile {
     pub reason: String,
     /// The time limit for the drain. Each process counts it from the moment at which it reads this value.
     pub within: Option<Duration>,
-    /// Set by `--drain-on-stop`. The supervisor removes such a file when it starts.
+    /// Whether the drain lasts only until `mtxfleet balancer` starts again, which then removes the drain file. Set by
+    /// `--drain-on-stop`.
     pub until_restart: bool,
 }
 
@@ -49,11 +50,14 @@ impl DrainFile {
     }
 }
 
-/// Whether the drain was in its first step, in which the ports are still open, when a proxy process last recorded it.
+/// Whether the balancer's drain was in its first step when a proxy process last recorded it. In that step, the
+/// readiness check fails but the ports are still open.
 pub(crate) fn is_announcing(dir: &Path) -> bool {
     dir.join(ANNOUNCEMENT_FILE).exists()
 }
 
+/// Records whether the balancer's drain is in its first step, with the ports still open.
+///
 /// Errors are ignored, because they only affect the step in which a new process resumes the drain.
 pub(crate) fn set_announcing(dir: &Path, is_announcing: bool) {
     let path = dir.join(ANNOUNCEMENT_FILE);

@@ -58,7 +58,7 @@ pub(crate) struct Drain {
     pub dir: PathBuf,
     settings: DrainSettings,
     pub stage: watch::Sender<Stage>,
-    /// Set once a successor has taken over. This process then disconnects only its own clients.
+    /// Set once a newer proxy process has taken over. In a drain, this process then disconnects only its own clients.
     pub is_retired: AtomicBool,
     pub disconnected: AtomicUsize,
     pub haproxy_sessions: AtomicUsize,
@@ -86,7 +86,8 @@ impl Drain {
         }
     }
 
-    /// Returns when the balancer is drained and its supervisor has stopped. The process must then exit.
+    /// Returns when the balancer is drained and its parent process, `mtxfleet balancer`, has stopped. This process must
+    /// then exit.
     pub(crate) async fn wait_until_drained_and_stopped(&self) {
         while *self.stage.borrow() != Stage::Drained || Presence::Supervisor.is_running(&self.dir) {
             sleep(POLL_INTERVAL).await;
@@ -126,8 +127,8 @@ impl Drain {
         }
     }
 
-    /// Carries out the drain. It keeps running after the clients are gone, because the supervisor may have started
-    /// HAProxy just before the drain began.
+    /// Carries out the balancer's drain. It keeps running after the clients are gone, because `mtxfleet balancer` may
+    /// have started HAProxy just before the drain began.
     async fn drain(&self, clients: &impl Clients, closes: Instant, deadline: Option<Instant>) {
         if Instant::now() < closes {
             set_announcing(&self.dir, true);

@@ -28,7 +28,7 @@ const REMOVE_AFTER_POLLS: u32 = 60;
 /// times in a row. It waits because a DNS name may resolve to agents of both fleets for a while.
 const SWITCH_FLEET_AFTER_POLLS: u32 = 10;
 
-/// How long a poll result counts as current.
+/// How long the balancer's list of nodes counts as current after an agent last responded.
 const FRESH_FOR: Duration = Duration::from_secs(2);
 
 /// Converts a node ID to an HAProxy server name. HAProxy does not allow `~`, so it is replaced by `:`, which node IDs
@@ -183,8 +183,10 @@ impl Fleet {
         Self { nodes: [Role::Ingestion, Role::Distribution].into_iter().filter_map(node).collect(), ..Self::default() }
     }
 
-    /// Prepares a fleet that was loaded from disk for the first polls. The balancer switches to a different fleet only
-    /// if all agents named on its command line report that fleet.
+    /// Prepares a list of nodes that was loaded from disk for the first polls.
+    ///
+    /// The balancer switches to a fleet with a different name only if all `seed_count` agents named on its command line
+    /// report that fleet.
     #[must_use]
     pub fn after_start(self, seed_count: usize) -> Self {
         Self {

@@ -38,7 +38,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Connection counts since the process started.
 #[derive(Debug, Default)]
 pub(super) struct Totals {
-    /// Viewer connections that were attached to a shared stream.
+    /// Viewer connections that were served from the balancer's own copy of a stream, which its viewers share.
     pub shared: AtomicU64,
     /// Connections that were forwarded to a node: workers, and viewers of streams that cannot be shared.
     pub passed: AtomicU64,
@@ -76,7 +76,7 @@ struct NodeLink {
     _counted: ConnectionGuard,
 }
 
-/// The state that is needed to serve one viewer from a shared stream.
+/// The state that is needed to serve one viewer from the balancer's own copy of a stream, which its viewers share.
 struct Seat {
     joined: Joined,
     viewer: Viewer,
@@ -220,7 +220,8 @@ impl Gate {
         }
     }
 
-    /// Returns the existing link or opens one. If no node can be reached, it answers `request` with 503 and returns `None`.
+    /// Returns the client's existing connection to a node, or opens one. If no node can be reached, it answers
+    /// `request` with 503 and returns `None`.
     async fn connect(
         &self,
         existing: Option<NodeLink>,
@@ -237,7 +238,8 @@ impl Gate {
         }
     }
 
-    /// Adds a viewer to the shared stream, or returns the reason why it cannot be shared.
+    /// Adds a viewer to the balancer's own copy of the stream, which its viewers share. Returns the reason if this
+    /// viewer cannot use that copy.
     async fn join(
         &self,
         admitted: Admitted,
@@ -330,8 +332,8 @@ fn describe_for(setup: &Request<Vec<u8>>, target: &Target) -> Request<Vec<u8>> {
     describe
 }
 
-/// Returns the reason for passing bytes that the balancer cannot parse to a node. Returns `None` if a node would not
-/// accept them either.
+/// Returns why a request that the balancer cannot parse is forwarded to a node, such as an HTTP tunnel. Returns `None`
+/// if a node would not accept it either.
 fn unparsed_reason(bytes: &[u8]) -> Option<&'static str> {
     if bytes.starts_with(b"GET /") || bytes.starts_with(b"POST /") {
         return Some("it tunnels RTSP through a WebSocket");

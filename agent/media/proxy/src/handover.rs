@@ -55,8 +55,8 @@ impl ControlSocket {
         Ok(Self(listener))
     }
 
-    /// Serves requests until this process is retired or replaced. Connections handed over by earlier processes are
-    /// passed to `take_over`.
+    /// Serves control requests until a newer process takes over from this one. Connections handed over by earlier
+    /// processes are passed to `take_over`.
     pub(super) async fn serve(
         self,
         identity: &str,

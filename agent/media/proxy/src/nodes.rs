@@ -18,7 +18,8 @@ use crate::agents::Agents;
 use crate::backend_state::{self, BackendState};
 use crate::fleet::Fleet;
 
-/// The same interval as HAProxy's agent checks.
+/// The interval at which the agents are polled for the fleet's nodes and their states. It is the same as that of
+/// HAProxy's agent checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After a failed connection attempt, the node is tried last for this long.

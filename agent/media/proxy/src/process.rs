@@ -155,7 +155,8 @@ impl Process {
     }
 }
 
-/// Finishes stopping `mtxfleet balancer` (the supervisor), which must already have released its [`Presence`].
+/// Finishes stopping `mtxfleet balancer`, which must already have released the file lock that shows it as running
+/// ([`Presence`]).
 ///
 /// If `drain_within` is set, this drains the balancer and waits for its processes to exit. Returns whether they have
 /// exited.

@@ -19,8 +19,8 @@ const CHECK_PATH: &str = "/v1/revocations/check";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum number of agents that one poll tries. More than one may be needed, because an agent may be down or run
-/// an earlier release.
+/// The maximum number of agents that one check for revoked access tries. More than one may be needed, because an agent
+/// may be down or run an earlier release.
 const MAX_AGENTS_PER_POLL: usize = 4;
 
 /// The maximum size of the session list in one request. The agent accepts 256 KiB, so this leaves room for JSON
@@ -34,8 +34,8 @@ pub(super) struct RevocationPoller {
     balancer: String,
     sessions: Sessions,
     agents: AgentClient,
-    /// The revision number that each agent reported when it last checked all sessions. The number changes when access
-    /// is revoked.
+    /// Each agent's revocation counter when it last checked all sessions. The counter changes when access is revoked,
+    /// and the sessions are then checked again.
     revisions: HashMap<NodeId, u64>,
 }
 

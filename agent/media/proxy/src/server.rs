@@ -46,7 +46,7 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 const METRICS_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a shared stream stays open after its last viewer leaves.
+/// How long the balancer keeps reading a stream from the fleet after its last viewer leaves.
 const LINGER: Duration = Duration::from_secs(10);
 
 /// How long a node may take to open a stream. A node can be slow while many viewers authenticate. A frozen node is

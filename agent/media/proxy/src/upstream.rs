@@ -21,11 +21,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::nodes::Nodes;
 
-/// A new leg requested within this time of the previous one is treated as a retry after a failure.
+/// If a stream reconnects to the fleet within this time of its previous connection, that is treated as a retry after a
+/// failure.
 const RETRY_WINDOW: Duration = Duration::from_secs(15);
 
-/// How long rejections must continue before viewers are disconnected. This lets viewers survive a short outage of the
-/// authentication server.
+/// How long nodes must keep rejecting the credentials with which a stream is read before its viewers are disconnected.
+///
+/// This lets viewers survive a short outage of the authentication server.
 const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The credentials, query string and address with which a viewer was authorized.
@@ -61,7 +63,8 @@ impl std::fmt::Debug for Access {
 struct Viewer {
     id: u64,
     access: Access,
-    /// The cached [`Access::id`].
+    /// A cached hash of the viewer's credentials and query ([`Access::id`]), which is equal for viewers that use the
+    /// same ones.
     access_id: u64,
     was_refused: bool,
     expired: CancellationToken,
@@ -69,11 +72,13 @@ struct Viewer {
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// The stream's viewers. The last one's credentials are used for the next leg.
+    /// The stream's viewers. The last one's credentials are used when the balancer next connects to a node for this
+    /// stream.
     viewers: Vec<Viewer>,
-    /// The node to which the previous leg connected, and when.
+    /// The node to which the balancer last connected for this stream, and when.
     last: Option<(SocketAddr, Instant)>,
-    /// The times of the first and the latest rejection in the current series of rejections.
+    /// When nodes first and most recently rejected the credentials for this stream, in the current series of
+    /// rejections.
     refused: Option<(Instant, Instant)>,
 }
 
@@ -96,7 +101,8 @@ pub(super) struct ViewerGuard {
 }
 
 impl ViewerGuard {
-    /// Ties the viewer to its registration, so that the viewer is also disconnected when its access is revoked.
+    /// Ties the viewer to its entry in the list of authenticated sessions, so that the viewer is also disconnected when
+    /// its access is revoked.
     pub(super) fn until_revoked(mut self, registration: Registration) -> Self {
         self.expired = registration.revoked.clone();
         let mut streams = self.viewers.lock();
@@ -121,7 +127,8 @@ impl Viewers {
         ViewerGuard { viewers: Arc::clone(self), stream: stream.clone(), id, expired, registration: None }
     }
 
-    /// Returns the connector that opens the upstream legs of `stream`.
+    /// Returns the connector with which the balancer reads `stream` from a node, using the credentials of one of its
+    /// viewers.
     pub(super) fn connector(self: &Arc<Self>, stream: &StreamName) -> Arc<dyn Connector> {
         Arc::new(Upstream { viewers: Arc::clone(self), stream: stream.clone() })
     }
@@ -165,7 +172,8 @@ impl Upstream {
             };
             (node, access)
         };
-        // A move request contains the address that the node advertises, which may be a host name.
+        // When a drain names the node to move to, it gives the address that the node advertises, which may be a host
+        // name.
         let address = match node.parse() {
             Ok(address) => address,
             Err(_) => tokio::net::lookup_host(&node).await?.next().ok_or(io::ErrorKind::NotFound)?,
@@ -200,8 +208,8 @@ impl Connector for Upstream {
         Some((access.pass(), access.client.ip()))
     }
 
-    /// Whether no current viewer uses these credentials. A node disconnects a leg whose user is revoked, so a leg
-    /// should use only the credentials of a current viewer.
+    /// Whether no current viewer uses these credentials. A node disconnects a reader whose user is revoked, so the
+    /// balancer should read only with a current viewer's credentials.
     fn is_outdated(&self, pass: &LegCredentials) -> bool {
         let is_unused = |stream: &Stream| stream.viewers.iter().all(|viewer| viewer.access_id != pass.id);
         self.viewers.lock().get(&self.stream).is_some_and(is_unused)

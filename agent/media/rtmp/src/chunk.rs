@@ -11,7 +11,7 @@ use crate::message::{
 
 const INITIAL_CHUNK_SIZE: u32 = 128;
 
-/// MediaMTX accepts 62 chunk streams, and encoders use fewer than ten.
+/// The maximum number of RTMP chunk streams on one connection. MediaMTX accepts 62, and encoders use fewer than ten.
 const MAX_CHUNK_STREAMS: usize = 64;
 
 /// The limit for the incomplete messages of all chunk streams together.
@@ -194,7 +194,8 @@ impl Header {
             time = input.try_get_u32().ok()?;
         }
         self.is_extended = time >= EXTENDED_TIMESTAMP;
-        // The specification also uses an absolute timestamp as the next delta. MediaMTX uses zero.
+        // After a format 0 header, the RTMP specification uses its absolute timestamp as the delta for the next chunk.
+        // MediaMTX uses zero, so do the same.
         (self.timestamp, self.delta) = if format == 0 { (time, 0) } else { (self.timestamp.wrapping_add(time), time) };
         Some(self)
     }

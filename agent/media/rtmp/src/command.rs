@@ -70,7 +70,8 @@ fn command(message: &Message) -> Option<(&[u8], impl Iterator<Item = Value<'_>>)
     Some((name, values.skip(1)))
 }
 
-/// The URL is split by hand, because MediaMTX neither requires a valid host nor normalises the path.
+/// Extracts the stream path and the credentials from an RTMP URL. It is split by hand, because MediaMTX neither
+/// requires a valid host nor normalises the path.
 fn path_and_credentials(url: &str) -> (String, (String, String)) {
     let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let url = url.split_once('#').map_or(url, |(before, _)| before);
@@ -98,7 +99,8 @@ mod tests {
         }
     }
 
-    /// The `connect` command has an Enhanced RTMP codec list and a nested object before the URL.
+    /// Parses a test client's `connect` command followed by `action`. The `connect` command has an Enhanced RTMP codec
+    /// list and a nested object before the URL.
     fn request(url: &str, action: &str, key: &str) -> Option<Request> {
         let others =
             [&text("fourCcList")[..], &[10, 0, 0, 0, 1, 2], &text("av01"), &text("map"), &[3, 0, 0, 9]].concat();

@@ -52,7 +52,8 @@ pub struct Tag<'a> {
 }
 
 impl<'a> Tag<'a> {
-    /// Returns `None` for any other content, and for a message that carries several tracks.
+    /// Parses the FLV tag header of an audio, video or metadata message. Returns `None` for any other content, and for
+    /// a message that carries several tracks.
     pub fn of(message: &'a Message) -> Option<Self> {
         match message.kind {
             VIDEO => Self::video(&message.body),

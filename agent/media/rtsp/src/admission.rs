@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 /// 10 s that a node may wait for an on-demand stream.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One slot in this many is reserved for cameras.
+/// One connection slot in this many is reserved for cameras.
 const RESERVED_ONE_IN: usize = 10;
 
 /// The port that a connection arrived on.
@@ -26,7 +26,7 @@ pub enum ClientKind {
     Viewer,
 }
 
-/// All slots of one balancer process. Cheap to clone.
+/// The connection slots of one balancer process, which limit its number of clients. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Admission(Arc<Mutex<Slots>>);
 
@@ -171,7 +171,7 @@ impl Slot {
     }
 }
 
-/// A slot that no other connection competes for.
+/// Creates a connection slot with a pool of its own, so that no other connection can evict it.
 impl Default for Slot {
     fn default() -> Self {
         Admission::new(1, false).admit(ClientKind::Viewer).expect("the only slot is free")

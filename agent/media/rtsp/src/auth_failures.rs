@@ -1,5 +1,7 @@
-//! Tracks the authentication failures that nodes return to the balancer's clients. MediaMTX does not report which
-//! clients it rejects, but the balancer sees every response. It reports them, and applies the [`GuessLimit`].
+//! Tracks the authentication failures that nodes return to the balancer's clients.
+//!
+//! MediaMTX does not report which clients it rejects, but the balancer sees every response. It reports them, and slows
+//! down password guessing with [`GuessLimit`].
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,7 +38,8 @@ impl AuthFailures {
             .is_none_or(|login| self.allows_login(client, &login))
     }
 
-    /// Like [`Self::allows`], for a user name and password from any protocol.
+    /// Returns false if these credentials must be refused because the client is guessing passwords too fast. Unlike
+    /// [`Self::allows`], it works for any protocol.
     pub fn allows_login(&self, client: SocketAddr, credentials: &(String, String)) -> bool {
         let mut guesses = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
         let login = guesses.login(client.ip(), credentials);
@@ -56,7 +59,8 @@ impl AuthFailures {
         self.record(client, publishes, stream, user, login, status);
     }
 
-    /// Like [`Self::record_response`], for any protocol. `status` is the equivalent RTSP status.
+    /// Records whether a node accepted a client's credentials, as [`Self::record_response`] does, but for any protocol.
+    /// `status` is the equivalent RTSP status.
     pub fn record(
         &self,
         client: SocketAddr,

@@ -57,7 +57,8 @@ pub struct Client {
     /// The user name and password. They are sent only after the server has asked for them.
     credentials: Option<(String, String)>,
     challenge: Option<PasswordClient>,
-    /// The request URL until DESCRIBE has succeeded, and afterwards the base for control URLs.
+    /// The stream's URL until DESCRIBE has succeeded. Afterwards, the base URL against which the tracks' control URLs
+    /// are resolved.
     base_url: String,
     /// The URL for requests that apply to the whole session.
     session_url: String,

@@ -11,16 +11,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// One rejection is forgotten per interval.
+/// A client's count of rejected passwords decreases by one per interval.
 const FORGET_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The limit applies while more rejections than this are remembered. At most twice as many are.
+/// A client is rate limited while its count of recently rejected passwords exceeds this. The count is capped at twice
+/// this value.
 const FREE_REJECTIONS: u32 = 20;
 
-/// While the limit applies, one new password is passed to a node per interval.
+/// While a client is rate limited for guessing passwords, only one new password per interval is passed to a node.
 const LIMITED_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The maximum size of each table.
+/// The maximum number of entries in each table of rate-limited clients or accepted passwords.
 const MAX_ENTRIES: usize = 20_000;
 
 /// A client's address with the user name and password that it presented.
@@ -28,7 +29,7 @@ const MAX_ENTRIES: usize = 20_000;
 pub(crate) struct Login {
     /// A keyed hash of the address and the user name.
     source: u64,
-    /// The same with the password.
+    /// A keyed hash of the address, the user name and the password.
     attempt: u64,
 }
 
@@ -36,13 +37,14 @@ pub(crate) struct Login {
 pub(crate) struct GuessLimit {
     hasher: RandomState,
     sources: HashMap<u64, Source>,
-    /// The accepted attempts. When the first set is full, it replaces the second.
+    /// The hashes of the logins that nodes have accepted, which are exempt from the rate limit. When the first set is
+    /// full, it replaces the second.
     accepted: [HashSet<u64>; 2],
 }
 
 #[derive(Debug)]
 struct Source {
-    /// When all rejections will have been forgotten.
+    /// When the client's count of rejected passwords will have decayed to zero.
     forgotten: Instant,
     next_attempt: Instant,
 }
@@ -58,7 +60,7 @@ impl GuessLimit {
         Login { source, attempt: self.hasher.hash_one((source, password)) }
     }
 
-    /// Whether the login may be passed to a node now.
+    /// Whether the login may be passed to a node now. Returns false if the client is guessing passwords too fast.
     pub(crate) fn allows(&mut self, login: Login) -> bool {
         let now = Instant::now();
         let Some(source) = self.sources.get_mut(&login.source) else { return true };

@@ -30,7 +30,8 @@ impl KeyframeClock {
         keyframes.interval = interval.filter(|interval| *interval >= MIN_INTERVAL).or(keyframes.interval);
     }
 
-    /// Returns how long to wait before disconnecting a client. It is zero if the next keyframe cannot be predicted.
+    /// Returns how long to wait so that a client is disconnected shortly before a keyframe and misses the least video.
+    /// It is zero if the next keyframe cannot be predicted.
     pub fn time_until_cheapest_disconnect(&self) -> Duration {
         let keyframes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((last, interval)) = keyframes.last.zip(keyframes.interval) else { return Duration::ZERO };

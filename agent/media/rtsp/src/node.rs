@@ -47,7 +47,8 @@ pub struct Node {
 pub enum Encryption {
     #[default]
     Plain,
-    /// A TLS-only node that announces no certificate, because its agent runs an earlier release. Its identity is not verified.
+    /// TLS without verification of the certificate. It is used for a TLS-only node that announces no certificate,
+    /// because its agent runs an earlier release.
     AnyCertificate,
     /// Connect with TLS to the given port instead of the plain port, and accept only the certificate with the given
     /// fingerprint.

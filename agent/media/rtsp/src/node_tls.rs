@@ -25,7 +25,7 @@ use tokio_rustls::client::TlsStream;
 pub(crate) enum NodeTls {
     Rustls(Box<TlsStream<Transport>>, Arc<Secrets>),
     Resumed(Box<RecordLayer>),
-    /// The secrets could not be extracted, which destroyed the connection.
+    /// The connection is unusable, because an attempt to extract its TLS secrets for a handover failed.
     Broken,
 }
 

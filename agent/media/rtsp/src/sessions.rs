@@ -19,7 +19,8 @@ struct Registry {
     open: BTreeMap<u64, (SessionInfo, CancellationToken)>,
 }
 
-/// What a node checked when it accepted a client.
+/// The user, address, action and stream that a node checked when it accepted a client. They are needed to check later
+/// whether that access was revoked.
 #[derive(Debug, Clone)]
 pub struct SessionInfo {
     /// The user name that was sent to the node. It may be the user name of a ticket, which the balancer sends in place

@@ -26,16 +26,19 @@ const READ_SIZE: usize = 32 * 1024;
 /// vanished without closing.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node sends these headers only in response to a SETUP or PLAY that it accepted.
+/// The headers that show that a node has authenticated the client. A node sends them only in response to a SETUP or
+/// PLAY that it accepted.
 const ACCEPTANCE_HEADERS: [&[u8]; 2] = [b"\r\nTransport: ", b"\r\nRTP-Info: "];
 
 /// The number of bytes at the start of each direction that are searched for `ACCEPTANCE_HEADERS` and for the cookie of
 /// an HTTP tunnel.
 const MAX_INSPECTED_BYTES: usize = 64 * 1024;
 
-/// The pending bytes for the node and for the client, the TLS state of the connection to the node, and why the client is
-/// unprotected. A process of an earlier release rejects more than two elements, so it never takes over a connection that
-/// it cannot decrypt. The last two elements are therefore sent only if one of them is set.
+/// The state of a forwarded connection that is sent to a new process in an upgrade.
+///
+/// It holds the pending bytes for the node and for the client, the TLS state of the connection to the node, and why the
+/// client is not protected from drains. A process of an earlier release rejects more than two elements, so it never
+/// takes over a connection that it cannot decrypt. The last two elements are therefore sent only if one of them is set.
 #[derive(Deserialize)]
 struct Handover(Vec<u8>, Vec<u8>, #[serde(default)] Option<TlsSnapshot>, #[serde(default)] Option<Fallback>);
 
@@ -49,8 +52,8 @@ pub struct Splice {
 }
 
 impl Splice {
-    /// Like [`Self::run`], for a client that may not be authenticated yet. When the node accepts the client, `slot` is
-    /// marked as authenticated.
+    /// Forwards data like [`Self::run`], for a client that may not be authenticated yet. When the node accepts the
+    /// client, its connection `slot` is marked as authenticated.
     ///
     /// # Errors
     ///
@@ -99,12 +102,13 @@ impl Splice {
             }
         }
     }
-    /// Forwards data until both directions have closed or the connection has been handed to the successor process.
+    /// Forwards data until both directions have closed or the connection has been handed to a new process.
     ///
-    /// The client is `listed` as unprotected in the meantime, and the successor then lists it too. Only workers are not
-    /// listed, because they move between nodes by themselves.
+    /// If `listed` is set, the client is reported in the meantime as one that a node's drain would disconnect, and the
+    /// new process then reports it too. Only workers are not reported, because they move between nodes automatically.
     ///
     /// # Errors
+    ///
     /// Fails if reading from or writing to either socket fails.
     pub async fn run(self, successor: &Successor, listed: Option<(&Unprotected, Fallback)>) -> io::Result<()> {
         let _counted = listed.as_ref().map(|(list, fallback)| list.add(fallback.clone()));
@@ -150,9 +154,11 @@ impl Splice {
         handover.give().await
     }
 
-    /// Takes over a spliced connection from the previous process, and returns how that process listed it.
+    /// Takes over a forwarded connection from the previous process. Also returns its entry, if any, in the list of
+    /// clients that a node's drain would disconnect.
     ///
     /// # Errors
+    ///
     /// Fails if the handover does not complete. The previous process then keeps the connection.
     pub async fn take_over(mut handover: HandoverConnection) -> io::Result<(Self, Option<Fallback>)> {
         let (Handover(for_node, for_client, tls, fallback), files) = handover.receive_json().await?;
@@ -213,7 +219,7 @@ mod tests {
         let ((mut viewer, client), (mut server, node)) = (pair().await?, pair().await?);
         let old = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::from(&b"first"[..]) };
         successor.started.cancel();
-        // Send more than the socket buffers hold, so that the old splice has data in flight during the handover.
+        // Send more than the socket buffers hold, so that the old process is still forwarding data during the handover.
         let sent: Vec<u8> = (0..16 << 20).map(|at: u32| (at % 251) as u8).collect();
         let sends = async {
             server.write_all(&sent).await?;

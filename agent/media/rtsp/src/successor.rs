@@ -39,11 +39,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a connection's first handover attempt. It doubles with each retry.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// Handovers are staggered by this interval, in `STAGGER_SLOTS` slots, so that they do not all start together.
+/// The handovers of connections to a new process start at one of `STAGGER_SLOTS` delays that are this far apart, so
+/// that they do not all start together.
 const STAGGER_INTERVAL: Duration = Duration::from_millis(5);
 const STAGGER_SLOTS: u32 = 400;
 
-/// The largest message carries the listening sockets: three for cameras and two for viewers.
+/// The maximum number of file descriptors in one message. The largest message carries the listening sockets: three for
+/// cameras and two for viewers.
 const MAX_FDS: usize = 5;
 
 /// The size limit for one message. It must fit everything that a process buffers for one camera.
@@ -57,10 +59,10 @@ pub enum HandoverKind {
     GetSettings,
     /// Tells the running process to stop accepting connections.
     Retire,
-    /// Like `Retire`, but the running process also passes its listening sockets to the caller.
+    /// Tells the running process to stop accepting connections and to pass its listening sockets to the caller.
     #[serde(rename = "Succeed")]
     TakeListeners,
-    /// Hands over two sockets between which all bytes are forwarded.
+    /// Hands over a client's socket and a node's socket, between which all bytes are forwarded unchanged.
     Splice,
     Camera,
     /// Hands over a viewer, with the stream name and credentials that a node accepted.

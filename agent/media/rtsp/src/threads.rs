@@ -20,7 +20,8 @@ static POOL: OnceLock<Pool> = OnceLock::new();
 #[derive(Debug)]
 struct Pool {
     control: Handle,
-    /// The reference count of each handle is the number of streams and clients on that thread.
+    /// The runtime handle of each media thread. A handle's reference count measures the thread's load, because each
+    /// stream and client on that thread holds a reference.
     media: Vec<Arc<Handle>>,
     streams: Mutex<HashMap<String, Weak<MediaThread>>>,
 }
@@ -85,11 +86,11 @@ pub fn move_here(socket: &mut Socket) {
     }
 }
 
-/// One of the media threads. It counts as load on that thread until it is dropped.
+/// A handle to one of the media threads. Each handle counts towards that thread's load until it is dropped.
 #[derive(Debug, Default)]
 pub struct MediaThread {
     runtime: Option<Arc<Handle>>,
-    /// Keeps a stream assigned to this thread.
+    /// While this reference exists, new clients of the same stream are assigned to this thread too.
     _placement: Option<Arc<Self>>,
 }
 

@@ -22,17 +22,20 @@ use tokio::time::{Instant, timeout};
 use crate::node::{Encryption, Node};
 use crate::{AgentClient, parse_basic_auth};
 
-/// How long the balancer caches a ticket. It only needs to let connections that open together share one request,
-/// because the agent has the long-lived cache.
+/// How long the balancer caches a ticket (a substitute credential). The time can be short, because it only lets
+/// simultaneous connections share one request.
+///
+/// The agent has the long-lived cache.
 const CACHE_TTL: Duration = Duration::from_secs(2);
 const MAX_CACHED: usize = 1024;
 
-/// The timeout for requesting a ticket from an agent. It includes the time spent waiting because
-/// `MAX_CONCURRENT_REQUESTS` requests are already running.
+/// The timeout for requesting a ticket (a substitute credential) from an agent. It includes the wait for one of the
+/// `MAX_CONCURRENT_REQUESTS` slots.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum number of concurrent ticket requests. A flood of wrong passwords must not use up the connections that
-/// the agents' HTTP API accepts.
+/// The maximum number of concurrent requests to exchange a password for a ticket.
+///
+/// Without this limit, a flood of wrong passwords could use up all connections to the agents' HTTP API.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 type Lookup = Arc<OnceCell<Option<BasicCredentials>>>;
@@ -69,7 +72,8 @@ impl Tickets {
         (user, password)
     }
 
-    /// Returns a copy of the request with a ticket in its `Authorization` header, or `None` if the request is to be sent unchanged.
+    /// Returns a copy of the request in which a ticket (a substitute credential) replaces the client's password.
+    /// Returns `None` if the request must be sent unchanged.
     pub async fn apply(&self, node: &Node, request: &Request<Vec<u8>>) -> Option<Request<Vec<u8>>> {
         let own = parse_basic_auth(request.header(&headers::AUTHORIZATION)?.as_str())?;
         let (user, password) = Some(self.credentials(node, own.clone()).await).filter(|sent| *sent != own)?;

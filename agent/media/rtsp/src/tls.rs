@@ -23,11 +23,14 @@ const HANDSHAKE: Duration = Duration::from_secs(5);
 /// The server certificates to trust for `rtsps://`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Trust {
-    /// Trust certificates issued by the system's certificate authorities for the host of the stable URL.
+    /// Trust certificates that the system's certificate authorities issued for the host name in the URL that the client
+    /// was given.
     #[default]
     Machine,
-    /// Trust certificates issued by the authorities in this PEM file for the host of the stable URL. A self-signed
-    /// server certificate also works if it is marked `CA:FALSE`. The file is read for each connection.
+    /// Trust certificates that the authorities in this PEM file issued for the host name in the URL that the client was
+    /// given.
+    ///
+    /// A self-signed server certificate also works if it is marked `CA:FALSE`. The file is read for each connection.
     Authorities(PathBuf),
     /// Trust only the certificate with this SHA-256 fingerprint, regardless of its names. Use hexadecimal with or
     /// without colons, as printed by `openssl x509 -fingerprint -sha256`.
@@ -41,15 +44,17 @@ pub struct Tls {
     connector: TlsConnector,
     /// The file that the trusted CA certificates came from, if any.
     authorities: Option<PathBuf>,
-    /// The name that every server certificate must contain. Workers connect to nodes by address, but all nodes present
-    /// a certificate for the host name of the stable URL.
+    /// The name that every server certificate must contain. Workers connect to nodes by IP address, but all nodes
+    /// present a certificate for the host name in the fleet's URL.
     name: ServerName<'static>,
 }
 
 impl Tls {
-    /// Creates the settings for a stable URL with the given host.
+    /// Creates TLS client settings for connecting to the server name `host`, trusting the certificates that `trust`
+    /// selects.
     ///
     /// # Errors
+    ///
     /// Returns a message if `trust` or `host` is invalid.
     pub fn new(trust: &Trust, host: &str) -> Result<Self, String> {
         let provider = Arc::new(ring::default_provider());
@@ -90,10 +95,12 @@ impl Tls {
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), authorities: None, name: name("localhost")? })
     }
 
-    /// The former name of [`Self::tunnel`].
+    /// Returns a local address that tunnels one connection to a TLS server. This is the deprecated name of
+    /// [`Self::tunnel`].
     ///
     /// # Errors
-    /// See [`Self::tunnel`].
+    ///
+    /// Fails if the server is unreachable or not trusted.
     #[deprecated = "use `tunnel` instead"]
     pub async fn door(&self, host: &str, port: u16) -> std::io::Result<SocketAddr> {
         self.tunnel(host, port).await

@@ -9,7 +9,8 @@ use tokio::net::TcpStream;
 use crate::node_tls::{NodeTls, TlsSnapshot};
 use crate::{Socket, adopt};
 
-/// Whether the socket is plain TCP, or TLS 1.3 to a node. A client's TLS connection cannot be handed over.
+/// Returns whether the socket can be handed over to another process. That is possible for plain TCP and for TLS 1.3 to
+/// a node, but not for a client's TLS connection.
 pub fn can_export(socket: &Socket) -> bool {
     match socket {
         Socket::Left(_) => true,
@@ -34,7 +35,10 @@ pub fn export(socket: &mut Socket) -> io::Result<(OwnedFd, Option<TlsSnapshot>)>
     Ok((tcp_mut(socket).ok_or(io::ErrorKind::NotConnected)?.as_fd().try_clone_to_owned()?, snapshot))
 }
 
+/// Rebuilds a socket from the file descriptor and TLS state that another process exported.
+///
 /// # Errors
+///
 /// Fails if the file descriptor is not a socket.
 pub fn import(file: OwnedFd, tls: Option<TlsSnapshot>) -> io::Result<Socket> {
     let tcp = adopt(file)?;

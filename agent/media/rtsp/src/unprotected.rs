@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ConnectionGuard, Load};
 
-/// The maximum length of a reported path, and the maximum number of reported entries. Limits are needed because clients
-/// choose the paths.
+/// Limits on the report of clients that a drain would disconnect: the length of each stream path, and the number of
+/// entries. They are needed because clients choose the paths.
 const MAX_PATH_CHARS: usize = 256;
 const MAX_ENTRIES: usize = 200;
 
-/// Describes a client that has no protection from a drain. It is sent to a new process in a handover, so the field names
-/// must not change.
+/// A client that the balancer connects straight through to one node, so that a drain disconnects it.
+///
+/// The field names must not change, because this value is serialized when a new balancer process takes over.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fallback {
     path: String,
@@ -21,7 +22,8 @@ pub struct Fallback {
 }
 
 impl Fallback {
-    /// The client is a camera if `publishes` is true, and otherwise a viewer.
+    /// Describes a client that a drain would disconnect, and why. The client is a camera if `publishes` is true, and
+    /// otherwise a viewer.
     pub fn new(path: &str, publishes: bool, reason: &str) -> Self {
         let path = path.chars().filter(|c| !c.is_control()).take(MAX_PATH_CHARS).collect();
         Self { path, publishes, reason: reason.to_owned() }
@@ -32,7 +34,7 @@ impl Fallback {
 pub struct Unprotected(Load<Fallback>);
 
 impl Unprotected {
-    /// Counts a client until the result is dropped.
+    /// Counts a client that a drain would disconnect, until the returned guard is dropped.
     pub fn add(&self, client: Fallback) -> ConnectionGuard {
         self.0.add(client)
     }

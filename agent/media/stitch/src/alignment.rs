@@ -19,9 +19,10 @@ pub(crate) struct UnitSummary {
     pub(crate) first_seq: i64,
     pub(crate) last_seq: i64,
     pub(crate) len: usize,
-    /// The content hash, or `None` for an emitted unit whose payload has been discarded.
+    /// The hash of the access unit's content. It is `None` if the access unit was emitted and its payload was discarded
+    /// before it was hashed.
     pub(crate) hash: Option<u64>,
-    /// True if nothing is missing between the previous unit and this unit.
+    /// True if no packets are missing between the previous access unit and this one.
     pub(crate) contiguous: bool,
     pub(crate) received: Duration,
 }
@@ -31,7 +32,8 @@ pub(crate) struct UnitSummary {
 pub(crate) struct Offsets {
     pub(crate) time: i64,
     pub(crate) seq: i64,
-    /// True if `seq` was the same for every compared unit, which means that the leg is packetized like the output.
+    /// True if every compared access unit gave the same sequence number offset (`seq`). The leg then splits frames into
+    /// packets in the same way as the output.
     pub(crate) seq_steady: bool,
 }
 
@@ -48,14 +50,17 @@ pub(crate) enum Search {
     Likely(Offsets),
     /// Several offsets fit, or the only one that fits has too little evidence.
     Ambiguous,
-    /// The leg and the output have no units in common.
+    /// The leg and the output have no access units in common.
     Nothing,
 }
 
-/// The number of matching payload bytes of unique content that rules out an accidental match.
+/// The number of payload bytes that must match between a leg and the output to rule out a coincidence. Only frames
+/// whose content never repeats are counted.
 const MIN_UNIQUE_BYTES: usize = 1000;
 
-/// Searches for the offset between `leg` and `output`. Units received more than `max_skew` apart never match.
+/// Searches for the timestamp and sequence number offsets at which the access units of `leg` match those of `output`.
+///
+/// Access units that were received more than `max_skew` apart never match.
 pub(crate) fn search(output: &[UnitSummary], leg: &[UnitSummary], max_skew: Duration, min_run: usize) -> Search {
     let near = |ours: &UnitSummary, theirs: &UnitSummary| ours.received.abs_diff(theirs.received) <= max_skew;
     if same_packets(output, leg, near) {
@@ -101,7 +106,8 @@ pub(crate) fn shares_numbers(
     same_packets(output, &shifted.collect::<Vec<_>>(), near)
 }
 
-/// Returns whether both lists contain a unit with the same sequence numbers, timestamp, length and (if known) content.
+/// Returns whether `output` and `leg` share an access unit with the same sequence numbers, timestamp, length and (if
+/// known) content.
 fn same_packets(
     output: &[UnitSummary],
     leg: &[UnitSummary],
@@ -119,18 +125,18 @@ fn same_packets(
     })
 }
 
-/// The evidence for and against one timestamp offset.
+/// The evidence for and against one possible timestamp offset between a leg and the output.
 #[derive(Debug, Default)]
 struct Candidate {
-    /// The number of matching units.
+    /// The number of access units that match between the leg and the output at this offset.
     run: usize,
-    /// `unique` is the number of matching units whose content occurs only once in the output and only once on the leg.
+    /// `unique` counts the matching access units whose content occurs only once in the output and only once on the leg.
     /// `bytes` is their total size.
     unique: usize,
     bytes: usize,
-    /// True if the last unit of the output is one of the matching units.
+    /// True if the access units that match at this offset include the last one in the output.
     to_the_end: bool,
-    /// True if units that should match at this offset differ.
+    /// True if this offset is ruled out, because it pairs up two access units that differ.
     refuted: bool,
     seq: i64,
     seq_steady: bool,
@@ -178,7 +184,8 @@ fn candidates(
     candidates
 }
 
-/// Follows a run of matching units from its first unit to its end, and records the evidence in `candidates`.
+/// Walks through consecutive access units that match between the output and the leg. Records the evidence for or
+/// against their timestamp offset in `candidates`.
 fn follow_run(
     (output, theirs): (&[UnitSummary], usize),
     (leg, ours): (&[UnitSummary], usize),
@@ -186,7 +193,8 @@ fn follow_run(
     candidates: &mut HashMap<i64, Candidate>,
 ) {
     let time = output[theirs].time - leg[ours].time;
-    // If neither list has a gap before these positions, the units must match or the offset is wrong.
+    // Two access units can be compared only if neither follows a gap. If they then differ, the timestamp offset is
+    // wrong.
     let comparable = |theirs: usize, ours: usize| output[theirs].contiguous && leg[ours].contiguous;
     let equal = |theirs: usize, ours: usize| {
         let (theirs, ours) = (&output[theirs], &leg[ours]);

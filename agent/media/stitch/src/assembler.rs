@@ -18,32 +18,39 @@ const PACKET_OVERHEAD: usize = 96;
 /// restart of the numbering. TCP does not reorder packets, but a server may resend them.
 const STALE_WINDOW: i16 = 64;
 
-/// After this many consecutive single-packet units without a marker bit (as in G.711 and Opus), every packet of a
-/// [`Codec::Other`] track is treated as a unit. Units then need not wait for the next timestamp.
+/// After this many consecutive one-packet frames without a marker bit (as in G.711 and Opus), each packet of a
+/// [`Codec::Other`] track counts as a complete access unit.
+///
+/// A packet can then be emitted without waiting for the next timestamp.
 const SINGLE_PACKET_THRESHOLD: u32 = 4;
 
-/// A unit whose end cannot be recognized is emitted after this much time without a packet.
+/// An access unit whose last packet cannot be recognized is emitted once no packet has arrived for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A unit whose end cannot be recognized is emitted at this age, even if packets keep arriving.
+/// An access unit whose last packet cannot be recognized is emitted this long after its first packet, even if packets
+/// keep arriving.
 const MAX_UNIT_AGE: Duration = Duration::from_secs(2);
 
-/// After this many sequence number gaps on one leg, the gaps are assumed to come from the camera. Every other leg would
-/// then have the same gaps.
+/// After this many sequence number gaps on one leg, the stitch assumes that the camera causes them.
+///
+/// Every other leg would then have the same gaps, so they no longer prevent this leg from taking over.
 const HABITUAL_GAPS: u32 = 4;
 
 /// What the legs of a track have learned about how the sender packetizes access units.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PacketizationHints {
     pub(crate) end: UnitEnd,
-    /// Bit sets of the NAL unit types that have started complete units: index 0 for non-keyframes, index 1 for
-    /// keyframes. After a gap, a unit that starts with any other type has lost its first packets.
+    /// Bit sets of the NAL unit types with which complete access units have started: index 0 for non-keyframes, index 1
+    /// for keyframes.
+    ///
+    /// After a gap, an access unit that starts with any other type has lost its first packets.
     starts: [u64; 2],
-    /// Like `starts`, but recorded from the first unit of a leg, which may have lost its first packets. It is used only
-    /// while `starts` is empty.
+    /// A fallback for `starts` while that is empty: the NAL unit types with which a leg's first access unit started.
+    ///
+    /// They are less reliable, because that access unit may have lost its first packets.
     first_starts: [u64; 2],
-    /// True if a [`Codec::Other`] track has had multi-packet units (MJPEG, metadata). Such payloads do not show whether
-    /// a packet starts a unit.
+    /// True if a [`Codec::Other`] track has had access units of several packets (MJPEG, metadata). Such payloads do not
+    /// show which packet is the first.
     multi_packet: bool,
     /// The sender has set the marker bit at least once.
     has_markers: bool,
@@ -58,26 +65,29 @@ impl Default for PacketizationHints {
 /// How the assembler detects the end of an access unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UnitEnd {
-    /// The marker bit ends a unit. If the bit is missing, the next timestamp does.
+    /// The RTP marker bit ends an access unit. If the sender omits the bit, a change of timestamp ends it.
     Marker,
-    /// Only the next timestamp ends a unit, because the sender has set marker bits in the middle of units.
+    /// Only a change of timestamp ends an access unit, because the sender has set the marker bit in the middle of
+    /// earlier ones.
     NextTimestamp,
-    /// Every packet is a unit.
+    /// Every packet is a complete access unit.
     EachPacket,
 }
 
 /// Context for interpreting the first packet of a leg.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct JoinContext {
-    /// The extended sequence number and timestamp near which the packet's values are unwrapped.
+    /// A reference sequence number and timestamp, both extended to 64 bits. The values in the leg's first packet are
+    /// unwrapped to lie as close to them as possible.
     pub(crate) near: Option<(i64, i64)>,
-    /// True if the leg had been open for longer than one unit takes to arrive before its first packet came. That packet
-    /// must then be the start of a unit.
+    /// True if the leg waited longer for its first packet than a whole access unit takes to arrive. That packet must
+    /// then be the start of an access unit.
     pub(crate) waited: bool,
 }
 
 impl JoinContext {
-    /// Returns whether the packet is known to start a unit.
+    /// Returns whether a leg's first packet, which has this sequence number and timestamp, is known to start an access
+    /// unit.
     fn begins(&self, seq: i64, time: i64) -> bool {
         self.waited || self.near.is_some_and(|(last, last_time)| seq == last + 1 && time != last_time)
     }
@@ -95,9 +105,10 @@ pub(crate) struct Unit {
     pub(crate) len: usize,
     pub(crate) keyframe: bool,
     pub(crate) start: UnitStart,
-    /// Packets of this unit may be missing. Only transparent mode keeps such units.
+    /// True if packets of this access unit may be missing. Such access units are kept only in transparent mode, which
+    /// forwards every packet.
     pub(crate) damaged: bool,
-    /// The number of sequence numbers that are skipped inside this unit.
+    /// The number of RTP sequence numbers that are missing between the first and last packets of this access unit.
     pub(crate) missing: u64,
     pub(crate) gap: Gap,
     pub(crate) received: Duration,
@@ -115,16 +126,16 @@ impl Unit {
     }
 }
 
-/// What is missing between a unit and the previous complete unit on the same leg.
+/// Describes what is missing between an access unit and the previous complete one on the same leg.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Gap {
-    /// The unit is the first on its leg.
+    /// The access unit is the first on its leg, so what came before it is unknown.
     First,
-    /// Nothing is missing.
+    /// The access unit directly follows the previous one, with nothing missing.
     None,
-    /// This many packets were lost or belonged to incomplete units.
+    /// This many packets since the previous complete access unit were lost or belonged to incomplete access units.
     Lost(u64),
-    /// Units were dropped because the buffer was full. The sequence numbering continues.
+    /// Earlier access units were dropped because the leg's buffer was full. The RTP sequence numbers did not restart.
     Dropped,
     /// The sequence numbers restarted.
     Restart,
@@ -137,20 +148,20 @@ pub(crate) struct Assembler {
     transparent: bool,
     /// The extended sequence number and timestamp of the last packet.
     last: Option<(i64, i64)>,
-    /// The unit being assembled. Until it ends, `received` is the time of its first packet.
+    /// The access unit whose packets are being collected. Until it is complete, its `received` field holds the arrival
+    /// time of its first packet.
     open: Option<Unit>,
-    /// True if the last packet belonged to a unit that cannot be completed.
+    /// True while the assembler is discarding the packets of an access unit that cannot be completed.
     skipping: bool,
-    /// The sequence number at which the last complete unit ended. `None` before the first unit and after a jump of
-    /// unknown size.
+    /// The sequence number of the final packet of the last complete access unit. It is `None` before the first one, and
+    /// after a sequence jump of unknown size.
     whole_until: Option<i64>,
     began: bool,
-    /// True if the last packet of the last complete unit contained slice data.
+    /// True if the last complete access unit ended with a packet of video slice data.
     ended_in_slice: bool,
     typical_packets: usize,
     lone_packets: u32,
-    /// True if the leg joined the stream during the unit that is being assembled. The unit's first packets may then
-    /// have been sent before the leg opened.
+    /// True if the leg opened while the current access unit was being sent, so it may have missed the first packets.
     may_lack_start: bool,
     gaps: u32,
 }
@@ -183,7 +194,7 @@ impl Assembler {
         self.last
     }
 
-    /// Returns whether nothing is missing between the last complete unit and the last packet.
+    /// Returns whether no packets are missing between the last complete access unit and the most recent packet.
     pub(crate) fn is_whole(&self) -> bool {
         match (&self.open, self.whole_until, self.last) {
             _ if self.gaps >= HABITUAL_GAPS => true,
@@ -193,10 +204,10 @@ impl Assembler {
         }
     }
 
-    /// Adds the next packet, ignoring duplicates. `joining` is used only for the first packet of the leg.
+    /// Adds the leg's next packet, ignoring duplicates. `joining` is used only for the first packet of the leg.
     ///
-    /// Calls `whole` for each completed unit. One packet can complete two units: its timestamp ends the previous unit
-    /// and its marker bit ends its own.
+    /// Calls `whole` for each completed access unit. One packet can complete two: its timestamp ends the previous
+    /// access unit, and its marker bit ends its own.
     #[inline]
     pub(crate) fn push(
         &mut self,
@@ -217,8 +228,8 @@ impl Assembler {
                 Codec::Other if joining.begins(seq, time) => UnitStart::Sure,
                 _ => self.codec.unit_start(&packet.payload),
             };
-            // With an unknown codec, assume that the first unit is complete if no other leg exists that could supply
-            // it. It probably is.
+            // With an unknown codec, the payload does not show whether the leg's first access unit is complete. It
+            // probably is, so accept it unless another leg could supply it.
             self.may_lack_start = self.codec != Codec::Other || joining.near.is_some();
             self.begin(now, seq, time, packet, start);
             return self.end_with_packet(now, hints, &mut whole);
@@ -275,18 +286,19 @@ impl Assembler {
         self.end_with_packet(now, hints, &mut whole);
     }
 
-    /// Whether the sender set the marker bit too early, so that `packet` continues the unit that just ended. `packet`
-    /// has the same timestamp as that unit.
+    /// Returns whether the sender set the marker bit too early, so that `packet` continues the access unit that just
+    /// ended. Both have the same timestamp.
     ///
-    /// A packet that starts a picture begins a new unit instead. That happens when the sender's clock stands still or
-    /// steps back. For codecs other than H.264 and H.265, the marker is always trusted, because metadata tracks often
-    /// have a constant timestamp.
+    /// A packet that starts a picture begins a new access unit instead. That happens when the sender's clock stands
+    /// still or steps back. For codecs other than H.264 and H.265, the marker is always trusted, because metadata
+    /// tracks often have a constant timestamp.
     fn was_marked_early(&self, packet: &RtpPacket) -> bool {
         let starts_picture = self.ended_in_slice && self.codec.unit_start(&packet.payload) != UnitStart::No;
         self.codec != Codec::Other && !starts_picture
     }
 
-    /// Emits the unit that is being assembled if neither a marker bit nor a new timestamp can be expected to end it.
+    /// Emits the unfinished access unit if it has waited too long and no marker bit is expected to end it.
+    ///
     /// `last_packet` is the time at which the leg received its most recent packet.
     pub(crate) fn flush_overdue(
         &mut self,
@@ -375,8 +387,8 @@ impl Assembler {
         whole(Unit { last_seq, keyframe, damaged: open.damaged || !has_start, gap, received: now, ..open });
     }
 
-    /// Returns whether the unit's start was received, judging by how the sender has started earlier units. Also updates
-    /// the hints.
+    /// Returns whether the first packet of the access unit `open` was received, judging by how the sender started
+    /// earlier ones. Also updates `hints`.
     fn starts_whole(&self, open: &Unit, is_idr: bool, hints: &mut PacketizationHints) -> bool {
         if self.codec == Codec::Other {
             hints.multi_packet |= open.packets.len() > 1;
@@ -398,7 +410,8 @@ impl Assembler {
         !is_idr || hints.first_starts[class] & bit != 0 || self.codec.leads_keyframe(nal_type)
     }
 
-    /// Detects [`Codec::Other`] tracks whose units are single packets without marker bits.
+    /// Detects [`Codec::Other`] tracks in which each packet is a whole access unit without a marker bit, and records
+    /// that in `hints`.
     fn observe_end(&mut self, open: &Unit, hints: &mut PacketizationHints) {
         if self.codec != Codec::Other || hints.end != UnitEnd::Marker {
             return;

@@ -28,23 +28,29 @@ pub(crate) enum LegState {
 pub(crate) struct LegTrack {
     pub(crate) key: LegKey,
     pub(crate) place: LegState,
-    /// True once the connection has closed. The leg is kept while it still has units that may be needed.
+    /// True once the leg's connection has closed. The leg is kept while its queue has access units that the output may
+    /// need.
     pub(crate) closed: bool,
     pub(crate) assembler: Assembler,
-    /// Complete units in decode order that, as far as alignment shows, have not been emitted yet.
+    /// The leg's complete access units in decode order, except those that are known to have been emitted already.
     pub(crate) queue: VecDeque<Unit>,
     queue_cost: usize,
-    /// The history index of the newest emitted unit that this leg has also delivered. The front of `queue` is the unit
-    /// that follows it on this leg.
+    /// The history index of the newest emitted access unit that this leg has also delivered. On this leg, the front of
+    /// `queue` comes right after that access unit.
     pub(crate) met: Option<u64>,
-    /// The newest history index at the time when this leg was aligned against units that were queued on other legs. It
-    /// is set only if the sequence numbers of those legs could be compared with the output's.
+    /// The index of the last emitted access unit at the time when this leg was aligned by matching other legs' queues
+    /// instead of the output.
+    ///
+    /// It is set only if those legs had sequence numbers that were comparable with the output's. This leg's numbers are
+    /// then comparable too.
     pub(crate) placed: Option<u64>,
-    /// The arrival time of the first unit that is waiting for alignment.
+    /// When the search for this leg's position in the output began, which is the arrival time of the first access unit
+    /// that had to wait for it.
     pub(crate) searching_since: Option<Duration>,
     /// The time of the last packet, or the time the leg was opened if no packet has arrived.
     pub(crate) last_active: Duration,
-    /// The discontinuity, if any, that was emitted before this leg's first unit.
+    /// The kind of discontinuity that was reported when the output first switched to this leg, or `None` if there was
+    /// none.
     pub(crate) entry: Option<DiscontinuityKind>,
 }
 
@@ -65,7 +71,7 @@ impl LegTrack {
         }
     }
 
-    /// Adds a packet and returns the number of units that it completed.
+    /// Adds a packet to the leg and returns the number of access units that it completed.
     #[inline]
     pub(crate) fn push(
         &mut self,
@@ -84,7 +90,8 @@ impl LegTrack {
         count
     }
 
-    /// Queues the open unit if it is overdue, and returns the number of units queued.
+    /// Queues the unfinished access unit if it has waited too long for its last packet. Returns the number of access
+    /// units that were queued.
     pub(crate) fn flush_overdue(&mut self, now: Duration, hints: &mut PacketizationHints) -> usize {
         let before = self.queue.len();
         self.assembler.flush_overdue(now, self.last_active, hints, |unit| {
@@ -101,7 +108,8 @@ impl LegTrack {
         }
     }
 
-    /// Returns the next queued unit and the leg's offsets, or `None` if the queue is empty or the leg is not aligned.
+    /// Returns the next queued access unit and the offsets that convert it to the output's numbering. Returns `None` if
+    /// the queue is empty or the offsets are unknown.
     pub(crate) fn front(&self) -> Option<(&Unit, Offsets)> {
         Some((self.queue.front()?, self.offsets()?))
     }
@@ -117,8 +125,10 @@ impl LegTrack {
         self.clear();
     }
 
-    /// Restarts the search for this leg's position in the output. Called when the output has switched to another leg
-    /// without proof, so that the earlier output is no longer a valid reference.
+    /// Restarts the search for this leg's position in the output.
+    ///
+    /// Call this after the output has switched to another leg without finding matching frames. The earlier output is
+    /// then no longer a valid reference.
     pub(crate) fn search_again(&mut self) {
         self.place = LegState::Searching;
         self.searching_since = None;
@@ -131,7 +141,8 @@ impl LegTrack {
         self.queue_cost = 0;
     }
 
-    /// Drops the oldest units until the queue is within its limits, and returns how many were dropped.
+    /// Drops the oldest access units until the leg's queue is within its size and count limits. Returns how many were
+    /// dropped.
     pub(crate) fn bound(&mut self, max_cost: usize, max_units: usize) -> u64 {
         let mut dropped = 0;
         while (self.queue_cost > max_cost || self.queue.len() > max_units) && self.pop().is_some() {
@@ -149,8 +160,10 @@ impl LegTrack {
         self.drop_emitted(history, self.queue.len(), counters);
     }
 
-    /// Looks up the newest queued units in the history of emitted units. `newest` is the number of units to look up. If
-    /// one of them was already emitted, this drops it and all units before it, and records the match.
+    /// Removes queued access units that were already emitted from another leg.
+    ///
+    /// Only the last `newest` entries of the queue are looked up in `history`. If one is found, it is dropped with
+    /// everything before it, and the match is recorded.
     pub(crate) fn drop_emitted(&mut self, history: &History, newest: usize, counters: &mut Counters) {
         let oldest = self.queue.len().saturating_sub(newest);
         self.take_hashes(oldest);
@@ -168,7 +181,8 @@ impl LegTrack {
         self.meet(index, history, counters);
     }
 
-    /// Drops this leg's copy of the unit that another leg just supplied, along with all units before it.
+    /// Drops this leg's copy of the access unit that was just emitted from another leg, and everything queued before
+    /// it.
     pub(crate) fn drop_just_emitted(&mut self, history: &History, counters: &mut Counters) {
         let (Some(offsets), Some(emitted)) = (self.offsets(), history.last()) else { return };
         let Some(first) = self.queue.iter().position(|unit| unit.time + offsets.time == emitted.time) else { return };
@@ -181,19 +195,23 @@ impl LegTrack {
         self.meet(index, history, counters);
     }
 
-    /// Returns whether `unit` is the emitted unit at `index`. Timestamps repeat when a clock goes back, so the content
-    /// must also match. If the content is no longer known, the sequence numbers are compared instead.
+    /// Returns whether `unit` is a copy of the emitted access unit at `index`.
+    ///
+    /// Timestamps repeat when a clock goes back, so the content must also match. If the content is no longer known, the
+    /// sequence numbers are compared instead.
     fn is_same(&self, unit: &Unit, index: u64, emitted: &UnitSummary, history: &History) -> bool {
         let Some(offsets) = self.offsets() else { return false };
         if unit.time + offsets.time != emitted.time {
             return false;
         }
         let is_comparable = self.seq_is_comparable(history) && history.renumbered().is_none_or(|last| last <= index);
-        // Overlapping ranges are enough, because a relay may split packets.
+        // The two sequence number ranges only need to overlap, because a relay may split packets and so change the
+        // range.
         let numbers_fit = !is_comparable
             || unit.first_seq + offsets.seq <= emitted.last_seq && emitted.first_seq <= unit.last_seq + offsets.seq;
         match (unit.hash, emitted.hash) {
-            // A metadata track can repeat both its timestamp and its content.
+            // A metadata track can send different access units with the same timestamp and content, so the sequence
+            // numbers must also match.
             (Some(ours), Some(theirs)) if self.assembler.codec() == Codec::Other && history.repeats_time(index) => {
                 ours == theirs && numbers_fit
             }
@@ -202,7 +220,7 @@ impl LegTrack {
         }
     }
 
-    /// Computes the content hashes of the queued units from position `from` onwards.
+    /// Computes the content hashes of the queued access units from position `from` onwards.
     fn take_hashes(&mut self, from: usize) {
         let codec = self.assembler.codec();
         for unit in self.queue.range_mut(from..) {
@@ -210,8 +228,8 @@ impl LegTrack {
         }
     }
 
-    /// Drops the front of the queue, which matches the emitted unit at `index`, and updates the sequence offset from
-    /// that match.
+    /// Drops the first queued access unit, which is a copy of the emitted one at `index`. Uses the pair to update the
+    /// leg's sequence number offset.
     fn meet(&mut self, index: u64, history: &History, counters: &mut Counters) {
         let Some(unit) = self.pop() else { return };
         counters.duplicates_dropped += 1;
@@ -229,22 +247,24 @@ impl LegTrack {
         self.offsets().is_some_and(|offsets| offsets.seq_steady) && self.met.max(self.placed) >= history.renumbered()
     }
 
-    /// Returns whether the front of the queue directly follows the last emitted unit.
+    /// Returns whether the first access unit in this leg's queue directly follows the last one that was emitted.
     #[inline]
     pub(crate) fn continues_from(&self, history: &History) -> bool {
-        // A damaged unit does not count as the direct successor. It waits like a unit that follows a gap, because
-        // another leg may have a complete copy.
+        // Do not accept an access unit with missing packets as the next one. It must wait as if it followed a gap,
+        // because another leg may have a complete copy.
         let Some((front, offsets)) = self.front().filter(|(front, _)| !front.damaged) else { return false };
         if front.gap == Gap::None && self.met.is_some() && self.met == history.next_index().checked_sub(1) {
             return true;
         }
-        // The leg has not matched the last emitted unit, but comparable sequence numbers are equally good evidence.
+        // This leg did not deliver the last emitted access unit itself. Consecutive sequence numbers also show that
+        // nothing is missing, if the leg's numbers are comparable with the output's.
         front.gap != Gap::Restart
             && self.seq_is_comparable(history)
             && history.last().is_some_and(|last| last.last_seq + 1 == front.first_seq + offsets.seq)
     }
 
-    /// Returns the number of packets between the last emitted unit and the front of the queue, if it can be determined.
+    /// Returns the number of packets missing between the last emitted access unit and the first one in this leg's
+    /// queue, if it can be determined.
     pub(crate) fn lost_before_front(&self, history: &History) -> Option<u64> {
         let (front, offsets) = self.front()?;
         match front.gap {
@@ -257,8 +277,10 @@ impl LegTrack {
         }
     }
 
-    /// Returns whether the front of the queue is no newer than the last emitted unit. Both its sequence numbers and its
-    /// timestamp must indicate that, because dropping a new unit by mistake would be an unreported loss.
+    /// Returns whether the first access unit in this leg's queue is no newer than the last one that was emitted.
+    ///
+    /// Both its sequence numbers and its timestamp must indicate that, because dropping a new access unit by mistake
+    /// would be an unreported loss.
     pub(crate) fn front_is_late(&self, history: &History) -> bool {
         let (Some((front, offsets)), Some(last)) = (self.front(), history.last()) else { return false };
         front.gap != Gap::Restart
@@ -267,13 +289,14 @@ impl LegTrack {
             && front.time + offsets.time <= last.time
     }
 
-    /// Returns whether this leg alone can deliver everything after the last emitted unit.
+    /// Returns whether this leg alone can deliver everything after the last emitted access unit.
     pub(crate) fn covers(&self) -> bool {
         self.offsets().is_some() && self.met.is_some() && self.queue.is_empty() && self.assembler.is_whole()
     }
 
-    /// Returns the queued units for [`alignment::search`](crate::alignment::search). If the leg is aligned, they use
-    /// the output's numbering.
+    /// Returns summaries of the queued access units for [`alignment::search`](crate::alignment::search).
+    ///
+    /// If the leg's offsets are known, the timestamps and sequence numbers are converted to the output's numbering.
     pub(crate) fn summaries(&mut self, codec: Codec) -> impl Iterator<Item = UnitSummary> {
         let offsets = self.offsets().unwrap_or(Offsets::SAME);
         self.queue.iter_mut().map(move |unit| UnitSummary {

@@ -13,7 +13,8 @@ use crate::types::{Counters, DiscontinuityKind, LegKey, Output, RtpPacket, Stitc
 #[derive(Debug)]
 pub struct Stitch {
     tracks: Vec<Track>,
-    /// Open legs, other than the first leg, for which [`Output::Covered`] has not been emitted yet.
+    /// The open legs that are not yet ready to take over the stream, so [`Output::Covered`] has not been emitted for
+    /// them. The first leg is never listed.
     uncovered: Vec<LegKey>,
     next_leg: u32,
     sink: Sink,
@@ -33,9 +34,10 @@ impl Stitch {
         Self { tracks: tracks.collect(), uncovered: Vec::new(), next_leg: 0, sink: Sink::default() }
     }
 
-    /// Registers a new connection. Call this when the connection starts playing.
+    /// Registers a new connection as a leg. Call this when the connection starts playing.
     ///
-    /// The first unit that any leg delivers on a track defines that track's output numbering.
+    /// On each track, the output uses the RTP sequence numbers and timestamps of the first leg that delivers an access
+    /// unit.
     pub fn open_leg(&mut self, now: Duration) -> LegKey {
         let key = LegKey(self.next_leg);
         self.uncovered.extend((self.next_leg > 0).then_some(key));
@@ -57,7 +59,8 @@ impl Stitch {
         }
     }
 
-    /// Marks a leg as closed. Units that the leg has already delivered can still be emitted. An unknown key is ignored.
+    /// Marks a leg as closed. Access units that the leg has already delivered can still be emitted. An unknown key is
+    /// ignored.
     pub fn close_leg(&mut self, now: Duration, leg: LegKey) {
         self.uncovered.retain(|key| *key != leg);
         for track in &mut self.tracks {

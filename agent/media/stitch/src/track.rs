@@ -1,8 +1,9 @@
 //! Decides, for one track, which leg supplies the next access unit.
 //!
-//! If a leg's front unit directly follows the last emitted unit, the track emits it. If no leg has that unit and one
-//! leg is already past the gap, the track waits for the other legs. When the wait ends, it declares a loss and emits
-//! the earliest queued unit. Decode order is arrival order within a leg, because timestamps are not monotonic.
+//! If a leg has queued the access unit that directly follows the last emitted one, the track emits it. If no leg has it
+//! and one leg is already past the gap, the track waits for the other legs. When the wait ends, the track reports a
+//! loss and emits the earliest queued access unit. Decode order is arrival order within a leg, because timestamps are
+//! not monotonic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +21,11 @@ use crate::unevenness::unevenness;
 /// The maximum time that the packets of one access unit take to arrive.
 const MAX_UNIT_ARRIVAL_TIME: Duration = Duration::from_secs(1);
 
-/// A leg on a cold path stays silent until the next keyframe. In transparent mode, a track that has had packets must
-/// therefore be idle this many times longer before such a leg covers it. The camera may only have paused.
+/// Multiplies the idle time after which a leg that has received no packets may take over a track that had some. It
+/// applies only in transparent mode.
+///
+/// The camera may only have paused, and a node that has just started to pull the stream sends nothing until the next
+/// keyframe.
 const COLD_LEG_FACTOR: u32 = 3;
 
 #[derive(Debug)]
@@ -68,7 +72,7 @@ impl Track {
         }
     }
 
-    /// Emits the units that have waited too long for their last packet, and applies the track's other timeouts.
+    /// Emits the access units that have waited too long for their last packet, and applies the track's other timeouts.
     pub(crate) fn tick(&mut self, now: Duration, sink: &mut Sink) {
         // `on_units` may remove closed legs, so the length is checked on each pass.
         let mut at = 0;
@@ -82,8 +86,9 @@ impl Track {
         self.advance(now, sink);
     }
 
-    /// Returns the context for a leg's first packet. The packet's sequence number and timestamp are extended to the
-    /// values nearest to the end of the output. If nothing was emitted yet, another leg's last packet is the reference.
+    /// Returns what the assembler needs in order to unwrap the sequence number and timestamp of a leg's first packet.
+    ///
+    /// The reference is the end of the output. If nothing was emitted yet, it is another leg's last packet.
     fn joining(&self, at: usize, now: Duration) -> JoinContext {
         let near = match self.history.last() {
             Some(last) => Some((last.last_seq, last.time)),
@@ -111,7 +116,7 @@ impl Track {
         self.advance(now, sink);
     }
 
-    /// Returns whether the leg `key` alone can deliver everything after the last emitted unit.
+    /// Returns whether the leg `key` alone can deliver everything after the last emitted access unit.
     pub(crate) fn covered_by(&self, key: LegKey, now: Duration) -> bool {
         let Some(leg) = self.legs.iter().find(|leg| leg.key == key) else { return false };
         if leg.covers() {
@@ -129,7 +134,7 @@ impl Track {
         self.legs.iter().find(|leg| leg.key == key).and_then(|leg| leg.entry)
     }
 
-    /// Applies timeouts and emits every unit that is ready.
+    /// Applies timeouts and emits every access unit that is ready.
     pub(crate) fn advance(&mut self, now: Duration, sink: &mut Sink) {
         while self.step(now, sink) {}
         if self.legs.iter().any(|leg| leg.closed) {
@@ -139,7 +144,7 @@ impl Track {
 
     fn step(&mut self, now: Duration, sink: &mut Sink) -> bool {
         if self.history.next_index() == 0 {
-            // The first leg to deliver a unit defines the output's numbering.
+            // The output takes its sequence numbers and timestamps from the first leg that delivers an access unit.
             let Some(at) = self.legs.iter().position(|leg| !leg.queue.is_empty()) else { return false };
             self.legs[at].align(Offsets::SAME, &self.history, &mut sink.counters);
             self.emit(at, None, sink);
@@ -158,7 +163,8 @@ impl Track {
         self.adopt(now, sink) || self.declare_loss(now, sink)
     }
 
-    /// Emits the front unit of a leg.
+    /// Emits the first queued access unit of the leg at index `at`. If `break_before` is set, reports that
+    /// discontinuity first.
     fn emit(&mut self, at: usize, break_before: Option<(DiscontinuityKind, Option<u64>)>, sink: &mut Sink) {
         let Some(offsets) = self.legs[at].offsets() else { return };
         let after = self.history.last().map(|last| last.time);
@@ -179,8 +185,8 @@ impl Track {
             let gap = Discontinuity { track: self.id, after, before: time, lost_packets, kind };
             sink.outputs.push_back(Output::Discontinuity(gap));
         }
-        // If no gap precedes this unit, the output's sequence numbers continue, and the leg's offset is recomputed from
-        // them. If only one leg remains, the output adopts that leg's numbering.
+        // If no gap precedes this access unit, continue the output's sequence numbers and recompute the leg's offset
+        // from them. If only one leg remains, the output adopts that leg's numbering.
         let first_seq = match (break_before, expected_seq) {
             (None, Some(expected)) => expected,
             _ => unit.first_seq + offsets.seq,
@@ -195,7 +201,8 @@ impl Track {
         let key = leg.key;
         let last_seq = first_seq + (unit.last_seq - unit.first_seq);
         let received = unit.received;
-        // Other legs will deliver this unit too, and need its hash to recognize it.
+        // If other legs are active, they will deliver this access unit too, and need its hash to recognize the
+        // duplicate.
         let is_compared =
             self.legs.iter().enumerate().any(|(other, leg)| other != at && leg.place != LegState::Retired);
         let hash = is_compared.then(|| unit.hash(self.config.codec));
@@ -228,8 +235,10 @@ impl Track {
         }
     }
 
-    /// Tries to find the position of the unaligned leg at index `at`, by comparing it with the output and with the
-    /// units queued on aligned legs. A proven alignment is applied. The search result is returned in every case.
+    /// Searches for the position of the leg at index `at` in the stream, by comparing its frames with the output and
+    /// with the queues of aligned legs.
+    ///
+    /// If the match is certain, this also sets the leg's offsets. The search result is returned in every case.
     fn search(&mut self, at: usize, sink: &mut Sink) -> Search {
         let Some(oldest) = self.legs[at].queue.front().map(|unit| unit.received) else { return Search::Nothing };
         let codec = self.config.codec;
@@ -277,8 +286,8 @@ impl Track {
         same.filter(|offsets| *offsets != Offsets::SAME).collect()
     }
 
-    /// Starts using a leg that has units but no proven alignment. This happens once the other legs have stopped or
-    /// `alignment_wait` has expired.
+    /// Starts using a leg that has queued frames although its position in the stream is not certain. This happens once
+    /// the other legs have stopped or `alignment_wait` has expired.
     fn adopt(&mut self, now: Duration, sink: &mut Sink) -> bool {
         for at in 0..self.legs.len() {
             let leg = &self.legs[at];
@@ -317,7 +326,7 @@ impl Track {
         self.switch_without_proof(at, now, others_ended, over, sink)
     }
 
-    /// Returns whether the numbering of a leg's first unit plausibly continues the output.
+    /// Returns whether the sequence number and timestamp of a leg's first access unit plausibly continue the output.
     ///
     /// The sequence number must be ahead by no more than the elapsed time allows, and the timestamp must agree with the
     /// elapsed time. An unrelated leg has random initial values (RFC 3550 section 5.1), and passes both checks by
@@ -370,8 +379,11 @@ impl Track {
         2.0 * (last.last_seq - first.first_seq + 1) as f64 / seconds
     }
 
-    /// Switches to a leg at a keyframe and reports an unproven switch. If another leg is still running, the keyframe
-    /// must have just arrived, so that few frames are repeated or skipped.
+    /// Switches, at a keyframe, to a leg whose frames could not be matched with the output, and reports a
+    /// discontinuity.
+    ///
+    /// If another leg is still running, the keyframe must have just arrived, so that few frames are repeated or
+    /// skipped.
     fn switch_without_proof(
         &mut self,
         at: usize,
@@ -386,8 +398,9 @@ impl Track {
             return false;
         };
         let since = if others_ended { end } else { now };
-        // In transparent mode, switch at any unit once the other legs have ended. The next keyframe may be far away or
-        // unrecognizable, and a viewer that read directly from MediaMTX would not have to wait for it.
+        // In transparent (forwarding) mode, switch without waiting for a keyframe once the other legs have ended. The
+        // next keyframe may be far away or unrecognizable, and a viewer that read directly from MediaMTX would not have
+        // to wait for it.
         let any_unit = self.limits.transparent && others_ended && over;
         let fits = |unit: &Unit| (unit.keyframe || any_unit) && unit.received >= since;
         let Some(keyframe) = self.legs[at].queue.iter().position(fits) else { return false };
@@ -411,8 +424,8 @@ impl Track {
         true
     }
 
-    /// Called when no leg has the next unit. If a leg is past the gap and no other leg can still fill the gap, reports
-    /// the loss and continues after it.
+    /// Handles the case in which no leg has the next access unit. If one leg is past the gap and no other leg can still
+    /// fill it, reports the loss and continues after the gap.
     fn declare_loss(&mut self, now: Duration, sink: &mut Sink) -> bool {
         let past = |leg: &LegTrack| leg.front().is_some();
         let Some(since) = self.legs.iter().filter_map(|leg| Some(leg.front()?.0.received)).min() else {
@@ -435,14 +448,17 @@ impl Track {
     }
 }
 
-/// The fixed part of [`Track::tolerance`], in seconds. It covers skew, jitter and B-frame reordering with a wide
-/// margin.
+/// The fixed part of [`Track::tolerance`]: how many seconds RTP time may differ from clock time across a switch of
+/// legs.
+///
+/// It covers skew, jitter and B-frame reordering with a wide margin.
 const BASE_TOLERANCE_S: f64 = 2.0;
 
-/// Sparse tracks such as metadata may be late by half the interval between two units, up to this many seconds.
+/// The maximum extra lateness, in seconds, that is allowed on sparse tracks such as metadata. Below this limit, an
+/// access unit may be late by half the time since the previous one.
 const MAX_LATENESS_S: f64 = 3.0;
 
-/// Whether `a`'s front unit belongs before `b`'s.
+/// Returns whether the first queued access unit of leg `a` comes earlier in the stream than that of leg `b`.
 fn comes_before(a: &LegTrack, b: &LegTrack, history: &History) -> bool {
     let (Some((ours, our)), Some((theirs, their))) = (a.front(), b.front()) else { return false };
     let (our_time, their_time) = (ours.time + our.time, theirs.time + their.time);

@@ -28,30 +28,37 @@ pub struct StitchConfig {
     /// The number of emitted access units remembered per track in order to recognize them on another leg. 1024 units
     /// are 41 s at 25 fps.
     pub history: usize,
-    /// How long to keep the payloads of emitted units while only one leg is open.
+    /// How long to keep the payloads of emitted access units while only one leg is open, so that a new leg can be
+    /// matched against them.
     ///
-    /// The payloads are needed only when the old leg has died and the new leg has different numbering and starts with
+    /// They are needed only when the old leg has died, and the new leg has different numbering and starts with access
     /// units that were already emitted. That is rare, because detecting a crash takes longer than the skew between
-    /// legs. Keeping payloads also costs CPU cache. While a second leg is open, units are hashed as they are emitted.
+    /// legs. Keeping payloads also costs CPU cache. While a second leg is open, access units are hashed as they are
+    /// emitted.
     pub retained: Duration,
-    /// The maximum size of retained payloads per track, in bytes.
+    /// The maximum total size per track, in bytes, of the payloads that are kept after being emitted.
     pub max_retained_bytes: usize,
-    /// The maximum number of bytes queued per leg and track. The oldest units are dropped above this limit. It also
-    /// limits the size of a single unit.
+    /// The maximum number of bytes queued per leg and track. Above this limit, the oldest access units are dropped. It
+    /// also limits the size of a single access unit.
     pub max_buffered_bytes: usize,
-    /// The maximum difference in arrival time at which units on two legs can match.
+    /// Access units on two legs can be recognized as the same one only if their arrival times differ by no more than
+    /// this.
     pub max_skew: Duration,
-    /// If a track receives no packets for this long, a new leg may take it over without proof of alignment.
+    /// If a track receives no packets for this long, a new leg may take it over without first matching its frames to
+    /// the output.
     pub silent_track: Duration,
-    /// How long to search for a leg's alignment before switching to the leg at a keyframe without proof.
+    /// How long to search for frames that a new leg has in common with the output. After this time, the stitch switches
+    /// to the leg at a keyframe anyway.
     pub alignment_wait: Duration,
-    /// How long to wait for another leg to deliver the units that one leg has lost.
+    /// How long to wait for another leg to deliver the access units that one leg has lost.
     pub straggler_wait: Duration,
-    /// The number of consecutive, equally spaced matching content hashes that proves alignment between legs with
-    /// different numbering.
+    /// The number of consecutive, equally spaced frames that must have identical content on two legs to align them, if
+    /// their RTP numbering differs.
     pub min_run: usize,
-    /// Emits every packet, for a caller that forwards the stream instead of decoding it. Incomplete access units,
-    /// duplicates and reordered packets come out as they arrived, unless another leg has the complete access unit.
+    /// If true, the stitch emits every packet, for a caller that forwards the stream instead of decoding it.
+    ///
+    /// Incomplete access units, duplicates and reordered packets come out as they arrived, unless another leg has the
+    /// complete access unit.
     pub transparent: bool,
 }
 
@@ -77,11 +84,12 @@ impl Default for StitchConfig {
 pub enum Output {
     /// The next access unit of its track, in decode order.
     Unit(AccessUnit),
-    /// Something is missing between the last unit of this track and the next.
+    /// Packets are or may be missing between the track's previous access unit and its next one.
     Discontinuity(Discontinuity),
-    /// `leg` can deliver everything after the last emitted unit on every track, so older legs can be closed without
-    /// loss. Emitted once for each leg except the first. `lossless` is false if a track reported a discontinuity when
-    /// it switched to this leg.
+    /// `leg` is ready to take over every track, so older legs can be closed without loss. This is emitted once for each
+    /// leg except the first.
+    ///
+    /// `lossless` is false if a track reported a discontinuity when it switched to this leg.
     Covered { leg: LegKey, lossless: bool },
 }
 
@@ -95,11 +103,11 @@ pub struct AccessUnit {
     /// A timestamp is unique on its track, with two exceptions: the camera's clock goes back, or the sender sets the
     /// marker bit too early. An early marker splits one unit in two, after which the track ignores marker bits.
     pub rtp_time: i64,
-    /// A decoder can start here, according to [`mtxfleet_codec::keyframe`].
+    /// True if a decoder can start at this access unit, according to [`mtxfleet_codec::keyframe`].
     pub keyframe: bool,
     /// The unmodified packets, with their leg's own sequence numbers and timestamps.
     pub packets: Arc<Vec<RtpPacket>>,
-    /// The leg that delivered the unit.
+    /// The leg that delivered this access unit.
     pub leg: LegKey,
     /// The arrival time of the unit's last packet, on the caller's clock.
     pub received: Duration,
@@ -124,9 +132,9 @@ impl AccessUnit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Discontinuity {
     pub track: TrackId,
-    /// `rtp_time` of the last unit emitted.
+    /// The extended RTP timestamp (`rtp_time`) of the last access unit before the discontinuity.
     pub after: Option<i64>,
-    /// `rtp_time` of the next unit.
+    /// The extended RTP timestamp (`rtp_time`) of the first access unit after the discontinuity.
     pub before: i64,
     /// The number of missing packets, including the packets of incomplete units. `None` if the sequence numbers do not
     /// reveal it.
@@ -136,7 +144,7 @@ pub struct Discontinuity {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiscontinuityKind {
-    /// No leg delivered some packets. The lost units lie between `after` and `before`.
+    /// Some packets arrived on none of the legs. The lost access units lie between the timestamps `after` and `before`.
     Lost,
     /// The track switched to a leg whose position in the stream is unknown. Units may be missing or repeated.
     UnprovenSwitch,
@@ -147,14 +155,15 @@ pub enum DiscontinuityKind {
 pub struct Counters {
     /// Access units emitted, over all tracks.
     pub frames: u64,
-    /// Legs, after the first, that took over ([`Output::Covered`]).
+    /// The number of times that a new leg became ready to take over from the older ones ([`Output::Covered`]).
     pub handovers: u64,
-    /// Handovers in which at least one track switched legs without proof of alignment.
+    /// The number of handovers in which a track switched to a leg whose position in the stream was unknown, so frames
+    /// may be missing or repeated.
     pub unproven_handovers: u64,
     /// Packets known to be lost on every leg.
     pub lost_packets: u64,
-    /// Units dropped because another leg had already delivered them.
+    /// The number of access units that were dropped because another leg had already delivered them.
     pub duplicates_dropped: u64,
-    /// Units dropped because a leg's buffer was full.
+    /// The number of access units that were dropped because a leg's buffer was full.
     pub overflow_dropped: u64,
 }

@@ -69,7 +69,7 @@ impl Scene {
         self.peak = self.peak.max(self.held.bytes());
     }
 
-    /// Pushes a unit that consists of one packet.
+    /// Pushes a one-packet access unit into the stitch.
     fn unit(&mut self, now: Duration, leg: LegKey, number: u16, content: u32) {
         let packet = self.held.packet(number, u32::from(number) * 3_600, true, content);
         self.push(now, leg, packet);

@@ -51,8 +51,8 @@ const MAX_LINE: usize = 256;
 /// The timeout for responding and closing the connection.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The connection limit. A load balancer polls once per second for each backend, and each poll takes a few
-/// milliseconds.
+/// The maximum number of concurrent agent-check connections. Few are needed, because a load balancer polls once per
+/// second per backend and each poll takes milliseconds.
 const MAX_CONNECTIONS: usize = 64;
 
 /// The delay after `accept` fails, which happens when the process runs out of file descriptors.
@@ -138,7 +138,8 @@ impl AgentCheck {
         Ok(Self { local, responder, task })
     }
 
-    /// Saves the set of pollers that have received `ready` to this file, until the responder is dropped.
+    /// Saves the list of load balancers that have received the response `ready` to `file`, and keeps it up to date
+    /// until the responder is dropped.
     pub fn persist_to(&self, file: StateFile<BTreeSet<String>>) {
         let mut ready_reported = self.responder.ready_reported.subscribe();
         tokio::spawn(async move {
@@ -166,7 +167,7 @@ impl AgentCheck {
 }
 
 impl LoadBalancer for AgentCheck {
-    /// Every poll that is answered after this call receives this state.
+    /// Sets the backend state that all later agent checks receive.
     fn set_state(&self, state: BackendState) {
         self.responder.state.send_replace(Some(state));
     }
@@ -200,8 +201,8 @@ impl Responder {
         Ok(state)
     }
 
-    /// Returns true if the poller's own zone has enough nodes. Its identification starts with `NAME.ZONE`, followed by
-    /// a slash.
+    /// Returns true if the polling load balancer is in a zone that has enough nodes of its own. The zone is read from
+    /// `poller`, which has the form `NAME.ZONE/...`.
     fn is_served(&self, poller: &str) -> bool {
         let name = poller.split('/').next().unwrap_or_default();
         let is_of = |zone: &String| name.strip_suffix(zone.as_str()).is_some_and(|name| name.ends_with('.'));
@@ -234,7 +235,7 @@ async fn handle(mut stream: TcpStream, peer: SocketAddr, responder: Arc<Responde
             responder.player_page.send_replace(Some(player_page));
         }
         let state = *responder.state.borrow();
-        // The client may disconnect at any time.
+        // Ignore errors, because the web player may disconnect at any time.
         let _ = tokio::time::timeout(RESPONSE_TIMEOUT, players::answer(sent, stream, state)).await;
         return;
     }
@@ -256,11 +257,12 @@ async fn handle(mut stream: TcpStream, peer: SocketAddr, responder: Arc<Responde
     }
 }
 
-/// The identification that a poller sends.
+/// The text with which a load balancer identifies itself at the start of an agent check (HAProxy's `agent-send`).
 pub(crate) struct Greeting {
-    /// The poller's first line, with control characters replaced.
+    /// The load balancer's name, which is the first line that it sent, with control characters replaced.
     name: String,
-    /// True if the poller's servers have a weight large enough to take a percentage of.
+    /// True if the load balancer has configured server weights above HAProxy's default of 1. Otherwise any percentage
+    /// below 100 would round the weight down to 0.
     has_weights: bool,
     balancer: Option<BalancerState>,
 }

@@ -26,7 +26,8 @@ use serde::Deserialize;
 
 const MAX_CHECK_BYTES: usize = 256 * 1024;
 
-/// The maximum length of a recorded name. Clients choose these names, so longer ones are truncated.
+/// The maximum length of a name in the record of a revoked session. Clients choose these names, so longer ones are
+/// truncated.
 const MAX_NAME_CHARS: usize = 200;
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -75,8 +76,9 @@ pub(super) fn add_to(api: &mut Routes) {
 async fn ticket(app: AppState, JsonBody(credentials): JsonBody<BasicCredentials>) -> Json<TicketView> {
     let settings = &app.settings;
     let ticket = match settings.authenticator.ticket(&settings.key, &credentials).await {
-        // Return the ticket only if MediaMTX knows the ticket's user. MediaMTX lacks that user if its configuration
-        // file has not been written yet, is maintained by hand, or uses an authentication server.
+        // Return the ticket (a substitute credential) only if MediaMTX has the user entry that accepts it. That entry
+        // is missing if MediaMTX's configuration file has not been written yet, is maintained by hand, or uses an
+        // authentication server.
         Some(ticket) if settings.mediamtx.has_user(&ticket.user).await => Some(ticket),
         _ => None,
     };

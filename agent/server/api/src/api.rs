@@ -44,7 +44,8 @@ pub(super) struct Operation {
     pub header: Option<(&'static str, &'static str)>,
     pub body: Option<Body>,
     pub responses: Vec<ResponseSpec>,
-    /// Error statuses in addition to those that `errors` infers.
+    /// Error statuses that are declared explicitly for this operation. The `errors` method adds those that it can
+    /// infer.
     fails: Vec<StatusCode>,
     /// An error status whose body has extra fields, and the schema of those fields.
     pub error_fields: Option<(StatusCode, SchemaOf)>,
@@ -73,7 +74,7 @@ pub(super) struct Body {
 pub(super) struct ResponseSpec {
     pub status: StatusCode,
     pub media_type: &'static str,
-    /// `None` if the body is not JSON.
+    /// The JSON schema of the response body, or `None` if the body is not JSON.
     pub schema: Option<SchemaOf>,
 }
 

@@ -305,7 +305,8 @@ impl Auth {
     fn authorize(&self, group: EndpointGroup, principal: Principal) -> Result<(), ApiError> {
         let allowed = group.allows(principal);
         self.count(group, principal, allowed);
-        // Operators fetch recordings with their own token, for example with `mtxfleet clip`.
+        // Warn only if the operator token is used for worker reports. Using it for recordings is normal, for example
+        // with `mtxfleet clip`.
         if allowed
             && group == EndpointGroup::Reports
             && principal == Principal::Operator

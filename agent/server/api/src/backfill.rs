@@ -17,7 +17,8 @@ use super::{Days, Snapshot};
 
 /// How long to wait after discovering the first other node. Gossip delivers the remaining nodes within this time.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(3);
-/// The number of agents to fetch from. One is not enough, because it may have been partitioned when it started.
+/// The number of agents from which to fetch camera availability history. One is not enough, because it may have been
+/// partitioned when it started.
 const MAX_SOURCES: usize = 3;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit for another agent's response. It is several times the size of the availability history of 4,000

@@ -82,8 +82,10 @@ async fn undrain(
 #[derive(Debug, Default)]
 pub(super) struct Balancers {
     known: watch::Sender<BTreeMap<String, Entry>>,
-    /// This lock is held from the validation of a request until the balancer confirms the request, so that each
-    /// validation sees the effect of the previous request. The value counts the requests.
+    /// Serializes operators' requests to balancers, and counts them.
+    ///
+    /// The lock is held from the validation of a request until the balancer confirms it, so that each validation sees
+    /// the effect of the previous request.
     requests: tokio::sync::Mutex<u64>,
 }
 
@@ -91,7 +93,7 @@ pub(super) struct Balancers {
 struct Entry {
     status: BalancerStatus,
     reported: Instant,
-    /// A request that has not been confirmed, and when it expires.
+    /// An operator's request that the balancer has not confirmed yet, and the time at which it expires.
     pending: Option<(BalancerRequest, Instant)>,
 }
 

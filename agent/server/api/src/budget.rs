@@ -11,7 +11,8 @@ use serde::Serialize;
 
 use super::error::ApiError;
 
-/// Smaller responses are exempt, because the connection limit already bounds them.
+/// Smaller responses do not count against the memory budget, because the connection limit already bounds their total
+/// size.
 const MIN_COUNTED_BYTES: usize = 64 * 1024;
 
 /// The memory budget for large responses. Clones share the same budget.

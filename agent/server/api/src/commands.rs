@@ -35,7 +35,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The report was accepted. Its effect appears in the drain's record.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct Accepted {
-    /// Always true.
+    /// Always true, because a rejected report gets an error response instead.
     accepted: bool,
 }
 

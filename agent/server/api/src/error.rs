@@ -53,7 +53,7 @@ pub(super) struct ApiProblem {
 /// The reasons why the node does not accept new sessions.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct NotReady {
-    /// Always false.
+    /// Always false, because this body is sent only when the node is not ready.
     pub ready: bool,
     /// Human-readable reasons.
     pub reasons: Vec<String>,
@@ -93,12 +93,13 @@ impl ApiError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, text).with_header("retry-after", "1")
     }
 
-    /// A 409 response that includes the fields of the refusal.
+    /// Returns a 409 response for a rejected drain request. The body includes the fields of `refusal`.
     pub(super) fn refused(refusal: DrainRefusal) -> Self {
         Self::conflict(refusal.to_string()).with(&refusal)
     }
 
-    /// A 503 response that lists the reasons. Its `Retry-After` is longer, because a start or a drain takes a while.
+    /// Returns a 503 response that lists why the node is not ready. Its `Retry-After` is longer than for other 503
+    /// responses, because a start or a drain takes a while.
     pub(super) fn not_ready(reasons: &[String]) -> Self {
         let fields = NotReady { ready: false, reasons: reasons.to_vec() };
         Self::new(StatusCode::SERVICE_UNAVAILABLE, reasons.join("; ")).with_header("retry-after", "5").with(&fields)

@@ -57,7 +57,7 @@ pub trait SettingsOverlay: std::fmt::Debug + Send + Sync {
 pub struct SettingsHandle {
     pub history: watch::Receiver<Arc<History>>,
     pub changes: mpsc::Sender<SettingsRequest>,
-    /// The keys that this node's configuration file overrides.
+    /// The keys of the fleet settings that this node's own configuration file overrides.
     pub own: watch::Receiver<Vec<String>>,
     /// The settings that are declared in this node's `settings.file`, if it has one. They override the replicated
     /// settings.

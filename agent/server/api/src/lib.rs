@@ -115,7 +115,7 @@ pub struct Snapshot {
     pub orchestrators: Vec<OrchestratorView>,
     /// The known scaling decisions for both roles, oldest first.
     pub decisions: Vec<Arc<DecisionView>>,
-    /// The number of decisions that this agent has made since it started, by rule and outcome.
+    /// The number of scaling decisions that this agent has made since it started, by rule and outcome.
     pub decided: Vec<(String, &'static str, u64)>,
     /// The availability statistics, which are recomputed once a minute.
     pub availability: Arc<AvailabilityView>,

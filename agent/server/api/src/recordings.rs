@@ -64,8 +64,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// a slow node must not hold back the lists of the other nodes.
 const WORKER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The shorter timeout for a node that gossip suspects. Such a node has usually crashed or frozen, and the worker's video
-/// is paused until the list arrives.
+/// The shorter timeout for listing the recordings of a node that gossip suspects to be down.
+///
+/// Such a node has usually crashed or frozen, and the worker's video is paused until the list arrives.
 const SUSPECT_LIST_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// The maximum gap between two chunks of a response body.

@@ -271,7 +271,7 @@ async fn document() -> Response {
 /// The node accepts new sessions.
 #[derive(Debug, Serialize, JsonSchema)]
 struct Ready {
-    /// Always true.
+    /// Always true, because a node that is not ready sends an error response instead.
     ready: bool,
 }
 
@@ -312,7 +312,7 @@ async fn drain_view(app: AppState) -> Result<Response, ApiError> {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct DecisionsQuery {
-    /// Restricts the list to one role. By default, both are included.
+    /// Lists only the scaling decisions for this role. By default, both roles are included.
     role: Option<Role>,
     /// The number of most recent decisions to return. By default, all known ones are returned.
     last: Option<usize>,

@@ -157,7 +157,7 @@ struct StallTimeout<S> {
     limit: Duration,
     /// The timer that runs while the client is not accepting all pending data.
     stalled: Option<Pin<Box<Sleep>>>,
-    /// The number of bytes written since the timer started.
+    /// The number of bytes written to the client since the stall timer started.
     taken: usize,
 }
 

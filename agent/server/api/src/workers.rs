@@ -42,14 +42,15 @@ const RECORD_TTL: Duration = Duration::from_secs(60);
 const BALANCER_RECORD_TTL: Duration = Duration::from_secs(7);
 const MAX_BALANCER_RECORDS: usize = 32;
 
-/// The result of [`WorkerRecords::read`].
+/// The status records of workers and balancers that [`WorkerRecords::read`] gathered from Redis and from all agents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FoundWorkers {
-    /// Sorted by worker and stream.
+    /// The workers' status records, sorted by worker and stream.
     pub records: Vec<WorkerRecord>,
     /// The number of records omitted from `records`, including those that could not be parsed.
     pub left_out: usize,
-    /// See [`WorkersView::whole`].
+    /// True if the list of workers is complete. It is incomplete if Redis or an agent could not supply its records (see
+    /// [`WorkersView::whole`]).
     pub whole: bool,
     /// The time of each worker's last record, keyed by [`worker_field`]. Includes omitted records, except unparsable
     /// ones.

@@ -41,8 +41,8 @@ const MAX_SEGMENTS: usize = 100_000;
 /// The period that is listed if the client gives no start time.
 const MONTH: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The maximum number of times that the default listing period is shortened because it contains too many segments for
-/// one listing.
+/// The maximum number of retries with a shorter period when the default period has too many segments for one listing of
+/// the archive.
 const MAX_NARROWINGS: usize = 5;
 
 /// A handle to the archive. It is cheap to clone.
@@ -93,9 +93,11 @@ impl Archive {
     /// The name that listings use in place of a node name for archived recordings.
     pub const NAME: &str = "archive";
 
-    /// `role` is the signer and region of this machine's IAM role, if it has one.
+    /// Creates a client for the archive's object storage. `role` is the request signer and region of this machine's IAM
+    /// role, if it has one.
     ///
     /// # Errors
+    ///
     /// Fails if there are neither configured keys nor a role.
     pub fn new(archive: &settings::Archive, role: Option<(Signer, String)>) -> anyhow::Result<Self> {
         let mut region = archive.region.clone().or(role.as_ref().map(|(_, region)| region.clone()));
@@ -191,8 +193,9 @@ impl Archive {
                 Some(last) if segment.run == last.run && segment.begin.since(last.end) <= MAX_GAP => {
                     last.end = segment.end;
                 }
-                // Two recording runs can overlap when a camera moves between nodes. Start the new span where the
-                // previous span ends, so that a request for the new span's start time plays the new run.
+                // The old and new nodes' recordings can overlap when a camera moves between them. Start the new time
+                // span where the previous one ends, so that a request for its start time plays the new node's
+                // recording.
                 last => {
                     let begin = last.map_or(segment.begin, |last| segment.begin.max(last.end));
                     spans.push(Segment { begin, ..segment });

@@ -28,7 +28,10 @@ pub enum Signer {}
 impl Archive {
     pub const NAME: &str = "archive";
 
+    /// Stands in for the constructor of the real archive.
+    ///
     /// # Errors
+    ///
     /// Always fails, because this build has no archive support.
     pub fn new(_: &settings::Archive, _: Option<(Signer, String)>) -> anyhow::Result<Self> {
         anyhow::bail!(

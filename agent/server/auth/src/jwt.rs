@@ -36,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// long.
 const UNKNOWN_KEY_DELAY: Duration = Duration::from_secs(2);
 
-/// The maximum size of a key set.
+/// The maximum size of a downloaded JSON Web Key Set, in bytes.
 const MAX_JWKS_BYTES: usize = 256 * 1024;
 
 #[derive(Debug)]

@@ -57,7 +57,8 @@ const FAILURE_REPORT_DURATION: Duration = Duration::from_secs(300);
 /// The maximum number of concurrent password checks for MediaMTX. Each takes a few milliseconds of CPU time and 4 MiB.
 const MAX_CONCURRENT_CHECKS: usize = 4;
 
-/// A separate limit for the agent's playback API, so that its checks cannot delay those of MediaMTX.
+/// The maximum number of concurrent password checks for the agent's playback API. The limit is separate so that these
+/// checks cannot delay those for MediaMTX.
 const MAX_CONCURRENT_LOCAL_CHECKS: usize = 2;
 
 /// The request that MediaMTX sends to an HTTP authentication server (see "Authentication" in its documentation).
@@ -118,17 +119,18 @@ struct Counts {
 }
 
 impl Authenticator {
-    /// `access` is `None` if there is no `[access]` section. `fleet` lists the accepted internal credentials of the
-    /// fleet's nodes.
+    /// Creates an authenticator. `access` is `None` if there is no `[access]` section. `fleet` lists the internal
+    /// credentials that the fleet's nodes may use.
     ///
     /// # Errors
+    ///
     /// Fails if an HTTP client cannot be created.
     pub fn new(access: Option<&Access>, fleet: Vec<Credentials>) -> reqwest::Result<Self> {
         let builder = || reqwest::Client::builder().timeout(AUTH_TIMEOUT);
         // Do not follow redirects, because a sign-in page returns 200 and would count as success. Bypass proxies, which
         // must not see passwords.
         let client = builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
-        // Leave a core for video while wrong passwords arrive.
+        // Password hashing must not use every core. Leave one for video, even during a flood of wrong passwords.
         let spare_cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1);
         let authenticator = Self {
             rules: RwLock::default(),
@@ -192,12 +194,13 @@ impl Authenticator {
         self.rules().has_access_section
     }
 
-    /// Decides a request from MediaMTX.
+    /// Returns whether to allow the client in an authentication request from MediaMTX.
     pub async fn allows(&self, request: &AuthRequest) -> bool {
         self.answer(request, false).await
     }
 
-    /// Decides a request for the agent's playback API. The response time does not reveal whether the user exists.
+    /// Returns whether to allow a client of the agent's playback API. The response time does not reveal whether the
+    /// user exists.
     pub async fn allows_local(&self, request: &AuthRequest) -> bool {
         self.answer(request, true).await
     }
@@ -273,8 +276,8 @@ impl Authenticator {
         match &self.verifier.matching(hashes, password).await[..] {
             [] => Some(refused),
             [hash] => Some(ticket::issue(key, user, hash)),
-            // The password matches several of the user's entries, each hashed with a different salt. A ticket covers
-            // only one entry, so it would lack the permissions of the others.
+            // The password matches several of the user's entries, each hashed with a different salt. Issue no ticket
+            // (substitute credential), because it would carry the permissions of only one entry.
             _ => None,
         }
     }

@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn both_hash_formats_verify() {
-        // printf mypass | openssl dgst -binary -sha256 | openssl base64.
+        // The hash below was generated with `printf mypass | openssl dgst -binary -sha256 | openssl base64`.
         let sha256 = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
         let made = hash("mypass").unwrap();
         for hashed in [sha256, &made] {

@@ -30,8 +30,8 @@ pub const BALANCER_HEAD_START: Duration = Duration::from_millis(2500);
 /// How much longer than this node the other nodes and `mtxfleet auth-fallback` may still accept withdrawn credentials.
 const PROPAGATION_MARGIN: Duration = Duration::from_secs(10);
 
-/// How long a withdrawn grant is remembered. A balancer that cannot reach any agent for less than this time still
-/// learns of the revocation afterwards.
+/// How long the agent remembers that a user's permission was withdrawn. A balancer that reaches no agent for less than
+/// this time still learns of it afterwards.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 const MAX_WITHDRAWN: usize = 10_000;
@@ -40,8 +40,8 @@ const MAX_ENDED: usize = 10_000;
 /// One permission of one `[[access.user]]` entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Grant {
-    /// The user's name, and a short tag that identifies which of the user's passwords this grant belongs to. `None` if
-    /// the entry admits clients by their address alone.
+    /// The user's name, and a short tag that identifies which of the user's passwords this permission belongs to.
+    /// `None` if clients are admitted by their address alone.
     user: Option<(String, String)>,
     networks: Vec<String>,
     action: String,
@@ -61,14 +61,17 @@ impl Grant {
         })
     }
 
-    /// Whether this grant admits any client to any stream, as in a fleet that requires no authentication. `mtxfleet
-    /// require-auth` withdraws such grants without disconnecting anyone.
+    /// Returns whether this permission admits any client to any stream, as in a fleet without authentication.
+    ///
+    /// `mtxfleet require-auth` withdraws such permissions without disconnecting anyone.
     const fn is_open_access(&self) -> bool {
         self.user.is_none() && self.networks.is_empty() && self.path.is_empty()
     }
 
-    /// Whether this grant may have admitted the session. Only a ticket reveals which password a session used, so a
-    /// session without a ticket is assumed to have used this grant's password.
+    /// Returns whether this permission may have admitted the session.
+    ///
+    /// The session's password is known only if a balancer replaced it with a ticket (a substitute credential). Any
+    /// other session is assumed to have used the password of this permission.
     fn may_admit(&self, session: &Session<'_>) -> bool {
         let (name, tag) = split_ticket_user(session.user);
         let is_in =
@@ -84,12 +87,13 @@ impl Grant {
 struct Withdrawal {
     grant: Grant,
     noticed: UnixMillis,
-    /// When this node's MediaMTX stopped accepting the grant. `None` while it still does.
+    /// When this node's MediaMTX stopped admitting clients under the withdrawn permission. `None` while it still admits
+    /// them.
     applied: Option<UnixMillis>,
 }
 
 impl Withdrawal {
-    /// Returns the time from which sessions are ended because of this withdrawal.
+    /// Returns the time from which sessions that relied on the withdrawn permission are disconnected.
     fn due(&self) -> UnixMillis {
         let latest = after(self.noticed, MAX_APPLY_WAIT);
         self.applied.map_or(latest, |applied| applied.min(latest))
@@ -113,12 +117,13 @@ pub struct Session<'a> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     granted: BTreeSet<Grant>,
-    /// Oldest first.
+    /// The permissions that were recently withdrawn from users, oldest first.
     withdrawn: Vec<Withdrawal>,
 }
 
 impl Ledger {
-    /// Records which grants `access` no longer contains. `access` is `None` if the fleet requires no authentication.
+    /// Compares `access` with the previous permissions and records those that were withdrawn. `access` is `None` if the
+    /// fleet requires no authentication.
     pub fn update(&mut self, access: Option<&Access>, now: UnixMillis) {
         if access.is_some_and(|access| access.is_provisional) {
             return;
@@ -138,16 +143,18 @@ impl Ledger {
         }
     }
 
-    /// Returns a number that keeps changing for as long as [`Self::is_revoked`] may find more revoked sessions. Returns
-    /// zero if no grant was withdrawn.
+    /// Returns a revision number that tells balancers when to check their sessions again. It is zero if no permission
+    /// was withdrawn.
+    ///
+    /// The number keeps changing for as long as [`Self::is_revoked`] may find more revoked sessions.
     pub fn revision(&self, now: UnixMillis) -> u64 {
         let settled =
             |withdrawal: &Withdrawal| withdrawal.applied.map_or(now, |at| after(at, PROPAGATION_MARGIN).min(now));
         self.withdrawn.iter().map(settled).max().map_or(0, |at| at.0)
     }
 
-    /// Whether the session must be ended. A withdrawn grant is considered only once `delay` has passed since the
-    /// withdrawal became due.
+    /// Returns whether the session has lost its permission and must be disconnected. `delay` postpones the effect of
+    /// each withdrawn permission.
     pub fn is_revoked(&self, session: &Session<'_>, now: UnixMillis, delay: Duration) -> bool {
         if session.user == FLEET_USER {
             return false;
@@ -175,7 +182,8 @@ const fn after(at: UnixMillis, duration: Duration) -> UnixMillis {
     UnixMillis(at.0.saturating_add(duration.as_millis() as u64))
 }
 
-/// The ledger and the sessions that were ended, shared between the task that ends sessions and the HTTP API.
+/// The record of withdrawn permissions and of the sessions that were disconnected as a result. The task that
+/// disconnects sessions shares it with the HTTP API.
 #[derive(Debug, Default)]
 pub struct Revocations {
     ledger: Mutex<Ledger>,

@@ -16,8 +16,10 @@ use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_wire::{BasicCredentials, ticket_user};
 use sha2::{Digest as _, Sha256};
 
-/// Returns a short tag that identifies one of a user's passwords. MediaMTX lists only the user name of a session, so
-/// the tag is made part of the ticket's user name.
+/// Returns a short tag that identifies one of a user's passwords.
+///
+/// MediaMTX lists only the user name of a session, so the tag is made part of the user name in the ticket (the
+/// substitute credential that balancers send).
 pub(super) fn password_tag(hash: &str) -> String {
     Sha256::digest(hash)[..4].iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -31,7 +33,8 @@ pub(super) fn for_wrong_password(user: &str, hash: &str) -> BasicCredentials {
     BasicCredentials { user: ticket_user(user, &password_tag(hash)), password: "wrong".to_owned() }
 }
 
-/// Adds a ticket entry for every user with a password and for each of the cluster keys.
+/// Adds the MediaMTX user entries that accept tickets, the substitute credentials that balancers send. There is one for
+/// each user with a password and each cluster key.
 pub fn add_entries<'a>(mut auth: Auth, keys: impl Iterator<Item = &'a ClusterKey>) -> Auth {
     if let Auth::Internal { users } = &mut auth {
         let with_password = || users.iter().filter(|user| !user.password.is_empty());

@@ -22,7 +22,8 @@ const CACHE_TTL: Duration = Duration::from_secs(12 * 3600);
 /// fill the cache.
 const MAX_CACHED: usize = 20_000;
 
-/// A digest of the hashes and the password. The hashes contain the salts.
+/// The key of a cached password check: a digest of the submitted password and of the stored hashes, which include their
+/// salts.
 type CacheKey = [u8; 32];
 
 #[derive(Debug)]

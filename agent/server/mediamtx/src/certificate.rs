@@ -18,8 +18,10 @@ pub(super) struct CertificateProbe {
 }
 
 impl CertificateProbe {
-    /// Returns the fingerprint of the certificate that this machine's MediaMTX presents. If the handshake fails, the last known
-    /// fingerprint stays announced, so that balancers do not stop verifying it.
+    /// Returns the fingerprint of the certificate that this machine's MediaMTX presents.
+    ///
+    /// If the TLS handshake fails, returns the last known fingerprint, so that balancers do not stop verifying the
+    /// certificate.
     pub(super) async fn fingerprint(&mut self, host: &str, port: u16) -> Option<String> {
         if self.last.as_ref().is_none_or(|(probed, _)| probed.elapsed() >= PROBE_INTERVAL)
             && let Ok(Some(fingerprint)) = timeout(PROBE_TIMEOUT, probe(host, port)).await

@@ -54,10 +54,11 @@ pub(super) struct KnownUsers {
 }
 
 impl MediaMtx {
-    /// Lists every session that has named a stream, including those of other nodes.
+    /// Lists every MediaMTX session that has requested a stream, including sessions that other nodes opened.
     ///
     /// # Errors
-    /// As [`Self::sample`].
+    ///
+    /// Fails if the API is unreachable or its response is unexpected, like [`Self::sample`].
     pub async fn clients(&self) -> Result<Vec<ClientSession>, ServerProblem> {
         let list = async |client: &mut Client| {
             let (mut all, mut unlisted) = (Vec::new(), Vec::new());

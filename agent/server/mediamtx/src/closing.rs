@@ -16,17 +16,18 @@ use super::{MediaMtx, ServerProblem};
 
 /// The path setting that is changed to make MediaMTX close a path. It is a string that only RTSP sources use.
 const SETTING: &str = "rtspRangeStart";
-/// The value of [`SETTING`] in a temporary path.
+/// The value of [`SETTING`] that identifies a path as added temporarily by the agent, only to make MediaMTX disconnect
+/// the stream's publisher.
 const ADDED: &str = "mtxfleet-closes-this-path";
-/// The prefix that is put before the original value of [`SETTING`] while one of the operator's own paths is being
-/// closed.
+/// The prefix that the agent puts before the value of [`SETTING`] in one of the operator's own paths. This change makes
+/// MediaMTX close the path and disconnect its publisher.
 const CHANGED: &str = "mtxfleet-closes-this-path,which-had:";
 
 /// The number of retries for restoring a path.
 const MAX_RETRIES: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How to undo the change that closed a path.
+/// How to undo the temporary configuration change that made MediaMTX close a path.
 #[derive(Debug)]
 enum Cleanup {
     Delete,
@@ -35,7 +36,8 @@ enum Cleanup {
 }
 
 impl Cleanup {
-    /// Returns `None` if the path is not being closed.
+    /// Derives the required cleanup from a path's `rtspRangeStart` value. Returns `None` if the agent has not changed
+    /// that value to close the path.
     fn of(setting: &str) -> Option<Self> {
         match setting.strip_prefix(CHANGED) {
             Some(before) => Some(Self::Restore(before.to_owned())),
@@ -44,7 +46,8 @@ impl Cleanup {
     }
 }
 
-/// Whether this value of [`SETTING`] marks a temporary path.
+/// Returns whether this value of [`SETTING`] identifies a path that the agent added temporarily to disconnect a
+/// publisher.
 pub(super) fn is_added(setting: &str) -> bool {
     setting == ADDED
 }

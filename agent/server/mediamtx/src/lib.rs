@@ -104,8 +104,8 @@ pub struct MediaMtx {
     pub dropped_paths: watch::Sender<BTreeSet<String>>,
     /// Changes whenever the server responds on a new connection, which means that it may have restarted.
     starts: watch::Sender<u64>,
-    /// MediaMTX's configured paths and their marks, as last seen. A mark is the setting value that identifies a path as
-    /// added by an agent. The field is updated when a poll finds a difference.
+    /// The paths in MediaMTX's configuration at the last poll, each with the setting value (its mark) that shows
+    /// whether an agent added it. Receivers are notified of changes.
     marks: watch::Sender<Marks>,
     /// MediaMTX's RTSPS port if it accepts only TLS, or 0 if it accepts plain RTSP.
     pub tls_only_at: Arc<AtomicU16>,
@@ -117,7 +117,8 @@ struct Poller {
     client: Client,
     /// The sequence number of the connection that the last poll used.
     connection: u64,
-    /// For each of [`PROTOCOLS`], the time until which its list is skipped because the protocol is disabled.
+    /// For each of [`PROTOCOLS`], the time until which its session list is not requested, because the protocol is
+    /// disabled in MediaMTX.
     off_until: [Option<Mono>; PROTOCOLS.len()],
     /// The most recent session count for each protocol.
     counts: [usize; PROTOCOLS.len()],

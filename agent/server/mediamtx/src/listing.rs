@@ -110,7 +110,9 @@ pub(super) async fn settings(client: &mut Client) -> Result<Vec<(String, PathSet
     Ok(read_all_pages(client, "config/paths", |body| parse(body, named), |(name, _)| name).await?.unwrap_or_default())
 }
 
-/// Maps each path to its value of [`super::MARK_KEY`]. Temporary paths that were added to close a stream are excluded.
+/// Maps each path to its value of [`super::MARK_KEY`], the setting that identifies paths added by the agent.
+///
+/// Temporary paths that were added only to disconnect a publisher are excluded.
 pub(super) fn marks(paths: Vec<ConfiguredPath>) -> Marks {
     paths.into_iter().filter(|path| !is_added(&path.range_start)).map(|path| (path.name, path.mark)).collect()
 }
@@ -332,8 +334,10 @@ struct RawInfo {
 #[serde(rename_all = "camelCase")]
 pub(super) struct ConfiguredPath {
     pub(super) name: String,
-    /// The setting with which the agent marks the camera paths that it has added. The agent changes the next field,
-    /// `range_start`, to make MediaMTX close a path.
+    /// The value of `rpiCameraTextOverlay`, a setting that RTSP sources ignore. The agent uses it to label the camera
+    /// paths that it has added.
+    ///
+    /// The next field, `range_start`, is the setting that the agent changes to make MediaMTX close a path.
     #[serde(rename = "rpiCameraTextOverlay", default)]
     mark: String,
     #[serde(rename = "rtspRangeStart", default)]

@@ -25,10 +25,12 @@ use crate::file::{RELOAD_COOLDOWN, accepts, replace_and_reload};
 /// threshold is therefore half a second, which allows for validating the file with a second MediaMTX.
 const FILE_THRESHOLD: usize = 5_000;
 
-/// The cost above which a warning recommends setting `mediamtx.file`. It corresponds to several seconds of API calls.
+/// The estimated number of path validations above which a warning recommends setting `mediamtx.file`. That much work
+/// takes several seconds through MediaMTX's API.
 const WARNING_THRESHOLD: usize = 10 * FILE_THRESHOLD;
 
-/// All settings of a camera's path other than [`MARK_KEY`]. See `Camera::path_settings`.
+/// The names of all settings that the agent gives a camera's path, except its ownership label [`MARK_KEY`]. See
+/// `Camera::path_settings`.
 const SETTINGS: [&str; 6] =
     ["source", "sourceOnDemand", "rtspTransport", "sourceFingerprint", "useAbsoluteTimestamp", "record"];
 
@@ -40,7 +42,8 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const RELOAD_TIMEOUT_PER_CAMERA: Duration = Duration::from_millis(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maps every configured path to its value of [`MARK_KEY`].
+/// Maps every path in MediaMTX's configuration to its value of [`MARK_KEY`], the setting that shows whether the agent
+/// added the path.
 pub(super) type Marks = HashMap<String, String>;
 
 #[derive(Debug)]
@@ -53,7 +56,8 @@ pub struct PathsByFile {
 }
 
 impl PathsByFile {
-    /// `file` is MediaMTX's configuration file, which the agent manages.
+    /// Creates a writer for the camera paths in `file`, MediaMTX's configuration file. `program` is the MediaMTX
+    /// executable that validates each new version.
     pub const fn new(file: PathBuf, program: String) -> Self {
         Self { file, program, failed_text: None }
     }

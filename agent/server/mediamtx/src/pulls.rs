@@ -45,7 +45,8 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// to keep the path until its readers have moved.
 const UNEXPECTED_PATH_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// The minimum time between two batches of probe results.
+/// The minimum time between two batches of camera probe results that are sent to the node. A probe finds out why a
+/// pulled camera sends no data.
 const PROBE_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A handle to the task that reconciles camera paths. Dropping it stops the task and leaves the paths unchanged.
@@ -187,8 +188,8 @@ fn retry_delay(report: &PullsReport) -> Option<Duration> {
 impl MediaMtx {
     pub(super) async fn marks(&self) -> Result<Marks, ServerProblem> {
         let marks = listing::marks(self.configured().await?);
-        // Store the paths without notifying subscribers. The subscriber is the reconciler, which is also the caller and
-        // receives the paths as the return value.
+        // Store the list of paths without notifying subscribers. The only task that would wake up is the caller, which
+        // gets the list as the return value.
         self.marks.send_if_modified(|known| {
             known.clone_from(&marks);
             false
@@ -309,14 +310,17 @@ impl MediaMtx {
     }
 }
 
-/// Extracts the two hashes from a path's mark: the hash of the camera's inventory entry, and the hash of that entry
-/// without its credentials. Older agents wrote only the first hash.
+/// Parses the label (mark) that the agent stores in a camera's path. Returns the hash of the camera's inventory entry,
+/// and the hash of that entry without its credentials.
+///
+/// Older agents wrote only the first hash.
 pub(super) fn parse_mark(mark: &str) -> Option<(&str, Option<&str>)> {
     let hashes = mark.strip_prefix(MARK)?;
     Some(hashes.split_once(' ').map_or((hashes, None), |(hash, rest)| (hash, Some(rest))))
 }
 
-/// Returns the marked paths with their hashes.
+/// Returns the camera paths that the agent has added, each with the hashes of the inventory entry from which it was
+/// created.
 fn hashes(present: &Marks) -> BTreeMap<StreamName, (&str, Option<&str>)> {
     let ours =
         present.iter().filter_map(|(name, mark)| Some((StreamName::new(name.as_str()).ok()?, parse_mark(mark)?)));

@@ -10,7 +10,8 @@ use crate::file::RELOAD_COOLDOWN;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A MediaMTX that takes longer to respond must not delay a new file, which may be what repairs it.
+/// The timeout for reading MediaMTX's settings before its configuration file is replaced. It is short because an
+/// unresponsive MediaMTX must not delay the file that may repair it.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl MediaMtx {

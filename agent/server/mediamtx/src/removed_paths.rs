@@ -29,12 +29,14 @@ pub struct RemovedPaths {
 #[derive(Debug, Clone, Default)]
 struct Wanted {
     streams: BTreeSet<StreamName>,
-    /// The number of times that a recheck has been requested.
+    /// Counts the requests to check again that the removed paths are still absent from MediaMTX.
     checks: u64,
 }
 
 impl RemovedPaths {
-    /// Starts the task. `removed` is the content of `file`. Nothing is changed until the first call to `set`.
+    /// Starts the task that removes and restores MediaMTX paths. It changes nothing until the first call to `set`.
+    ///
+    /// `removed` holds the configurations of paths that were removed earlier, as loaded from `file`.
     pub fn start(mediamtx: Arc<MediaMtx>, file: StateFile<Configurations>, removed: Configurations) -> Self {
         let (wanted, list) = watch::channel(None);
         let paths = Paths { mediamtx, file, removed, done: BTreeSet::new(), checked: 0 };
@@ -61,9 +63,10 @@ struct Paths {
     mediamtx: Arc<MediaMtx>,
     file: StateFile<Configurations>,
     removed: Configurations,
-    /// Paths that have been deleted or did not exist.
+    /// The paths that are known to be absent from MediaMTX, because they were deleted or never existed.
     done: BTreeSet<StreamName>,
-    /// The value of `Wanted::checks` at the last recheck.
+    /// The value of the counter `Wanted::checks` when the removed paths were last checked. A different value means that
+    /// another check was requested.
     checked: u64,
 }
 

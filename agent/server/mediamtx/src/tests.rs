@@ -409,7 +409,7 @@ async fn credentials_are_sent_with_every_request_and_never_logged() {
     let requests = server.requests();
     // One of the other requests confirms that the unlisted protocols are disabled.
     assert_eq!(requests.len(), 5 + PROTOCOLS.len());
-    // printf fleet:secret | base64
+    // The expected value was generated with `printf fleet:secret | base64`, and then lowercased.
     assert!(requests.iter().all(|head| head.to_lowercase().contains("authorization: basic zmxlzxq6c2vjcmv0")));
 }
 

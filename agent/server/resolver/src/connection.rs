@@ -139,7 +139,8 @@ impl Connection {
     async fn respond(&mut self, request: &Request) -> Result<(), End> {
         match request.method {
             Method::Options => self.write(request.cseq, "200 OK", "Public: OPTIONS, DESCRIBE\r\n").await,
-            // The relay reads with the fleet's credentials, so without this any local account could watch every stream.
+            // Require credentials before relaying. The relay reads with the fleet's credentials, so otherwise any local
+            // account could watch every stream.
             Method::Describe
                 if request.authorization.is_none()
                     && self.shared.relay().is_some()
@@ -221,8 +222,8 @@ impl Connection {
         self.write(cseq, "302 Found", &location).await
     }
 
-    /// Holds the request until another node owns the stream and has it available, the hold time elapses, or the client
-    /// disconnects.
+    /// Delays the response until another node owns the stream and has it available, the maximum wait elapses, or the
+    /// client disconnects.
     async fn hold(&mut self, stream: &StreamName) -> Result<(Found, Presence), End> {
         let deadline = Instant::now() + self.shared.settings.limits.hold;
         let (mut owners, mut backoff) = (self.owners.clone(), Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF));

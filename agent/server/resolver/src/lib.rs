@@ -112,7 +112,8 @@ struct Shared {
     settings: ResolverSettings,
     own: Own,
     held: HeldRequests,
-    /// All counters except `holding`, which comes from `held`.
+    /// The resolver's counters. The number of requests that are waiting for an owner (`holding`) is not kept here, but
+    /// read from `held`.
     counters: Mutex<ResolverCounters>,
     /// Whether a request has been redirected or relayed since the last call to `has_sent`.
     sent: AtomicBool,
@@ -143,9 +144,11 @@ impl Shared {
 }
 
 impl Resolver {
-    /// Starts the resolver in redirect mode, with no known owners.
+    /// Starts the resolver with no known stream owners. Until the relay is enabled, it answers requests by redirecting
+    /// MediaMTX to the owner.
     ///
     /// # Errors
+    ///
     /// Fails if the address is not a loopback address or cannot be bound.
     pub async fn start(settings: ResolverSettings) -> Result<Self, ResolverError> {
         let listen = settings.listen;
@@ -199,7 +202,7 @@ impl Resolver {
 
     /// Replaces the list of owners. The resolver redirects only to these.
     pub fn set_owners(&self, owners: Vec<(StreamName, StreamOwner)>) {
-        // Notify only on a change, so that held requests are not woken needlessly.
+        // Notify only on a change, so that requests that are waiting for an owner are not woken needlessly.
         self.owners.send_if_modified(|known| std::mem::replace(known, owners.into()) != *known);
     }
 

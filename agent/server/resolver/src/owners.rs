@@ -86,7 +86,8 @@ impl HeldRequests {
         Self { per_stream, total, waiting: Mutex::default() }
     }
 
-    /// Reserves a slot for a held request, or returns `None` if a limit has been reached.
+    /// Reserves a slot for a request that must wait until its stream has an owner. Returns `None` if too many requests
+    /// are already waiting.
     pub(super) fn enter<'a>(&'a self, stream: &'a StreamName) -> Option<HoldPermit<'a>> {
         let mut waiting = self.lock();
         let of_stream = waiting.per_stream.get(stream).copied().unwrap_or_default();
@@ -98,7 +99,7 @@ impl HeldRequests {
         Some(HoldPermit { held: self, stream })
     }
 
-    /// Returns the number of requests currently held.
+    /// Returns the number of requests that are waiting for their stream to get an owner.
     pub(super) fn count(&self) -> usize {
         self.lock().total
     }
@@ -108,7 +109,7 @@ impl HeldRequests {
     }
 }
 
-/// The slot of one held request, which is released on drop.
+/// The slot of one request that is waiting for its stream to get an owner. It is released on drop.
 #[derive(Debug)]
 pub(super) struct HoldPermit<'a> {
     held: &'a HeldRequests,

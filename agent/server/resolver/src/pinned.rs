@@ -26,7 +26,8 @@ impl PinnedServer {
         Self::at(&owner.rtsp, owner.rtsps.as_ref())
     }
 
-    /// `rtsp` is the `host:port` of the owner's plain RTSP server.
+    /// Builds the TLS address and pinned certificate of a stream's owner, or returns `None` if it offers no RTSPS.
+    /// `rtsp` is the `host:port` of its plain RTSP server.
     pub(super) fn at(rtsp: &str, rtsps: Option<&Rtsps>) -> Option<Self> {
         let ((host, _), rtsps) = rtsp.rsplit_once(':').zip(rtsps)?;
         Some(Self { address: format!("{host}:{}", rtsps.port), fingerprint: rtsps.fingerprint.clone() })

@@ -35,7 +35,7 @@ pub(super) enum Presence {
     Lacks,
     /// The owner has the stream. This is also assumed if the owner responded too slowly or rejected the credentials.
     Has,
-    /// Like `Has`, for an owner that accepts only TLS.
+    /// The owner has the stream, or is assumed to, and accepts only TLS connections.
     HasThroughTls,
 }
 

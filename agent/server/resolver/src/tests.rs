@@ -118,7 +118,8 @@ async fn held_request_is_answered_when_the_owner_becomes_known() {
     resolver.set_owners(vec![owner("cam1", "i1", &at)]);
     assert!(answer(&mut first).await.contains(&format!("rtsp://{at}/cam1")));
     wait_for("one held request", async || resolver.counters().holding == 1).await;
-    // Neither this node nor an unreachable owner ends the wait. A reachable owner does.
+    // The request keeps waiting if the stream's owner is this node or is unreachable. It is answered once a reachable
+    // node owns the stream.
     resolver.set_owners(vec![owner("cam2", "d1", "127.10.0.9:8554")]);
     resolver.set_owners(vec![owner("cam2", "i1", "127.10.0.1:8554")]);
     let early = tokio::time::timeout(Duration::from_millis(200), answer(&mut other)).await;
@@ -387,7 +388,7 @@ async fn oversize_request_is_rejected_at_the_limit() {
         while !is_closed(&mut client).await {}
         assert_eq!(resolver.counters(), ResolverCounters { refused_oversize: number as u64 + 1, ..Default::default() });
     }
-    // Excess data sent while a request is held counts as oversize too.
+    // A client that sends too much data while its request waits for an owner is also counted as oversize.
     let resolver = start(|limits| limits.hold = Duration::from_secs(60)).await;
     let mut client = connect(&resolver).await;
     client.write_all(describe("cam1").as_bytes()).await.unwrap();

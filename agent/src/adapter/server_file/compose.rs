@@ -34,7 +34,10 @@ pub struct Composed {
     pub own: Document,
 }
 
+/// Builds MediaMTX's configuration from the agent's configuration and the operator's additional settings.
+///
 /// # Errors
+///
 /// Fails if MediaMTX would reject a setting, or if the operator's settings file cannot be read.
 pub fn compose(config: &Config) -> anyhow::Result<Composed> {
     let mut document = base_document(config)?;
@@ -120,8 +123,8 @@ pub fn base_document(config: &Config) -> anyhow::Result<Document> {
         ..defaults
     };
     let auth = config.access.as_ref().unwrap_or(&Access::allow_all()).auth(config.node.role);
-    // Add tickets only to a file that the agent maintains. A ticket must be removed together with its user's password,
-    // and only the agent ensures that.
+    // Add the tickets (the balancers' substitute credentials) only to a file that the agent maintains. A ticket must be
+    // removed together with its user's password, and only the agent ensures that.
     let auth = ticket::add_entries(auth, config.cluster.accepted_keys().filter(|_| rendered.file.is_some()));
     let common = Common {
         fleet: fleet.clone(),

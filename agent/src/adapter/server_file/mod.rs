@@ -71,7 +71,8 @@ enum SyncOutcome {
     /// The node has not decided yet which cameras it pulls.
     AwaitingCameras,
     Written,
-    /// The file is current except for these settings, which would disconnect clients.
+    /// MediaMTX's file is up to date except for the listed settings, which are postponed because applying them would
+    /// disconnect clients.
     Deferred(Vec<String>),
 }
 

@@ -70,10 +70,12 @@ impl Store {
     }
 }
 
-/// The name of a store that has a newer version than this node, and the versions in it.
+/// The name of an external store (Redis or the archive) that has newer fleet settings than this node, and the settings
+/// versions that it holds.
 pub type Found = (&'static str, Vec<Arc<Version>>);
 
-/// The task that synchronizes one store.
+/// The task that keeps the backup copy of the fleet settings in one external store (Redis or the archive) in sync with
+/// this node.
 #[derive(Debug)]
 pub struct Copier {
     pub node: NodeId,
@@ -85,7 +87,8 @@ pub struct Copier {
 }
 
 impl Copier {
-    /// Starts the task, which ends with the replicator. Returns the problems to report.
+    /// Starts the task that syncs the stored copy of the fleet settings, and returns a channel with the problems that
+    /// it finds. The task ends when settings replication stops.
     pub fn start(self) -> watch::Receiver<Vec<ProblemReport>> {
         let (problems, reported) = watch::channel(Vec::new());
         tokio::spawn(self.run(problems));

@@ -21,15 +21,17 @@ use toml::{Table, Value};
 
 pub use watcher::DeclaredFile;
 
-/// The arrays of tables whose elements are separate entries.
+/// The TOML paths of the user and camera arrays. Each element of these arrays is overridden separately, whereas any
+/// other key is overridden as a whole.
 const USERS: [&str; 2] = ["access", "user"];
 const CAMERAS: [&str; 1] = ["camera"];
 
-/// Identifies an entry.
+/// Identifies one item of the fleet settings that can be overridden separately: a user, a camera or any other key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct EntryKey {
     path: Vec<String>,
-    /// The name of a user or camera. Several users may share a name, and they form one entry.
+    /// The name of the user or camera, if the key identifies one. Several user tables may share a name, and are then
+    /// treated as one item.
     name: Option<String>,
 }
 
@@ -43,15 +45,17 @@ impl fmt::Display for EntryKey {
     }
 }
 
-/// The entries of a settings text. The value of a user or camera is an array of the tables with that name.
+/// The fleet settings, split into users, cameras and other keys. The value for a user or camera is an array of all
+/// tables with that name.
 type Entries = BTreeMap<EntryKey, Value>;
 
-/// The contents of the file. The default declares nothing, and leaves every text unchanged.
+/// The fleet settings that `settings.file` declares, which override the replicated ones. The default value is empty and
+/// overrides nothing.
 #[derive(Clone, Default, PartialEq)]
 pub struct Declared(Entries);
 
 impl fmt::Debug for Declared {
-    /// Omits the values, which include passwords.
+    /// Prints only the keys, because the values include passwords.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.0.keys()).finish()
     }
@@ -89,7 +93,7 @@ impl Declared {
         self.0.is_empty()
     }
 
-    /// Returns the settings in effect, given the `replicated` ones.
+    /// Returns the settings in effect, which are the `replicated` settings overridden by those from `settings.file`.
     pub fn apply(&self, replicated: &str) -> String {
         match (!self.is_empty()).then(|| parse(replicated)).flatten() {
             Some(mut entries) => {
@@ -134,7 +138,8 @@ impl Declared {
         if changed.is_empty() { Ok(to_text(entries)) } else { Err(changed) }
     }
 
-    /// Returns the names of the replicated entries that a different declared entry hides.
+    /// Returns the names of the replicated users, cameras and keys that `settings.file` overrides with a different
+    /// value.
     pub fn conflicts(&self, replicated: &str) -> Vec<String> {
         let entries = if self.is_empty() { Entries::new() } else { parse(replicated).unwrap_or_default() };
         let differs = |(key, value): &(&EntryKey, &Value)| self.0.get(key).is_some_and(|declared| declared != *value);

@@ -41,7 +41,7 @@ impl Saved {
         newest.or(self.none.then_some(""))
     }
 
-    /// Returns `None` if the settings were saved by another fleet.
+    /// Returns these saved settings if they belong to `cluster`, or `None` if another fleet saved them.
     pub fn for_cluster(self, cluster: &Cluster) -> Option<Self> {
         let is_ours = cluster.accepted_keys().any(|key| tag(&self.history, key) == self.fleet);
         is_ours.then_some(self)

@@ -21,7 +21,9 @@ pub const MARKER: &str = "had-settings";
 /// The token keys of `[http]`, and the files next to `agent.toml` to which the agent copies them.
 const TOKEN_FILES: [(&str, &str); 2] = [("token", "http.token"), ("worker_token", "worker.token")];
 
-/// Writes [`MARKER`] for these settings. The directory may be read-only, as in a container, so errors are ignored.
+/// Writes the [`MARKER`] file, which records that this node has had fleet settings and which API tokens they defined.
+///
+/// Errors are ignored, because the directory may be read-only, as in a container.
 pub(super) async fn write_marker(marker: &Path, settings: &str) {
     let settings = settings.parse::<toml::Table>().unwrap_or_default();
     let is_set = |key: &&str| settings.get("http").is_some_and(|http| http.get(key).is_some());
@@ -31,8 +33,8 @@ pub(super) async fn write_marker(marker: &Path, settings: &str) {
     }
 }
 
-/// Adds the tokens of the lost settings to `text`. They are read from the files in
-/// `config_dir`.
+/// Adds the API tokens that are saved as files in `config_dir` to the settings `text`, so that they stay valid after
+/// the fleet settings were lost.
 pub fn with_saved_tokens(text: String, config_dir: &Path) -> String {
     let read = |file: &str| std::fs::read(config_dir.join(file)).and_then(decode_text).unwrap_or_default();
     let lost = read(MARKER);

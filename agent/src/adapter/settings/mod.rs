@@ -59,9 +59,9 @@ pub type Check = Arc<dyn Fn(&str) -> Vec<String> + Send + Sync>;
 pub struct SettingsReplicator {
     pub cluster: Cluster,
     pub file: StateFile<Saved>,
-    /// The saved settings, or the default if the file belonged to another fleet.
+    /// The fleet settings as saved on disk. They are empty if the saved file belonged to another fleet.
     pub saved: Saved,
-    /// The path of [`disk::INITIAL_FILE`], which may not exist.
+    /// The path of the file with a new fleet's initial settings ([`disk::INITIAL_FILE`]). The file may not exist.
     pub initial_file: PathBuf,
     pub check: Check,
     /// The settings from `settings.file`, which override the replicated ones.
@@ -275,8 +275,10 @@ impl SettingsReplicator {
         }
     }
 
-    /// Merges the settings versions from the Kubernetes Secret. If neither the Secret nor this node has any versions,
-    /// the fleet is new. A node with declared settings then stops waiting for replicated ones.
+    /// Merges the settings versions from the Kubernetes Secret into this node's history.
+    ///
+    /// If neither has any versions, the fleet is new. A node that has settings from `settings.file` then stops waiting
+    /// for replicated ones.
     async fn restore(&mut self, versions: Vec<Arc<Version>>) {
         let mut history = self.saved.history.clone();
         if history.merge(versions) {

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use crate::adapter::diagnostics::Finder;
 use crate::node::problems::kinds;
 
-/// The key of the Secret.
+/// The data key under which the settings history is stored in the Kubernetes Secret.
 pub const KEY: &str = "settings.json";
 
 /// The size limit for the settings text in the Secret, which can hold at most 1 MiB. The limit leaves room for JSON

@@ -57,7 +57,8 @@ impl Fleet {
             let problem = move || watched.relay_failure().map(|why| kinds::RELAY_UNAVAILABLE.found(&id, why));
             wiring.finders.push(Box::new(move || problem().into_iter().collect()));
             wiring.apply(move |config| {
-                // In an open fleet, a hand-written mediamtx.yml may have a source without credentials.
+                // Require credentials for the relay only if the fleet requires authentication. Otherwise a hand-written
+                // `mediamtx.yml` may have a source without credentials.
                 let is_open =
                     |access: &Access| Access::allow_all().users.iter().all(|user| access.users.contains(user));
                 let keys = config.cluster.accepted_keys().filter(|_| !config.access.as_ref().is_none_or(is_open));

@@ -15,7 +15,8 @@ pub(super) enum Stop {
 pub(super) struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
-    /// The value of `--drain-on-sigterm`.
+    /// The time limit for the drain that SIGTERM starts (`--drain-on-sigterm`). If it is `None`, SIGTERM stops the
+    /// agent without a drain.
     drain_timeout: Option<Duration>,
 }
 

@@ -22,8 +22,8 @@ struct Fleet {
     refuses: bool,
     /// If true, the agents run an older release that neither accepts nor reports `ordered_by`.
     is_old: bool,
-    /// The contacted agent restarts after this many responses, none of which shows pending settings. It then fails
-    /// once, and knows no peers in its next response.
+    /// If set, the mock agent simulates a restart after this many responses, none of which shows pending settings. It
+    /// then fails one request, and lists no peers in the next response.
     restarts_after: Option<i32>,
 }
 

@@ -24,7 +24,8 @@ pub struct Backup {
     pub settings_version: Option<String>,
     /// The fleet settings as TOML.
     pub settings: String,
-    /// Absent if the backup was not made on a node.
+    /// The configuration of the node on which the backup was made. It is absent if the backup was made on another
+    /// machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Node>,
 }
@@ -69,7 +70,10 @@ impl Backup {
         Ok(serde_json::to_string_pretty(&file)? + "\n")
     }
 
+    /// Parses the text of a backup file.
+    ///
     /// # Errors
+    ///
     /// Fails if the text is not a backup, is damaged, or has a newer format.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
         const DAMAGED: &str = "the backup is incomplete or damaged; use another copy";

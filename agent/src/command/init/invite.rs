@@ -42,7 +42,10 @@ pub struct Invite {
 }
 
 impl Invite {
+    /// Prints the configuration and secrets with which another machine can join the fleet.
+    ///
     /// # Errors
+    ///
     /// Fails if the configuration is unreadable or invalid.
     pub async fn run(self) -> anyhow::Result<()> {
         crate::command::account::become_owner_of(&self.config)?;

@@ -29,9 +29,9 @@ const KEPT_UNIT: &str = "mediamtx-before-mtxfleet";
 pub(super) struct OldServer {
     pid: u32,
     manager: Manager,
-    /// Its configuration file, as the process sees it.
+    /// The path of the standalone MediaMTX's configuration file, as its own process sees it.
     file: PathBuf,
-    /// The directory of its recordings, if it records and is not in a container.
+    /// The directory to which the standalone MediaMTX records, if it records and is not in a container.
     recordings: Option<PathBuf>,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct OldServer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Manager {
     Unit(String),
-    /// The start of the container's ID.
+    /// The server runs in a container. The value is the first characters of the container's ID.
     Container(String),
     Shell,
 }

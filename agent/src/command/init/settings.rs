@@ -20,7 +20,10 @@ const GOSSIP_PORT: u16 = 7946;
 pub(super) struct InitKeys(Table);
 
 impl InitKeys {
+    /// Parses a complete or partial `agent.toml`.
+    ///
     /// # Errors
+    ///
     /// Fails if the text is not valid TOML. The keys are validated later, by the agent's parser.
     pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
         let mut settings = Self(renamed::to_former(text).parse::<Table>()?);

@@ -268,7 +268,7 @@ fn user_data_file_sets_up_a_node_and_an_invalid_one_writes_nothing() {
         let error = refused(&folder, &from);
         assert!(error.contains(expected), "{expected:?} is not in:\n{error}");
     }
-    // This arrives instead of an invitation when SSH or sudo fails, or when a cloud image forbids root logins.
+    // These inputs arrive instead of an invitation when SSH or sudo fails, or when a cloud image forbids root logins.
     for (wrong, expected) in [("", "is empty"), ("Please login as the user \"admin\".\n", "Please login")] {
         let error = format!("{:#}", parse_input(Path::new("-"), wrong).expect_err("the input is not an invitation"));
         assert!(error.contains("standard input") && error.contains("SSH") && error.contains(expected), "{error}");

@@ -9,7 +9,7 @@ use crate::command::exit::Exit;
 
 const VERSION_PREFIX: &str = "# mtxfleet settings version: ";
 
-/// Recorded for a fleet that has no settings yet.
+/// The version name that an exported settings file records if the fleet has no settings yet.
 const NO_VERSION: &str = "none";
 
 fn version_of(settings: &SettingsView) -> &str {

@@ -17,7 +17,7 @@ const DEFAULT_RECORD_PATH: &str = "./recordings/%path/%Y-%m-%d_%H-%M-%S-%f";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Policy {
-    /// `Duration::MAX` means forever.
+    /// How long recordings are kept. `Duration::MAX` means forever.
     retention: Duration,
     segment: Duration,
 }

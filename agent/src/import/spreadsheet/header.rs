@@ -46,7 +46,7 @@ pub(super) fn keys() -> impl Iterator<Item = &'static str> + Clone {
 
 #[derive(Debug)]
 pub(super) struct Header {
-    /// `None` if the file has no header.
+    /// The header row, or `None` if the file has none.
     pub row: Option<Row>,
     pub columns: BTreeMap<&'static str, usize>,
 }
@@ -129,7 +129,8 @@ impl Header {
         Ok(Self { row: Some(row.clone()), columns })
     }
 
-    /// Without a header, only a name and a URL can be told apart.
+    /// Infers the columns of a file without a header from its first row. Only a name column and a URL column can be
+    /// recognized this way.
     fn implied(first: &Row) -> Result<Self, String> {
         let filled: Vec<usize> = (0..first.cells.len()).filter(|column| !first.cell(*column).is_empty()).collect();
         let (name, url) = match filled[..] {

@@ -65,7 +65,7 @@ fn unquote(text: &str) -> Option<(String, &str)> {
     }
 }
 
-/// Exports write `="0123"` to stop a spreadsheet from treating the cell as a number.
+/// Unwraps a cell of the form `="0123"`, which exports use to stop a spreadsheet from treating the text as a number.
 fn without_text_formula(cell: String) -> String {
     match cell.strip_prefix('=').and_then(unquote) {
         Some((text, "")) => text,

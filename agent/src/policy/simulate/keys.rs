@@ -13,7 +13,10 @@ const ALIASES: [(&str, &[&str]); 3] = [
     ("assumed_lag", &["lag"]),
 ];
 
+/// Sets the key `name` in a simulated scaling policy to the value `text`.
+///
 /// # Errors
+///
 /// Fails with a message that names the key. The policy is then unchanged.
 pub(super) fn set(policy: &mut Policy, name: &str, text: &str) -> Result<(), String> {
     if name == "dry_run" {

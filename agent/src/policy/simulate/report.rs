@@ -108,7 +108,10 @@ impl Report<'_> {
         table
     }
 
+    /// Formats the simulation results as JSON.
+    ///
     /// # Errors
+    ///
     /// Does not fail in practice, because all values are plain numbers and strings.
     pub(super) fn json(&self) -> serde_json::Result<String> {
         let (bound, fixed) = (self.node_hours("clairvoyant"), self.node_hours("fixed"));
@@ -147,7 +150,8 @@ impl Report<'_> {
     }
 }
 
-/// Summarizes how often `own` is cheaper than `peer` at equal service, and where it does worst.
+/// Summarizes how often the autoscaler `own` is cheaper than `peer` at the same level of overload, and where it does
+/// worst.
 fn against(own: &Frontier, peer: &Frontier) -> String {
     let points = own.against(peer);
     let Some(worst) = points.iter().max_by(|a, b| a.cost.total_cmp(&b.cost)) else {

@@ -6,7 +6,10 @@ use std::path::PathBuf;
 
 use url::Url;
 
+/// Parses a file system path.
+///
 /// # Errors
+///
 /// Fails if the path is empty.
 pub fn path(text: &str) -> Result<PathBuf, String> {
     if text.is_empty() { Err("must not be empty; expected a path".to_owned()) } else { Ok(text.into()) }

@@ -37,7 +37,10 @@ impl ClusterKey {
         Self(bytes)
     }
 
+    /// Parses a cluster key from its hexadecimal form.
+    ///
     /// # Errors
+    ///
     /// Fails if the text is not 64 hexadecimal digits. The message does not include the text.
     pub fn from_hex(text: &str) -> Result<Self, String> {
         let digits: Option<Vec<u32>> = text.trim().chars().map(|c| c.to_digit(16)).collect();
@@ -128,7 +131,8 @@ mod tests {
     #[test]
     fn the_fleet_password_is_the_hmac_of_its_label() {
         let key = ClusterKey::from_hex(&"0f".repeat(32)).unwrap();
-        // printf 'mtxfleet fleet password v1' | openssl dgst -sha256 -mac HMAC -macopt hexkey:0f0f...
+        // The expected value is the start of the output of `printf 'mtxfleet fleet password v1' | openssl dgst -sha256
+        // -mac HMAC -macopt hexkey:0f0f...`.
         assert_eq!(key.fleet_password(), "c5e94fe135603cb902cfb39059ba10a1");
         assert_ne!(ClusterKey::new([1; 32]).fleet_password(), key.fleet_password());
         assert_eq!(key.agent_token(), "d4c7ab4d472b2254a78b18007b15b7469222f37b1809d991d04fe6d5a37f85d3");

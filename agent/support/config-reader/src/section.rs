@@ -23,7 +23,8 @@ use super::values::Values;
 #[derive(Debug, Default)]
 pub struct Reader<'a> {
     text: &'a str,
-    /// The fleet settings, padded by the agent's `config/overlay.rs` so that their offsets follow those of `text`.
+    /// The text of the fleet settings, padded at the front so that every byte offset in it exceeds the length of
+    /// `text`. An error's offset then shows which of the two contains it.
     fleet_settings: &'a str,
     dir: PathBuf,
     /// If true, secret files must be inside `dir`.

@@ -22,7 +22,8 @@ fn signed() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state-version-2/dist-1")
 }
 
-/// Like [`signed`], but written while all instances of the role were being replaced.
+/// Saved state of the node `dist-1`, written while all instances of its role were being replaced. As in [`signed`],
+/// each file names the node that wrote it.
 fn renewed() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state-version-3/dist-1")
 }

@@ -63,7 +63,10 @@ pub enum StateError {
 }
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
+    /// Opens the state file `name` in `dir` and starts its writer thread.
+    ///
     /// # Errors
+    ///
     /// Returns [`StateError::Directory`] if the writer thread cannot be spawned.
     pub fn open(dir: &StateDir, name: &str) -> Result<Self, StateError> {
         let failed = |source| StateError::Directory { dir: dir.path.clone(), source };
@@ -76,7 +79,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
         Ok(Self { path, writer, behind })
     }
 
+    /// Reads the saved state. Returns `None` if the file does not exist.
+    ///
     /// # Errors
+    ///
     /// Returns [`StateError::Read`] or [`StateError::Damaged`]. The file is left in place for inspection.
     pub fn load(&self) -> Result<Option<T>, StateError> {
         let content = match std::fs::read(&self.path) {
@@ -111,11 +117,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
     }
 }
 
-/// The environment variable that passes the last generation to an agent that [restarts itself](restart_process).
+/// The environment variable that passes the gossip generation to an agent that [restarts itself](restart_process). The
+/// generation is a number that must grow with every start.
 const LAST_START: &str = "MTXFLEET_LAST_START";
 
-/// Re-executes this program in the current process. The new agent uses a generation greater than `last`. Returns only
-/// on failure.
+/// Re-executes this program in the current process, and returns only on failure. The new agent uses a gossip generation
+/// (start number) greater than `last`.
 pub fn restart_process(last: u64) -> io::Error {
     let mut arguments = std::env::args_os();
     let program = arguments.next().unwrap_or_else(|| "mtxfleet".into());

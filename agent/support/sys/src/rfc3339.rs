@@ -4,12 +4,12 @@ use jiff::civil::date;
 use jiff::fmt::temporal::Pieces;
 use mtxfleet_wire::UnixMillis;
 
-/// Returns `None` if the text is not a valid timestamp or is before 1970.
+/// Parses an RFC 3339 timestamp. Returns `None` if the text is not valid or the time is before 1970.
 pub fn parse(text: &str) -> Option<UnixMillis> {
     millis(text).and_then(|since_1970| u64::try_from(since_1970).ok()).map(UnixMillis)
 }
 
-/// Returns true for any valid timestamp, including one before 1970.
+/// Whether the text is a valid RFC 3339 timestamp. Times before 1970 count as valid.
 pub fn is_time(text: &str) -> bool {
     millis(text).is_some()
 }

@@ -26,7 +26,8 @@ const VERSION_3: &[u8] = &[0xa0, 3, INTEGER, 1, 2];
 /// A validity period from 1970 with no expiry (RFC 5280, section 4.1.2.5). A wrong clock cannot invalidate the
 /// certificate, and rotating the cluster key replaces it.
 const UNLIMITED_VALIDITY: &[u8] = b"\x17\x0d700101000000Z\x18\x0f99991231235959Z";
-/// The only extension: basic constraints with `cA` false (RFC 5280, section 4.2.1.9).
+/// The certificate's only X.509 extension, in DER: basic constraints with `cA` false, so that it is not a certificate
+/// authority (RFC 5280, section 4.2.1.9).
 const BASIC_CONSTRAINTS_NOT_CA: &[u8] =
     &[0xa3, 13, SEQUENCE, 11, SEQUENCE, 9, 0x06, 3, 0x55, 0x1d, 0x13, OCTET_STRING, 2, SEQUENCE, 0];
 

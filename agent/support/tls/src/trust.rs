@@ -17,9 +17,10 @@ static AUTHORITIES: LazyLock<Result<Verifier, Error>> = LazyLock::new(|| Verifie
 #[derive(Debug, Clone)]
 pub enum Trusted {
     Any,
-    /// Only the certificate with this [`fingerprint`](crate::fingerprint), regardless of its host names.
+    /// Accepts only the certificate with this [`fingerprint`](crate::fingerprint), regardless of its host names.
     Only(String),
-    /// The certificates with these fingerprints, and any that the system's certificate authorities have issued.
+    /// Accepts the certificates with these fingerprints, and also any certificate that the system's certificate
+    /// authorities have issued.
     Also(Vec<String>),
 }
 

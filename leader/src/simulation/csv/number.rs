@@ -17,10 +17,11 @@ pub(super) struct Numbers {
 #[derive(Debug, PartialEq, Eq)]
 enum Marks {
     None,
-    /// This character is the decimal separator, either because it is used as one or because the other mark separates
-    /// thousands.
+    /// The number shows that this character is the decimal separator. Either the number uses it as one, or it uses the
+    /// other of `.` and `,` to separate thousands.
     Decimal(char),
-    /// The number has a single mark followed by three digits, which could separate decimals or thousands.
+    /// The number has a single `.` or `,` followed by three digits, so that character could separate decimals or
+    /// thousands.
     Either(char),
 }
 
@@ -67,7 +68,7 @@ impl Numbers {
         let has_digits = |group: &&str, count: &[usize]| {
             count.contains(&group.len()) && group.bytes().all(|byte| byte.is_ascii_digit())
         };
-        // In the Indian format, the groups before the last have two digits.
+        // Indian digit grouping, as in `12,34,567`, has two digits in the groups before the last.
         let fits = match &rest[..] {
             [] => true,
             [between @ .., last] => {

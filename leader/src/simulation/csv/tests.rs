@@ -26,7 +26,7 @@ fn blank_value_is_unknown_until_the_next_line() {
     assert_eq!(parse("0,NaN\n5,1\n10,null\n").readers.unknown, [0..1, 2..3]);
 }
 
-/// Ten minutes of load, with reader counts on both sides of the thousands separator.
+/// Ten minutes of load, with reader counts below and above 1,000 so that only some need a thousands separator.
 const ROWS: [(&str, u32, &str, &str); 3] = [
     ("2026-01-05T00:00:00Z", 1_000, "4000000", "2.5"),
     ("2026-01-05T00:05:00Z", 1_250, "5000000", "3.125"),

@@ -42,8 +42,8 @@ impl Group {
         self.activities.len() != before
     }
 
-    /// Chooses the instance to terminate: the oldest in the fullest zone. If `protected` is set, protected instances
-    /// are skipped.
+    /// Chooses the instance to terminate: the oldest in the zone with the most instances. If `protected` is true,
+    /// instances with scale-in protection are skipped.
     fn next_to_terminate(&self, protected: bool) -> Option<usize> {
         let in_zone = |zone: &str| self.counted().filter(|other| other.zone == zone).count();
         let all = self.instances.iter().enumerate();
@@ -128,7 +128,7 @@ impl Group {
                     }
                 }
                 (Some(_), Some(_)) => self.swaps.push(swap),
-                // One of the two instances in this replacement is gone, so the remaining one now counts as an ordinary
+                // Either the old instance or its replacement is gone, so the remaining one now counts as an ordinary
                 // member of the group.
                 _ => {}
             }

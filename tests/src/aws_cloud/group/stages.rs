@@ -151,7 +151,8 @@ impl Group {
         }
     }
 
-    /// Starts terminating the instance. This works from any stage, including `Retained`.
+    /// Starts terminating the instance. This works from any stage, including `Retained`, in which the group keeps an
+    /// instance after an abandoned termination hook.
     pub(super) fn begin_termination(&mut self, at: usize, why: &str, context: &mut GroupContext<'_>) {
         self.cooldown_until = context.now + self.cooldown;
         let description = format!("Terminating EC2 instance: {}", self.instances[at].id);

@@ -32,7 +32,8 @@ fn only_an_nlb_routes_to_a_draining_target_for_two_minutes() {
     assert_eq!(receivers(&nlb, 219), ["i-1", "i-2"]);
     assert_eq!(receivers(&nlb, 220), ["i-2"]);
     assert_eq!(receivers(&alb, 100), ["i-2"]);
-    // The NLB keeps routing to the target for just as long if the deregistration delay is short.
+    // A Network Load Balancer keeps routing to a deregistered target for two minutes, even if the deregistration delay
+    // is shorter.
     for kind in [BalancerKind::Network, BalancerKind::Application] {
         let mut short =
             TargetGroup { deregistration_delay: Duration::from_secs(10), ..TargetGroup::new("a", kind, 8554) };

@@ -29,7 +29,7 @@ fn group(desired: u32) -> Group {
     }
 }
 
-/// The model, and the driver as it runs on the group's first instance.
+/// The simulated AWS account, and the agent's AWS driver as it would run on the Auto Scaling group's first instance.
 struct Fixture {
     server: Server,
     aws: Aws,

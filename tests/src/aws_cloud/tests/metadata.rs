@@ -65,7 +65,8 @@ fn serves_instance_identity_and_notices() {
     cloud.interrupt(&id);
     cloud.metadata.hides_tags = true;
     assert_eq!(get(&mut cloud, "tags/instance/aws:autoscaling:groupName"), None);
-    // The epoch of 1,790,000,000 s, plus 60 s of simulated time, plus the notice period of 120 s.
+    // The expected time is the simulation's start (Unix time 1,790,000,000), plus 60 s of simulated time, plus the
+    // notice period of 120 s.
     let notice = r#"{"action":"terminate","time":"2026-09-21T14:16:20Z"}"#;
     assert_eq!(get(&mut cloud, "spot/instance-action").as_deref(), Some(notice));
 }

@@ -163,7 +163,8 @@ impl Cloud {
             .field("CapacityRebalance", group.capacity_rebalance);
     }
 
-    /// Unlike `DescribeAutoScalingGroups`, this call includes warm pool instances.
+    /// Implements `DescribeAutoScalingInstances`. Unlike `DescribeAutoScalingGroups`, this call includes warm pool
+    /// instances.
     fn describe_instances(&self, params: &Parameters, out: &mut Xml) -> Result<(), AwsError> {
         let ids = params.list_of("InstanceIds", 50)?;
         let all = self.listed().values().flat_map(|group| group.instances.iter().map(move |it| (group, it)));
@@ -193,7 +194,7 @@ impl Cloud {
         Ok(())
     }
 
-    /// Lists the newest activities first.
+    /// Implements `DescribeScalingActivities`, which lists the newest activities first.
     fn describe_activities(&self, params: &Parameters, out: &mut Xml) -> Result<(), AwsError> {
         let name = params.optional("AutoScalingGroupName");
         let groups = self.groups.values().filter(|group| name.is_none_or(|name| name == group.name));

@@ -63,7 +63,8 @@ impl Parameters {
         (1..).map_while(nth).collect()
     }
 
-    /// Like [`Self::list`], but rejects a list with more than `max` entries.
+    /// Reads the list `NAME.member.1`, `NAME.member.2` and so on, as [`Self::list`] does, but rejects a list with more
+    /// than `max` entries.
     pub(super) fn list_of(&self, name: &str, max: usize) -> Result<Vec<String>, AwsError> {
         let list = self.list(name);
         if list.len() > max {

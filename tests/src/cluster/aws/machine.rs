@@ -12,7 +12,7 @@ use crate::cluster::process::{Process, ProcessSpec};
 
 #[derive(Debug)]
 pub(super) struct Machine {
-    /// The name of the slot that the machine occupies.
+    /// The name of the slot (a fixed set of addresses) that the machine occupies.
     pub(super) slot: String,
     pub(super) api: Api,
     pub(super) at: Listeners,
@@ -35,7 +35,8 @@ impl Machine {
             );
         std::fs::write(&config, text).with_context(|| config.display().to_string())?;
         let spec = ProcessSpec::new(instance, &image.agent).args(["agent", "--config", &config.display().to_string()]);
-        // This guard stops the agent from contacting the real AWS if an endpoint is missing from its configuration.
+        // This environment variable stops the agent from contacting the real AWS if an endpoint is missing from its
+        // configuration.
         let agent = spec.env("MTXFLEET_ASKS_THIS_MACHINE_ONLY", "true").start(&image.logs)?;
         let api =
             Api { node: NodeId::new(instance)?, url: format!("http://{}", slot.http), token: image.token.clone() };

@@ -63,7 +63,8 @@ pub(super) fn no_agent_marker(dir: &Path, role: Role) -> PathBuf {
     dir.join(format!("mute-{role}"))
 }
 
-/// Returns a `[[group]]` table with its slots.
+/// Returns a `[[group]]` table for the local cloud's configuration, including the fixed addresses (slots) that its
+/// instances can use.
 pub(super) fn group(settings: &CloudSettings, shared: &Shared, slots: &[Slot], dir: &Path) -> String {
     let CloudSettings { role, max, restart, nodes, .. } = settings;
     let min = settings.group_min.unwrap_or(settings.min);

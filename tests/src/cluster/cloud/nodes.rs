@@ -48,9 +48,10 @@ impl TestCluster {
         anyhow::bail!("no agent responds")
     }
 
-    /// Calls [`TestCluster::nodes_of`] for the first group.
+    /// Returns the live nodes of the local cloud's first group, using [`TestCluster::nodes_of`].
     ///
     /// # Errors
+    ///
     /// Fails if no agent responds.
     pub async fn cloud_nodes(&self) -> Result<Vec<CloudNode>> {
         self.nodes_of(self.cloud()?).await
@@ -75,9 +76,11 @@ impl TestCluster {
         Ok(fleet.members.into_iter().filter_map(node).collect())
     }
 
-    /// Calls [`TestCluster::wait_nodes_of`] for the first group.
+    /// Waits until exactly `count` nodes of the local cloud's first group are in service, using
+    /// [`TestCluster::wait_nodes_of`].
     ///
     /// # Errors
+    ///
     /// Fails on timeout.
     pub async fn wait_cloud_nodes(&self, count: usize, timeout: Duration) -> Result<Vec<CloudNode>> {
         self.wait_nodes_of(self.cloud()?, count, timeout).await
@@ -107,9 +110,10 @@ impl TestCluster {
         .with_context(|| format!("last lines of the local cloud's log:\n{}", process::tail(&cloud.log)))
     }
 
-    /// Calls [`TestCluster::leader_of`] for the first group.
+    /// Returns the orchestrator of the local cloud's first group, using [`TestCluster::leader_of`].
     ///
     /// # Errors
+    ///
     /// Fails if there is no leader or an agent does not respond.
     pub async fn cloud_leader(&self) -> Result<CloudNode> {
         self.leader_of(self.cloud()?).await

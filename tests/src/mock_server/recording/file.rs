@@ -91,8 +91,8 @@ impl Writer {
         Ok(Self { file, begin: header.begin, parts: 0 })
     }
 
-    /// Appends the access units as one part in a single write. `next` is the decode time of the following access unit,
-    /// if known.
+    /// Appends the access units to the segment file as one MP4 fragment, in a single write. `next` is the decode time
+    /// of the following access unit, if known.
     pub(super) fn append(&mut self, units: Vec<Timed>, next: Option<i64>) -> anyhow::Result<()> {
         let Some(first) = units.first().map(|unit| unit.dts) else { return Ok(()) };
         let mut times: Vec<i64> = units.iter().map(|unit| unit.dts).collect();

@@ -24,7 +24,8 @@ use super::media::{Codec, Track};
 use access_units::{AccessUnit, AccessUnits, ParameterSets};
 use file::{Header, Segment, Timed, Writer};
 
-/// The maximum number of access units in a part, regardless of their timestamps.
+/// The maximum number of access units in one MP4 fragment (a recording "part" in MediaMTX), regardless of their
+/// timestamps.
 const PART_UNITS: usize = 1_000;
 
 /// The `record...` settings of `mediamtx.yml`.
@@ -197,7 +198,7 @@ impl Recorder {
     }
 }
 
-/// Writes the last, incomplete part when the publisher disconnects.
+/// Writes the recording's last, incomplete MP4 fragment when the publisher disconnects.
 impl Drop for Recorder {
     fn drop(&mut self) {
         if !self.failed {

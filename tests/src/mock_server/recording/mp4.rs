@@ -121,7 +121,8 @@ fn sample_entry(header: &Header) -> Vec<u8> {
         false => (b"avc1", avcc(&header.parameters)),
     };
     boxed(kind, |out| {
-        // Data reference 1, no dimensions, 72 dpi, one frame per sample, no compressor name, depth 24.
+        // The fields of the MP4 visual sample entry: data reference 1, no dimensions, 72 dpi, one frame per sample, no
+        // compressor name, depth 24.
         words(out, &[0, 1, 0, 0, 0, 0, 0, 0x48_0000, 0x48_0000, 0]);
         out.extend_from_slice(&1_u16.to_be_bytes());
         out.extend_from_slice(&[0; 32]);
@@ -150,10 +151,11 @@ fn hvcc(sets: &[Vec<u8>]) -> Vec<u8> {
     let of_kind = |kind: u8| sets.iter().filter(move |set| (set[0] >> 1) & 0x3f == kind);
     boxed(b"hvcC", |out| {
         out.push(1);
-        // The 12 bytes of profile, tier and level follow the NAL header and one more byte.
+        // Copy the 12 bytes of profile, tier and level from the H.265 SPS, where they follow the NAL header and one
+        // more byte.
         let sps = of_kind(33).next().map(|sps| without_emulation(sps)).unwrap_or_default();
         out.extend_from_slice(sps.get(3..15).unwrap_or(&[1, 0x60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 93]));
-        // Reserved bits, 4:2:0, 8-bit depth, no frame rate, four-byte length prefixes.
+        // The remaining `hvcC` fields: reserved bits, 4:2:0, 8-bit depth, no frame rate, four-byte length prefixes.
         out.extend_from_slice(&[0xf0, 0, 0xfc, 0xfd, 0xf8, 0xf8, 0, 0, 0x0f, 3]);
         for kind in [32, 33, 34] {
             out.push(0x80 | kind);
@@ -179,7 +181,7 @@ fn without_emulation(nal: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Builds `moof` and `mdat`. `dts` is the decode time of the first entry, in ticks.
+/// Builds the `moof` and `mdat` boxes of one MP4 fragment. `dts` is the decode time of the first sample, in ticks.
 pub(super) fn fragment(number: u32, dts: u64, entries: &[Entry]) -> Vec<u8> {
     let moof = |offset: u32| {
         let trun = full(b"trun", 1, 0xf01, |out| {
@@ -215,7 +217,8 @@ pub(super) fn boxes(mut bytes: &[u8]) -> impl Iterator<Item = ([u8; 4], &[u8])> 
     })
 }
 
-/// Parses a `moof` written by [`fragment`]. Returns the first decode time, and each entry (without data) with its size.
+/// Parses a `moof` box written by [`fragment`]. Returns the first sample's decode time, and each sample's metadata with
+/// the size of its data.
 pub(super) fn entries(moof: &[u8]) -> Option<(i64, Vec<(Entry, usize)>)> {
     let (_, traf) = boxes(moof).find(|(kind, _)| kind == b"traf")?;
     let (_, tfdt) = boxes(traf).find(|(kind, _)| kind == b"tfdt")?;

@@ -20,7 +20,7 @@ use super::super::{
 use super::file::{self, Header, Sample, Segment};
 use super::mp4::{self, Entry};
 
-/// The duration of a fragment in seconds.
+/// The duration in seconds of each MP4 fragment in a playback response.
 const FRAGMENT: i64 = 1;
 
 type Parameters = Query<BTreeMap<String, String>>;
@@ -101,7 +101,7 @@ async fn read(
     Ok(([(header::CONTENT_TYPE, "video/mp4")], body).into_response())
 }
 
-/// The samples of one segment, or of several contiguous segments.
+/// The video samples of one recorded segment file, or of several contiguous ones.
 struct Clip {
     header: Header,
     samples: Vec<Sample>,
@@ -158,7 +158,7 @@ fn cut(clip: &Clip, offset: i64, duration: Duration) -> Option<Vec<u8>> {
             break;
         }
         if dts < 0 || first.is_none() {
-            // Samples before a keyframe are not needed for decoding.
+            // This sample is a keyframe, so the samples collected before it are not needed for decoding.
             if sample.keyframe {
                 entries.clear();
             }

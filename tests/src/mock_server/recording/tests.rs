@@ -44,7 +44,7 @@ fn parts_are_written_when_complete_or_when_the_publisher_ends() {
     let (header, samples) = file::read(&directory.path().join("cam1"), &segment).unwrap();
     assert_eq!(header.parameters, [vec![0x67, 0x42, 0, 10], vec![0x68, 0xce]]);
     assert_eq!(samples[0].data, b"\0\0\0\x04\x67\x42\0\x0a\0\0\0\x02\x68\xce\0\0\0\x02\x65\x19");
-    // The timestamps wrapped around at 32 bits.
+    // Consecutive frames must be 3,600 ticks apart, although the 32-bit RTP timestamps wrapped around.
     assert!(samples.windows(2).all(|pair| pair[1].pts - pair[0].pts == 3_600));
 }
 

@@ -15,7 +15,7 @@ use recorder::{File, record};
 /// The interval between polls at the end of the recording.
 const POLL_INTERVAL: Duration = Duration::from_millis(120);
 const STEP: Duration = Duration::from_millis(20);
-/// The replay is abandoned if the recording delivers nothing for this long.
+/// In the simulation, reading a recording is abandoned if it delivers nothing for this long.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(5);
 /// The wall-clock time at which the camera started.
 const EPOCH: Duration = Duration::from_secs(1_000_000);
@@ -30,7 +30,7 @@ struct World {
     reports_clocks: bool,
     /// How long to wait for unresponsive nodes.
     timeout: Duration,
-    /// The frames that the worker misses when it loses all legs a second time.
+    /// The frame numbers of a second outage, during which the worker again has no legs.
     again: std::ops::Range<usize>,
     /// `lists` counts the list requests per agent. `probes` and `reads` count the frame index requests and the
     /// downloads over all agents.
@@ -48,7 +48,7 @@ struct World {
     freezes: Duration,
 }
 
-/// The maximum numbers of list, probe and read requests allowed per crash.
+/// The maximum numbers of recording list, frame index and download requests that a test allows per crash.
 const MAX_LISTS: usize = 40;
 const MAX_PROBE_REQUESTS: usize = 40;
 const MAX_READS: usize = 400;
@@ -63,7 +63,7 @@ struct Got {
     live: Option<Duration>,
     /// The first frame that a leg delivered after the outage.
     live_from: usize,
-    /// The second outage ([`World::again`]), or an empty range if it did not occur.
+    /// The frame numbers of the second outage ([`World::again`]), or an empty range if it did not occur.
     again: std::ops::Range<usize>,
 }
 
@@ -441,7 +441,7 @@ fn second_loss_is_filled_from_a_piece_that_ended_meanwhile() {
 #[test]
 fn interrupted_or_busy_read_skips_nothing() {
     // The recording of this camera has a gap after each bad timestamp. After a failed download, the planner must not
-    // skip ahead to the frames behind such a gap.
+    // skip ahead to the frames that follow such a gap.
     for (breaks_every, busy_every) in [(3, usize::MAX), (usize::MAX, 3), (5, 7)] {
         for agents in [1, 3] {
             for starts_again in [false, true] {
@@ -503,8 +503,8 @@ fn replay_switches_away_from_a_frozen_node() {
     let [first, second] = [("i1", 0..1_000), ("i2", 950..FRAMES + 100)]
         .map(|(node, frames)| record(node, &PLAIN, frames, Duration::from_secs(30)));
     let mut world = World::new(PLAIN, vec![("i1", 0, first), ("i2", 0, second)], vec![vec![0, 1]; 3]);
-    // For some of these frames, the node freezes directly after a response that contained frames. Nothing then
-    // indicates that its recording has ended.
+    // Freeze the node at each of these frames in turn. In some cases it freezes directly after a response that
+    // contained frames, so nothing indicates that its recording has ended.
     for frame in 988..1_000 {
         world.freezes = PLAIN.shot(frame).sent;
         let got = world.run(900, 1_200, FRAMES, false);

@@ -128,8 +128,8 @@ pub(super) async fn follow(aws: Aws, events: mpsc::Sender<Event>) {
     let (mut metadata_state, mut last_notice, mut is_protected, mut is_complete) =
         (LifecyclePoller::default(), None, false, true);
     let mut is_in_standby = None;
-    // Set once the Auto Scaling group starts terminating the instance. The inner value is the termination deadline, or
-    // `None` if a lifecycle hook delays the termination.
+    // `ends_by` is set once the Auto Scaling group starts terminating the instance. The inner value is the termination
+    // deadline, or `None` if a lifecycle hook delays the termination.
     let mut ends_by: Option<Option<UnixMillis>> = None;
     while !events.is_closed() {
         let asked = metadata_state.poll(aws.metadata()).await;

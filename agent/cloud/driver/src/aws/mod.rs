@@ -35,7 +35,8 @@ use targets::{DesiredState, TargetGroups};
 pub(super) struct AwsDriver {
     aws: Aws,
     target_groups: TargetGroups,
-    /// True once the launch hook is complete, whether this agent or an earlier one completed it.
+    /// True once the instance's launch lifecycle hook is complete, whether this agent process or an earlier one
+    /// completed it.
     launched: watch::Sender<bool>,
     /// While the instance is out of service, the time until which load balancers may still send it new connections. It
     /// is `None` until the target groups have been checked.

@@ -30,7 +30,8 @@ const LAUNCH_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// delay, and users have measured it (aws/containers-roadmap, issue 470).
 const DEREGISTRATION_LAG: Duration = Duration::from_secs(120);
 
-/// Passes the node's backend state to [`follow`].
+/// Passes the node's backend state (whether it should receive new connections) to [`follow`], the task that updates the
+/// AWS target groups.
 #[derive(Debug, Clone)]
 pub(super) struct TargetGroups(pub(super) watch::Sender<DesiredState>);
 
@@ -48,7 +49,10 @@ impl LoadBalancer for TargetGroups {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct DesiredState {
     pub(super) state: Option<BackendState>,
-    /// The value of [`mtxfleet_node::Node::is_needed_though_unhealthy`].
+    /// Whether this unhealthy node should get new clients anyway, because no other node is in service.
+    ///
+    /// It is `None` unless the node has a fault that a port check cannot detect. See
+    /// [`mtxfleet_node::Node::is_needed_though_unhealthy`].
     pub(super) is_needed: Option<bool>,
 }
 
@@ -58,7 +62,9 @@ impl DesiredState {
         match self.state? {
             BackendState::Up { .. } | BackendState::Ready { .. } => Some(true),
             BackendState::Drain => Some(false),
-            // The target group's own health check handles a server that is unreachable.
+            // If the node has a fault that a port check cannot detect, it stays registered only if no other node is in
+            // service. Otherwise change nothing, because the target group's own health check handles an unreachable
+            // server.
             BackendState::Down => self.is_needed,
         }
     }
@@ -89,8 +95,8 @@ pub(super) async fn follow(
         let outcome = targets.follow(desired.should_be_registered()).await;
         failures = if outcome.has_failed { failures + 1 } else { 0 };
         let until = drains_since.and_then(|since| targets.new_connections_until(since));
-        // Send the deadline for new connections before confirming the backend state. Otherwise the drain could stop
-        // waiting for the load balancers too early.
+        // Report how long new connections may still arrive before confirming that the target groups have applied the
+        // node's state. Otherwise the drain could stop waiting for the load balancers too early.
         if deadline.send_if_modified(|known| std::mem::replace(known, until) != until)
             && let Some(until) = until
         {
@@ -134,8 +140,8 @@ struct SyncOutcome {
 
 impl Targets {
     async fn follow(&mut self, serves: Option<bool>) -> SyncOutcome {
-        // Report target groups that were detached as confirmed. They send no traffic, so a drain must not wait for
-        // them.
+        // A target group that has been detached sends no traffic. Report it as being in the desired state, so that a
+        // drain does not wait for it.
         let mut gone = Vec::new();
         // List the groups again when draining, because new ones may have been attached.
         if self.known.is_none() || serves == Some(false) {
@@ -175,7 +181,8 @@ impl Targets {
     /// `None` if that time is not known yet.
     fn new_connections_until(&self, since: Instant) -> Option<Instant> {
         // After `DEREGISTRATION_LAG`, no new connections arrive even if AWS does not respond. Count only the target
-        // groups that have this lag, because a drain never shortens its wait once it has been given a deadline.
+        // groups that keep sending connections after deregistration (`lags`), because a drain never shortens its wait
+        // once it has been given a deadline.
         let until = |target: &Target| target.group.lags.then(|| target.out_since.unwrap_or(since) + DEREGISTRATION_LAG);
         match &self.known {
             Some(known) => Some(known.iter().filter_map(until).max().unwrap_or(since)),

@@ -28,7 +28,7 @@ pub(super) struct Client {
 /// A failed request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
-    /// The request may or may not have taken effect.
+    /// The API server gave no response. The request may or may not have taken effect.
     #[error("cannot reach the Kubernetes API server: {0}")]
     Unreachable(String),
     #[error("the Kubernetes API server responded with {status}: {message}")]
@@ -117,7 +117,7 @@ impl Client {
             message: String,
         }
 
-        // The kubelet replaces the token well before it expires.
+        // Read the token for each request, because the kubelet replaces it well before it expires.
         let token = tokio::fs::read_to_string(&self.token_file).await.map_err(|error| {
             ApiError::Invalid(format!("cannot read the service account token {}: {error}", self.token_file.display()))
         })?;

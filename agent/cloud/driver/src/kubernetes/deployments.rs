@@ -190,8 +190,9 @@ impl Deployments {
         Ok(Group {
             role,
             desired: deployment.spec.replicas,
-            // Report a minimum of 0. The orchestrator adopts surplus instances of a group that is at its minimum, which
-            // would turn the extra pod of a rollout into a permanent replica.
+            // Report a minimum size of 0. If a group is at its minimum and has surplus instances, the orchestrator
+            // raises the desired size to include them. That would turn the extra pod of a rollout into a permanent
+            // replica.
             min: 0,
             max: MAX_REPLICAS,
             instances: pods.iter().map(|pod| pod.instance(now)).collect::<Result<_, _>>()?,

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 use super::KubernetesSettings;
 use super::deployments::DELETION_COST;
 
-/// The server may return fewer items than the client's limit.
+/// The number of items per page in the mock's list responses. It is small because a real API server may return fewer
+/// items than the client's limit.
 const PAGE_SIZE: usize = 2;
 
 #[derive(Debug, Clone)]
@@ -170,7 +171,7 @@ impl Cluster {
                         };
                     }
                 }
-                // The chart's Role allows nothing else.
+                // The Kubernetes Role in the Helm chart allows no other requests.
                 _ => return Err(StatusCode::FORBIDDEN),
             },
         }

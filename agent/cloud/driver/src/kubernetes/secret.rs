@@ -18,9 +18,9 @@ pub struct StoredSecret {
     key: &'static str,
 }
 
-/// The result of a read.
+/// The value of one key of a Kubernetes Secret, together with the Secret's version when it was read.
 pub struct SecretValue {
-    /// `None` if the Secret does not have the key.
+    /// The key's value, or `None` if the Secret does not have the key.
     pub bytes: Option<Vec<u8>>,
     resource_version: String,
 }

@@ -10,7 +10,7 @@ use url::Url;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KubernetesSettings {
     pub namespace: String,
-    /// `None` if neither the configuration nor the environment names the API server.
+    /// The URL of the Kubernetes API server, or `None` if neither the configuration nor the environment names it.
     pub api_url: Option<Url>,
     /// The directory with the files `token` and `ca.crt`.
     pub credentials_dir: PathBuf,
@@ -67,7 +67,7 @@ pub fn kubernetes(section: &Section<'_>) -> Option<KubernetesSettings> {
     })
 }
 
-/// Returns the address that the kubelet passes to every container.
+/// Returns the API server's URL from the environment variables that the kubelet sets in every container.
 fn in_cluster_url() -> Option<Url> {
     let (host, port) = (std::env::var("KUBERNETES_SERVICE_HOST").ok()?, std::env::var("KUBERNETES_SERVICE_PORT").ok()?);
     let host = if host.contains(':') { format!("[{host}]") } else { host };

@@ -59,7 +59,7 @@ fn state_changes_are_significant_and_metric_changes_are_not() {
     assert_eq!(view.poll(&chitchat, POLL_INTERVAL), Change::None);
     inject(&mut chitchat, &n1, 3, &[(FACTS, FACTS_A), (LOAD, LOAD_2)]);
     assert_eq!(view.peers()[0].load.as_ref().and_then(|load| load.cameras), Some(1), "not polled yet");
-    // The facts have a new version, so they count as changed although their content is the same.
+    // The `FACTS` value has a new version, so it counts as changed although its content is the same.
     assert_eq!(view.poll(&chitchat, POLL_INTERVAL), Change::Significant);
     let mut only_load = |load: &str, version| {
         let state = chitchat.node_states().get(&n1).unwrap();

@@ -216,7 +216,8 @@ async fn node_suspects_no_peer_after_a_two_second_stall() {
             let _ = ended.await;
         });
     });
-    // This can take a while, because `fleet` waits for a permit.
+    // Receiving the seed address can take a while, because `fleet` waits until few enough other tests are running
+    // fleets.
     let seed = from_there.recv_timeout(TIMEOUT).unwrap();
     let mut here = Node::start(settings("here", &[seed])).await;
     here.until("all others", TIMEOUT, |peers| alive(peers) == 3).await;
@@ -244,8 +245,10 @@ async fn dead_node_is_forgotten_after_the_grace_period() {
     one.until("n2 forgotten", TIMEOUT, <[Peer]>::is_empty).await;
 }
 
-/// A node that joined recently remembers dead nodes longer than its peers do. In this test, `n2` is that node. `n3`
-/// publishes as much data as many dead nodes would.
+/// A node that joined recently remembers dead nodes longer than its peers do, and their state must not crowd out live
+/// updates.
+///
+/// In this test, `n2` is the recent node. `n3` publishes as much data as many dead nodes would.
 #[tokio::test]
 async fn state_of_dead_nodes_does_not_crowd_out_live_updates() {
     let forgets_soon = GossipSettings { dead_node_grace: Duration::from_secs(2), ..settings("n1", &[]) };

@@ -65,7 +65,7 @@ pub(super) struct World {
     pub(super) cameras: BTreeMap<String, Camera>,
     pub(super) workers: Vec<Worker>,
     pub(super) drain: Drain,
-    /// If set, the simulation runs this handover instead of the drain.
+    /// If set, the simulation runs this camera handover, in which the node stays in service, instead of a drain.
     pub(super) camera_move: Option<CameraMove>,
     log: Vec<Action>,
     /// The workers that lost their stream because of the drain.

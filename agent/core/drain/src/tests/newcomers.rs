@@ -27,7 +27,8 @@ fn run(world: &mut World, mut restarts_at: Option<Duration>) -> (Duration, Vec<D
     loop {
         if restarts_at.take_if(|at| *at <= world.now).is_some() {
             world.restart_agent(SECOND);
-            // The restarted agent has not queried its cloud provider yet.
+            // The restarted agent has not yet asked its cloud provider how long load balancers will keep sending new
+            // clients.
             world.new_clients_until = None;
         }
         let actions = world.poll();

@@ -98,7 +98,8 @@ proptest! {
                     },
                     Action::PhaseEntered(Phase::WorkerMigration) => phase_three_at = Some(world.now),
                     Action::Disconnect { session } if sessions_of_legs.contains(&session) => {
-                        // A restart may count half of the deadline as spent.
+                        // After an agent restart, the drain may count up to half of the phase's deadline as already
+                        // spent.
                         let since = world.now.saturating_sub(phase_three_at.expect("phase three"));
                         prop_assert!(since + Duration::from_secs(1) >= settings.worker_deadline / 2, "disconnected after {since:?}");
                     }

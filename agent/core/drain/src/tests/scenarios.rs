@@ -233,8 +233,8 @@ fn notice_lists_few_candidates_and_includes_a_warm_one() {
     };
     let first = notices(&world).remove(0).candidates;
     assert_eq!(first.len(), 3, "{first:?}");
-    // The first ranking is preserved, so a node that opens the stream later does not become one of the first three
-    // candidates.
+    // The first ranking of target nodes is preserved, so a node that opens the stream later does not become one of the
+    // first three.
     let warm = world.candidates.iter_mut().find(|c| first.iter().all(|told| told.node != c.node)).expect("many");
     warm.warm.insert("cam1".parse().expect("valid"));
     let warm = warm.node.clone();

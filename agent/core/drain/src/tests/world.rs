@@ -17,9 +17,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) enum Behavior {
     /// Acknowledges the notice and moves `after` polls after the move command.
     Moves { after: u32 },
-    /// Acknowledges and stays.
+    /// The worker acknowledges the drain notice but never moves.
     Stays,
-    /// Neither acknowledges nor moves.
+    /// The worker neither acknowledges the drain notice nor moves.
     Silent,
 }
 

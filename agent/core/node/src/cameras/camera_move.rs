@@ -41,7 +41,7 @@ impl Cameras {
                 }
                 Action::Move(legs) => out.announce(EventKind::DrainMove(MoveCommand { drain, node, legs })),
                 Action::Disconnect { session } => out.extend(view.server.readers.disconnect(session)),
-                // Only a full drain produces these actions.
+                // These actions come only from a node drain, never from a camera handover.
                 Action::PhaseEntered(_) | Action::Cancelled(_) | Action::Decline(_) | Action::Ended(_) => {}
             }
         }

@@ -1,4 +1,5 @@
 //! Takes over the cameras of a node that has probably crashed: gossip suspects it, and its RTSP port does not respond.
+//!
 //! This is several seconds faster than waiting until the node is declared dead, and a second connection is harmless for
 //! most cameras. If the node returns, it gets its cameras back through a normal handover.
 
@@ -19,7 +20,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Crashed {
     suspects: BTreeMap<NodeId, Suspect>,
-    /// The inputs of `placed`: the inventory hash, and the eligible nodes without the crashed ones.
+    /// The inputs from which the camera assignment `placed` was computed: the inventory hash, and the eligible nodes
+    /// without the crashed ones.
     placement_inputs: Option<(String, BTreeSet<NodeId>)>,
     placed: BTreeMap<StreamName, NodeId>,
 }
@@ -31,7 +33,8 @@ struct Suspect {
 }
 
 impl Cameras {
-    /// Probes the RTSP ports of suspect nodes, and computes a placement without the nodes that do not respond.
+    /// Probes the RTSP ports of nodes that gossip suspects, and reassigns the cameras without the nodes that do not
+    /// respond.
     pub(super) fn detect_crashed_nodes(&mut self, view: View<'_>, out: &mut Outbox) {
         let Self { crashed, placement_inputs: Some((hash, eligible_nodes)), inventory: Some(inventory), .. } = self
         else {

@@ -23,8 +23,8 @@ use crate::event::PullsReport;
 use crate::inventory::{Camera, Inventory};
 use crate::outbox::Outbox;
 
-/// One node probes a set of credentials before the others do. This is how long the other nodes wait for it to gossip
-/// its result.
+/// How long a node waits for another node to test a camera's credentials and gossip the result. Only one node tests
+/// first, to avoid an account lockout.
 const PEER_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The period over which cameras and video recorders are assumed to count failed authentications towards an account
@@ -39,12 +39,13 @@ const MAX_REPORTED_REJECTIONS: usize = 32;
 pub(super) struct CredentialTracker {
     /// The cameras pulled here that were delivering in the latest sample.
     delivered: BTreeSet<StreamName>,
-    /// The inventory entry with which each camera last delivered.
+    /// For each camera, the inventory entry (including credentials) with which it last sent video.
     proven: BTreeMap<StreamName, Arc<Camera>>,
-    /// Cameras whose new credentials were rejected, with the hash of the rejected entry and the earliest time to retry
-    /// it.
+    /// The cameras that rejected their new credentials, each with the hash of the rejected inventory entry and the
+    /// earliest time to retry that entry.
     refused: BTreeMap<StreamName, (String, Mono)>,
-    /// Credentials that were rejected here within the last [`INITIAL_BACKOFF`].
+    /// The credentials that a camera rejected on this node within the last [`INITIAL_BACKOFF`], each with the time of
+    /// the rejection.
     recently_rejected: BTreeMap<String, Mono>,
     /// Devices (host and port) that have rejected credentials, with the time of the last rejection.
     rejecting_devices: BTreeMap<(Option<String>, u16), Mono>,
@@ -54,8 +55,10 @@ pub(super) struct CredentialTracker {
 }
 
 impl CredentialTracker {
-    /// Returns the inventory entry to pull the camera with. If only the credentials have changed, the previous entry
-    /// stays in effect while the camera delivers with it, or while the new credentials are rejected.
+    /// Returns the inventory entry to pull the camera with.
+    ///
+    /// If only the credentials have changed, the previous entry stays in effect while the camera sends video with it,
+    /// or while the camera rejects the new credentials.
     pub(super) fn effective<'a>(&'a self, listed: &'a Arc<Camera>) -> &'a Arc<Camera> {
         let is_refused = || self.refused.get(&listed.name).is_some_and(|(hash, _)| *hash == listed.hash);
         let holds = |proven: &&Arc<Camera>| {
@@ -69,7 +72,8 @@ impl CredentialTracker {
         inventory.cameras.get(other).is_some_and(|other| self.effective(other).shares_credentials(camera))
     }
 
-    /// Records which entries work. `pulled` lists the cameras on this node and whether each is delivering.
+    /// Records which inventory entries have working credentials. `pulled` lists the cameras on this node and whether
+    /// each is sending video.
     fn update<'a>(&mut self, inventory: &Inventory, pulled: impl Iterator<Item = (&'a Arc<Camera>, bool)>) {
         self.delivered.clear();
         let mut here = BTreeSet::new();
@@ -103,10 +107,11 @@ impl CredentialTracker {
         }
     }
 
-    /// Records a rejection. `login` identifies the credentials that were rejected, and is `None` if the rejection
-    /// applies only to this camera.
+    /// Records that a camera rejected credentials. `login` identifies them, and is `None` if the rejection applies only
+    /// to this camera.
     ///
-    /// If the camera is not delivering and has other credentials, returns the earliest time to try those.
+    /// If the camera is sending no video and has a second set of credentials (old or new), returns the earliest time to
+    /// try that set.
     fn refuse(&mut self, now: Mono, listed: &Camera, login: Option<&String>, pause: Duration) -> Option<Mono> {
         let proven = self.proven.get(&listed.name).filter(|proven| proven.differs_only_in_credentials(listed))?;
         let (is_new, is_old) = (listed.credentials_hash.as_ref() == login, proven.credentials_hash.as_ref() == login);
@@ -136,8 +141,8 @@ impl Cameras {
         let Some(inventory) = self.inventory.clone() else { return };
         let Some(listed) = inventory.cameras.get(stream) else { return };
         let camera = Arc::clone(self.credentials.effective(listed));
-        // Search the other cameras only when necessary, because that is slow. A camera that is merely down reveals
-        // nothing about their credentials.
+        // Look for other cameras with the same credentials only when necessary, because the search is slow. A camera
+        // that is merely down reveals nothing about whether the credentials work.
         let with_refused = answer.is_ok() && (!self.has_worked(&inventory, &camera) || self.probes.is_refused(stream));
         let concerns_others = matches!(answer, Ok(()) | Err(CameraFault::Password));
         let same_credentials = |other: &&Arc<Camera>| {
@@ -150,8 +155,8 @@ impl Cameras {
             // The other camera may be down briefly while its video recorder restarts, so also accept that the
             // credentials worked for it earlier.
             let worked = || was_forbidden && self.credentials.has_worked(other) && !self.probes.is_refused(&other.name);
-            // A camera can keep delivering on an old connection long after its credentials changed. It is evidence for
-            // the probed credentials only if it is pulled with them.
+            // A camera can keep sending video on an old connection long after its credentials changed. It shows that
+            // the probed credentials work only if it is pulled with those credentials.
             let delivers =
                 || other.shares_credentials(&camera) && (self.credentials.delivered.contains(&other.name) || worked());
             self.probes.just_authenticated(now, &other.name) || delivers()
@@ -204,8 +209,8 @@ impl Cameras {
         }
     }
 
-    /// Each camera has old and new credentials after a change. This switches the cameras that use the rejected ones to
-    /// the other set, and returns those cameras.
+    /// Switches the cameras that use rejected credentials to their other set, and returns those cameras. After a
+    /// credentials change, each camera has an old and a new set.
     ///
     /// If `alone` is set, only the camera `refused` is switched. The rejected credentials are not retried for `pause`.
     fn try_other_credentials<'a>(
@@ -321,7 +326,7 @@ impl Cameras {
                 Some(before) if waits && (stays || is_available) => orders.pull.push(Arc::clone(before)),
                 None if waits && has_old_credentials => _ = orders.keep.insert(camera.name.clone()),
                 _ if stays => asked.push(camera),
-                // The camera's next owner probes the new credentials.
+                // The camera is moving to another node, so leave it to that node to test the new credentials.
                 Some(_) => {}
                 None => orders.pull.push(camera),
             }
@@ -445,8 +450,10 @@ impl Cameras {
         }
     }
 
-    /// Another node has reported the credentials `login` as rejected. Returns the camera that this node still probes
-    /// once with them. That is needed only if the other node has no second camera with the same credentials.
+    /// Returns the camera on which this node still tests the credentials `login` once, after another node has reported
+    /// them as rejected.
+    ///
+    /// That test is needed only if the other node has no second camera with the same credentials.
     fn second_camera_to_probe<'a>(&self, inventory: &'a Inventory, login: &String) -> Option<&'a StreamName> {
         let mut same_credentials =
             inventory.cameras.values().filter(|listed| listed.credentials_hash.as_ref() == Some(login));
@@ -455,8 +462,8 @@ impl Cameras {
         others.last().copied().filter(|_| !others.iter().any(|other| self.placed.get(*other) == Some(first)))
     }
 
-    /// Returns, for gossip, the cameras that deliver with outdated credentials and the credentials that were rejected
-    /// here.
+    /// Returns two lists for gossip: the cameras that still send video with outdated credentials, and the credentials
+    /// that cameras rejected on this node.
     pub(super) fn credentials_report(&self) -> (StreamList, BTreeSet<String>) {
         let Some(inventory) = &self.inventory else { return Default::default() };
         let listed = |stream: &StreamName| inventory.cameras.get(stream);

@@ -12,7 +12,8 @@ use super::Cameras;
 use crate::View;
 use crate::tracking::present_since;
 
-/// How long to wait before adopting a camera. This leaves time to copy a new inventory file to all nodes.
+/// How long to wait before pulling a camera that its assigned node does not have in its inventory. This leaves time to
+/// copy a new inventory file to all nodes.
 const ADOPT_AFTER: Duration = Duration::from_secs(15);
 
 impl Cameras {
@@ -40,8 +41,9 @@ impl Cameras {
         self.orphans = present_since(&before, view.now.mono, inventory.cameras.keys().filter(is_orphan).cloned());
     }
 
-    /// Whether this node adopts the orphaned camera. Rendezvous hashing picks the same adopter on all nodes that share
-    /// this inventory.
+    /// Whether this node should pull a camera that its assigned node does not have in its inventory.
+    ///
+    /// Rendezvous hashing makes all nodes that share this inventory choose the same node.
     pub(super) fn adopts(&self, view: View<'_>, stream: &StreamName) -> bool {
         if self.orphans.get(stream).is_none_or(|since| view.now.mono.since(*since) < ADOPT_AFTER) {
             return false;

@@ -22,13 +22,15 @@ use std::time::Duration;
 
 use mtxfleet_wire::{CameraFault, Mono, StreamName};
 
-/// How long a camera may deliver nothing before it is probed. This is shorter than MediaMTX's 5 s retry interval, so a
-/// wrong password is detected before the retry.
+/// How long a camera may send no video before the agent connects to it to find out why.
+///
+/// This is shorter than MediaMTX's 5 s retry interval, so a wrong password is detected before the retry.
 const PROBE_AFTER: Duration = Duration::from_secs(3);
 /// The maximum number of camera paths that are removed from MediaMTX for probing at one time. Each path change takes
 /// MediaMTX longer the more paths it has, and all cameras of a site may fail together.
 pub const MAX_CONCURRENT_REMOVALS: usize = 8;
-/// If more cameras than this deliver nothing, they are probed without removing their paths.
+/// If more cameras than this send no video, the agent probes them without first removing their paths from MediaMTX,
+/// because each removal makes MediaMTX rebuild all paths.
 const PROBE_IN_PLACE_ABOVE: usize = 100;
 
 /// For this long after a disconnect, the camera is assumed to be restarting and is probed frequently.
@@ -49,7 +51,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(16 * 60);
 /// credentials stop waiting for its result.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const PEER_REJECTION_RECHECK: Duration = Duration::from_secs(5);
-/// Authentication failures reported by other nodes are honoured only for this long after a camera stops delivering.
+/// For this long after a camera stops sending video, this node postpones probing it if another node reports its
+/// credentials as rejected.
 const PEER_REJECTION_TTL: Duration = Duration::from_secs(120);
 /// A probe without a result is abandoned after this long. Probes take at most 16 s.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,11 +78,12 @@ struct SilentCamera {
     /// The number of consecutive failures, which determines the back-off. A failure is a rejected probe, or a probe
     /// after which MediaMTX still received nothing.
     failures: u32,
-    /// Whether the authentication failure was reported by another node.
+    /// Whether the camera's credentials are considered rejected because another node reported that, and not because of
+    /// a probe on this node.
     reported_by_peer: bool,
     /// The last time at which the camera was known to be down.
     last_down: Mono,
-    /// Whether the pending probe leaves the path in MediaMTX.
+    /// Whether the pending probe runs while the camera's path stays in MediaMTX. Normally the path is removed first.
     in_place: bool,
 }
 
@@ -219,7 +223,7 @@ impl CameraProbes {
         self.0.values().any(|camera| camera.is_restarting(now))
     }
 
-    /// Marks the cameras that are due as being probed, and returns each with the delay before its probe.
+    /// Marks the cameras that are due for a probe as being probed, and returns each with the delay before its probe.
     ///
     /// A camera is due once its path is gone from MediaMTX and no other probe uses the same credentials. The callback
     /// `may_probe` can veto a probe. It receives the time since the camera was last known to be down.
@@ -233,8 +237,9 @@ impl CameraProbes {
         let (mut asked, mut due) = (BTreeSet::new(), Vec::new());
         for (stream, camera) in &self.0 {
             match camera.state {
-                // Track running probes by their credentials and by `disconnected`. Probes of a video recorder's empty
-                // channels then do not delay the probes of cameras that were delivering until now.
+                // Only one probe runs at a time per set of credentials, but cameras that have just disconnected are
+                // counted separately. Probes of a video recorder's unused channels then do not delay the probes of
+                // cameras that were sending video until now.
                 Stage::Probing { since } if now.since(since) < REJECTION_TIMEOUT => {
                     asked.extend(credentials_of(stream).map(|credentials| (credentials, camera.disconnected)));
                 }
@@ -302,7 +307,8 @@ impl CameraProbes {
         let Some(SilentCamera { state: Stage::Waiting { until }, failures, .. }) = self.0.get(refused) else { return };
         let (until, failures) = (*until, *failures);
         let waits = |stream: &&StreamName| {
-            // These cameras accepted the credentials.
+            // These two faults mean that the camera accepted the credentials, so another camera's rejection does not
+            // apply to it.
             let is_authenticated = |why| matches!(why, Some(CameraFault::SendsNothing | CameraFault::NoSuchStream));
             let waits =
                 |camera: &SilentCamera| !matches!(camera.state, Stage::Probing { .. }) && !is_authenticated(camera.why);
@@ -315,8 +321,8 @@ impl CameraProbes {
             .filter(|(stream, _)| others.contains(*stream))
             .for_each(|(_, camera)| camera.in_place = false);
         let untried: Vec<&StreamName> = others.iter().filter(|other| !self.is_refused(other)).collect();
-        // The channels of a video recorder that an account may not read are often adjacent, so try the last channel and
-        // the middle one.
+        // Choose the next cameras to probe. The channels of a video recorder that an account may not read are often
+        // adjacent, so try the last channel and the middle one.
         let (last, middle) = (untried.last().copied(), untried.get(untried.len() / 2).copied());
         if immediately && last.is_some() {
             for stream in &others {

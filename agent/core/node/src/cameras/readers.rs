@@ -10,13 +10,14 @@ use super::Cameras;
 use crate::View;
 
 impl Cameras {
-    /// Describes this node's cameras for the drain state machine. `more` adds streams that may have left this node but
-    /// whose readers still matter.
+    /// Describes this node's cameras for the drain state machine. `more` lists additional streams whose cameras may
+    /// have left this node but whose readers are still being moved.
     pub fn ingestion_side<'a>(&self, view: View<'_>, more: impl IntoIterator<Item = &'a StreamName>) -> IngestionSide {
         let mut cameras = view.server.cameras();
         for camera in &mut cameras {
             for pull in &mut camera.pulls {
-                // If the pulling node does not report the stream, its readers are unknown.
+                // If the pulling node does not report the stream, its readers are unknown. Treat the connection like a
+                // relay's, so that it is not disconnected early.
                 let member = view.fleet.get(&pull.node);
                 let is_reported =
                     member.is_some_and(|member| member.peer.streams.iter().any(|s| s.name == camera.stream));

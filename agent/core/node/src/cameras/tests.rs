@@ -39,7 +39,8 @@ struct Site {
     silent: BTreeSet<StreamName>,
     /// Cameras that are connected but send no data.
     mute: BTreeSet<StreamName>,
-    /// The hashes of the inventory entry that each path was added from.
+    /// For each MediaMTX path, two hashes of the inventory entry that it was added from: one of the whole entry, and
+    /// one without the credentials.
     hashes: BTreeMap<StreamName, (String, String)>,
     /// The result of probing a camera in `silent`.
     fault: CameraFault,
@@ -221,7 +222,7 @@ impl Site {
         self.peers.get_mut(node).expect("a peer").streams = reports.into();
     }
 
-    /// Returns the streams that this node claims.
+    /// Returns the streams for which this node advertises itself as the owner.
     fn owned(&self) -> BTreeSet<StreamName> {
         let mine = self.world.node.streams_by_node().into_iter().filter(|(node, _)| *node == id("me"));
         let names = |streams: Arc<[StreamReport]>| {

@@ -18,7 +18,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(4);
 /// A drain request that has not been answered yet.
 #[derive(Debug)]
 pub(super) struct PendingDrain {
-    /// Identifies the caller that waits for the answer. `None` for automatic requests.
+    /// Identifies the API request that is waiting for the answer. `None` if the drain was requested automatically.
     pub(super) ticket: Option<Ticket>,
     pub(super) order: DrainSpec,
     asked: Mono,
@@ -34,8 +34,8 @@ impl OwnDrain {
         DrainSpec { drain, node, reason, forced, keep, manual, ordered_by, plan }
     }
 
-    /// Requests a drain of this node. `ticket` identifies the caller that waits for the answer, and `plan` the plan
-    /// that requested the drain, if any.
+    /// Requests a drain of this node. `ticket` identifies the API request that is waiting for the answer, and `plan`
+    /// identifies the scaling plan that requested the drain, if any.
     pub(super) fn request_drain(
         &mut self,
         ticket: Option<Ticket>,
@@ -89,7 +89,8 @@ impl OwnDrain {
         (view.settings.has_registry && !view.reaches_registry).then_some(DrainRefusal::NoRegistry)
     }
 
-    /// Sends the refusal to the caller. An automatic request has no caller, and is retried or declined instead.
+    /// Answers the API request for a drain with a refusal. An automatic drain request has no caller to answer, so it is
+    /// retried later or its scaling plan is declined.
     pub(super) fn refuse(&mut self, request: PendingDrain, refusal: DrainRefusal, now: Mono, out: &mut Outbox) {
         if self.drain.is_none() && self.pending.is_none() {
             self.terminates_at = None;

@@ -33,12 +33,13 @@ const DECLINED_AFTER_ABORT_FOR: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, Default)]
 pub struct ByPlan {
-    /// The times of the first and the latest refusal of the drain that the plan requests.
+    /// The times of the first and the latest refusal of the drain that the orchestrator's scaling plan requests.
     refused: Option<(Mono, Mono)>,
     declined: Option<Declined>,
-    /// The newest plan for this node's role.
+    /// The ID of the orchestrator's newest scaling plan for this node's role.
     newest: Option<PlanId>,
-    /// Scaling plans up to and including this one have been handled, and can no longer drain this node.
+    /// The ID of the last scaling plan that this node has handled. That plan and earlier ones can no longer drain this
+    /// node.
     done_with: Option<PlanId>,
     /// The version of the last operator command to replace all instances of this node's role.
     renewal: u64,
@@ -77,11 +78,11 @@ impl ByPlan {
         }
     }
 
-    /// Records that the registry or this node's own rules refused the plan's drain.
+    /// Records that the drain requested by a scaling plan was refused, either by Redis or by this node's own checks.
     pub fn refused(&mut self, now: Mono, refusal: &DrainRefusal) {
         if let DrainRefusal::PlanSuperseded { .. } = refusal {
-            // The plan came from an earlier orchestrator term. The current orchestrator's plan will arrive by gossip
-            // and decide whether this node drains.
+            // The scaling plan came from an orchestrator that has since been superseded. The current orchestrator's
+            // plan will arrive by gossip and decide whether this node drains.
             self.refused = Some((now, now));
             return;
         }
@@ -110,7 +111,7 @@ impl ByPlan {
         self.done_with();
     }
 
-    /// Marks the current plan as handled, so that only a newer plan can drain this node.
+    /// Marks the current scaling plan as handled, so that only a newer plan can drain this node.
     pub fn done_with(&mut self) {
         self.done_with = self.done_with.max(self.newest);
     }

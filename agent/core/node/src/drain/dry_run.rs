@@ -8,8 +8,8 @@ use crate::View;
 use crate::cameras::readers::readers_through;
 
 impl OwnDrain {
-    /// Previews a drain by running the first step of a temporary state machine on the current observation. The registry
-    /// is not asked, because admission would occupy a drain slot.
+    /// Previews a drain by running the first step of a temporary drain state machine. Redis is not asked for admission,
+    /// because it would then count the node as draining.
     pub(crate) fn dry_run(
         &self,
         order: &DrainCommand,

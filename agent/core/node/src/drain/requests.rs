@@ -1,5 +1,5 @@
-//! Requests to drain this node or return it to service. Operators, plans, the cloud and the node itself all go through
-//! the one handler in this module.
+//! Requests to drain this node or return it to service. Requests from operators, scaling plans, the cloud and the node
+//! itself all go through the one handler in this module.
 
 use std::time::Duration;
 
@@ -24,13 +24,13 @@ pub enum DrainRequest {
     DrainByOperator { ticket: Ticket, order: DrainCommand },
     /// The registry has answered the admission request of a pending drain.
     Admission { drain: DrainId, answer: Admission },
-    /// An operator ran `mtxfleet undrain`, or took the instance out of standby. In the second case there is no ticket
-    /// to answer.
+    /// An operator ran `mtxfleet undrain`, or took the instance out of standby. `ticket` identifies the API request to
+    /// answer, and is `None` in the standby case.
     UndrainByOperator { ticket: Option<Ticket> },
-    /// The current plan names this node for draining.
+    /// The orchestrator's current scaling plan asks this node to drain.
     DrainByPlan { plan: PlanId, token: Token, reason: String },
-    /// The plan that started the drain has been replaced by one that does not name this node. This has no effect once
-    /// the drain is in the cleanup phase.
+    /// The scaling plan that started the drain has been replaced by one that keeps this node, so the drain is
+    /// cancelled. This has no effect once the drain is in the cleanup phase.
     CancelByPlan,
     /// The node should drain as soon as enough other nodes are in service. It is either unhealthy and being replaced,
     /// or the cloud has scheduled its instance for retirement.
@@ -43,17 +43,20 @@ pub enum DrainRequest {
     ContinueByCloud { keep: bool },
     /// The cloud refused to terminate the instance.
     TerminationRefused { why: String },
-    /// Another node started to drain earlier, and both drains together would leave too few nodes. This happens only
-    /// without a registry, when two drains start within one gossip round. The later drain is cancelled before any
-    /// worker has moved.
+    /// Cancel this node's drain, because another node started to drain earlier and both drains together would leave too
+    /// few nodes.
+    ///
+    /// This happens only without Redis, when two drains start within one gossip round. No worker has moved at that
+    /// point.
     YieldToEarlierDrain,
-    /// Workers have connected although the node is already drained.
+    /// Start another drain, because workers have connected although the node is already drained.
     DrainAgain,
     /// The agent must exit by this time, and drains the node first.
     ShutDown { deadline: mtxfleet_wire::Mono },
 }
 
-/// Facts outside the `View` that affect how a drain request is handled.
+/// The conditions that affect how a drain request is handled and that `View`, the node's snapshot of the fleet, does
+/// not contain.
 #[derive(Debug, Clone, Copy)]
 pub struct Constraints {
     /// Whether an operator has protected this node from automatic drains.
@@ -68,8 +71,8 @@ pub struct Constraints {
 }
 
 impl OwnDrain {
-    /// Returns the requests that follow from the current plan, the instance's state and other nodes' drains.
-    /// `vacate_reason` is set if the instance is being retired.
+    /// Returns the drain requests that follow from the current scaling plan, the instance's state and other nodes'
+    /// drains. `vacate_reason` is set if the instance is being retired.
     pub(crate) fn requests(
         &mut self,
         view: View<'_>,
@@ -114,8 +117,8 @@ impl OwnDrain {
                 self.terminates_at = order.within().map(|left| now.mono + left).or(self.terminates_at);
                 let is_needed = order.keep || order.within_seconds.is_some();
                 if is_needed && order.ordered_by == RequestedBy::Operator {
-                    // The operator's options also apply to a drain that is already running, which a plan may have
-                    // started.
+                    // The operator's `keep` option also applies to a drain that is already pending or running, which a
+                    // scaling plan may have started.
                     self.pending.iter_mut().for_each(|pending| pending.order.keep(order.keep));
                     self.drain.iter_mut().for_each(|drain| drain.keep(order.keep));
                 }
@@ -125,8 +128,8 @@ impl OwnDrain {
             DrainRequest::DrainByPlan { .. } if constraints.is_protected => {
                 self.by_plan.decline(now.mono, "the node is protected");
             }
-            // This node's load report already says that it declines scaling plans, so the orchestrator is about to
-            // withdraw this plan.
+            // Ignore the scaling plan while this node has recordings that must be kept. Its load report already says
+            // that it declines scaling plans, so the orchestrator is about to withdraw this one.
             DrainRequest::DrainByPlan { .. } if constraints.holds_recordings => {}
             DrainRequest::DrainByPlan { plan, token, reason } => {
                 self.request_drain(None, because(reason), Some((plan, token)), view, out);
@@ -169,7 +172,7 @@ impl OwnDrain {
                     "the cloud refused to terminate this instance; the node stays drained until you run \
                      `mtxfleet undrain`"
                 );
-                // Continue as if the drain had been requested with `keep`.
+                // Leave the node drained and its instance running, as if the drain had been requested with `keep`.
                 self.last_record.iter_mut().for_each(|record| record.keep = true);
             }
             DrainRequest::TerminationRefused { why } => {
@@ -207,7 +210,7 @@ impl OwnDrain {
         } else {
             self.cancel("an operator returned the node to service", view, out)?;
         }
-        // Prevent the current plan from restarting the drain immediately.
+        // Decline scaling plans for a while, so that the current plan does not restart the drain immediately.
         self.by_plan.decline(now.mono, "an operator returned the node to service");
         self.view(now.mono).ok_or(DrainRefusal::NotDraining)
     }

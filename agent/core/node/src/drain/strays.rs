@@ -9,8 +9,8 @@ use mtxfleet_wire::Mono;
 
 use crate::server::readers::Readers;
 
-/// The delay before a session is disconnected, which gives every load balancer time to poll. This is also the retry
-/// interval for a disconnect.
+/// The delay before a client that has connected to a drained node is disconnected, which gives every load balancer time
+/// to poll. This is also the retry interval for a disconnect.
 const WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -24,7 +24,8 @@ pub(super) struct Strays {
 }
 
 impl Strays {
-    /// Whether workers have stayed connected for long enough to need another drain.
+    /// Whether workers have stayed connected to this drained node for long enough that another drain is needed to move
+    /// them.
     pub(super) fn has_workers(&mut self, now: Mono, readers: &Readers) -> bool {
         self.workers = self.workers.filter(|_| !readers.legs.is_empty());
         !readers.legs.is_empty() && now.since(*self.workers.get_or_insert(now)) >= WAIT

@@ -6,8 +6,8 @@ use mtxfleet_wire::{
     BalancerClients, BalancerRecord, CameraEnd, CameraOutcome, DrainRecord, LegEnd, LegOutcome, StreamName, counted,
 };
 
-/// Returns how many viewers share a load balancer's connection to a stream. A balancer that sends no records has at
-/// least one.
+/// Returns how many viewers share a load balancer's connection to a stream. If the balancer has sent no status records,
+/// it is assumed to have one viewer.
 pub fn viewers_behind(balancer: &str, stream: &StreamName, balancers: &[BalancerRecord]) -> u32 {
     BalancerClients::of(balancers, Some(stream)).viewers.get(balancer).copied().unwrap_or(0).max(1)
 }

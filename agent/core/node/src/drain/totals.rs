@@ -55,7 +55,7 @@ impl Totals {
                 LegEnd::CameraLeft => self.legs_left += 1,
             }
             self.lost_packets += leg.lost_packets.unwrap_or(0);
-            // Frames missed because a camera left are counted per camera below.
+            // Skip legs whose camera left this node, because their missed frames are counted per camera below.
             if leg.how != LegEnd::CameraLeft {
                 self.missed_frames += leg.missed_frames.unwrap_or(0);
             }

@@ -33,7 +33,8 @@ use crate::tracking::is_due;
 
 /// The interval between samples. A shorter outage may go unnoticed.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// A longer gap between two samples does not count as monitored time.
+/// If two availability samples are further apart than this, the time between them counts as neither available nor
+/// unavailable.
 const MAX_SAMPLE_GAP: Duration = Duration::from_secs(15);
 /// How often the availability view is recomputed.
 const RECOMPUTE_INTERVAL: Duration = Duration::from_secs(60);
@@ -42,10 +43,12 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// If the agent was down for less than this, as in a restart or an upgrade, each monitored node and stream keeps its
 /// `up_since` time. The value allows for a saved record that is up to [`SAVE_INTERVAL`] old.
 const SHORT_GAP: Duration = Duration::from_secs(90);
-/// For this long after startup, no samples are taken while the wall clock is earlier than the saved record. A machine
-/// without a clock battery starts years in the past until it has synchronised.
+/// For up to this long after startup, availability is not sampled while the wall clock is earlier than the saved
+/// history.
+///
+/// A machine without a clock battery starts years in the past until it has synchronised.
 const CLOCK_SYNC_TIMEOUT: Duration = Duration::from_secs(HOUR);
-/// The minimum time, in seconds, for which a stream is reported as missing.
+/// The minimum time, in seconds, for which a stream that has gone down keeps being reported as missing.
 const MIN_MISSING_SECONDS: u32 = 600;
 /// A stream that was available for fewer seconds than this is treated as a test and never reported as missing. Some
 /// agents will not even have seen it.
@@ -72,7 +75,8 @@ pub struct Record {
     pub kept: Vec<(AvailabilitySubject, History)>,
 }
 
-/// One subject's seconds available and seconds monitored, keyed by hour and by day since the Unix epoch.
+/// The availability history of one node, cluster or stream: its seconds available and seconds monitored, keyed by hour
+/// and by day since the Unix epoch.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct History {
     hours: BTreeMap<u64, (u32, u32)>,
@@ -81,11 +85,13 @@ pub struct History {
     /// For a stream, whether its camera publishes it rather than being pulled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     published: bool,
-    /// The seconds monitored since the subject was last available. `None` in records from older releases.
+    /// The seconds monitored since the node, cluster or stream was last available. `None` in records from older
+    /// releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "away")]
     down_seconds: Option<u32>,
-    /// For a published stream, the hours in which it was available.
+    /// For a stream that its camera publishes, the hours in which it was available. They show at which times the camera
+    /// is usually up.
     #[serde(default, skip_serializing_if = "Hours::is_empty")]
     #[serde(rename = "there")]
     usual_hours: Hours,
@@ -125,8 +131,8 @@ impl Availabilities {
         self.sampled_at.is_none_or(|sampled_at| now.since(sampled_at) >= SAMPLE_INTERVAL)
     }
 
-    /// Records which subjects are available now. A known stream that is absent from `seen` counts as unavailable.
-    /// Returns true if the record should be saved.
+    /// Records which nodes, clusters and streams are available now. A known stream that is absent from `seen` counts as
+    /// unavailable. Returns true if the history should be saved.
     pub fn sample(
         &mut self,
         now: Mono,
@@ -159,7 +165,8 @@ impl Availabilities {
         if is_due(&mut self.computed_at, now, RECOMPUTE_INTERVAL) {
             self.recompute(wall);
         }
-        // There is nothing to save after the first sample.
+        // Start the save interval at the first sample instead of saving immediately, because there is nothing to save
+        // yet.
         self.saved.get_or_insert(now);
         is_due(&mut self.saved, now, SAVE_INTERVAL)
     }
@@ -229,7 +236,7 @@ impl Availabilities {
         })
     }
 
-    /// Returns the most recently computed view.
+    /// Returns the most recently computed availability statistics.
     pub fn view(&self) -> std::sync::Arc<AvailabilityView> {
         std::sync::Arc::clone(&self.view)
     }
@@ -290,7 +297,7 @@ impl History {
         self.days.values().fold((0, 0), sum)
     }
 
-    /// Returns the last day on which the subject was available.
+    /// Returns the last day on which this node, cluster or stream was available, in days since the Unix epoch.
     fn last_day(&self) -> Option<u64> {
         self.days.iter().rev().find(|(_, (up, _))| *up > 0).map(|(day, _)| *day)
     }
@@ -308,8 +315,8 @@ impl History {
         self.usual_hours = usual_hours;
     }
 
-    /// Returns the seconds since the subject was last available. For a record from an older release, this is an upper
-    /// bound.
+    /// Returns the seconds since this node, cluster or stream was last available. For a record from an older release,
+    /// this is an upper bound.
     fn down_seconds(&self) -> u32 {
         let (up, watched) = self.total();
         self.down_seconds.unwrap_or(watched.saturating_sub(up))
@@ -339,7 +346,8 @@ impl History {
         self.hours.retain(|number, _| *number <= hour && *number + HOURS as u64 > hour);
         self.days.retain(|number, _| *number <= day && *number + DAYS as u64 > day);
         if self.published {
-            // Only completed hours are evaluated. Hours learned from other agents are kept.
+            // Mark each completed hour in which the stream was mostly available as an hour in which its camera is
+            // usually up. Hours learned from other agents are kept.
             let was_there = self.hours.range(..hour).filter(|(_, (up, watched))| *up > 0 && *up >= watched / 2);
             was_there.for_each(|(hour, _)| self.usual_hours.note(*hour));
         }

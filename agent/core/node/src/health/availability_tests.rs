@@ -51,7 +51,7 @@ impl World {
         self.kept.note_sources([(&gate(), true)].into_iter());
     }
 
-    /// Creates another agent that starts now with this record.
+    /// Simulates an agent that starts now with `record` as its saved availability history.
     fn another_agent(&self, record: Option<Record>) -> Self {
         Self { kept: Availabilities::new(record, wall(self.second)), second: self.second }
     }
@@ -219,7 +219,7 @@ fn forgotten_camera_is_not_reported_or_relearned() {
 #[test]
 fn brief_test_stream_is_never_reported() {
     for (seconds, missed) in [(3, 0), (10, 0), (60, 1)] {
-        // Agents sample at different offsets.
+        // Try several start times, because agents sample at different offsets.
         for first in 1..=5 {
             let mut world = World::new();
             world.run(HOUR + first, &[]);

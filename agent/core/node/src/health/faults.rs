@@ -31,10 +31,11 @@ const RTSP_FAILURES: u32 = 2;
 /// within 25 s, which is the `readTimeout` in the generated `mediamtx.yml`.
 const STREAMS_GRACE: Duration = Duration::from_secs(30);
 const DISK_GRACE: Duration = Duration::from_secs(10);
-/// The maximum number of restarts before the agent gives up.
+/// The maximum number of times that the agent restarts MediaMTX. If the node is still unhealthy after that, it asks to
+/// be replaced.
 const MAX_RESTARTS: u32 = 3;
 /// If no command to restart MediaMTX is configured, an unhealthy node asks to be replaced after this multiple of the
-/// restart back-off.
+/// restart back-off (`HealthSettings::back_off`).
 const REPLACE_AFTER_BACKOFFS: u32 = 4;
 /// The restart count is reset once the node has been healthy for this long.
 const RESET_RESTARTS_AFTER: Duration = Duration::from_secs(300);
@@ -51,9 +52,9 @@ const MAX_RECHECKS: usize = 10;
 /// The health signals at one moment. `None` means unknown, and neither raises nor clears a fault.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HealthSignals {
-    /// Whether MediaMTX's API responds. `None` before the first sample.
+    /// Whether MediaMTX's API responds. `None` until the agent has polled it for the first time.
     pub server: Option<bool>,
-    /// Whether the API responds with something unexpected.
+    /// Whether MediaMTX's API responds with something unexpected, for example because the password is wrong.
     pub unexpected_response: bool,
     /// Whether at least one stream delivers data. `None` if the node has no streams from which to judge that.
     pub streams: Option<bool>,
@@ -65,7 +66,7 @@ pub struct HealthSignals {
 pub struct HealthSettings {
     /// Whether a command to restart MediaMTX is configured.
     pub can_restart: bool,
-    /// The delay between the first and second restart, 30 s by default. It triples after each restart.
+    /// The delay between the first and second restart of MediaMTX, 30 s by default. It triples after each restart.
     pub back_off: Duration,
     /// How long the disk may stay full before the node asks for replacement, 10 min by default. Retention may free
     /// space in that time.
@@ -203,7 +204,8 @@ impl FaultTracker {
         next_in_rotation(peers, &mut self.sample_cursor, PEERS_PER_CHECK)
     }
 
-    /// Returns the unreachable peers to recheck now, so that the report about them clears soon after they recover.
+    /// Returns the unreachable peers to recheck now, so that a peer is no longer reported as unreachable soon after it
+    /// recovers.
     pub fn peers_to_recheck(&mut self, now: Mono) -> Vec<NodeId> {
         if self.unreachable.is_empty() || !is_due(&mut self.rechecked_at, now, FAST_CHECK_INTERVAL) {
             return Vec::new();
@@ -219,7 +221,7 @@ impl FaultTracker {
             Some(false) => {
                 self.bad_since.entry(fault).or_insert(now);
             }
-            // No streams are left, so the fault about them no longer applies.
+            // The node has no streams left, so the fault for stalled streams no longer applies.
             None if fault == HealthFault::Streams => {
                 self.bad_since.remove(&fault);
             }

@@ -21,15 +21,18 @@ const SOURCE_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node may be without contact to an ingestion node. This covers startup and brief interruptions.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The number of streams probed together. They come from as many owners as possible, so that one faulty camera or owner
-/// does not make this node unhealthy.
+/// The number of streams that a distribution node reads to test whether it can get video.
+///
+/// They come from as many ingestion nodes as possible, so that one faulty camera or ingestion node does not make this
+/// node unhealthy.
 const PROBED_STREAMS: usize = 3;
 
 #[derive(Debug, Default)]
 pub struct Probing {
-    /// When the resolver first sent MediaMTX to a stream's owner, counting only requests since data last flowed.
+    /// When the agent first directed MediaMTX to the ingestion node that has a requested stream. Reset whenever data
+    /// flows.
     sent: Option<Mono>,
-    /// The streams that this node is reading as probes.
+    /// The streams that this node is reading to test whether it can get any video from the ingestion nodes.
     pub streams: Vec<StreamName>,
     /// When an ingestion node was last seen alive.
     owner_last_seen: Option<Mono>,
@@ -39,8 +42,8 @@ pub struct Probing {
     pub has_seen_other_host: bool,
     /// The number of peers whose gossip this node cannot decrypt.
     other_keys: usize,
-    /// The highest value of `other_keys` so far. It is kept because `other_keys` drops again when the peers with a
-    /// different key forget this node and stop sending to it.
+    /// The highest number of peers with a different cluster key seen so far. It is kept because the current number,
+    /// `other_keys`, drops when those peers forget this node.
     peak_other_keys: usize,
 }
 
@@ -92,7 +95,8 @@ impl Probing {
         self.sent.get_or_insert(now);
     }
 
-    /// Starts or stops probing. Called on every tick. Probing continues across a restart of MediaMTX.
+    /// Starts or stops reading a few streams to test whether this node can get video. Called on every tick. The test
+    /// continues across a restart of MediaMTX.
     pub fn tick(&mut self, view: View<'_>) {
         let now = view.now.mono;
         self.update_peers(now, view.fleet);
@@ -121,7 +125,8 @@ fn flowing_at_owners(fleet: &Fleet) -> Vec<StreamName> {
         let streams = member.peer.streams.iter().filter(|stream| stream.is_delivered());
         streams.map(|stream| stream.name.clone()).take(PROBED_STREAMS).enumerate().collect::<Vec<_>>()
     };
-    // Sort the first stream of every owner before the second stream of any.
+    // Sort the first stream of every ingestion node before the second stream of any, to spread the probes over the
+    // nodes.
     let mut ranked: Vec<(usize, StreamName)> = fleet.others_serving(Role::Ingestion).flat_map(flowing).collect();
     ranked.sort();
     ranked.into_iter().map(|(_, stream)| stream).take(PROBED_STREAMS).collect()

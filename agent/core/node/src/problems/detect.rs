@@ -30,7 +30,7 @@ impl Detected {
         self.add_with(kind, name, why, kind.remedy.into());
     }
 
-    /// Adds the reports whose kind this release knows.
+    /// Adds the problems that a node has reported, except kinds of problem that this release does not know.
     fn add_reports(&mut self, reports: &[ProblemReport]) {
         for report in reports {
             if let Some(kind) = Kind::of(&report.problem) {
@@ -99,7 +99,8 @@ fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
         ServerHealth::UnexpectedResponse(why) => detected.add(&kinds::MEDIAMTX_ODD, node, why),
         ServerHealth::Unreachable(_) | ServerHealth::Unknown | ServerHealth::Up => {}
     }
-    // Skip faults that were reported above with MediaMTX's own error message.
+    // If MediaMTX is not up, its failure was already reported above with its own error message, so skip the health
+    // faults that would repeat it.
     let is_covered = |fault: &HealthFault| {
         load.server != ServerHealth::Up && matches!(fault, HealthFault::Server | HealthFault::Api)
     };
@@ -118,7 +119,8 @@ fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
     if !load.notes.is_empty() {
         detected.add(&kinds::MEDIAMTX_SETTINGS, node, load.notes.join("; "));
     }
-    // Anonymous access that contradicts the configuration is reported as `other_file` instead.
+    // If anonymous access contradicts the configuration, the node already reports that MediaMTX uses the wrong file
+    // (`OTHER_FILE`), so do not report it twice.
     let is_reported = load.findings.iter().any(|report| report.problem == kinds::OTHER_FILE.id);
     if load.anybody_publishes == Some(true) && !is_reported {
         detected.add(&kinds::OPEN_TO_ALL, node, "");

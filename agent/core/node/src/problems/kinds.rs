@@ -14,7 +14,8 @@ pub struct Kind {
     /// How long the problem must persist before it is reported.
     pub lasts: Duration,
     pub means: &'static str,
-    /// The command that usually fixes the problem. `NAME` is replaced with the name of the first affected subject.
+    /// The command that usually fixes the problem. `NAME` is replaced with the name of the first affected node, camera
+    /// or other subject.
     pub remedy: &'static str,
     /// The runbook's description of the problem, as lines of Markdown.
     pub more: &'static [&'static str],
@@ -32,7 +33,7 @@ impl Kind {
         (!why.is_empty()).then(|| self.found(name, why))
     }
 
-    /// Looks up a problem by ID. Returns `None` for an unknown ID, such as one from a newer agent.
+    /// Looks up a kind of problem by its ID. Returns `None` for an unknown ID, such as one from a newer agent.
     pub fn of(id: &str) -> Option<&'static Self> {
         ALL.iter().copied().find(|kind| kind.id == id)
     }
@@ -58,7 +59,7 @@ macro_rules! kinds {
             remedy: $helps,
             more: &[$($more),+],
         };)*
-        /// All problems, in the order in which those of equal severity are listed.
+        /// All kinds of problem. The health summary lists problems of equal severity in this order.
         pub static ALL: &[&Kind] = &[$(&$name),*];
     };
 }

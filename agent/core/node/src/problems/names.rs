@@ -14,8 +14,8 @@ use crate::View;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StableNames {
     pub resolved: BTreeMap<String, Resolution>,
-    /// The networks that the names must resolve into (`balancer.addresses`). If empty, they must resolve to addresses
-    /// that poll the agent-check.
+    /// The networks that the fleet's DNS names must resolve into (`balancer.addresses`). If empty, they must resolve to
+    /// the addresses of load balancers that poll the agents.
     pub expected_networks: Vec<Network>,
     /// The addresses from which load balancers poll this node.
     pub pollers: Vec<IpAddr>,
@@ -81,11 +81,12 @@ pub fn misdirected(view: View<'_>, names: &StableNames) -> Vec<ProblemReport> {
     names.resolved.iter().filter_map(found).collect()
 }
 
-/// Reports a problem if the names should resolve to load balancers that poll the agents, but no node is being polled.
+/// Reports a problem if the fleet's DNS names should resolve to load balancers that poll the agents, but no node is
+/// being polled.
 pub fn unpolled(view: View<'_>, names: &StableNames) -> Option<ProblemReport> {
     let mut loads = view.fleet.everyone().filter_map(|member| member.peer.load.as_ref());
     let is_expected = !names.resolved.is_empty() && names.expected_networks.is_empty();
-    // Nodes that run an older release report `None`, which does not count as zero.
+    // Nodes that run an older release report no count of load balancers (`None`), which must not be read as zero.
     let none_polled = is_expected && loads.all(|load| load.balancers == Some(0));
     none_polled.then(|| {
         kinds::BALANCER_SILENT

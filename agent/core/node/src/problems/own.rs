@@ -24,8 +24,8 @@ use crate::tracking::present_since;
 /// limit is needed because only the next drain shows whether the worker was fixed.
 const UNRESPONSIVE_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 
-/// The maximum length of a reason, which may quote external text such as a cloud error. An oversized report would not
-/// be gossiped.
+/// The maximum length of a problem's explanation, which may quote external text such as a cloud error. An oversized
+/// report would not be gossiped.
 const MAX_REASON_BYTES: usize = 400;
 
 /// What this node's configuration implies about its environment. Deviations are reported as problems.
@@ -37,7 +37,8 @@ pub struct Expected {
     pub others: bool,
     /// Whether any of the seeds is on another machine.
     pub elsewhere: bool,
-    /// What `[access]` allows without credentials. `None` if there is no such section.
+    /// What the `[access]` settings allow a client to do without credentials. `None` if the configuration has no such
+    /// section.
     pub open: Option<AnonymousAccess>,
     /// Whether the agent writes MediaMTX's configuration file.
     pub writes_file: bool,
@@ -71,7 +72,8 @@ impl ProblemTracker {
         found.extend(names::hiding_clients(view, &self.names));
         found.extend(self.diagnostics.iter().cloned());
         found.extend(names::unpolled(view, &self.names));
-        // A node that knows no peers at all reports `hears_nobody` instead.
+        // Report a node that has seeds on other machines but has seen only nodes on its own machine. A node that knows
+        // no peers at all reports the problem `hears_nobody` instead.
         let is_apart = view.settings.expected.elsewhere && !of.health.probing.has_seen_other_host && !has_no_peers;
         found.extend(is_apart.then(|| kinds::SEEDS_SILENT.found(me, "")));
         found.extend(archive_fails.map(|why| kinds::ARCHIVE_FAILS.found(me, why)));
@@ -123,7 +125,9 @@ fn refused_by_cloud(role: Role, notes: Vec<Note>) -> Option<ProblemReport> {
 }
 
 /// Returns the cameras in MediaMTX's own configuration file that no node delivers, with the time at which each stopped.
-/// Cameras that the fleet `manages` are reported by the `cameras` module instead.
+///
+/// Cameras for which `manages` returns true are in the fleet's inventory, and the `cameras` module reports them
+/// instead.
 fn silent_paths(
     view: View<'_>,
     before: &BTreeMap<StreamName, Mono>,

@@ -27,7 +27,7 @@ impl RecordingHolders {
         self.nodes.retain(|node, _| node.as_str() != name);
     }
 
-    /// Returns all current problems.
+    /// Returns all current problems that concern recordings or differing MediaMTX overrides.
     pub(super) fn problems(&mut self, view: View<'_>) -> Vec<ProblemReport> {
         let mut found = self.lost(view);
         found.extend(different_retentions(view));
@@ -84,7 +84,7 @@ fn different_retentions(view: View<'_>) -> Vec<ProblemReport> {
     members().filter_map(problem).collect()
 }
 
-/// Reports the nodes whose `own.yml` differs from the most common one in their role.
+/// Reports the nodes whose MediaMTX overrides (`own.yml`) differ from those that most nodes of their role have.
 fn different_files(view: View<'_>, role: Role) -> Vec<ProblemReport> {
     // Skip the comparison while the cluster key is being rotated, because the same file has a different hash under each
     // key.
@@ -97,8 +97,8 @@ fn different_files(view: View<'_>, role: Role) -> Vec<ProblemReport> {
             groups.entry(hash).or_default().insert(&member.peer.node);
         }
     }
-    // If the groups are equally large, the nodes without an `own.yml` are the ones that are reported, because their
-    // empty hash sorts first.
+    // Nodes are grouped by the hash of their MediaMTX overrides, and the largest group counts as correct. In a tie, the
+    // nodes without overrides are the ones reported, because their empty hash sorts first.
     let Some((common, nodes)) = groups.iter().max_by_key(|(_, nodes)| nodes.len()) else { return Vec::new() };
     let Some(example) = nodes.first() else { return Vec::new() };
     let others = groups.iter().filter(|(hash, _)| *hash != common).flat_map(|(hash, nodes)| {

@@ -11,7 +11,8 @@ pub enum Supervisor {
     },
 }
 
-/// What a remedy for systemd does.
+/// The purpose of a suggested fix that is written as a systemd command, so that it can be translated for Docker Compose
+/// or Kubernetes.
 enum Intent<'a> {
     RestartAgent,
     RestartMediaMtx,
@@ -21,12 +22,13 @@ enum Intent<'a> {
     ReadLog {
         container: &'a str,
     },
-    /// Any other command on the node's machine.
+    /// A command with no special translation, to be run on the node's machine.
     Run(&'a str),
 }
 
 impl<'a> Intent<'a> {
-    /// Returns `None` for a remedy that does not depend on the supervisor.
+    /// Determines the purpose of a suggested fix. Returns `None` if the fix is the same under systemd, Docker Compose
+    /// and Kubernetes.
     fn of(remedy: &'a str) -> Option<Self> {
         let restarts = |unit| remedy.contains(&format!("systemctl restart {unit}"));
         Some(match (restarts("mtxfleet"), restarts("mediamtx")) {
@@ -47,7 +49,8 @@ impl<'a> Intent<'a> {
 }
 
 impl Supervisor {
-    /// Returns the equivalent of a remedy for this supervisor, or `None` if the remedy needs no change.
+    /// Translates a suggested fix from systemd commands to commands for the system that runs this node. Returns `None`
+    /// if it needs no change.
     pub(super) fn translate(&self, remedy: &str) -> Option<String> {
         match self {
             Self::Systemd => None,

@@ -23,7 +23,8 @@ const MIN_AGE_DIFFERENCE: Duration = Duration::from_secs(60);
 /// for a few minutes. If they overlap for longer, both are assumed to be needed.
 const MAX_OVERLAP: Duration = Duration::from_secs(600);
 
-/// A balancer that fails soon after another was added looks like one that was replaced. It is reported for this long.
+/// How long a balancer is reported as down if it stopped soon after another was added. The time is short because the
+/// new balancer may be its replacement.
 const UNCERTAIN_REPORT_DURATION: Duration = Duration::from_secs(600);
 
 /// The maximum number of balancers to remember. A limit is needed because any client that polls the agent can choose
@@ -99,8 +100,8 @@ impl BalancerStates {
     }
 }
 
-/// Whether `worker` identifies a connection on which the balancer `name` reads a stream for its viewers. Such worker
-/// IDs start with `NAME-PID`.
+/// Whether the worker ID belongs to the balancer `name`, which reads streams for its viewers as a worker does. Such IDs
+/// start with `NAME-PID`.
 pub fn is_stream_of(name: &str, worker: &WorkerId) -> bool {
     let rest = worker.as_str().strip_prefix(name).and_then(|rest| rest.strip_prefix('-'));
     rest.and_then(|rest| rest.split_once(['.', '~'])).is_some_and(|(pid, _)| pid.parse::<u32>().is_ok())

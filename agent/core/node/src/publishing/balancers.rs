@@ -99,12 +99,12 @@ fn is_named(poller: &str, name: &str) -> bool {
 #[derive(Debug, Default)]
 pub struct Balancers {
     pollers: BTreeMap<String, Poller>,
-    /// The same polling history, keyed by load balancer name. The name of an individual poller can change when its load
-    /// balancer reloads.
+    /// The polling history of each load balancer, keyed by its name. It is kept besides `pollers` because the names of
+    /// a load balancer's checks can change when it reloads.
     balancers: BTreeMap<String, Poller>,
     states: BalancerStates,
     pub polls_since_drain: BTreeMap<String, Polls>,
-    /// The node's state at the last call to `follow`.
+    /// The node's service state at the last call to `follow`, which uses it to detect the start of a drain.
     state: Option<NodeState>,
 }
 
@@ -145,7 +145,7 @@ impl Balancers {
         self.states.problems(now)
     }
 
-    /// Whether `worker` identifies a connection on which a balancer reads a stream for its viewers.
+    /// Whether the worker ID belongs to a known balancer, which reads streams for its viewers as a worker does.
     pub fn owns_worker(&self, worker: &WorkerId) -> bool {
         self.balancers.keys().any(|name| is_stream_of(name, worker))
     }
@@ -165,14 +165,16 @@ impl Balancers {
         self.states.forget(now, name);
     }
 
-    /// Tracks the node's state. Polls counted before a drain starts are discarded.
+    /// Records the node's service state. When a drain starts, resets the poll counts that show which load balancers
+    /// have seen the drain.
     pub fn follow(&mut self, state: NodeState) {
         if self.state.replace(state) != Some(state) && state == NodeState::Draining {
             self.polls_since_drain.clear();
         }
     }
 
-    /// Returns the number of load balancer pollers that are currently polling.
+    /// Returns the number of load balancer checks that currently poll this agent. A load balancer runs one check per
+    /// backend.
     pub fn polling_count(&self, now: Mono) -> u32 {
         self.pollers.values().filter(|poller| poller.is_balancer() && poller.is_polling(now)).count() as u32
     }
@@ -212,8 +214,9 @@ impl Balancers {
         silent.map(|(poller_name, _)| balancer(poller_name).to_owned()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Returns the pollers that a drain must wait for. A client that has only just started to poll is included, because
-    /// it may be a load balancer.
+    /// Returns the load balancer checks that must see the node's `drain` state before a drain continues.
+    ///
+    /// A client that has only just started to poll is included, because it may be a load balancer.
     pub fn known(&self, now: Mono) -> BTreeSet<String> {
         let counts = |(name, poller): &(&String, &Poller)| match self.states.is_leaving(balancer(name)) {
             true => now.since(poller.last) < LEAVING_POLL_TIMEOUT,
@@ -345,7 +348,7 @@ mod tests {
             balancers.polled(at(second), "lb-1".into(), BackendState::Ready { weight: 100 });
         }
         assert_eq!(balancers.polling_count(at(230)), 1);
-        // A test connection does not displace a load balancer that has gone silent.
+        // A one-off test connection must not make the node forget a load balancer that has stopped polling.
         balancers.polled(at(245), "monitor".into(), BackendState::Ready { weight: 100 });
         let expected = |second| balancers.pollers.values().filter(|poller| poller.is_expected(at(second))).count();
         assert_eq!(

@@ -16,7 +16,8 @@ use mtxfleet_wire::{
 use crate::View;
 use crate::outbox::Outbox;
 
-/// The notices already forwarded for each peer's drain or camera handover.
+/// Tracks which notices about each peer's drain or camera handover this agent has already forwarded to its subscribed
+/// workers.
 #[derive(Debug, Default)]
 pub struct Neighbours {
     drains: BTreeMap<NodeId, Forwarded>,
@@ -31,18 +32,22 @@ struct Forwarded {
 }
 
 impl Forwarded {
-    /// Returns `known` if it belongs to this drain, and otherwise an empty state.
+    /// Returns `known`, the record of notices already forwarded, if it belongs to the drain in `report`. Otherwise
+    /// returns an empty record.
     fn of(report: &DrainReport, known: Option<Self>) -> Self {
         let new = || Self { drain: report.id.clone(), noticed: BTreeSet::new(), ordered: BTreeSet::new() };
         known.filter(|known| known.drain == report.id).unwrap_or_else(new)
     }
 
-    /// Forwards the notices and move commands that have not been forwarded yet.
+    /// Sends this agent's subscribers the drain notices and move commands of the peer `node` that they have not been
+    /// sent yet.
     fn forward(&mut self, report: &DrainReport, legs: Vec<LegNotice>, node: &NodeId, out: &mut Outbox) {
-        // Skip the legs that read temporarily from a camera's next owner. Their workers have already been notified.
+        // Skip worker connections that read temporarily from a camera's next ingestion node and now have to move back.
+        // Their workers have already been notified.
         let news = legs.iter().filter(|leg| leg.reason != MoveReason::OwnerChanged);
         let fresh: Vec<LegNotice> = news.filter(|leg| self.noticed.insert(leg.leg.clone())).cloned().collect();
-        // Forget legs that are no longer moving, so that a retry of a failed move is forwarded again.
+        // Forget worker connections that are no longer moving, so that the command to retry a failed move is forwarded
+        // again.
         self.ordered.retain(|leg| report.moving.contains(leg));
         let moving = legs.into_iter().filter(|leg| report.moving.contains(&leg.leg));
         let moving: Vec<LegNotice> = moving.filter(|leg| self.ordered.insert(leg.leg.clone())).collect();
@@ -116,8 +121,10 @@ impl Neighbours {
     }
 }
 
-/// Returns the streams that this node should keep open. These are the `probed` streams, and the streams for which a
-/// draining node has ranked this node as the first successor.
+/// Returns the streams that this node should keep open even without readers.
+///
+/// These are the `probed` streams, which it reads as a health check, and the streams for which a draining node has
+/// chosen this node as the preferred destination for its readers.
 pub fn wanted_warm(view: View<'_>, probed: &[StreamName]) -> Vec<StreamName> {
     if view.state != NodeState::Active {
         return Vec::new();
@@ -154,7 +161,7 @@ pub fn announce_liveness_changes(view: View<'_>, changes: Vec<Change>, out: &mut
     }
 }
 
-/// Returns the legs that a drain affects. These are the legs on the draining node and, for an ingestion node, the legs
+/// Returns the worker connections that a drain affects: those on the draining node and, for an ingestion node, those
 /// that read its streams on other nodes.
 fn legs_of(view: View<'_>, node: &NodeId, report: &DrainReport) -> Vec<LegNotice> {
     let Some(member) = view.fleet.get(node) else { return Vec::new() };

@@ -19,7 +19,8 @@ pub struct Records {
     records: Arc<[StreamRecord]>,
 }
 
-/// Builds the projection. If `reports_dead` is set, it includes records for dead peers.
+/// Builds the records that this node writes to Redis about itself, its streams and its worker connections. If
+/// `reports_dead` is set, dead peers get records too.
 pub fn make(view: View<'_>, reported: &mut Option<Records>, reports_dead: bool) -> Projection {
     let me = &view.settings.id;
     let legs = view.server.readers.legs.iter().map(|leg| LegRecord {
@@ -30,7 +31,7 @@ pub fn make(view: View<'_>, reported: &mut Option<Records>, reports_dead: bool) 
     });
     let dead = view.fleet.others().filter(|member| reports_dead && member.liveness == Liveness::Dead);
     Projection {
-        // Only a peer that has not reported yet can lack facts or load.
+        // This cannot fail. Only a peer that has not gossiped yet can lack `facts` or `load`.
         node: record(view.fleet.me(), view.now.wall).expect("this node's own record has facts and load"),
         streams: streams(view, reported),
         legs: legs.collect(),

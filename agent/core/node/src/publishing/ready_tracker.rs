@@ -16,7 +16,8 @@ const READY_REPEATS: u8 = 24;
 /// name per backend.
 const MAX_POLLERS: usize = 64;
 
-/// The number of `ready` responses sent to each poller.
+/// Counts the `ready` replies sent to each polling load balancer. `ready` ends HAProxy's drain state, and is sent only
+/// a limited number of times.
 #[derive(Debug, Default)]
 pub struct ReadyTracker {
     known: BTreeMap<String, ReadyCount>,
@@ -32,7 +33,8 @@ struct ReadyCount {
 }
 
 impl ReadyTracker {
-    /// Restores the state that [`Self::completed`] returned before the agent stopped.
+    /// Creates a tracker after an agent restart. `completed` lists the load balancers that no longer need a `ready`
+    /// reply, as returned by [`Self::completed`].
     pub fn restore(completed: BTreeSet<String>) -> Self {
         let known = completed
             .into_iter()
@@ -41,12 +43,13 @@ impl ReadyTracker {
         Self { known: known.collect(), polls: 0 }
     }
 
-    /// Returns the pollers that no longer need `ready`. The agent saves this across restarts.
+    /// Returns the polling load balancers that have received `ready` often enough. The agent saves this set across
+    /// restarts.
     pub fn completed(&self) -> BTreeSet<String> {
         self.known.iter().filter(|(_, known)| known.sent == READY_REPEATS).map(|(poller, _)| poller.clone()).collect()
     }
 
-    /// Returns the response for `poller` while the node's state is `state`.
+    /// Returns the agent-check reply for the load balancer `poller`, given the node's current `state`.
     pub fn answer(&mut self, poller: &str, state: BackendState) -> BackendState {
         self.polls += 1;
         if self.known.len() >= MAX_POLLERS && !self.known.contains_key(poller) {

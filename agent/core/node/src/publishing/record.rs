@@ -1,5 +1,6 @@
-//! Builds this node's own gossip record. Peers receive the same record that the node's components read from the fleet
-//! view. The orchestrator's terms, plan, decisions and controls are kept separately, in `sizing`.
+//! Builds this node's own gossip record. Peers receive the same record that the node's components read locally.
+//!
+//! The orchestrator's election terms, scaling plan, decisions and operator overrides are kept separately, in `sizing`.
 
 use std::sync::Arc;
 
@@ -10,8 +11,8 @@ use crate::server::retention::HOLDS_RECORDINGS;
 use crate::{Node, Now};
 
 impl Node {
-    /// Refreshes the whole record. Called once per event, after the event is dispatched. The functions below apply
-    /// later changes.
+    /// Rebuilds this node's own gossip record. Called once per event, after the event is dispatched. Changes later in
+    /// the same event update only parts of the record.
     pub fn refresh_record(&mut self, now: Now) {
         let (load, tls) = (self.load(now), self.tls());
         let me = self.fleet.me_mut();
@@ -91,8 +92,10 @@ impl Node {
         }
     }
 
-    /// Returns the TLS endpoints that MediaMTX is seen to serve. RTSPS is withdrawn as soon as TLS is disabled in the
-    /// configuration, since the plain RTSP port is open too.
+    /// Returns the TLS endpoints that MediaMTX actually serves.
+    ///
+    /// RTSPS is no longer advertised once TLS is disabled in the configuration. That is safe because the plain RTSP
+    /// port is open too.
     fn tls(&self) -> NodeTls {
         let (facts, file) = (&self.settings.facts, &self.server.own_file);
         let port = |address: &str| address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
@@ -105,8 +108,8 @@ impl Node {
         if tls.is_none() { NodeTls::default() } else { tls }
     }
 
-    /// Returns the node's state, whether it is protected, why it declines plans, and whether it is waiting for a
-    /// replacement.
+    /// Returns the node's state, whether it is protected from scale-in, why it refuses to be drained by autoscaling,
+    /// and whether it is waiting for a replacement.
     fn status(&self, now: Now) -> (NodeState, bool, Option<String>, bool) {
         let drain = &self.drain;
         let is_kept = drain.state == NodeState::Offline && drain.keeps_machine();

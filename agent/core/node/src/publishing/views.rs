@@ -20,7 +20,7 @@ impl Node {
         &self.settings.id
     }
 
-    /// Returns this node's record as of the last event.
+    /// Returns this node's own entry in the fleet's member list, as of the last event.
     pub fn member_view(&self) -> MemberView {
         self.fleet.me().view()
     }
@@ -52,33 +52,34 @@ impl Node {
         self.drain.totals
     }
 
-    /// Returns this node's view of both roles' orchestrators.
+    /// Returns what this node knows about the orchestrator of each role, ingestion and distribution.
     pub fn orchestrator_views(&self, now: Now) -> Vec<OrchestratorView> {
         ROLES.map(|role| self.sizing.orchestrator_view(self.view(now), role)).into()
     }
 
-    /// Returns the known decisions for `role`, oldest first: all that this node has logged, and the latest ones from
-    /// other nodes.
+    /// Returns the known scaling decisions for `role`, oldest first: all that this node has logged, and the latest ones
+    /// from other nodes.
     pub fn decision_views(&self, role: Role) -> Vec<Arc<DecisionView>> {
         self.sizing.decision_views(&self.fleet, role)
     }
 
-    /// Returns the known decisions for both roles.
+    /// Returns the known scaling decisions for both roles, ingestion and distribution.
     pub fn all_decision_views(&self) -> Vec<Arc<DecisionView>> {
         ROLES.into_iter().flat_map(|role| self.decision_views(role)).collect()
     }
 
-    /// Returns this node's decision counts by rule and outcome since the agent started.
+    /// Returns how many scaling decisions this node has made since the agent started, by policy rule and outcome.
     pub fn decided(&self) -> Vec<(String, &'static str, u64)> {
         self.sizing.log.totals()
     }
 
-    /// Returns the timings of launches that have progressed since the last call.
+    /// Returns the timings of the cloud instance launches that have progressed since the last call.
     pub fn take_launched(&mut self) -> Vec<LaunchTimes> {
         self.sizing.cloud.as_mut().map(|cloud| cloud.growing.take_launched()).unwrap_or_default()
     }
 
-    /// Returns the latest operator control for this role.
+    /// Returns the operator's latest autoscaling override for this role: whether it is paused, and any request to
+    /// replace its instances.
     pub fn control(&self, role: Role) -> Option<&Control> {
         self.sizing.controls.of(role)
     }
@@ -92,7 +93,8 @@ impl Node {
         self.health.availability.record()
     }
 
-    /// Whether [`crate::event::Event::ForgetRequested`] with this name would change anything.
+    /// Whether this node tracks a camera or a missing load balancer with this name, so that
+    /// [`crate::event::Event::ForgetRequested`] would change something.
     pub fn remembers(&self, now: Mono, stream: &StreamName) -> bool {
         self.health.availability.knows(stream) || self.publishing.balancers.misses(now, stream.as_str())
     }

@@ -18,13 +18,16 @@ struct Claim {
     number: u64,
     /// When the stream became available in the local MediaMTX. If this time changes, the camera has reconnected.
     since: UnixMillis,
-    /// Whether the stream is in the current sample.
+    /// Whether the stream was found in the MediaMTX poll that is being processed. If not, this node's claim to own the
+    /// stream is dropped.
     is_held: bool,
 }
 
 impl Claims {
-    /// Assigns a claim number to each stream in a sample, and drops the claims of streams that are gone. Claims are
-    /// kept while MediaMTX is not responding.
+    /// Numbers this node's claim to own each of its streams. If two nodes receive the same camera, the higher number
+    /// wins.
+    ///
+    /// The claims of streams that are gone are dropped. Claims are kept while MediaMTX is not responding.
     pub fn number(&mut self, streams: &mut [StreamReport], fleet: &Fleet) {
         for stream in streams.iter_mut().filter(|stream| stream.ready) {
             match self.0.get_mut(&stream.name) {
@@ -44,8 +47,8 @@ impl Claims {
     }
 }
 
-/// Returns the highest claim on the stream by any peer. Dead peers count too, because a new claim must supersede
-/// theirs.
+/// Returns the highest number with which any peer claims to own the stream. Dead peers count too, because a new claim
+/// must supersede theirs.
 fn highest(fleet: &Fleet, stream: &StreamName) -> u64 {
     let claims = fleet.others().flat_map(|member| member.peer.streams.iter());
     claims.filter(|report| report.name == *stream).map(|report| report.claim).max().unwrap_or(0)

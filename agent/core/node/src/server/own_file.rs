@@ -43,8 +43,8 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
              mediamtx.rtsp to that port, or set `rtspEncryption: optional`"
         ));
     }
-    // If the agent has its own status message about MediaMTX's configuration file, that message is added below instead
-    // of this warning.
+    // Warn if `cluster.tls` is set but MediaMTX serves no RTSPS. Skip the warning if the agent has a status message
+    // about MediaMTX's configuration file, which is added below instead.
     if settings.facts.tls.agent.is_some() && file.open.is_some() && file.rtsps.is_none() && file.status.text.is_empty()
     {
         notes.push(
@@ -75,7 +75,8 @@ fn recording_warning(recorded: &BTreeSet<String>, directory: Option<&Path>) -> O
         let warning = "MediaMTX is not recording, so workers cannot recover frames after a crash";
         return Some(format!("{warning}; set `record: yes` and `recordFormat: fmp4`, or set mediamtx.record to false"));
     }
-    // Without a configured directory, recordings are fetched from MediaMTX by time.
+    // If the agent has no recording directory, it fetches recordings from MediaMTX by time, so their location does not
+    // matter.
     let directory = directory?;
     let is_read = |path: &str| {
         let Some((there, file)) = path.split_once("/%path/") else { return false };

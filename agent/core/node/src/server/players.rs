@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use mtxfleet_wire::{Mono, fnv1a};
 
-/// A player's new session counts as a viewer only after this delay. By then, the node with the player's previous
-/// session has stopped counting it.
+/// When a web player reconnects, its new session counts as a viewer only after this delay. By then, the node with its
+/// previous session has stopped counting it.
 const COUNTED_AFTER: Duration = Duration::from_secs(2);
-/// How long a new session is gossiped. A player keeps its old session for at most 40 s while it waits for video on the
-/// new one.
+/// How long a node gossips that a web player has reconnected to it. A player keeps its old session for at most 40 s
+/// while it waits for video on the new one.
 const REPORTED_FOR: Duration = Duration::from_secs(45);
-/// The maximum number of new sessions in one gossip report.
+/// The maximum number of reconnected web players that one gossip report lists.
 const MAX_REPORTED: usize = 200;
 
 /// The player that opened a session, according to the session's URL.
@@ -39,12 +39,15 @@ impl Player {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Counted {
     pub viewers: u32,
-    /// The value for [`mtxfleet_wire::LoadReport::arrived`].
+    /// The web players that have just reconnected to this node, as name hash and session number. They are gossiped in
+    /// [`mtxfleet_wire::LoadReport::arrived`].
     pub arrived: Vec<(u32, u32)>,
 }
 
-/// Counts this node's viewers. `sessions` gives each viewer session's player, if known, and its start time. `elsewhere`
-/// lists the new sessions that other nodes report.
+/// Counts this node's viewers, so that a reconnecting web player counts only once across the fleet.
+///
+/// `sessions` gives each viewer session's player, if known, and its start time. `elsewhere` lists the players that have
+/// just reconnected to other nodes, as name hash and session number.
 pub fn count(
     now: Mono,
     sessions: impl Iterator<Item = (Option<Player>, Mono)>,

@@ -11,19 +11,19 @@ use super::sample::{Protocol, ServerSample, SessionSample, SessionState};
 use crate::effect::Effect;
 use crate::inventory::path_name;
 
-/// How to classify an RTSP reader that has no leg ID.
+/// How to classify an RTSP reader that does not use our client library, and so has no leg ID in its URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnonymousRtsp {
-    /// Count it as a worker, on the assumption that viewers use WebRTC or HLS.
+    /// Count the RTSP reader as a worker, on the assumption that viewers use WebRTC or HLS.
     Worker,
     Viewer,
 }
 
-/// The classified sessions of one sample.
+/// MediaMTX's sessions at one moment, grouped by the kind of client.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Readers {
     pub legs: Vec<ObservedLeg>,
-    /// RTSP readers that count as workers but have no leg ID.
+    /// RTSP readers that count as workers but do not use our client library, and so have no leg ID in their URL.
     pub anonymous: Vec<Reader>,
     pub viewers: Vec<Reader>,
     /// The player that opened each session, if its URL identifies one. A player briefly has two sessions when it
@@ -33,7 +33,8 @@ pub struct Readers {
     pub publishers: Vec<Reader>,
     /// The distribution nodes that pull from this node.
     pub pulls: Vec<MemberPull>,
-    /// The protocol of each session except `pulls`, which is needed to disconnect it.
+    /// The protocol of each session, by session ID, which is needed to disconnect the session. Connections from
+    /// distribution nodes (`pulls`) are not included.
     pub protocols: BTreeMap<String, Protocol>,
 }
 
@@ -44,7 +45,8 @@ pub struct MemberPull {
     pub node: NodeId,
     pub stream: String,
     pub protocol: Protocol,
-    /// Whether the connection is a leg of that node's relay, which follows the stream to its next owner automatically.
+    /// Whether the connection comes from the distribution node's relay process, which follows the stream to another
+    /// ingestion node automatically.
     pub moves: bool,
 }
 
@@ -85,8 +87,8 @@ impl Readers {
         Some(Effect::Disconnect { protocol, session, publishes })
     }
 
-    /// Counts the workers. A migrating worker briefly has two legs, but counts once so that a handover does not look
-    /// like growth.
+    /// Counts the workers. A worker that is moving briefly has two connections, but counts once so that a handover does
+    /// not look like added load.
     pub fn workers(&self) -> u32 {
         self.distinct_legs(|worker| worker.balancer().is_none()) + self.anonymous.len() as u32
     }

@@ -12,7 +12,7 @@ use mtxfleet_wire::{Mono, NodeId, ProblemReport};
 use super::sample::{ServerSample, SessionState};
 use crate::problems::kinds;
 
-/// Failed attempts older than this are forgotten.
+/// Failed authentication attempts older than this are forgotten.
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(300);
 /// The number of failed attempts from one address at which a problem is reported. Fewer may come from a typing error,
 /// or from a valid client that was sampled while it was being accepted.
@@ -21,7 +21,8 @@ const MAX_TRACKED: usize = 4000;
 
 #[derive(Debug, Default)]
 pub struct Refused {
-    /// The client address and last-seen time of each session without a path.
+    /// The client address and last-seen time of each suspected authentication failure, by session ID. MediaMTX lists
+    /// such a client as a session without a path.
     tries: BTreeMap<String, (String, Mono)>,
     /// The address from which each stream was last published.
     publishers: BTreeMap<String, String>,
@@ -40,7 +41,7 @@ impl Refused {
             if session.state == SessionState::Publish
                 && self.publishers.get(&session.path).is_none_or(|last| last != from)
             {
-                // The client has authenticated successfully.
+                // A client at this address is now publishing, so forget the address's failed authentication attempts.
                 self.tries.retain(|_, (address, _)| address != from);
                 if self.publishers.len() >= MAX_TRACKED {
                     self.publishers.pop_first();

@@ -17,7 +17,8 @@ pub(crate) const HOLDS_RECORDINGS: &str = "it holds recordings that are not in a
 /// than this long.
 const FOREVER_WARNING: Duration = Duration::from_secs(7 * 86_400);
 
-/// The retentions in MediaMTX's running configuration, whoever set them.
+/// How long MediaMTX keeps recordings according to its running configuration, whether the fleet settings or the
+/// operator's overrides set that.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Retentions {
     /// The retention of streams that have no path of their own. If several regular expression paths have different
@@ -69,7 +70,8 @@ impl Server {
         });
     }
 
-    /// Updates [`Server::kept`]. Call this when the recordings or MediaMTX's configuration may have changed.
+    /// Recomputes which recordings must be kept and exist only on this node ([`Server::kept`]). Call this when the
+    /// recordings or MediaMTX's configuration may have changed.
     pub fn update_kept(&mut self, settings: &NodeSettings) {
         // Keep the last result while MediaMTX's configuration is unknown.
         if self.own_file.retentions == Retentions::default() {
@@ -92,7 +94,8 @@ impl Server {
         });
     }
 
-    /// Explains why the disk cannot hold the retention at the cameras' current bitrates, if it cannot.
+    /// Returns an explanation if, at the cameras' current bitrates, the disk is too small to keep recordings for the
+    /// configured retention period.
     pub fn disk_shortage(&self, settings: &NodeSettings) -> Option<String> {
         let stored = self.stored.as_ref()?;
         let free = self.machine.disk_free?.saturating_sub(settings.min_disk_free) as f64;

@@ -9,7 +9,7 @@ use mtxfleet_wire::{Mono, UnixMillis};
 /// One sample of MediaMTX's state, taken through its API.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServerSample {
-    /// When the sample was started.
+    /// When the agent began the API requests for this sample.
     pub at: Mono,
     pub paths: Vec<PathSample>,
     /// All reading and publishing sessions, across all enabled protocols.
@@ -40,8 +40,8 @@ pub struct OwnFile {
     pub rtsps: Option<mtxfleet_wire::Rtsps>,
     /// Whether HLS, WHEP and RTMP accept only TLS, with the fleet's certificate.
     pub players_by_tls: bool,
-    /// The `sourceFingerprint` of the path that uses the agent's resolver. This is the only owner certificate that
-    /// MediaMTX trusts.
+    /// The only certificate fingerprint that MediaMTX trusts when it pulls from an ingestion node. It is the
+    /// `sourceFingerprint` of the path that asks the agent for streams.
     pub trusts: String,
     /// The `recordPath` values of recordings that workers can read. `None` if unknown.
     pub recorded: Option<BTreeSet<String>>,
@@ -59,16 +59,19 @@ pub struct FileStatus {
     pub text: String,
     /// The MediaMTX names of the settings that are pending until no client is connected.
     pub waiting: Vec<String>,
-    /// The value for `LoadReport::own_settings`.
+    /// A keyed hash of the operator's MediaMTX overrides, gossiped to detect nodes whose overrides differ. Empty if
+    /// there are none. `None` if the agent does not write the file.
     pub own_settings: Option<String>,
 }
 
-/// The kinds of streams that the configured paths accept.
+/// The ways in which the paths in MediaMTX's configuration can get a stream: from a publishing camera, or by asking the
+/// agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AcceptedSources {
     /// Whether some path accepts publishing cameras.
     pub publishers: bool,
-    /// The loopback ports from which MediaMTX requests streams of any name.
+    /// The loopback ports that MediaMTX uses as the source of a catch-all path. On a distribution node, the agent's
+    /// stream resolver should listen on one of them.
     pub resolver_ports: BTreeSet<u16>,
 }
 

@@ -49,7 +49,8 @@ pub(super) fn reports(role: Role, sample: &ServerSample, readers: &Readers, traf
     reports
 }
 
-/// Whether this node owns the path's stream. That is true for any path with a source on an ingestion node.
+/// Whether this node receives the path's stream directly from its camera. That is true for any path with a source on an
+/// ingestion node.
 fn is_owned(role: Role, path: &PathSample) -> bool {
     role == Role::Ingestion && !path.source.is_empty()
 }

@@ -31,8 +31,8 @@ const REPORT_THRESHOLD: f64 = 0.2;
 #[derive(Debug, Default)]
 pub struct Traffic {
     paths: BTreeMap<String, Flow>,
-    /// The outbound traffic of each HLS session. MediaMTX lists a session, and counts bytes for it, for 45 s after its
-    /// player has left.
+    /// The outbound traffic of each HLS session. It shows whether the player is still there, because MediaMTX lists a
+    /// session for 45 s after its player has left.
     players: BTreeMap<String, Flow>,
     /// The bits per second that MediaMTX counts for HLS sessions whose players have left.
     unplayed: u64,
@@ -56,7 +56,8 @@ struct Flow {
     pause: Duration,
     /// The moving average in bits per second. It restarts after a stall.
     mean: Option<f64>,
-    /// The last reported value of the average.
+    /// The average bit rate that was last gossiped. It is updated only when the moving average differs from it
+    /// significantly.
     bitrate: Option<Bitrate>,
 }
 
@@ -74,14 +75,14 @@ impl Traffic {
         self.paths.retain(|_, path| path.sampled_at == at);
         self.update_players(sample);
         self.count_discarded(sample);
-        // Sum the paths rather than the sessions. Paths count both directions, so adding sessions would count bytes
-        // twice.
+        // Sum the bytes of the paths only. A path's counters already include its sessions' traffic in both directions,
+        // so adding the sessions would count bytes twice.
         let inbound: u64 = sample.paths.iter().map(|path| path.inbound_bytes).sum();
         let outbound: u64 = sample.paths.iter().map(|path| path.outbound_bytes).sum();
         match self.last {
             Some((then, _, _)) if at.since(then) < MIN_RATE_PERIOD => {}
             Some((then, inbound_then, outbound_then)) => {
-                // The sum shrinks when a path closes. Keep the previous rate in that case.
+                // The total byte count shrinks when a path closes. Keep the previous rate in that case.
                 let rate =
                     |now: u64, then_bytes: u64| Some(Bitrate::from_bytes(now.checked_sub(then_bytes)?, at.since(then)));
                 self.inbound = rate(inbound, inbound_then).or(self.inbound);
@@ -113,7 +114,8 @@ impl Traffic {
         }
     }
 
-    /// Clears all rates because MediaMTX is down or has restarted. Each camera's usual gap is kept.
+    /// Clears all bit rates because MediaMTX is down or has restarted. Each camera's usual gap between bursts of data
+    /// is kept.
     pub fn forget(&mut self) {
         let mut paths = std::mem::take(&mut self.paths);
         for path in paths.values_mut() {
@@ -148,8 +150,10 @@ impl Traffic {
         self.players.get(&session.id).is_none_or(|player| player.flows(now))
     }
 
-    /// Whether the session counts as load. The idle timeout is shorter than the one in `plays`, because a wrong result
-    /// here affects only the reported load and disconnects no client.
+    /// Whether an HLS session was active recently enough to count as load. Other sessions always count.
+    ///
+    /// The idle timeout is shorter than the one in `plays`, because a wrong result here affects only the reported load
+    /// and disconnects no client.
     pub fn counts(&self, session: &str, now: Mono) -> bool {
         self.players.get(session).is_none_or(|player| player.flows_within(now, LEFT_AFTER))
     }
@@ -194,7 +198,8 @@ impl Flow {
     /// Measures the bit rate from one increase of the byte counter to the next, so that a camera that sends in bursts
     /// has a steady rate. One burst may span two samples.
     fn count(&mut self, at: Mono, flowed: bool, silent: Duration) {
-        // The stream has resumed, so its rate is unknown rather than zero.
+        // Data is arriving, so clear a reported rate of zero left by a stall. The rate is unknown until it has been
+        // measured again.
         self.bitrate = self.bitrate.filter(|reported| reported.0 > 0);
         let Some((then, bytes)) = self.counted else {
             self.counted = Some((at, self.bytes));

@@ -66,7 +66,8 @@ impl Cloud {
         }
     }
 
-    /// Returns the instances that are launching and have no agent yet, as nodes for the scaling engine.
+    /// Returns the instances that are launching and have no agent yet, so that scaling decisions count them as upcoming
+    /// capacity.
     pub fn launching(&self, view: View<'_>) -> Vec<NodeView> {
         self.growing.launching(view.now.mono, &known_instances(view))
     }
@@ -78,7 +79,7 @@ impl Cloud {
         !is_listed || self.growing.termination_blocker(instance).is_some()
     }
 
-    /// Whether the member has an instance that a current listing of the group no longer contains.
+    /// Whether the member's cloud instance is missing from an up-to-date list of the scaling group's instances.
     pub fn has_removed(&self, now: Mono, member: &Member) -> bool {
         self.growing
             .group(now)
@@ -189,7 +190,8 @@ impl Cloud {
     }
 
     pub fn term_checked(&mut self, now: Mono, number: u64, answer: FencedResponse) {
-        // Only the component that sent this request acts on the answer.
+        // Pass Redis's answer to both components that check whether this node is still the orchestrator. Only the one
+        // that sent request `number` acts on it.
         self.leaderless.term_checked(now, number, &answer);
         self.growing.term_checked(now, number, answer);
     }
@@ -205,7 +207,8 @@ impl Cloud {
     }
 }
 
-/// Returns the mandate that permits this node to resize the scaling group, or `None` if it may not.
+/// Returns this node's permission to resize the scaling group, as orchestrator or for growth only. Returns `None` if
+/// its election status gives it none.
 fn mandate(now: Mono, duty: &ElectionStatus) -> Option<Mandate> {
     match duty {
         ElectionStatus::Acting { token, valid_for } => Some(Mandate::Term { token: *token, until: now + *valid_for }),

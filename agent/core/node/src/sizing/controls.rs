@@ -39,7 +39,7 @@ pub struct Controls {
     changed: bool,
 }
 
-/// The controls as they are saved to disk.
+/// The operator's autoscaling overrides (pauses, replacement commands and node protection) as they are saved to disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SavedControls {
@@ -50,22 +50,25 @@ pub struct SavedControls {
 }
 
 impl Controls {
-    /// Restores the saved controls. `was_here` means that this machine has been in the fleet before.
+    /// Restores the operator's saved autoscaling overrides. `was_here` means that this machine has been in the fleet
+    /// before.
     pub fn new(saved: SavedControls, was_here: bool) -> Self {
         let SavedControls { protected, joined_after, .. } = saved;
-        // `joined_after` is not saved until there has been a replacement command.
+        // `joined_after` is saved only once an operator has run `mtxfleet renew`. A machine that was already in the
+        // fleet without it therefore joined before any such command, which is version 0.
         let joined_after = joined_after.or(was_here.then_some(0));
         let mut controls = Self { protected, joined_after, ..Self::default() };
         saved.controls.iter().for_each(|control| controls.merge(control));
         controls
     }
 
-    /// Returns the control that pauses this role, if it is paused.
+    /// Returns the operator's pause request if autoscaling is paused for this role.
     pub fn paused(&self, role: Role) -> Option<&Control> {
         self.registers.get(&role).filter(|control| control.paused)
     }
 
-    /// Returns the latest control for this role.
+    /// Returns the operator's latest autoscaling override for this role: whether it is paused, and any request to
+    /// replace its instances.
     pub fn of(&self, role: Role) -> Option<&Control> {
         self.registers.get(&role)
     }
@@ -124,7 +127,7 @@ impl Controls {
         SavedControls { controls, protected: self.protected, joined_after: self.joined_after }
     }
 
-    /// Pauses or resumes a role in response to a request to this agent.
+    /// Pauses or resumes autoscaling of a role in response to an operator's request to this agent.
     pub fn set_paused(&mut self, now: Now, me: &NodeId, set_paused: ControlCommand, paused: bool) {
         let version = self.of(set_paused.role).map_or(0, |known| known.version).saturating_add(1);
         let (by, why) = (me.clone(), truncate_reason(set_paused.why));
@@ -166,7 +169,7 @@ impl Controls {
         self.protected = protected;
     }
 
-    /// Merges the controls that peers gossip. `own` is this node's role.
+    /// Merges the operator's autoscaling overrides that peers gossip. `own` is this node's role.
     pub fn merge_from_peers(&mut self, now: Mono, own: Role, fleet: &Fleet) {
         for control in fleet.others().flat_map(|member| member.peer.controls.iter()) {
             self.merge(control);
@@ -181,7 +184,7 @@ impl Controls {
         }
     }
 
-    /// Saves changed controls to disk and then gossips them.
+    /// If the operator's autoscaling overrides have changed, saves them to disk and then gossips them.
     pub fn publish(&mut self, out: &mut Outbox) {
         if std::mem::take(&mut self.changed) {
             let saved = self.saved();

@@ -15,14 +15,14 @@ use mtxfleet_wire::{
     Role, Token, UnixMillis, counted,
 };
 
-/// The maximum number of entries, which typically covers several hours.
+/// The maximum number of entries in the log of scaling decisions. That typically covers several hours.
 const MAX_ENTRIES: usize = 200;
 
-/// The maximum number of entries in the gossiped report. A typical report is about 8 kB.
+/// The maximum number of scaling decisions in the gossiped report. A typical report is about 8 kB.
 const MAX_REPORTED_ENTRIES: usize = 10;
 const MAX_REPORT_BYTES: usize = 24_000;
 
-/// How often the report is gossiped while the last decision only repeats.
+/// How often the report of recent scaling decisions is gossiped while each decision only repeats the previous one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The circumstances in which a decision was made.
@@ -30,12 +30,12 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 pub struct DecisionContext<'a> {
     pub role: Role,
     pub by: &'a NodeId,
-    /// The orchestrator's fencing token. `None` if it holds no term.
+    /// The fencing token of this node's term as orchestrator. `None` if the node has not been elected.
     pub token: Option<Token>,
     pub at: UnixMillis,
     pub effect: DecisionEffect,
     pub metrics: &'a [MetricRule],
-    /// Explanations in addition to the engine's own reasons.
+    /// Explanations to log with the decision, in addition to the scaling engine's own reasons.
     pub notes: Vec<Note>,
 }
 
@@ -54,7 +54,7 @@ pub struct DecisionLog {
     entries: VecDeque<Entry>,
     number: u64,
     totals: BTreeMap<(String, &'static str), u64>,
-    /// Whether there is an entry that has not been gossiped yet.
+    /// Whether the log has a scaling decision that has not been gossiped yet.
     fresh: bool,
     reported: Option<Mono>,
 }
@@ -143,7 +143,7 @@ impl DecisionLog {
         self.totals.iter().map(|((rule, outcome), count)| (rule.clone(), *outcome, *count)).collect()
     }
 
-    /// Returns the report to gossip, if one is due.
+    /// Returns the report of recent scaling decisions if it is time to gossip it.
     pub fn report(&mut self, now: Mono, context: &DecisionContext<'_>) -> Option<DecisionsReport> {
         let due = self.fresh || self.reported.is_none_or(|at| now.since(at) >= REPORT_INTERVAL);
         if !due || self.entries.is_empty() {

@@ -38,12 +38,13 @@ const TERMINATE_INTERVAL: Duration = Duration::from_secs(60);
 pub struct LeaderlessRole {
     pub role: Role,
     replacer: Replacer,
-    /// Whether the other role has lost all its nodes. The flag stays set, because gossip may forget the dead nodes
-    /// before their instances are replaced.
+    /// Whether the other role (ingestion or distribution) has lost all its nodes. The flag stays set, because gossip
+    /// may forget the dead nodes before their instances are replaced.
     is_lost: bool,
-    /// Whether half of this node's own role went silent too, which suggests a network partition.
+    /// Whether half of the nodes of this node's own role stopped responding along with the other role's nodes, which
+    /// suggests a network partition.
     is_split: bool,
-    /// The number and time of the last lease request.
+    /// The request number and time of the last request for the other role's orchestrator lease.
     lease_asked: Option<(u64, Mono)>,
     lease: Option<Lease>,
     term: TermCheck,
@@ -53,7 +54,8 @@ pub struct LeaderlessRole {
     pub notes: Vec<Note>,
 }
 
-/// A lease on the other role. It permits cloud calls between `from` and `until`.
+/// The orchestrator lease of a role that has no live node. It permits this node to replace that role's instances
+/// between `from` and `until`.
 #[derive(Debug, Clone, Copy)]
 struct Lease {
     token: Token,
@@ -97,22 +99,23 @@ impl LeaderlessRole {
             LeaseResponse::Granted { epoch, wait } => Some(Lease {
                 token: Token { epoch: *epoch, run: settings.run },
                 from: asked + *wait,
-                // Allow for a clock that runs 2 % slow, as the election does.
+                // End the lease 2 % early in case this node's clock runs slow, as the orchestrator election does.
                 until: asked + (ttl - ttl / 50),
             }),
             _ => None,
         };
     }
 
-    /// Handles Redis's answer to whether this node's term is still the latest. Answers to other components' requests
-    /// are ignored.
+    /// Handles Redis's answer to whether this node still holds the other role's orchestrator lease, and drops the lease
+    /// if not. Answers to other requests are ignored.
     pub fn term_checked(&mut self, now: Mono, number: u64, answer: &FencedResponse) {
         if self.term.answered(now, number, answer) && matches!(answer, FencedResponse::Superseded { .. }) {
             self.lease = None;
         }
     }
 
-    /// Handles the result of a cloud call. After a termination request, the group is always listed again.
+    /// Handles the result of a cloud call. After a termination request, the scaling group's instances are always listed
+    /// again.
     pub fn answered(&mut self, now: Mono, answer: Result<CloudResponse, CloudError>) {
         self.group = match answer {
             Ok(CloudResponse::Group(group)) => Some(group),

@@ -16,11 +16,11 @@ use crate::tracking::update_if_changed;
 pub struct LeadershipSettings {
     /// A random ID that identifies this agent process. It changes on every start.
     pub run: RunId,
-    /// The terms loaded from disk at startup.
+    /// The latest known orchestrator election term of each role, as loaded from disk at startup.
     pub terms: Terms,
     /// Whether this node may become the orchestrator of its role.
     pub candidate: bool,
-    /// How long a lease lasts. The default is 6 s.
+    /// How long the orchestrator's lease in Redis lasts unless it is renewed. The default is 6 s.
     pub lease_ttl: Duration,
 }
 
@@ -37,8 +37,8 @@ impl Sizing {
         self.election.observe(now, &neighbours);
     }
 
-    /// Advances the election, and emits its lease requests, terms to save and gossip report. `state` is this node's
-    /// service state.
+    /// Advances the orchestrator election. Emits the resulting Redis lease requests, disk writes and gossip report.
+    /// `state` is this node's service state.
     pub fn elect(&mut self, now: Mono, state: NodeState, out: &mut Outbox) {
         out.extend(self.election.tick(now, state).into_iter().map(Effect::Lease));
         out.extend(self.election.to_save(now).map(Effect::SaveTerms));

@@ -1,5 +1,5 @@
-//! Keeps the newest plan of each role, and decides whether this node follows it. A plan stays in effect after its
-//! orchestrator has gone.
+//! Keeps the newest scaling plan of each role, and decides whether this node follows it. A plan stays in effect after
+//! the orchestrator that made it has gone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,10 +36,12 @@ impl Plans {
             }
             let is_first = known.is_none();
             election.observe_token(plan.role, plan.token());
-            // A plan from a new term is accepted once that term has been saved to disk, a few events later.
+            // A plan from a newly elected orchestrator is accepted only once its election term has been saved to disk,
+            // a few events later.
             let is_obeyed = election.accepts(plan.role, plan.token());
-            // A draining node gossips the plan that started its drain, even if that plan is from a past term. Accept
-            // such a plan if no other is known, so that a restarted orchestrator can continue from it.
+            // A draining node gossips the scaling plan that started its drain, even if an earlier orchestrator made
+            // that plan. Accept such a plan if no other is known, so that a restarted orchestrator can continue from
+            // it.
             let is_past = election.terms().of(plan.role).is_some_and(|token| token.epoch > plan.id.epoch);
             if is_obeyed || is_first && is_past && drains_by(member, plan) {
                 self.0.insert(plan.role, Arc::clone(plan));

@@ -16,11 +16,12 @@ use crate::View;
 
 #[derive(Debug, Default)]
 pub(super) struct Renewing<'a> {
-    /// The unprotected nodes that still have to be replaced.
+    /// The nodes that the rolling replacement still has to replace, excluding those that an operator has protected.
     pub left: BTreeSet<&'a NodeId>,
-    /// The nodes in `left` that currently decline to drain, with their reasons.
+    /// The nodes that still have to be replaced but currently refuse to drain, with their reasons.
     postponed: Vec<(&'a NodeId, &'a str)>,
-    /// A node that launched after the request but still has an old image.
+    /// A node that launched after the rolling replacement was requested but still has an old machine image, together
+    /// with that image.
     late: Option<(&'a NodeId, &'a ImageId)>,
 }
 

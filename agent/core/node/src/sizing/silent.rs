@@ -20,11 +20,11 @@ use mtxfleet_wire::{Liveness, Mono, NodeId, Role};
 use crate::effect::{CheckList, Effect};
 use crate::outbox::Outbox;
 
-/// The interval between probes of one server.
+/// The interval between RTSP probes of a node whose agent is down, which check whether its MediaMTX still runs.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A server without a probe result after this long counts as down. A probe takes up to 2 s, and may start a second
-/// late.
+/// If a node's agent is down and probing its MediaMTX gives no result for this long, MediaMTX counts as down too. A
+/// probe takes up to 2 s, and may start a second late.
 const UNKNOWN_FOR: Duration = Duration::from_secs(4);
 
 #[derive(Debug)]
@@ -39,7 +39,8 @@ pub struct SilentAgents {
 #[derive(Debug)]
 struct DeadMember {
     since: Mono,
-    /// Whether the server responded to the last probe.
+    /// Whether the MediaMTX of a node whose agent is down responded to the last RTSP probe. `None` before the first
+    /// result.
     server_answers: Option<bool>,
 }
 
@@ -48,12 +49,14 @@ impl SilentAgents {
         Self { role, boot_deadline, probed: None, dead: BTreeMap::new() }
     }
 
-    /// Stops probing and discards the results, because this node is not the orchestrator.
+    /// Stops probing the MediaMTX servers of dead members and discards the results. Called when this node is not the
+    /// orchestrator.
     pub fn stop(&mut self) {
         (self.probed, self.dead) = (None, BTreeMap::new());
     }
 
-    /// Probes the servers of dead members when due. Called on every tick.
+    /// Checks whether the MediaMTX servers of members whose agents are down still respond, if a probe is due. Called on
+    /// every tick.
     pub fn probe(&mut self, now: Mono, fleet: &Fleet, out: &mut Outbox) {
         let server = |member: &Member| {
             let facts = member.peer.facts.as_ref()?;
@@ -91,7 +94,8 @@ impl SilentAgents {
         }
     }
 
-    /// Assesses a member for the orchestrator. A dead member whose server may still be running counts as suspect.
+    /// Returns the member's liveness as the orchestrator should treat it. A dead member whose MediaMTX may still be
+    /// running counts as only suspect.
     pub fn assess<'a>(&self, now: Mono, member: &'a Member) -> AssessedMember<'a> {
         let seen = AssessedMember::new(member, now);
         if member.is_missed() && self.may_serve(now, member) {
@@ -110,8 +114,8 @@ impl SilentAgents {
         fleet.others().filter(waits).map(note).collect()
     }
 
-    /// Whether a dead member may still be serving. Returns false once its server fails to respond or its agent has been
-    /// silent for too long.
+    /// Whether a member whose agent is down may still be serving video. Returns false once its MediaMTX fails to
+    /// respond or its agent has been down for too long.
     fn may_serve(&self, now: Mono, member: &Member) -> bool {
         let Some(silent) = self.dead.get(&member.peer.node) else { return true };
         let timeout = if member.has_role(self.role) { self.boot_deadline } else { Duration::MAX };

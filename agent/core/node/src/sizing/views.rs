@@ -14,7 +14,7 @@ use crate::problems::is_candidate;
 /// The number of recent decisions shown for each orchestrator.
 const SHOWN: usize = 10;
 
-/// The orchestrator's node ID, and its epoch if it holds a term.
+/// The orchestrator's node ID, and the number of its election term if it has one. `None` if no orchestrator is known.
 type Leader = Option<(NodeId, Option<u64>)>;
 
 impl Sizing {
@@ -75,8 +75,8 @@ impl Sizing {
         }
     }
 
-    /// Returns the known decisions for `role`, oldest first: all that this node has logged, and the latest ones from
-    /// other nodes.
+    /// Returns the known scaling decisions for `role`, oldest first: all that this node has logged, and the latest ones
+    /// from other nodes.
     pub fn decision_views(&self, fleet: &Fleet, role: Role) -> Vec<Arc<DecisionView>> {
         let others = fleet.others().filter_map(|member| member.peer.decisions.as_ref());
         let others = others.filter(|report| report.role == role).flat_map(|report| report.decisions.iter().cloned());
@@ -87,7 +87,7 @@ impl Sizing {
     }
 }
 
-/// Returns the lease holder of `role` according to that role's live nodes.
+/// Returns the orchestrator of `role` according to that role's live nodes.
 fn reported_leader(view: View<'_>, role: Role) -> Leader {
     let of_role = |member: &&Member| member.has_role(role) && member.is_alive();
     let leases = view.fleet.others().filter(of_role).filter_map(|member| member.peer.terms.as_ref()?.lease.as_ref());

@@ -154,8 +154,9 @@ fn drain_notifies_and_moves_a_worker_then_ends() {
     assert!(effects.iter().any(|effect| matches!(effect, Effect::ReleaseAdmission { .. })));
 }
 
-/// Nothing else is published for a partial acknowledgement. The event loop can therefore combine the disk writes for
-/// all worker reports that arrive between two ticks.
+/// When only some workers have acknowledged a drain notice, the node only saves and gossips the drain's state.
+///
+/// The event loop can therefore combine the disk writes for all worker reports that arrive between two ticks.
 #[test]
 fn partial_acknowledgement_only_persists_and_gossips_the_drain() {
     let mut world = World::draining(Role::Distribution);
@@ -251,7 +252,8 @@ fn dry_run_counts_readers_on_other_nodes() {
     let others = ["d1", "d2", "d3"].map(watched);
     world.apply(Event::Peers([others.as_slice(), &[peer("b", Role::Ingestion), peer("c", Role::Ingestion)]].concat()));
     let pull = |query: &str| SessionSample { query: query.to_owned(), ..worker_session(query) };
-    // Node d2 relays, and d3 reads the stream from another owner.
+    // Node `d1` pulls the stream directly from this node, `d2` pulls it through its relay process, and `d3` reads it
+    // from another ingestion node.
     world.sample(&[pull("pull=d1"), pull("pull=d2&leg=7f")]);
     let order = DrainCommand { dry_run: true, ..DrainCommand::default() };
     let effects = world.apply(Event::DrainRequested { ticket: TICKET, order });

@@ -29,7 +29,8 @@ fn node_that_gets_no_stream_is_unhealthy_until_one_flows() {
     let warm = |streams: &[&str]| streams.iter().map(|&streams| streams.to_owned()).collect::<Vec<_>>();
     assert_eq!(run(&mut world, 60, false), (vec![], vec![]), "an idle node is healthy");
 
-    // A reader asks once and gives up. The node then probes streams itself and succeeds.
+    // MediaMTX requests a stream for a reader, which then gives up. The node goes on to read streams itself as a health
+    // check, and succeeds.
     world.apply(Event::SentToOwner);
     assert_eq!(run(&mut world, 9, false), (vec![], vec![]), "the source may still be starting");
     assert_eq!(run(&mut world, 25, false), (warm(&["a b x"]), vec![]), "streams of every owner are probed");

@@ -10,7 +10,8 @@ use mtxfleet_wire::{ControlCommand, DecisionEffect, DecisionView, ElectionStatus
 
 use super::*;
 
-/// Returns a policy with 10 readers per node that scales out after one second and in after three.
+/// Returns a scaling policy with 10 readers per node that scales out after one second and scales in after three
+/// seconds.
 fn quick() -> Policy {
     let policy = distribution_orchestrator::policy();
     Policy {
@@ -42,7 +43,7 @@ struct Fleet {
     others: Vec<Peer>,
     /// The sessions on the node under test.
     sessions: Vec<SessionSample>,
-    /// All effects so far, except lease requests and saved terms.
+    /// All effects that the node has returned so far, except Redis lease requests and disk writes of election terms.
     seen: Vec<Effect>,
 }
 

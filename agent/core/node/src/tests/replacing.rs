@@ -16,15 +16,16 @@ struct Harness {
     /// Seconds since the launch of each instance.
     age: u64,
     desired: Vec<u32>,
-    /// Whether the cloud reports that its instance listing is incomplete.
+    /// Whether the mock cloud reports that its list of instances is incomplete.
     listing_incomplete: bool,
     /// Whether MediaMTX still responds on peers that gossip reports as dead, meaning that only their agents are down.
     servers_respond: bool,
-    /// A role whose lease is held by another node.
+    /// A role whose orchestrator lease the mock Redis refuses, because another node holds it.
     lease_held_elsewhere: Option<Role>,
-    /// A role for which the registry knows a later term, so that fenced writes are rejected.
+    /// A role for which the mock Redis knows a later orchestrator, and therefore rejects this node's writes.
     superseded: Option<Role>,
-    /// For each request to acquire a lease, the role and the epoch that the new term must exceed.
+    /// For each request to acquire an orchestrator lease, the role and the election term number that the new term must
+    /// exceed.
     floors: Vec<(Role, u64)>,
     drained: Vec<String>,
     terminated: Vec<(String, bool)>,

@@ -1,5 +1,5 @@
-//! A channel's state for one viewer. This module decides which frames fit into the viewer's queue, and when the viewer
-//! gets sender reports and keepalives.
+//! The state that a shared stream keeps for one viewer. This module decides which frames fit into the viewer's queue,
+//! and when the viewer gets sender reports and keepalives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -45,7 +45,7 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// Returns `packets` and `discarded`.
+    /// Returns the number of packets sent to the viewer and the number discarded because it was too slow.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (self.packets.load(Relaxed), self.discarded.load(Relaxed))
     }
@@ -54,7 +54,7 @@ impl Counters {
 /// Where a viewer's packets go.
 #[derive(Debug, Clone)]
 pub(crate) struct Sink {
-    /// The RTP and RTCP channels of each track that the viewer has set up.
+    /// The interleaved RTP and RTCP channel numbers of each track. `None` for a track that the viewer has not set up.
     pub channels: Vec<Option<(u8, u8)>>,
     pub queue: mpsc::Sender<Outgoing>,
     pub counters: Arc<Counters>,
@@ -68,13 +68,15 @@ pub(super) struct Subscriber {
     pub id: u64,
     pub sink: Sink,
     tracks: Vec<SubscribedTrack>,
-    /// The sink's counts when the viewer joined. They are not zero if it resumes after PAUSE.
+    /// The connection's counts of sent and discarded packets when the viewer joined. They are not zero if it resumes
+    /// after PAUSE.
     initial_counts: (u64, u64),
     /// Frames were discarded for the viewer, and it has not caught up since.
     is_behind: bool,
     /// Keepalive intervals since the last frame.
     idle_intervals: u32,
-    /// How much longer the viewer may delay the stream.
+    /// How much longer this viewer's full queue may still delay a stream that is catching up, for example from a
+    /// recording.
     backpressure_left: Duration,
 }
 
@@ -83,7 +85,8 @@ struct SubscribedTrack {
     is_video: bool,
     /// A video frame was discarded, so the frames up to the next keyframe would not decode.
     skips_to_keyframe: bool,
-    /// True if the parameter sets must be sent before the first frame. See [`Audience::MediaMtx`].
+    /// True if the parameter sets must be sent before the first frame, because the reader is a MediaMTX that discards
+    /// video until it has them ([`Audience::MediaMtx`]).
     needs_parameter_sets: bool,
     report_due: Instant,
 }
@@ -183,7 +186,8 @@ impl Subscriber {
         }
     }
 
-    /// See [`super::Channel::should_wait`]. A viewer that is already behind is not waited for.
+    /// Whether the stream should wait for `pause` so that this viewer can empty its queue
+    /// ([`super::Channel::should_wait`]). A viewer that has already lost frames is not waited for.
     pub(super) fn should_wait(&mut self, pause: Duration) -> bool {
         if self.sink.counters.queued.load(Relaxed) == 0 {
             self.backpressure_left = MAX_BACKPRESSURE;

@@ -25,15 +25,16 @@ use crate::packet::Unit;
 use crate::shift::{Position, Written};
 use crate::writer::{Inherited, Outgoing};
 
-/// How long the old and the new process both read the stream before the old process stops. The overlap is needed
-/// because the old process may be behind the new one.
+/// During a process upgrade, how long the old and the new process both read a viewer's stream before the old one stops.
+/// It is needed because the old process may lag behind.
 const OVERLAP: Duration = Duration::from_secs(1);
 
 /// How long the new process waits to receive the last frames that the viewer got from the old process. This is needed
 /// if the new process is behind. The viewer gets no data in the meantime.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A viewer whose queue takes longer than this to empty stays with the old process until a later attempt.
+/// During a process upgrade, a viewer whose queue takes longer than this to empty stays with the old process until a
+/// later attempt.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that is needed to hand a viewer over to a new balancer process.
@@ -44,7 +45,8 @@ pub(crate) struct Movable {
     pub socket: OwnedFd,
 }
 
-/// The state of a session. The field names must stay compatible with the previous release.
+/// The state of a viewer's RTSP session, as it is sent to a new process in an upgrade. The field names must stay
+/// compatible with the previous release.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Snapshot {
     id: String,

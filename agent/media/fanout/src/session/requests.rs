@@ -151,7 +151,7 @@ impl Session {
         Reply::new(StatusCode::Ok, &[(headers::TRANSPORT, &transport)])
     }
 
-    /// Handles PLAY. On success, the channel has already queued the response, so that the response precedes the first
+    /// Handles PLAY. On success, the response has already been queued for the viewer, so that it precedes the first
     /// packet.
     fn play(&mut self, request: &Request<Vec<u8>>) -> Result<(), Reply> {
         let Some(lease) = self.lease.as_ref().filter(|_| self.session_id().is_some()) else {
@@ -188,7 +188,8 @@ impl Session {
         set_up.into_iter().map(entry).collect::<Vec<_>>().join(",")
     }
 
-    /// Returns the channel of the requested stream, and opens the upstream if necessary.
+    /// Returns the `Channel` that distributes the requested stream's frames, and starts reading the stream from the
+    /// fleet if necessary.
     async fn channel_for(&mut self, target: &Target) -> Result<Arc<Channel>, Reply> {
         let stream =
             StreamName::new(target.path.as_str()).map_err(|_| Reply::from(StatusCode::BadRequest).closing())?;
@@ -212,7 +213,7 @@ impl Session {
         Ok(Arc::clone(&self.lease.insert(lease).channel))
     }
 
-    /// The session exists from the first successful SETUP until TEARDOWN.
+    /// Returns the RTSP session ID if a session exists, which it does from the first successful SETUP until TEARDOWN.
     fn session_id(&self) -> Option<&str> {
         self.sink.channels.iter().any(Option::is_some).then_some(self.id.as_str())
     }

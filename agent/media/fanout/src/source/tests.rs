@@ -345,7 +345,7 @@ async fn frames_that_are_ready_together_are_queued_for_one_write() {
     let mut status = upstream.watch();
     let enough = status.wait_for(|status| status.counters.frames >= u64::from(GOP) + 3);
     drop(tokio::time::timeout(TIMEOUT, enough).await.expect("in time").expect("it runs"));
-    // A single poll gives the writer task no chance to run.
+    // Poll `forward` only once, so that the writer task has no chance to run.
     let name = StreamName::new("cam1").expect("valid");
     let forwarded =
         std::pin::pin!(forward(&name, &mut upstream, &channel)).poll(&mut Context::from_waker(Waker::noop()));

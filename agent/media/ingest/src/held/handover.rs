@@ -1,5 +1,5 @@
-//! Hands a held camera to the successor process: the camera's socket, the socket to its node, and the buffered packets.
-//! Neither the camera nor the node notices.
+//! Hands a publishing camera to the new process in an upgrade: the camera's socket, the socket to its node, and the
+//! buffered packets. Neither the camera nor the node notices.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,18 +25,21 @@ struct Handover {
     client: SocketAddr,
     /// The user name that the node accepted. It is absent if a process of an earlier release hands the camera over.
     user: Option<String>,
-    /// Partially received input from the camera, and unsent output to it.
+    /// Input from the camera that has not been processed yet. The next field holds output that has not been sent to it
+    /// yet.
     read: Vec<u8>,
     answers: Vec<u8>,
     node: NodeId,
     node_read: NodeInput,
-    /// The age and length of each chunk in the ring. The chunks' bytes follow in a separate message.
+    /// The age and length of each chunk in the buffer of the camera's recent packets. The chunks' bytes follow in a
+    /// separate message.
     kept: Vec<(Duration, usize)>,
     #[serde(flatten)]
     protocol: Protocol,
 }
 
-/// A process of an earlier release accepts only the RTSP form, so an RTMP publisher stays in this process.
+/// The protocol-specific state of a camera that is handed to a new process. An earlier release accepts only the RTSP
+/// variant, so it never takes over an RTMP publisher.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Protocol {
@@ -150,7 +153,8 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: HandoverCo
                 announce: request(&announce)?,
                 setups: setups.collect::<io::Result<_>>()?,
                 record: request(&record)?,
-                // SRTP arrives inside TLS, and such a connection is never handed over.
+                // A camera that is handed over never uses SRTP, because SRTP arrives inside TLS and a camera's TLS
+                // connection cannot be handed over.
                 is_srtp: false,
             });
             user.get_or_insert_with(|| user_of(&requests.announce));

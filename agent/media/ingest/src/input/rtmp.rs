@@ -1,5 +1,7 @@
-//! Reads the messages of a held RTMP publisher. Each message goes into the ring as one self-contained chunk, with its
-//! body and timestamp unchanged. The metadata and sequence headers are also kept, because a new node needs them first.
+//! Reads the messages of an RTMP publisher into the ring buffer, from which they are sent to nodes.
+//!
+//! Each message is stored as one self-contained chunk, with its body and timestamp unchanged. The metadata and sequence
+//! headers are also kept, because a new node needs them first.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +20,9 @@ const MIN_REPLAY: Duration = Duration::from_millis(2300);
 /// Frames are assumed to be reordered by less than this many milliseconds.
 const MAX_REORDERING_MS: u32 = 1000;
 
-/// Real headers have a few hundred bytes. A publisher can name 512 tracks, so larger messages are not kept.
+/// The maximum size of a sequence header or other message that is kept for replay to a new node.
+///
+/// Real headers have a few hundred bytes. The limit bounds memory, because a publisher can name 512 tracks.
 const MAX_KEPT_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Default)]
@@ -26,22 +30,25 @@ pub(crate) struct RtmpInput {
     pub chunks: ChunkReader,
     sequence_headers: BTreeMap<Track, Message>,
     metadata: BTreeMap<Track, Message>,
-    /// The last frame of each audio track, with its ring offset. MediaMTX detects most audio tracks by their frames, so
-    /// a new node needs one even if the track is muted.
+    /// The last frame of each audio track, with its offset in the ring buffer.
+    ///
+    /// MediaMTX detects most audio tracks by their frames, so a new node needs one even if the track is muted.
     last_audio: BTreeMap<Track, (u64, Message)>,
     /// The latest presentation time of a video frame.
     newest: Option<u32>,
 }
 
 impl RtmpInput {
-    /// `kept` is the result of [`Self::kept_messages`] in the previous process, if there was one.
+    /// Creates the reader. After an upgrade, `kept` holds the headers and other messages that [`Self::kept_messages`]
+    /// returned in the previous process.
     pub(crate) fn new(chunks: ChunkReader, kept: Vec<Message>) -> Self {
         let mut input = Self { chunks, ..Self::default() };
         kept.into_iter().for_each(|message| input.keep(message, 0));
         input
     }
 
-    /// Returns the messages that a node needs before it can start at the ring offset `start`.
+    /// Returns the metadata, sequence headers and audio frames that a new node needs before it can start at the offset
+    /// `start` in the ring buffer.
     pub(crate) fn kept_messages(&self, start: u64) -> impl Iterator<Item = &Message> {
         let muted = self.last_audio.values().filter(move |(at, _)| *at < start).map(|(_, frame)| frame);
         let of_tracks = self.metadata.iter().filter(|(track, _)| **track != Track::Data).map(|(_, message)| message);
@@ -70,7 +77,8 @@ impl RtmpInput {
         match Tag::of(&message) {
             Some(Tag { track, content: Content::SequenceHeader, is_enhanced, .. }) => {
                 let is_repeated = self.sequence_headers.get(&track).is_some_and(|known| known.body == message.body);
-                // MediaMTX ignores a repeated Enhanced RTMP header, except in the first 2 s, when it disconnects.
+                // Drop a repeated Enhanced RTMP sequence header. MediaMTX ignores one, except in the first 2 s of a
+                // stream, when it disconnects the publisher.
                 if is_repeated && is_enhanced {
                     return;
                 }
@@ -126,8 +134,8 @@ impl RtmpInput {
             let header = self.sequence_headers.get(&self.main_track()?)?;
             flv::inject(Message::decode_all(keyframe).next()?, header, &Vec::from_iter(Message::decode_all(&backlog)))
         });
-        // MediaMTX measures the 2 s from the first message, which may be a header. Old timestamps would end that period
-        // before it has seen every track.
+        // Give the headers the timestamp of the first frame. MediaMTX looks for tracks during the 2 s after the first
+        // message, which may be a header. Old timestamps would end that period before it has seen every track.
         let first = injected.clone().or_else(|| Message::decode_all(&backlog).next());
         let timestamp = first.map_or(self.newest.unwrap_or_default(), |message| message.timestamp);
         let kept = self.kept_messages(position.at).map(|message| Message { timestamp, ..message.clone() });

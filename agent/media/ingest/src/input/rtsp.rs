@@ -1,4 +1,4 @@
-//! Reads the interleaved packets of a held RTSP camera, and responds to its requests.
+//! Reads the interleaved packets of a camera that publishes over RTSP, and responds to its requests.
 
 use bytes::Buf as _;
 use mtxfleet_rtsp::message::parse;
@@ -22,7 +22,8 @@ impl RtspInput {
         Self { session, video: Video::new(requests.announce.body(), &requests.setups) }
     }
 
-    /// Returns whether the camera has sent TEARDOWN.
+    /// Buffers the packets and answers the requests that have been received from the camera. Returns whether it has
+    /// sent TEARDOWN.
     pub(super) fn process(&mut self, buffers: &mut Buffers, now: Mono) -> bool {
         let mut is_over = false;
         loop {
@@ -47,7 +48,8 @@ impl RtspInput {
         }
     }
 
-    /// Moves the complete packets at the start of the read buffer into the ring, with the arrival time `arrived`.
+    /// Moves the complete packets at the start of the read buffer into the ring buffer of recent packets, with the
+    /// arrival time `arrived`.
     pub(super) fn buffer_packets(&mut self, buffers: &mut Buffers, arrived: Mono) {
         let push = |buffers: &mut Buffers, length: usize| {
             if length > 0 {

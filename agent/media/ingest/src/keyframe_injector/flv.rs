@@ -1,4 +1,5 @@
-//! Builds the injected keyframe for an RTMP publisher, whose frames are FLV tags.
+//! Builds the copy of the last keyframe with which a new node starts an RTMP publisher's stream. The publisher's frames
+//! are FLV tags.
 
 use mtxfleet_codec::{Codec, NalKind};
 use mtxfleet_rtmp::{Content, Message, Tag};

@@ -43,13 +43,13 @@ impl Layout {
         (at..at + self.order).try_fold(0, |number, at| Some(number << 1 | u32::from(bit(&head, at)?)))
     }
 
-    /// Returns the picture order count for an injected keyframe. `slices` starts at the frame that it replaces, and
-    /// yields each NAL unit's header byte and payload.
+    /// Returns the picture order count for a repeated keyframe that stands in for another frame. `slices` starts at
+    /// that frame, and yields each NAL unit's header byte and payload.
     pub(super) fn number_for_copy<'a>(self, slices: impl Iterator<Item = (u8, &'a [u8])>) -> Option<u32> {
         let mut numbers = slices.filter_map(|(header, slice)| self.read(Codec::H264.nal_type(header), slice));
         let number = numbers.next()?;
-        // Most encoders count in steps of two. MediaMTX detects steps of one by an odd count, so make the copy's count
-        // odd in that case.
+        // Most encoders increase the picture order count in steps of two. MediaMTX detects steps of one by an odd
+        // count, so make the repeated keyframe's count odd if any following frame's is.
         let is_odd = number % 2 == 0 && numbers.any(|number| number % 2 == 1);
         Some(number.wrapping_sub(is_odd.into()))
     }

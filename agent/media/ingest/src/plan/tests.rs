@@ -1,4 +1,5 @@
-//! Tests for the plan, including a seeded simulation of a camera among nodes that drain, freeze, crash and recover.
+//! Tests the choice of nodes for a camera, including a seeded simulation of a camera among nodes that drain, freeze,
+//! crash and recover.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,7 @@ use crate::publishing::tests::example_node;
 
 const STEP: Duration = Duration::from_millis(100);
 
-/// If a healthy node is open, the camera must reach a healthy node within this time.
+/// If a healthy node accepts new cameras, the camera must reach a healthy node within this time.
 const SETTLES_WITHIN: Duration = Duration::from_secs(12);
 
 /// A SplitMix64 random number generator.
@@ -35,7 +36,7 @@ struct World {
     now: Mono,
     plan: Plan,
     nodes: Vec<(Node, Server)>,
-    /// Legs being opened, each with its node's index and the time at which the attempt completes.
+    /// The connections that are being opened, each with its node's index and the time at which the attempt completes.
     opening: Vec<(LegId, usize, Mono)>,
     legs: Vec<(LegId, usize)>,
     frozen_since: Vec<Mono>,

@@ -15,7 +15,8 @@ use tokio::time::timeout;
 use super::*;
 
 const ACCEPTS: &str = "200 OK\r\nSession: 1\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
-/// Like `ACCEPTS`, but the mock node never answers probes.
+/// A response that accepts the camera, like `ACCEPTS`. A mock node with this response then acts as frozen and never
+/// confirms that it has read packets.
 const FREEZES: &str = "200 OK\r\nSession: 2\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
 const REFUSES: &str = "401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"node\"";
 
@@ -117,7 +118,7 @@ async fn idle_camera_is_disconnected() {
     for method in ["ANNOUNCE", "SETUP", "RECORD"] {
         ask(&mut camera, method).await;
     }
-    // The RECORD response arrives before the camera is registered as held.
+    // The RECORD response arrives before the balancer lists the camera, so wait for that.
     while publishing.status().cameras.is_empty() {
         tokio::task::yield_now().await;
     }

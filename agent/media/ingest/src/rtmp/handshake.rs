@@ -16,10 +16,12 @@ use crate::Publishing;
 use crate::handshake::Connection;
 use crate::plan::{OpenError, PathState};
 
-/// The kernel still accepts connections for a frozen server, so the first response needs its own timeout.
+/// The timeout for a node's first RTMP handshake packet. It is needed because the kernel still accepts connections for
+/// a frozen server.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The limit for each direction until the node responds to `publish`. Real clients send less than 5 KiB.
+/// The maximum bytes in each direction of a connection until the node responds to `publish`. Real clients send less
+/// than 5 KiB.
 pub(super) const MAX_SETUP_BYTES: usize = 64 * 1024;
 
 /// Everything that has been received in one direction of a new connection.
@@ -84,7 +86,8 @@ pub(super) async fn greet(
     Ok(connection)
 }
 
-/// Prepares a connection on which the node has accepted `publish` for the chunks in the ring.
+/// Prepares a connection on which the node has accepted `publish`, so that the publisher's buffered messages can be
+/// sent on it.
 pub(super) async fn start_publishing(connection: &mut Connection, mut from_node: Transcript) -> io::Result<()> {
     connection.read = from_node.bytes.split_off(from_node.parsed);
     connection.chunks = Some(from_node.chunks);

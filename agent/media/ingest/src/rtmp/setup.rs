@@ -1,5 +1,7 @@
-//! Handles a new connection on the RTMP port until the balancer knows whether it can hold it. All bytes are forwarded
-//! unchanged between the client and one node.
+//! Handles a new connection on the RTMP port until the balancer knows whether it is a publisher that can be moved
+//! between nodes.
+//!
+//! All bytes are forwarded unchanged between the client and one node.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,19 +21,22 @@ use crate::handshake::{Connection, Handshake, Requests};
 use crate::held::Held;
 use crate::input::{Input, RtmpInput};
 
-/// A connection that the balancer cannot read is reported after this time. By then, MediaMTX has normally closed it if
-/// the data or the credentials were invalid.
+/// An RTMP connection that the balancer cannot parse is reported as unprotected from drains after this time.
+///
+/// By then, MediaMTX has normally closed it if the data or the credentials were invalid.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 
-/// Such a connection counts as authenticated if it is still open this long before the handshake deadline. MediaMTX
-/// closes a connection that has not authenticated within 25 s.
+/// An RTMP connection that the balancer cannot parse counts as authenticated if it is still open this long before the
+/// handshake deadline.
+///
+/// MediaMTX closes a connection that has not authenticated within 25 s.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(2);
 
-/// How the relayed part of a connection ended.
+/// How the first part of an RTMP connection ended, in which the balancer relays the client's commands to one node.
 enum Outcome {
     Closed,
     Answered(Request, Status),
-    /// The balancer cannot follow the connection, for this reason.
+    /// The balancer cannot parse the connection's messages, for the given reason.
     Unreadable(&'static str),
 }
 

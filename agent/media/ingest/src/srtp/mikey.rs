@@ -15,10 +15,10 @@ const RAND: u8 = 11;
 /// and SRTCP encrypted, SRTP authenticated, and a 10-byte tag. MediaMTX supports the same profile and no other.
 const REQUIRED_POLICY: [(u8, u8); 7] = [(0, 1), (1, 16), (2, 1), (7, 1), (8, 1), (10, 1), (11, 10)];
 
-/// The key type that is used directly as the SRTP master key (section 6.13).
+/// The MIKEY key type that is used directly as the SRTP master key (RFC 3830, section 6.13).
 const TEK: u8 = 2;
 
-/// The key validity type that is followed by a master key identifier (section 6.13).
+/// The MIKEY key validity type that is followed by a master key identifier (RFC 3830, section 6.13).
 const VALIDITY_SPI: u8 = 1;
 
 pub(crate) struct MasterKey {

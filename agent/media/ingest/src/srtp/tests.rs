@@ -44,7 +44,7 @@ fn key_derivation_and_keystream_match_the_rfc() {
     let derived = track().rtp;
     assert_eq!(derived.key[..], hex("c61e7a93744f39ee10734afe3ff7a087"));
     assert_eq!(derived.salt[..], hex("30cbbc08863d8c85d49db34a9ae1"));
-    // Appendix B.2.
+    // The test vector of RFC 3711, appendix B.2.
     let (key, salt) = (hex("2b7e151628aed2a6abf7158809cf4f3c"), hex("f0f1f2f3f4f5f6f7f8f9fafbfcfd"));
     let mut keystream = [0; 16];
     Cipher { key: key.try_into().unwrap(), salt: salt.try_into().unwrap() }.apply(0, 0, &mut keystream);

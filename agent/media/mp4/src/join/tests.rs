@@ -4,8 +4,9 @@ use super::*;
 use crate::fixtures::{numbered_frames, numbers};
 use crate::fragmented::FragmentWriter;
 
-/// Joins pieces that are given as frame numbers and the time of their first frame in milliseconds. Returns the result
-/// after it has been written as fragments and read again.
+/// Joins recordings that are each given as frame numbers and the time of the first frame in milliseconds.
+///
+/// Returns the result after it has been written as fragments and read again.
 fn joined(pieces: &[(Vec<u32>, u64)]) -> Vec<MediaSample> {
     let (mut joiner, mut writer, mut file) = (Joiner::default(), FragmentWriter::default(), Vec::new());
     for (frames, start) in pieces {

@@ -20,11 +20,11 @@ pub struct Cut {
     /// The unconsumed bytes of the current segment. `at` is their file offset.
     raw: BytesMut,
     at: u64,
-    /// `head` is the first segment's header. `held` has the complete fragments since the last keyframe, which are kept
-    /// because the output may have to start with them.
+    /// The first segment's header, which becomes the output's header. The next field keeps the fragments since the last
+    /// keyframe, because the output may have to start with them.
     head: BytesMut,
     held: Vec<Fragment>,
-    /// The start of the output, in nanoseconds on the run's timeline.
+    /// The start of the output, in nanoseconds since MediaMTX last started recording.
     origin: Option<i128>,
     is_over: bool,
 }
@@ -32,8 +32,8 @@ pub struct Cut {
 #[derive(Debug)]
 struct Fragment {
     bytes: BytesMut,
-    /// `base` is the time from which the fragment's timestamps are counted, and `begin` is the fragment's start. Both
-    /// are in nanoseconds since the start of the recording run.
+    /// The time from which the fragment's timestamps are counted. The next field, `begin`, is the fragment's start.
+    /// Both are in nanoseconds since MediaMTX last started recording.
     base: i128,
     begin: i128,
     /// The fragment's start in nanoseconds since the Unix epoch.

@@ -52,7 +52,7 @@ impl Seek for Disk<'_> {
     }
 }
 
-/// Repeats the two fragments for 400 s, starting at Unix time 1,000 s.
+/// Builds a 400 s segment file that starts at Unix time 1,000 s, by repeating the two fragments of the test recording.
 fn long_segment() -> Vec<u8> {
     let mut file = segment(0, 0, 1_000_000_000_000);
     let begin = end_of(&file, b"moov").expect("it has a moov");

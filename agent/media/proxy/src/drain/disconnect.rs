@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Drain, haproxy};
 use crate::connections::Connections;
 
-/// The longest wait for a keyframe.
+/// The longest time that a drain delays a client's disconnection in order to time it shortly before a keyframe.
 const MAX_KEYFRAME_WAIT: Duration = Duration::from_secs(10);
 
 /// How long a camera's last packets and HAProxy's HTTP responses get to finish.
@@ -24,7 +24,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) trait Clients {
     fn connections(&self) -> &Connections;
 
-    /// Returns the cameras and viewers whose streams the proxy handles itself. They are also among the connections.
+    /// Returns the cameras and viewers whose streams the proxy handles itself, as opposed to forwarding bytes. They are
+    /// also included in `connections`.
     fn media_clients(&self) -> Vec<MediaClient>;
 }
 

@@ -1,4 +1,5 @@
-//! Decides from a request whether its client can be served from the shared stream, and with which options.
+//! Decides from a request whether its client can be served from the balancer's own copy of the stream, which viewers
+//! share, and with which options.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,7 +18,8 @@ const DEFAULT_LATEST: Duration = Duration::from_secs(2);
 /// The query parameters that mark a client as a worker or as another node.
 const NON_VIEWER_PARAMETERS: [&str; 4] = ["worker", "leg", "pull", "warm"];
 
-/// A viewer of the shared stream. It is sent to a new process in a handover, so the field names must not change.
+/// A viewer that is served from the balancer's own copy of a stream. It is sent to a new process in an upgrade, so the
+/// field names must not change.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Admitted {
     pub stream: StreamName,

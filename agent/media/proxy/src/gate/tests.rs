@@ -25,7 +25,7 @@ async fn mock_node(mut client: TcpStream) {
     }
 }
 
-/// Returns a gate whose streams cannot be shared, and a client connected to it.
+/// Returns a viewer port handler that forwards every viewer straight to a mock node, and a client connected to it.
 async fn connected() -> (Arc<Gate>, DuplexStream) {
     let node = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let at = node.local_addr().expect("bound");

@@ -8,7 +8,9 @@ use ring::hkdf;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
-/// Bounds the search for the current secret. At the highest bit rates, rustls updates its key a few times per day.
+/// The maximum number of TLS key updates that are tried when deriving the current traffic secret from the first.
+///
+/// At the highest bit rates, rustls updates its key a few times per day.
 const MAX_KEY_UPDATES: usize = 100_000;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -50,7 +52,8 @@ pub(super) fn invalid(why: &str) -> io::Error {
 }
 
 impl Direction {
-    /// Applies key updates to the connection's first secret until it yields the `iv` that is in use.
+    /// Derives the current TLS traffic secret, by applying key updates to the connection's first `secret` until it
+    /// yields the `iv` that is in use.
     pub(super) fn find(suite: Suite, secret: Secret, iv: &[u8], sequence: u64) -> io::Result<Self> {
         let mut direction = Self { suite, secret, sequence };
         for _ in 0..MAX_KEY_UPDATES {
@@ -62,7 +65,7 @@ impl Direction {
         Err(invalid("the traffic secret is unknown"))
     }
 
-    /// RFC 8446, section 7.2.
+    /// Returns the traffic secret that follows this one after a TLS key update (RFC 8446, section 7.2).
     fn updated(&self) -> io::Result<Self> {
         Ok(Self { suite: self.suite, secret: self.expand("traffic upd", self.secret.0.len())?, sequence: 0 })
     }
@@ -111,7 +114,7 @@ impl Cipher {
         tag.map_err(|_| invalid("cannot encrypt a record"))
     }
 
-    /// Returns `None` if the record fails authentication.
+    /// Decrypts a TLS record in place. Returns `None` if the record fails authentication.
     pub(super) fn open<'a>(&mut self, header: &[u8], record: &'a mut [u8]) -> Option<&'a [u8]> {
         let nonce = self.next_nonce().ok()?;
         self.key.open_in_place(nonce, Aad::from(header), record).ok().map(|content| &*content)

@@ -37,7 +37,8 @@ const RECORD_OVERFLOW: u8 = 22;
 const INTERNAL_ERROR: u8 = 80;
 const USER_CANCELED: u8 = 90;
 
-/// AES-GCM may protect 2^24.5 records with one key (RFC 8446, section 5.5).
+/// The number of TLS records after which the key is updated. AES-GCM may protect at most 2^24.5 records with one key
+/// (RFC 8446, section 5.5).
 pub(super) const MAX_RECORDS_PER_KEY: u64 = 1 << 23;
 
 /// Everything that another process needs, besides the socket, to continue a TLS connection. It contains secrets.
@@ -61,7 +62,8 @@ pub struct TlsSnapshot {
 pub(super) struct Flags {
     pub is_read_closed: bool,
     pub is_write_closed: bool,
-    /// The node has asked for a key update. One update before the next data answers any number of requests.
+    /// Whether the node has asked for a TLS key update that has not been sent yet. One update before the next data
+    /// answers any number of requests.
     pub owes_key_update: bool,
 }
 
@@ -189,7 +191,7 @@ impl RecordLayer {
             Some((APPLICATION_DATA, data)) => self.plaintext.extend_from_slice(data),
             Some((HANDSHAKE, messages @ [_, ..])) => self.process_handshake(messages)?,
             Some((ALERT, [_, CLOSE_NOTIFY])) => self.flags.is_read_closed = true,
-            // A `close_notify` follows.
+            // Ignore a `user_canceled` alert, because a `close_notify` follows it.
             Some((ALERT, [_, USER_CANCELED])) => {}
             Some((ALERT, [_, code])) => return Err(Violation(None, format!("the node sent alert {code}"))),
             _ => return Err(Violation::new(UNEXPECTED_MESSAGE, "unexpected record")),
@@ -197,6 +199,8 @@ impl RecordLayer {
         Ok(true)
     }
 
+    /// Processes the TLS handshake messages that arrive after the handshake: key updates and session tickets.
+    ///
     /// A message that spans several records is rejected. Only a session ticket could be long enough, and those of
     /// MediaMTX are a few hundred bytes.
     fn process_handshake(&mut self, mut messages: &[u8]) -> Result<(), Violation> {

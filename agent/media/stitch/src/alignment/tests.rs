@@ -1,6 +1,7 @@
 use super::*;
 
-/// Builds units with the given content hashes, 3,600 ticks and 40 ms apart. `first` is the index of the first unit.
+/// Builds access units with the given content hashes, 3,600 RTP ticks and 40 ms apart. `first` is the position of the
+/// first one in the stream.
 fn marks(first: i64, contents: &[u64]) -> Vec<UnitSummary> {
     (first..)
         .zip(contents)
@@ -16,7 +17,7 @@ fn marks(first: i64, contents: &[u64]) -> Vec<UnitSummary> {
         .collect()
 }
 
-/// Shifts units to a different numbering without changing their arrival times.
+/// Shifts the RTP sequence numbers and timestamps of access units without changing their arrival times.
 fn renumbered(mut marks: Vec<UnitSummary>) -> Vec<UnitSummary> {
     for mark in &mut marks {
         mark.time -= 1_000_000;
@@ -83,7 +84,8 @@ fn still_scene_is_ambiguous_until_content_changes() {
 fn repeats_before_a_gap_do_not_outweigh_unique_content() {
     let mut output = marks(100, &[1, 7, 7, 7, 7, 2, 3, 4]);
     let mut leg = renumbered(marks(102, &[7, 7, 7, 2, 3, 4]));
-    // Both lists have a gap before content 2, so no shift among the repeated sevens is refuted.
+    // Put a gap before the frame with hash 2 in both lists. That frame then cannot rule out any of the offsets at which
+    // the repeated frames (hash 7) match.
     output[5].contiguous = false;
     leg[3].contiguous = false;
     assert_eq!(find(&output, &leg), Search::Proven(SHIFT));
@@ -91,7 +93,8 @@ fn repeats_before_a_gap_do_not_outweigh_unique_content() {
 
 #[test]
 fn cyclic_content_does_not_align_a_leg_that_is_ahead() {
-    // The leg starts at unit 8, but the cycle also matches at unit 4.
+    // The leg really starts at frame 8 of the stream. The content repeats every four frames, so the leg also matches at
+    // frame 4.
     let output = marks(100, &[1, 2, 3, 4, 1, 2, 3, 4]);
     assert_eq!(find(&output, &renumbered(marks(108, &[1, 2, 3, 4]))), Search::Ambiguous);
 }

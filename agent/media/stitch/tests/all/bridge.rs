@@ -25,7 +25,7 @@ struct Call {
     stitch: Stitch,
     /// The open legs and their offsets.
     legs: Vec<(LegKey, Numbers)>,
-    /// The index of the unit from which the audio is silent.
+    /// The index of the first audio frame that contains only silence.
     silent_from: u16,
     times: Vec<i64>,
     gaps: usize,
@@ -49,7 +49,7 @@ impl Call {
         self.stitch.close_leg(INTERVAL * u32::from(unit), key);
     }
 
-    /// Delivers these units on every open leg.
+    /// Delivers the audio frames with these indexes on every open leg.
     fn units(&mut self, units: std::ops::Range<u16>) {
         for unit in units {
             let now = INTERVAL * u32::from(unit);
@@ -76,7 +76,8 @@ impl Call {
         }
     }
 
-    /// Moves to the new owner during speech, then to a leg with the numbering `next` during silence.
+    /// Simulates two handovers of an audio track. The first, during speech, is to the camera's new owner. The second,
+    /// during silence, is to a leg with the RTP offsets `next`.
     fn bridged_into_silence(next: Numbers) -> Self {
         let mut call = Self::new(160);
         call.open(0, OLD);

@@ -31,9 +31,10 @@ fn leg(opened: u64, delay: u64) -> Leg {
     Leg { opened: ms(opened), delay: ms(delay), spaces: Numbering::Same, dies: None }
 }
 
-/// Runs a handover between two legs on one video track and returns all output. The second leg opens at `times.0` and
-/// lags by `times.1`. The first leg closes once it is covered. `sends` maps each camera packet to the packets that a
-/// leg delivers.
+/// Simulates a handover between two legs on one video track and returns all output.
+///
+/// The second leg opens at `times.0` and lags by `times.1`. The first leg closes once the second can take over. `sends`
+/// maps each camera packet to the packets that a leg delivers.
 fn two_legs(
     source: &Source,
     times: (Duration, Duration),
@@ -42,7 +43,8 @@ fn two_legs(
     two_relays(source, Numbering::Same, times, sends)
 }
 
-/// Like `two_legs`, but the second leg's relay transforms packets according to `spaces`.
+/// Simulates a handover between two legs, like `two_legs`. `spaces` selects how the second leg's relay renumbers or
+/// splits packets.
 fn two_relays(
     source: &Source,
     spaces: Numbering,
@@ -231,7 +233,8 @@ fn multi_packet_metadata_long_after_a_handover_is_complete() {
     for spaces in [Numbering::Same, foreign] {
         let legs = [leg(0, 0), Leg { spaces, ..leg(3_500, 100) }];
         let run = run(&source, &legs, &[], StitchConfig::default(), ms(0));
-        // The first document is dropped. It arrives as the leg opens, so the stitch cannot know that it is complete.
+        // The first metadata document is dropped. It arrives just as the leg opens, so the stitch cannot know that it
+        // is complete.
         assert_eq!(run.units(1).count(), documents - 1, "{spaces:?}");
         let sent = source.tracks[1].units.iter().skip(1);
         assert!(run.units(1).zip(sent).all(|((_, got), sent)| got.annex_b(Codec::Other) == sent.nals[0]));
@@ -317,7 +320,8 @@ fn numbering_restart_during_handover_reports_every_loss() {
             };
             let (outputs, _) = two_legs(&source, (ms(4_000), ms(behind)), restarted);
             let missing = count_reported_missing(&source, &outputs);
-            // Without proof, the switch waits for a keyframe. The camera sends one per second.
+            // If the stitch cannot match frames between the two legs, it waits for a keyframe before it switches. The
+            // camera sends one per second.
             assert!(missing <= 25 * 5, "{missing} at {restart}, {behind} ms behind");
             let unproven = |output: &&Output| matches!(output, Output::Discontinuity(found) if found.kind == DiscontinuityKind::UnprovenSwitch);
             assert!(outputs.iter().filter(unproven).count() <= 1);

@@ -37,7 +37,7 @@ fn leg(opened: u64, delay: u64) -> Leg {
 
 const VIDEO_AND_AUDIO: &[Kind] = &[Kind::H264Slices, Kind::Audio];
 
-/// Returns the source indices of the units that the run emitted on `track`.
+/// Returns, for each access unit that the simulation emitted on `track`, its index in the camera's stream.
 fn indices(source: &Source, run: &Run, track: usize) -> Vec<usize> {
     let at = |time: i64| source.tracks[track].units.iter().position(|unit| unit.time as u32 == time as u32);
     run.units(track).filter_map(|(_, unit)| at(unit.rtp_time)).collect()
@@ -267,7 +267,7 @@ fn two_reopened_legs_survive_the_death_of_the_newer() {
         Numbering::Other { sequence: 9_000, timestamp: 1 << 30 },
         Numbering::Other { sequence: 30_000, timestamp: 1 << 29 },
     );
-    // The short wait lets the older leg's search expire before the newer leg's keyframe arrives.
+    // Shorten the alignment timeout, so that it expires for the older leg before the newer leg's keyframe arrives.
     let config = StitchConfig { alignment_wait: ms(700), ..StitchConfig::default() };
     for (older, younger, spaces) in
         [(200, 0, renumbered), (0, 200, renumbered), (200, 0, otherwise), (0, 200, otherwise)]

@@ -77,7 +77,7 @@ fn losses(legs: usize) -> impl Strategy<Value = Vec<Loss>> {
     })
 }
 
-/// Keeps the losses that refer to existing tracks and units.
+/// Removes the simulated losses that refer to a track or access unit that `source` does not have.
 fn within(source: &Source, losses: Vec<Loss>) -> Vec<Loss> {
     let fits = |loss: &Loss| source.tracks.get(loss.track).is_some_and(|track| loss.unit < track.units.len());
     losses.into_iter().filter(fits).collect()
@@ -101,8 +101,8 @@ proptest! {
         let skew = ms(legs.windows(2).map(|pair| pair[1].delay.abs_diff(pair[0].delay)).max().unwrap_or_default().as_millis() as u64);
         for (track, config) in source.tracks.iter().enumerate() {
             let times: Vec<Duration> = run.units(track).map(|(at, _)| at).collect();
-            // Skip the first units. Without marker bits, the stitch initially holds each packet until the next packet's
-            // timestamp shows that its unit has ended.
+            // Ignore the first few access units. On a track without marker bits, the stitch initially delays each
+            // packet until the next timestamp shows that its access unit has ended.
             let pause = times.windows(2).skip(6).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
             let most = skew + config.kind.interval() * 2 + crate::model::worker::SPREAD;
             prop_assert!(pause <= most, "track {} paused {:?}, at most {:?}", track, pause, most);

@@ -56,8 +56,8 @@ fn leg_with_a_pending_gap_does_not_cover() {
     assert!(covered_at > Some(torn), "covered in unit {covered_at:?}, torn in {torn}");
 }
 
-/// The node that splits packets numbers them differently. Comparing its sequence numbers with the old leg's would
-/// wrongly suggest that unit 173 was already emitted.
+/// One leg's node splits packets, which shifts its sequence numbers. Comparing them with the old leg's would wrongly
+/// suggest that frame 173 was already emitted.
 #[test]
 fn splitting_relay_does_not_hide_a_loss_on_another_leg() {
     let source = camera(8_501_063_580_097_518_481, &[Kind::H265], 300);
@@ -89,7 +89,8 @@ fn leg_closed_without_packets_has_no_effect() {
     assert_eq!(outputs.len(), source.tracks[0].units.len());
 }
 
-/// The newest leg starts inside the previous leg's gap and aligns against the units queued after that gap.
+/// The newest leg starts at frames that the previous leg has lost. It finds its position by matching the frames that
+/// the previous leg queued after that gap.
 #[test]
 fn new_leg_fills_the_gap_of_another_leg() {
     let source = camera(69_549_821_235_792_994, &[Kind::H264], 300);

@@ -7,7 +7,7 @@ use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfi
 const FRAMES: u32 = 200;
 const FRAME_INTERVAL: Duration = Duration::from_millis(40);
 
-/// The number of the frame at which the second leg opens. The first leg is closed as soon as the second leg covers it.
+/// The number of the frame at which the second leg opens. The first leg is closed as soon as the second can take over.
 const HANDOVER_AT: u32 = 100;
 
 /// Sends each frame from `camera` on all open legs, and checks that the output equals the input.
@@ -109,7 +109,8 @@ fn metadata_with_a_constant_timestamp_reaches_viewers_and_workers() {
 fn identical_metadata_documents_with_a_constant_timestamp_are_forwarded() {
     for phase in 0..3 {
         assert_forwarded(Codec::Other, true, |frame| {
-            // The gaps in the sequence numbers make the stitch look for each document in its history.
+            // Skip some sequence numbers. The gaps make the stitch check whether each of these identical metadata
+            // documents was already emitted.
             let sequence = frame + (frame + phase) / 3;
             vec![RtpPacket::new(sequence as u16, 7, true, "<heartbeat/>".into())]
         });

@@ -59,7 +59,8 @@ async fn balancer_in_a_self_sufficient_zone_gets_a_low_weight() {
 async fn states_use_haproxy_syntax() {
     let (check, _polls) = start(DRAIN).await;
     let up = BackendState::Up { weight: 70 };
-    // The response includes `ready` for a while if the poller is new, or if it has previously received `drain`.
+    // The response starts with `ready`, which clears a drain in HAProxy, for a while after a load balancer first polls
+    // or has received `drain`.
     for (state, expected) in [
         (up, "ready up 70%\n"),
         (up, "up 70%\n"),
@@ -196,8 +197,10 @@ async fn dropped_report_is_counted_and_the_poller_still_answered() {
     );
 }
 
-/// An HAProxy process with a generated configuration, plus two backends in the style of earlier releases. Those two do
-/// not send the `HAS_WEIGHTS` marker. One of them identifies itself to the agent, and the other does not.
+/// An HAProxy process with a generated configuration, plus two backends as earlier releases generated them.
+///
+/// Those two do not send `HAS_WEIGHTS`, which tells the agent that it may reply with weight percentages. Only one of
+/// them sends its name to the agent.
 struct Haproxy {
     dir: tempfile::TempDir,
     _process: Process,

@@ -17,7 +17,7 @@ pub(super) struct Frame {
     pub id: EventId,
     pub published: Instant,
     pub whole: Bytes,
-    /// The event without its legs, which are stored in `legs`.
+    /// The event without its list of affected worker connections (legs). Those are stored by worker in `legs`.
     event: FleetEvent,
     legs: HashMap<WorkerId, Vec<LegNotice>>,
     /// The serialized event without any legs, for a worker process that owns none of the event's legs. `None` if such a

@@ -38,16 +38,20 @@ const WORKERS_MAX_AGE: Duration = Duration::from_secs(10);
 /// The maximum wait for changes. An empty response then tells the page that the agent is still up.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The minimum time between rebuilds of the lines. During a drain, the snapshot changes about twenty times per second.
+/// The minimum time between rebuilds of the status page's data. During a drain, the underlying snapshot changes about
+/// twenty times per second.
 const MIN_REBUILD_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How many removed lines are remembered. A client that has missed more removals than this gets a full response.
+/// The number of items removed from the status page that are remembered for incremental updates. A client that has
+/// missed more removals gets the full data again.
 const MAX_TOMBSTONES: usize = 10_000;
 
-/// The number of responses cached per version. Most clients ask for the changes since the previous version.
+/// The number of responses that are cached for each version of the status page's data. Few are needed, because most
+/// clients ask for the changes since the previous version.
 const MAX_CACHED_RESPONSES: usize = 8;
 
-/// The query string, as in `?since=RUN.VERSION&all=1`.
+/// The query of a status page update, as in `?since=RUN.VERSION&all=1`. `RUN` identifies the agent process, and
+/// `VERSION` is the last data version that the page received.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "NewsQuery")]
@@ -70,16 +74,17 @@ pub(crate) struct Live {
 
 #[derive(Debug, Default)]
 struct VersionedLines {
-    /// The snapshot and worker records from which the lines were built.
+    /// The snapshot and worker records from which the status page's current data was built.
     of: Option<(Arc<Snapshot>, WorkersResult)>,
     built_at: Option<Instant>,
     version: u64,
-    /// The latest version in which a line was changed or removed.
+    /// The latest data version in which an item on the status page was changed or removed.
     changed: u64,
     lines: BTreeMap<String, StoredLine>,
     moves: Moves,
     gone: VecDeque<(u64, String)>,
-    /// The version of the most recent line removal that no longer fits in `gone`, the list of remembered removals.
+    /// The data version of the newest removal that was evicted from `gone`, the list of items removed from the page. A
+    /// client with an older version needs the full data.
     forgotten: u64,
     /// Cached responses for the current version, keyed by the request's `since` and `all`.
     answers: BTreeMap<(u64, bool), Bytes>,
@@ -105,8 +110,8 @@ struct Current {
     answer: Result<Bytes, ApiError>,
     /// Whether the response contains changes.
     has_changes: bool,
-    /// The time at which the lines can next be rebuilt. It is set only if the response does not yet reflect the latest
-    /// snapshot.
+    /// The time at which the status page's data can next be rebuilt. It is set only if the response does not yet
+    /// reflect the latest snapshot.
     retry_at: Option<Instant>,
 }
 

@@ -26,14 +26,15 @@ use super::{ListQuery, PlaybackRange, Recordings, mp4, recording_not_found};
 use crate::Snapshot;
 use crate::error::ApiError;
 
-/// The maximum number of items in a header. Proxies commonly limit all headers to 8 kB.
+/// The maximum number of entries in the response headers that list a clip's gaps and its unresponsive nodes. Proxies
+/// commonly limit all headers together to 8 kB.
 const MAX_HEADER_ITEMS: usize = 60;
 
 /// MediaMTX writes frames to disk with a short delay. Missing video that is more recent than this is therefore not
 /// reported as a gap.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
 
-/// The nodes and the archive from which the pieces of one clip are fetched.
+/// The nodes and the archive from which the consecutive time ranges of one clip are fetched.
 struct Sources {
     recordings: Arc<Recordings>,
     snapshot: Arc<Snapshot>,
@@ -41,10 +42,10 @@ struct Sources {
     end: UnixMillis,
 }
 
-/// The state of a response that joins several pieces into one MP4 while it is being sent.
+/// The state of a response that joins recordings from several sources into one MP4 while it is being sent.
 struct Joining {
     sources: Sources,
-    /// The pieces that have not been opened yet.
+    /// The remaining time ranges of the clip, each with its source, that have not been requested yet.
     pieces: VecDeque<Piece>,
     body: Option<BodyDataStream>,
     joiner: Joiner,
@@ -89,8 +90,10 @@ impl Recordings {
 }
 
 impl Sources {
-    /// Requests a piece, with up to `overlap` before its start and after the end of the clip. Returns the response and
-    /// the requested start.
+    /// Requests one time range of a clip from its source, extended by up to `overlap` before its start and after the
+    /// end of the clip.
+    ///
+    /// Returns the response and the requested start time.
     async fn open(&self, piece: &Piece, overlap: Duration) -> Result<(Response, UnixMillis), ApiError> {
         let Self { recordings, snapshot, stream, end } = self;
         let Range { start, end } = with_overlap(piece, *end, overlap);
@@ -146,8 +149,9 @@ impl Joining {
     }
 }
 
-/// Returns the range to request for a piece of a clip that ends at `end`. Other agents reject a range that is longer than
-/// [`MAX_DURATION_SECONDS`], so the longest clips get less overlap.
+/// Returns the time range to request for one part of a clip that ends at `end`, extended by up to `overlap`.
+///
+/// Other agents reject a range that is longer than [`MAX_DURATION_SECONDS`], so the longest clips get less overlap.
 fn with_overlap(piece: &Piece, end: UnixMillis, overlap: Duration) -> Range<UnixMillis> {
     let (overlap, longest) = (overlap.as_millis() as u64, MAX_DURATION_SECONDS as u64 * 1_000);
     let start =
@@ -155,8 +159,9 @@ fn with_overlap(piece: &Piece, end: UnixMillis, overlap: Duration) -> Range<Unix
     UnixMillis(start)..UnixMillis((end.0 + overlap).min(start + longest))
 }
 
-/// Returns true if the error only means that a very short piece contains no frames. A listed span can extend slightly
-/// past its last frame, and a request for that remainder fails with "not found".
+/// Returns true if the error only means that a very short part of the clip contains no frames.
+///
+/// A listed recording can extend slightly past its last frame, and a request for that remainder fails with "not found".
 fn is_empty_remainder(piece: &Piece, error: &ApiError) -> bool {
     error.is_not_found() && piece.time.end.since(piece.time.start) < WRITE_DELAY
 }

@@ -14,7 +14,8 @@ use mtxfleet_mp4::segment::Head;
 use mtxfleet_wire::UnixMillis;
 use tokio::time::Instant;
 
-/// The maximum number of cached headers across all directories, which take about 20 MB.
+/// The maximum number of segment file headers that are cached across all recording directories. That many take about 20
+/// MB.
 const MAX_CACHED_HEADS: usize = 100_000;
 
 /// The number of segments returned before and after a requested time, which is two hours of 30 s segments. File names
@@ -56,8 +57,8 @@ struct Directory {
     heads: HashMap<OsString, Head>,
     /// The directory's modification time, and when that value was first observed.
     changed: Option<(SystemTime, Instant)>,
-    /// The run ID and number of each segment that is known to be the last of its recording run. The list is valid only
-    /// while the directory is unchanged.
+    /// The recording ID and number of each segment that is known to have no successor in its recording. The list is
+    /// valid only while the directory is unchanged.
     last: Vec<(String, u64)>,
 }
 
@@ -87,8 +88,8 @@ impl Directories {
         known.or_else(|| first().map(|(path, _)| path))
     }
 
-    /// Returns the segments of the recording run `run`, from segment `number` onwards and in order. The result includes
-    /// at least the next existing segment.
+    /// Returns the segments of the continuous recording with the ID `run`, in order from segment `number`. The result
+    /// includes at least the next existing segment.
     pub(super) fn of_run(&self, path: &Path, run: &str, number: u64) -> Vec<(PathBuf, Head)> {
         let read = &mut |name: &OsStr| read(path, name);
         let found = self.with_directory(path, |directory| directory.of_run(path, (run, number), Instant::now(), read));
@@ -245,8 +246,9 @@ impl<'a> Files<'a> {
         found
     }
 
-    /// Returns the segments of the recording run `run`, from `number` onwards. If the file name `own` is given, the
-    /// search covers the files around it. Otherwise it covers the newest files.
+    /// Returns the segments of the continuous recording with the ID `run`, from `number` onwards.
+    ///
+    /// If the file name `own` is given, the search covers the files around it. Otherwise it covers the newest files.
     fn of_run(&mut self, own: Option<OsString>, run: &str, number: u64) -> Vec<(OsString, Head)> {
         let all = self.names.len();
         let near = match own {

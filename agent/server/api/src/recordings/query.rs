@@ -70,9 +70,10 @@ pub(crate) struct PlaybackQuery {
     /// The maximum duration in seconds. Not required with `run` and `segment`.
     #[schemars(required, range(max = MAX_DURATION_SECONDS), extend("exclusiveMinimum" = 0))]
     duration: Option<f64>,
-    /// Together with `segment`, selects a segment file, or the next one in the same run. Takes precedence over `start`.
+    /// The ID of a continuous recording. Together with `segment`, it selects a segment file, or the next one in that
+    /// recording. Takes precedence over `start`.
     run: Option<String>,
-    /// The number of a segment file within `run`.
+    /// The number of a segment file within the recording that `run` identifies.
     segment: Option<u64>,
     /// With `segment`, the byte offset at which to resume.
     #[serde(default)]

@@ -70,8 +70,8 @@ impl Recordings {
         found.into_iter().map(to_view).collect()
     }
 
-    /// Serves a segment file. Returns `None` if neither this segment nor a later segment of the same recording run
-    /// exists.
+    /// Serves a segment file from this node's disk. Returns `None` if neither that segment nor a later one of the same
+    /// continuous recording exists.
     pub(super) async fn own_segment(
         &self,
         stream: &StreamName,

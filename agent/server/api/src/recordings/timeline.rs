@@ -1,5 +1,5 @@
-//! Combines the recorded spans of all nodes and the archive into one timeline. Playback takes its pieces from this
-//! timeline, and `mtxfleet recordings` prints it.
+//! Combines the recorded time spans of all nodes and the archive into one timeline. Playback uses it to choose a source
+//! for each part of a clip, and `mtxfleet recordings` prints it.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -27,21 +27,21 @@ pub struct Piece {
     /// The node that has the recording, or [`Archive::NAME`].
     pub source: NodeId,
     pub time: Range<UnixMillis>,
-    /// The start of the recorded span from which this piece is taken. It is earlier than the start of `time` if that
-    /// span overlaps the previous piece.
+    /// The time from which the source has this recording. It is earlier than the start of `time` if the recording
+    /// overlaps the previous part of the timeline.
     pub available_from: UnixMillis,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Timeline {
-    /// The pieces in order. They do not overlap.
+    /// The recorded parts of the time range, each with its source. They are in order and do not overlap.
     pub pieces: Vec<Piece>,
     /// The parts of the range that no source has.
     pub gaps: Vec<Range<UnixMillis>>,
 }
 
 impl Timeline {
-    /// Covers `range` with as few pieces as possible.
+    /// Builds a timeline that covers `range` with as few of the recorded `spans` as possible.
     pub fn of(spans: &[RecordedSpan], range: Range<UnixMillis>) -> Self {
         let mut spans: Vec<&RecordedSpan> = spans.iter().filter(|span| span.start < range.end).collect();
         spans.sort_by_key(|span| span.start);

@@ -12,9 +12,10 @@ use reqwest::Response;
 
 use super::Archive;
 
-/// How much earlier video to include when playback continues in a new recording run, after a camera changed nodes. The
-/// client aligns the new run with the last video frames of the previous run, and that video may end slightly before the
-/// previous run's audio.
+/// How much earlier video to include when playback continues in another node's recording after a camera moved.
+///
+/// The client aligns the new recording with the last video frames of the previous one, whose video may end slightly
+/// before its audio.
 const RUN_OVERLAP: Duration = Duration::from_secs(1);
 
 struct Playback {

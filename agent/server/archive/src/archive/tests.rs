@@ -28,7 +28,7 @@ fn archive_at(address: std::net::SocketAddr) -> Archive {
     Archive { storage: storage.expect("on this machine"), max_segments: MAX_SEGMENTS }
 }
 
-/// Returns a two-second segment of a run that began 1,000 s after the Unix epoch.
+/// Returns a two-second segment of a recording that began 1,000 s after the Unix epoch.
 fn segment(number: u64) -> Vec<u8> {
     const FILE: &[u8] = mtxfleet_mp4::fixtures::TWO_SECONDS;
     let boxed = |kind: &[u8], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat();
@@ -133,7 +133,7 @@ async fn camera_move_splits_spans_and_each_plays_its_own_run() {
     let store = Store::default();
     let archive = archive_at(store.start().await);
     let stream = StreamName::new("cam1").expect("valid");
-    // The runs overlap for a second, and the second run has a keyframe where the first ends.
+    // The two recordings overlap for a second, and the second one has a keyframe where the first ends.
     for (number, begin, end) in [(0, 1_000_000, 1_003_200), (1, 1_002_000, 1_004_100)] {
         let (begin, end) = (UnixMillis(begin), UnixMillis(end));
         let of_run = Segment { begin, end, run: format!("run{number}"), number, size: 0 };

@@ -39,7 +39,7 @@ const MAX_CONCURRENT_UPLOADS: usize = 8;
 /// during later rounds.
 const ROUND_FACTOR: u32 = 10;
 
-/// The size in bytes of each segment of a stream, keyed by recording run ID and segment number.
+/// The size in bytes of each segment of a stream, keyed by recording ID and segment number.
 type Sizes = BTreeMap<(String, u64), u64>;
 
 #[derive(Debug)]
@@ -211,8 +211,10 @@ struct StreamUpload {
     shared: Arc<Shared>,
     stream: StreamName,
     archived: Option<Sizes>,
-    /// The recording run ID and segment number of the previous file, if the archive already had that file. If the next
-    /// file has the size of the next archived segment, it is skipped without being read.
+    /// The recording ID and segment number of the previous file, if that file was already in the archive.
+    ///
+    /// If the next file has the same size as the next archived segment, it is assumed to be uploaded too, and is not
+    /// read.
     last: Option<(String, u64)>,
 }
 
@@ -221,8 +223,8 @@ impl StreamUpload {
     async fn upload(mut self, files: Vec<Recorded>, until: Instant) -> Self {
         let (shared, mut before) = (Arc::clone(&self.shared), None);
         for file in files {
-            // Files that the storage rejected earlier are tried last, so this file may be older than the previous one.
-            // `self.last` only predicts files that are in order, so clear it.
+            // Files can be out of order, because those that the storage rejected earlier are tried last. In that case
+            // clear `self.last`, which is used to guess the next file's segment number.
             if before.replace(file.written) > Some(file.written) {
                 self.last = None;
             }

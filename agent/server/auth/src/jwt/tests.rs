@@ -11,7 +11,8 @@ const RSA: &str = "0PAfjQsuPxqhl719UokD8emxIdUoJIzvHvJM0JaT27XbJJ3h-_qIE6NAYwgkO
      6Wc6N5dODbZsC29Zx_ehyNoTzAM3EbdWylVWBwK4XcKnQWVQ-L3Q0U3GsXWc8RWEmDG9fmjzFY0xZEhcoQNmbuPSoG0V19Ul7hiU\
      PP8rrhfdY5jnHAEvpvAPCSl93OeP1C6tFsr_y_R-liZ977qxRMXQ-b_NSlbc_hRSggkAYycDCk9wldRdq__0zOLTG-Dln_Jxn3pm\
      RnSRehMSp92S6_pe6INFen8m5mStb6Vnx2Niuj2VKw";
-/// A token that allows reading cam1, signed by that key with `openssl dgst -sha256 -sign`.
+/// A token that allows reading `cam1`. It was signed with `openssl dgst -sha256 -sign`, using the private key that
+/// belongs to `RSA`.
 const BY_RSA: &str = "eyJhbGciOiJSUzI1NiIsImtpZCI6InJzYSJ9.eyJtZWRpYW10eF9wZXJtaXNzaW9ucyI6W3siYWN0aW9uIjoicmVhZCIsInBhdGg\
      iOiJjYW0xIn1dfQ.mG4JdlpObDHJuesShTpKporS0Kj9DgGUk_YvDYw3WillefOQWS20Tr3p0lgpTLGa-mD33Wp51U6XjBm2UGg4\
      uwUQ2c0k0p_sQC3T1SIF7ZnLbmmnt46ESmBDw9MHQfXFYUh8ZhxCyWLsxMyIxQpntVd2jduq1VS_wtLaARKstSdA-8h7ZWYNi1DR\

@@ -18,7 +18,8 @@ fn access(users: &[User]) -> Access {
     Access { users: users.to_vec(), ..Access::allow_all() }
 }
 
-/// Returns a ledger in which the users changed at second 100, and MediaMTX had the change at second 101.
+/// Returns a permission history in which the users changed from `before` to `after` at second 100. MediaMTX applied the
+/// change at second 101.
 fn changed(before: &[User], after: &[User]) -> Ledger {
     let mut ledger = Ledger::default();
     ledger.update(Some(&access(before)), at(0));
@@ -87,7 +88,7 @@ fn node_that_waits_for_the_settings_revokes_nothing() {
 #[test]
 fn sessions_end_even_if_mediamtx_never_gets_the_change() {
     let mut ledger = changed(&[], &[viewer("anna", "a", "")]);
-    // The agent restarts in between.
+    // Serialize and reload the state, to simulate a restart of the agent between the two updates.
     ledger = serde_json::from_str(&serde_json::to_string(&ledger).unwrap()).unwrap();
     ledger.update(Some(&access(&[])), at(150));
     let ends = |started, now, delay| ledger.is_revoked(&session("anna", "cam1", started), at(now), delay);

@@ -47,7 +47,8 @@ fn balancer_addresses_are_excluded_from_networks() {
     let [user] = &seen("[\"10.0.0.1\"]")[..] else { panic!("one") };
     assert_eq!((user.user.as_str(), &user.ips[..]), ("any", &["10.0.0.0/32".to_owned(), "10.0.0.2/31".to_owned()][..]));
     assert_eq!(seen("[]")[0].ips, ["10.0.0.0/30"]);
-    // MediaMTX would treat an empty list as allowing every address.
+    // Excluding the balancers' addresses leaves this user with no networks. That must be an error, because MediaMTX
+    // treats an empty list as allowing every address.
     let swallowed = parsed(&format!("[access]\nbalancers = [\"10.0.0.0/8\"]\n{anonymous_user}")).unwrap_err();
     assert!(swallowed.contains("only load balancer addresses"), "{swallowed}");
     let hidden = parsed(&format!("[access]\n{anonymous_user}")).unwrap_err();

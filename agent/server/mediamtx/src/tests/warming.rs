@@ -19,7 +19,7 @@ async fn refusal(rtsp: SocketAddr) -> String {
     format!("{:#}", opened.err().expect("opening should fail"))
 }
 
-/// Returns the number of bytes that the server has sent to the warm readers.
+/// Returns the number of bytes that the server has sent to the readers with which the agent keeps streams open.
 async fn sent(api: &MediaMtx) -> u64 {
     let sessions = api.sample(&Clock::start()).await.unwrap().sessions;
     sessions.iter().filter(|s| s.query == "warm=d2" && s.state == SessionState::Read).map(|s| s.outbound_bytes).sum()

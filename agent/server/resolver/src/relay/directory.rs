@@ -23,7 +23,8 @@ impl Directory {
         }
     }
 
-    /// Goes through the open directory, because the path of a Unix socket is limited to 107 bytes.
+    /// Returns a short path to a file in this directory, through `/proc/self/fd`. The real path could exceed the
+    /// 107-byte limit for Unix sockets.
     fn path(&self, name: &str) -> PathBuf {
         format!("/proc/self/fd/{}/{name}", self.0.as_raw_fd()).into()
     }
@@ -36,14 +37,17 @@ impl Directory {
         self.path("current")
     }
 
-    /// The socket gets its name only when it listens, so a socket that refuses connections can be removed as stale.
+    /// Creates the listening Unix socket of the relay `id`.
+    ///
+    /// The socket gets its final name only once it is listening, so any socket that refuses connections can be removed
+    /// as stale.
     pub(super) fn listen(&self, id: &str) -> io::Result<UnixListener> {
         let new = self.path(&format!("{id}.new"));
         let listener = UnixListener::bind(&new)?;
         std::fs::rename(new, self.socket(id)).map(|()| listener)
     }
 
-    /// Returns whether the socket is gone.
+    /// Deletes the socket file of the relay `id`. Returns true if the file no longer exists.
     pub(super) fn remove(&self, id: &str) -> bool {
         std::fs::remove_file(self.socket(id)).err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound)
     }

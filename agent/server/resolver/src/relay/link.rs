@@ -18,7 +18,8 @@ use crate::owners::{Own, Owners};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// What every relay receives from this agent.
+/// The information that the agent sends to every relay process: this node's identity, the fleet's credentials and the
+/// current stream owners.
 #[derive(Debug, Clone)]
 pub(super) struct Briefing {
     pub own: Own,
@@ -28,7 +29,8 @@ pub(super) struct Briefing {
 
 #[derive(Debug)]
 pub(super) enum Command {
-    /// `is_full` reports whether the limit kept the relay from taking the socket. It is dropped if the relay failed.
+    /// Passes one of MediaMTX's connections to the relay. `is_full` receives true if the relay already has
+    /// `max_streams`, and is dropped without a reply if the relay fails.
     Serve {
         stream: StreamName,
         socket: OwnedFd,
@@ -53,7 +55,8 @@ pub(super) async fn run(
             Err(_) => {}
         }
         report(None);
-        // The resolver redirects these requests, so they must not reach the relay later.
+        // Discard the queued commands. The resolver redirects their clients to the owner instead, so they must not
+        // reach the relay after it reconnects.
         while commands.try_recv().is_ok() {}
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
@@ -80,7 +83,8 @@ async fn converse(
                 Command::Retire => status = exchange(&mut relay, &Request::Retire, &[]).await?,
                 Command::Serve { max_streams, is_full, .. } if status.connections >= max_streams => {
                     _ = is_full.send(true);
-                    // Connections may have closed since, and constant requests would keep the poll from running.
+                    // Refresh the relay's connection count, which may have dropped. A steady flow of requests would
+                    // otherwise keep the periodic status poll from running.
                     status = exchange(&mut relay, &Request::Status, &[]).await?;
                 }
                 Command::Serve { stream, socket, read, is_full, .. } => {
@@ -89,7 +93,7 @@ async fn converse(
                 }
             },
             () = tokio::time::sleep(POLL_INTERVAL) => status = exchange(&mut relay, &Request::Status, &[]).await?,
-            // A relay sends nothing unasked, so it has closed the connection.
+            // A relay only ever sends replies, so activity on an idle connection means that the relay has closed it.
             closed = relay.wait() => return closed,
         }
         report(Some(&status));

@@ -22,12 +22,14 @@ use crate::ACCEPT_RETRY_DELAY;
 /// How long a new relay waits for the agent that started it.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When a relay exits. It never does so while MediaMTX reads a stream from it.
+/// Selects when a relay process exits. It never exits while MediaMTX is reading a stream from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lifetime {
-    /// The agent started the relay, which exits when the agent is down or has retired it.
+    /// The agent started the relay. The relay exits once it has no streams, if the agent is down or has told it to
+    /// stop.
     WhileNeeded,
-    /// The relay runs in a container of its own. It waits for an agent, and exits only when an agent has retired it.
+    /// The relay runs in its own container. It keeps running without an agent, and exits only after an agent has told
+    /// it to stop.
     Service,
 }
 
@@ -147,7 +149,8 @@ impl Relay {
 
     async fn take_over(&self, name: serde_json::Value, previous: HandoverConnection) -> io::Result<()> {
         let stream: StreamName = serde_json::from_value(name.clone())?;
-        // An agent that has just started may not know the owner yet.
+        // Refuse the handover unless this relay knows the stream's owner. It may not yet, if the agent has only just
+        // started.
         let is_ready = !self.usage.borrow().is_retired && self.upstreams.borrow().routes.contains_key(&stream);
         let source = self.source.get().filter(|_| is_ready);
         let (_, source) = source.ok_or_else(|| io::Error::other(format!("this relay cannot read {stream}")))?;

@@ -12,19 +12,22 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
-    /// The first request on a connection. It has the credentials for reading from owners.
+    /// The first request on a connection to a relay. It carries the node's ID and the credentials for reading from
+    /// stream owners.
     Configure {
         node: NodeId,
         user: String,
         password: String,
     },
     Routes(Routes),
-    /// Carries MediaMTX's socket. `read` holds the bytes that the resolver has read from it but not answered.
+    /// Asks the relay to serve the attached connection from MediaMTX. `read` holds the request bytes that the resolver
+    /// has already read from it but not answered.
     Serve {
         stream: StreamName,
         read: Vec<u8>,
     },
-    /// Tells the relay to hand its connections to the current relay, and to exit when it has none left.
+    /// Tells an outdated relay process to hand its connections to the relay that replaces it, and to exit when it has
+    /// none left.
     Retire,
     Status,
 }
@@ -49,12 +52,13 @@ pub(super) struct Status {
     /// Whether the relay runs as a service of its own, which the agent does not replace.
     pub is_service: bool,
     pub is_retired: bool,
-    /// MediaMTX's connections. Each carries one stream.
+    /// The number of connections from MediaMTX that the relay is serving. Each carries one stream.
     pub connections: usize,
     pub totals: RelayTotals,
 }
 
-/// The counters of one or more relay processes. [`mtxfleet_fanout::Totals`] describes the fields.
+/// The stream counters of a relay process, or their sum over several processes. The fields are described in
+/// [`mtxfleet_fanout::Totals`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RelayTotals {

@@ -26,7 +26,8 @@ use crate::owners::{Own, Owners};
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const STARTING_SCAN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The time between two starts, if the first process has exited and if it is still running.
+/// The minimum time between attempts to start a relay process: `RESTART_DELAY` if the previous process has exited, and
+/// `START_TIMEOUT` if it is still starting.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -40,7 +41,8 @@ pub type Launch = Box<dyn Fn() -> BoxFuture<'static, String> + Send + Sync>;
 pub struct RelaySettings {
     /// The directory for the sockets of relay processes. Its parent must exist.
     pub dir: PathBuf,
-    /// Identifies the agent's executable. A relay that runs another one is replaced.
+    /// Identifies the agent's executable. A relay process that runs a different executable, as after an upgrade, is
+    /// replaced.
     pub program: String,
     pub launch: Launch,
 }
@@ -58,7 +60,7 @@ pub(crate) enum Declined {
     Unavailable,
 }
 
-/// Dropping it leaves the relay processes running.
+/// The handle to the task that starts and monitors relay processes. Dropping it leaves those processes running.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
     state: watch::Sender<State>,
@@ -67,12 +69,12 @@ pub(crate) struct Supervisor {
 
 #[derive(Debug, Default)]
 struct State {
-    /// `None` in redirect mode.
+    /// The maximum number of streams to relay, or `None` if MediaMTX is redirected to the stream owners instead.
     max_streams: Option<usize>,
     processes: BTreeMap<String, Process>,
     /// The relay that gets new streams.
     current: Option<String>,
-    /// The totals of relays that have exited.
+    /// The accumulated counters of the relay processes that have exited.
     past: RelayTotals,
     /// Why the last attempt to start a relay failed.
     failure: Option<String>,
@@ -81,7 +83,7 @@ struct State {
 #[derive(Debug)]
 struct Process {
     commands: mpsc::UnboundedSender<Command>,
-    /// `None` until the first response or failure.
+    /// Whether the relay process answered the agent's last request. It is `None` until the first response or failure.
     responds: Option<bool>,
     status: Status,
 }
@@ -95,8 +97,8 @@ impl State {
         self.processes.get(self.current.as_ref()?).filter(|process| process.responds == Some(true))
     }
 
-    /// Returns the relay that should be current. One that runs as a service is preferred, because it also survives the
-    /// agent's container.
+    /// Returns the ID of the relay process that should get new streams. One that runs in its own container is
+    /// preferred, because it survives a restart of the agent's container.
     fn choose(&self, node: &NodeId, program: &str) -> Option<String> {
         let is_usable = |status: &Status| {
             !status.is_retired && status.node.as_ref() == Some(node) && (status.is_service || status.program == program)
@@ -106,7 +108,8 @@ impl State {
         best.map(|(id, _)| id.clone())
     }
 
-    /// Retires the relays that the current one replaces. In redirect mode, it also retires those without streams.
+    /// Tells the relay processes that have been replaced to hand over their streams and exit. If relaying is turned
+    /// off, it also stops those that have no streams.
     fn retire_unneeded(&self) {
         for (id, Process { commands, status, .. }) in self.responding() {
             let is_replaced = self.current.as_ref().is_some_and(|current| current != id);
@@ -125,7 +128,8 @@ impl State {
 }
 
 impl Supervisor {
-    /// Starts in redirect mode, in which it only serves the relays that are already running.
+    /// Starts the supervisor with relaying turned off. Until it is turned on, the supervisor looks after relay
+    /// processes that are already running, but starts none.
     pub(crate) fn start(
         settings: RelaySettings,
         own: Own,
@@ -199,7 +203,7 @@ async fn supervise_in_directory(
     let (mut links, mut children) = (JoinSet::new(), JoinSet::new());
     let (mut last_start, mut next_start) = (Instant::now(), Instant::now());
     loop {
-        // Opened each time, in case the directory has been deleted.
+        // Open the socket directory for every scan, because it may have been deleted.
         let dir = Arc::new(Directory::open(&settings.dir)?);
         for id in dir.list()? {
             if !state.borrow().processes.contains_key(&id) {
@@ -227,7 +231,8 @@ async fn supervise_in_directory(
             _ = changes.changed() => {}
             () = tokio::time::sleep(if is_starting { STARTING_SCAN_INTERVAL } else { SCAN_INTERVAL }) => {}
             Some(_) = links.join_next() => {}
-            // A relay that was in use is reported by its link, and is simply started again.
+            // Report only a relay process that exited during startup. If it was already in use, the task connected to
+            // it reports the exit, and the relay is started again.
             Some(Ok(reason)) = children.join_next() => if needs_process && next_start > last_start + RESTART_DELAY {
                 tracing::error!("cannot start the relay, so new streams are redirected: {reason}");
                 next_start = last_start + RESTART_DELAY;
@@ -256,7 +261,8 @@ fn adopt(id: String, dir: Arc<Directory>, briefing: Briefing, state: watch::Send
         };
         link::run(dir.socket(&id), briefing, received, report).await;
         if !dir.remove(&id) {
-            // The entry stays, because the next scan would find the socket again.
+            // The socket file could not be deleted. Keep the relay listed as not responding, because the next scan
+            // would otherwise add it again.
             return report(None);
         }
         state.send_modify(|state| {

@@ -25,8 +25,8 @@ impl Site {
         Self::of(resolver, what, "", "").await
     }
 
-    /// `more` adds settings to the ingestion server. `trusts` is the certificate fingerprint that the distribution
-    /// server accepts.
+    /// Starts the ingestion and distribution servers. `more` adds settings to the ingestion server. `trusts` is the
+    /// certificate fingerprint that the distribution server accepts.
     async fn of(resolver: Resolver, what: &str, more: &str, trusts: &str) -> Option<Self> {
         find("ffmpeg", what)?;
         let ingestion = RealServer::start(what, &format!("{more}paths:\n  all_others:\n")).await?;

@@ -35,7 +35,8 @@ impl Machine {
         resolver
     }
 
-    /// Waits until the relays, in the order of their starts, are running or have ended as `expected`.
+    /// Waits until the relays match `expected`, which has one flag per relay in start order: true if it is running,
+    /// false if it has exited.
     async fn wait_running(&self, expected: &[bool]) {
         let running = || self.relays.lock().unwrap().iter().map(|relay| !relay.is_finished()).collect::<Vec<_>>();
         wait_for("the expected relays", async || running() == expected).await;
@@ -125,7 +126,7 @@ async fn stream_of_an_unpinned_tls_only_owner_is_redirected() {
     resolver.set_owners(vec![through_tls("cam1", "i1", "127.10.0.1:8322")]);
     let found = ask(&mut connect(&resolver).await, &describe("cam1")).await;
     assert!(found.contains("\r\nLocation: rtsps://127.10.0.1:8322/cam1?pull=d1\r\n"), "{found}");
-    // The owner is unreachable, so the request is held first.
+    // The owner is unreachable, so the request first waits for another owner, and is counted in `held`.
     assert_eq!(resolver.counters(), ResolverCounters { redirects: 1, held: 1, ..Default::default() });
 }
 

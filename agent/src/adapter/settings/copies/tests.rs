@@ -25,7 +25,8 @@ fn history(texts: &[&str]) -> History {
     history
 }
 
-/// Synchronizes a node that has these versions. Returns the newest text that it receives from the store.
+/// Synchronizes `store` with a node whose settings history is `texts`. Returns the newest settings text that the node
+/// receives from the store.
 async fn sync(store: Store, keys: &[ClusterKey], texts: &[&str]) -> Option<String> {
     let (found, mut received) = mpsc::channel(1);
     let node = NodeId::new("i1").expect("valid");

@@ -88,8 +88,8 @@ impl DeclaredFile {
         LastPoll { inputs: Some(inputs), problems }
     }
 
-    /// Makes `declared` the current declared settings, unless it causes validation errors that the current ones do not
-    /// cause.
+    /// Puts the new contents of `settings.file` (`declared`) into effect, unless they cause validation errors that the
+    /// current contents do not.
     fn adopt(&self, declared: Declared, check: &Check, replicated: &str) -> Result<(), String> {
         if declared == **self.current.borrow() {
             return Ok(());

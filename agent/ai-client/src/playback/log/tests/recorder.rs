@@ -1,6 +1,7 @@
-//! A model of MediaMTX's recorder (`internal/recorder`, version 1.20.1). Frames are written in parts, and each frame
-//! only after the next has arrived. If the camera's time drifts by 5 s, the run ends, and a new run starts at a
-//! keyframe 2 s later.
+//! A model of MediaMTX's recorder (`internal/recorder`, version 1.20.1).
+//!
+//! Frames are written in batches (parts), and each frame only after the next has arrived. If the camera's time drifts
+//! by 5 s, recording stops, and it restarts at a keyframe 2 s later.
 
 use std::time::Duration;
 

@@ -9,11 +9,13 @@ use super::schedule::{Conditions, MS, Micros, SECOND};
 pub enum Invariant {
     /// Every running node suspects a crashed, stopped or partitioned node, and keeps suspecting it.
     SilenceIsSuspectedByAll,
-    /// Every running node soon declares such a node dead, if another node can confirm it.
+    /// Every running node soon declares a crashed, stopped or partitioned node dead, if another node can confirm the
+    /// failure.
     SilenceIsConfirmedByAll,
-    /// Every node soon sees a running, reachable node as alive again.
+    /// If a node is running and reachable, every other node soon sees it as alive again.
     LifeIsSeenByAll,
-    /// A node is declared dead only if it was unreachable for at least three seconds, until very recently.
+    /// A node is declared dead only if it really was unreachable for at least three seconds, and that outage is ongoing
+    /// or ended very recently.
     NoFalseDeaths,
     /// An isolated node declares no other node dead.
     IsolatedNodeDeclaresNoDeaths,

@@ -23,9 +23,11 @@ pub const REPORT: Micros = SECOND;
 const DEAD_AFTER: Duration = Duration::from_secs(4);
 /// The number of gossip partners per round, as in chitchat.
 const PARTNERS: usize = 3;
-/// A peer remains a gossip partner for this long after its last heartbeat. This replaces chitchat's phi.
+/// A peer remains a gossip partner for this long after its last heartbeat. The simulation uses this instead of
+/// chitchat's phi accrual failure detector.
 const PARTNER_FOR: Micros = 2 * SECOND;
-/// One round in this many carries an update that wakes this node from the idle mode.
+/// One gossip round in this many carries an update. Updates end this node's idle mode, in which it skips most
+/// handshakes.
 const ROUNDS_PER_UPDATE: u64 = 200;
 pub const SEEDS: usize = 3;
 /// The number of rounds between contacts with a seed. It matches the constant in `seeds.rs`.

@@ -25,7 +25,7 @@ pub enum Defect {
     OneIsBlind,
     /// Reports, which carry each node's suspects, are never gossiped.
     ReportsAreLost,
-    /// A stopped process never resumes.
+    /// A process that was paused (SIGSTOP) never resumes.
     TheStoppedStayMute,
 }
 
@@ -253,7 +253,7 @@ impl World {
         let changes = match event.what {
             EventKind::Round => {
                 process.round(now, &mut self.network);
-                // Missed rounds are made up, as with tokio's interval.
+                // Gossip rounds that were missed during a stall are run afterwards, as with tokio's `interval`.
                 self.push(event.at.min(now) + ROUND, to, event.generation, EventKind::Round);
                 Vec::new()
             }

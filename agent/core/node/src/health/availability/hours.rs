@@ -12,14 +12,15 @@ use serde::{Deserialize, Serialize};
 
 const HOURS: u64 = 24;
 const WEEK: u64 = 7;
-/// The number of weeks over which a weekday is compared, and for which history is kept.
+/// The number of weeks of history that are kept. A camera's uptime on a weekday is compared with the same weekday in
+/// these weeks.
 const WEEKS: u64 = 4;
-/// A day counts as a regular day off only if the camera was up within this many days before and after it. That excludes
-/// long outages.
+/// A day of downtime counts as one on which the camera is regularly switched off only if it was up within this many
+/// days before and after. That excludes long outages.
 const NEARBY_DAYS: u64 = 3;
 /// The tolerance around usual downtime, in hours: one for varying switching times and one for daylight saving.
 const TOLERANCE_HOURS: u64 = 2;
-/// The minimum number of occurrences that make a pattern.
+/// The minimum number of times that a camera must have been down at an hour for that downtime to count as usual.
 const MIN_OCCURRENCES: usize = 2;
 
 /// For each day since the Unix epoch, a bit mask of the UTC hours in which the camera was mostly up. Days without such
@@ -67,7 +68,8 @@ impl Hours {
     }
 }
 
-/// Whether the samples show a pattern of being down.
+/// Whether the camera was down at least `MIN_OCCURRENCES` times, and more often than it was up. `was_up` has one sample
+/// per day.
 fn is_down_pattern(was_up: impl Iterator<Item = bool>) -> bool {
     let (up, down): (Vec<bool>, Vec<bool>) = was_up.partition(|was_up| *was_up);
     down.len() >= MIN_OCCURRENCES && down.len() > up.len()
@@ -77,7 +79,7 @@ fn is_down_pattern(was_up: impl Iterator<Item = bool>) -> bool {
 mod tests {
     use super::*;
 
-    /// A Monday.
+    /// The first day of the test histories, in days since the Unix epoch. It is a Monday.
     const FIRST: u64 = 20_416;
 
     /// Builds a history that is up between the hours `from` and `until` on the given days, counted from a Monday.

@@ -27,7 +27,7 @@ fn plan(epoch: u64, number: u64, drains: &[&str]) -> Plan {
 fn follower() -> Fleet {
     let others = ["b", "c", "d"].map(|name| peer(name, Role::Distribution)).into();
     let mut fleet = Fleet::with(settings(Role::Distribution), others);
-    // A connected worker keeps the drain from finishing.
+    // Connect a worker, so that a drain of this node cannot finish.
     fleet.sessions = vec![worker_session("a")];
     fleet
 }

@@ -77,8 +77,8 @@ impl World {
         }
     }
 
-    /// Returns the agent's reply to an agent check. The set of balancers that have been sent `ready` survives an agent
-    /// restart.
+    /// Returns the agent's reply to the agent check of the load balancer `who`. Which balancers have been sent `ready`
+    /// is remembered across an agent restart.
     fn agent_check_reply(&mut self, who: &str, node: &NodeId) -> Option<BackendState> {
         let machine = self.machines.get_mut(node)?;
         let agent = machine.agent.as_mut().filter(|agent| !agent.is_frozen)?;

@@ -23,8 +23,8 @@ pub(super) struct Group {
     pub(super) desired: u32,
     pub(super) instances: BTreeMap<InstanceId, LaunchedInstance>,
     pub(super) launched: u32,
-    /// `set_desired_calls` counts the accepted `SetDesired` calls. `describe_calls` counts the successful `Describe`
-    /// calls.
+    /// The number of accepted calls that set the group's desired size. The next field counts the successful calls that
+    /// list its instances.
     pub(super) set_desired_calls: u32,
     pub(super) describe_calls: u32,
     pub(super) faults: Faults,
@@ -37,11 +37,11 @@ pub(super) struct Group {
 pub(super) struct Faults {
     /// Calls are randomly throttled, fail, or take effect but time out.
     is_flaky: bool,
-    /// Listing the group fails as incomplete.
+    /// Whether calls that list the group's instances fail with an error for an incomplete list.
     pub(super) listing_incomplete: bool,
     pub(super) launches_nothing: bool,
     pub(super) launches_twice: bool,
-    /// The next `calls_to_fail` calls fail. The `calls_to_throttle` calls after those are throttled.
+    /// The number of upcoming cloud calls that fail. After those, the next `calls_to_throttle` calls are throttled.
     pub(super) calls_to_fail: u32,
     pub(super) calls_to_throttle: u32,
     /// An instance that the cloud refuses to terminate.

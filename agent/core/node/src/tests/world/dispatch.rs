@@ -65,7 +65,8 @@ impl World {
                 self.deliver_after(0, node, Event::TermsSaved { terms, done: true });
             }
             Effect::BackendState(word) => self.in_agent(node, |agent| agent.backend_state = Some(word)),
-            // The simulated balancers have no zones, and the fleet settings never change.
+            // These effects need no simulation, because the simulated balancers have no zones and the fleet settings
+            // never change.
             Effect::ServedZones(_) | Effect::Publish(OwnReport::Settings(_)) => {}
             Effect::Owners(owners) => {
                 let owners = owners.into_iter().map(|(stream, owner)| (stream, owner.node)).collect();
@@ -114,7 +115,7 @@ impl World {
                 );
             }
             Effect::RemovePaths(streams) => self.remove_paths(node, streams),
-            // Nothing in the simulation adds a removed path again.
+            // There is nothing to check, because a path that was removed from the simulated MediaMTX never comes back.
             Effect::CheckRemovedPaths => {}
         }
     }
@@ -143,7 +144,7 @@ impl World {
         self.warm(node);
     }
 
-    /// Opens every stream that the agent wants to keep warm, and retries until all of them are open.
+    /// Opens every stream that the agent wants to keep open without readers, and retries until all of them are open.
     fn warm(&mut self, node: &NodeId) {
         let (Some(agent), Some(machine)) = (self.agent(node), self.machines.get(node)) else { return };
         let is_open = |stream: &&StreamName| machine.server.sessions.contains_key(&warm_id(stream));

@@ -66,7 +66,7 @@ fn add_workers(world: &mut World, stream: &'static str, workers: std::ops::Range
     }
 }
 
-/// Returns whether every worker has at least one leg.
+/// Returns whether every worker has at least one RTSP connection to a node.
 fn all_workers_connected(world: &World) -> bool {
     world.workers.values().all(|worker| !worker.legs.is_empty())
 }

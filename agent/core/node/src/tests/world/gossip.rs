@@ -25,8 +25,8 @@ pub(super) struct Gossip {
     known: BTreeMap<NodeId, Peer>,
     /// Nodes with an update in flight. The value is true if the update changes more than metrics.
     spreading: BTreeMap<NodeId, bool>,
-    /// `next_delivery` holds the time of the next scheduled gossip delivery to each node. `last_delivery` holds the
-    /// time of the last one.
+    /// The time of the next scheduled gossip delivery to each node. The next field holds the time of the previous
+    /// delivery.
     next_delivery: BTreeMap<NodeId, Millis>,
     last_delivery: BTreeMap<NodeId, Millis>,
 }

@@ -16,7 +16,7 @@ use crate::effect::Effect;
 pub(super) enum Invariant {
     /// A drain that is not forced leaves at least the minimum number of nodes in service.
     MinimumNodesRemain,
-    /// A leg is disconnected only after its worker has been notified and has had time to move.
+    /// A worker's connection is closed only after the worker has been notified and has had time to move.
     WorkersHaveTimeToMove,
     /// While Redis is down, no node scales a cluster in or replaces a machine.
     NoScaleInWithoutRedis,
@@ -24,7 +24,7 @@ pub(super) enum Invariant {
     NoPrematureTermination,
     /// The instance of a drained node is eventually terminated.
     DrainedInstancesTerminate,
-    /// A camera that loses its owner soon has an owner again.
+    /// A camera that loses its ingestion node soon has one again.
     CamerasHaveOwners,
     /// Neither the desired size nor the actual size of a group exceeds its maximum.
     GroupsStayWithinMaximum,
@@ -34,10 +34,11 @@ pub(super) enum Invariant {
 const DEATH_IS_KNOWN_WITHIN: Millis = 20_000;
 /// After Redis goes down, the leader may act for this long: the rest of its lease plus any calls in flight.
 const LEASE_ENDS_WITHIN: Millis = 8_000;
-/// The minimum time between a worker's drain notice and the disconnection of its leg. It is the drain's deadline of 30
+/// The minimum time between a worker's drain notice and the closing of its connection. It is the drain's deadline of 30
 /// s, minus an allowance for delivering the notice.
 const MIN_WORKER_NOTICE: Millis = 25_000;
-/// The minimum notice for a worker whose leg ends because its camera is disconnected.
+/// The minimum time between a worker's drain notice and the end of its connection, if the connection ends because the
+/// camera is disconnected.
 const MIN_SOURCE_NOTICE: Millis = 500;
 /// The time allowed for a drained node's instance to be terminated. The node retries the cloud call with a growing
 /// back-off.

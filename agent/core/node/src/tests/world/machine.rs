@@ -38,16 +38,17 @@ pub(super) struct Agent {
     start: u64,
     booted: Millis,
     pub(super) pace: Pace,
-    /// Incremented when the interval between MediaMTX polls changes. That cancels the previous polling loop.
+    /// Identifies the current loop that polls MediaMTX. It is incremented when the polling interval changes, which
+    /// cancels the previous loop.
     poll_generation: u64,
     wake: Option<Millis>,
     /// The reply to load balancers' agent checks, or `None` before the first poll of MediaMTX.
     pub(super) backend_state: Option<BackendState>,
     pub(super) ready_tracker: ReadyTracker,
-    /// The owner of each stream, which the resolver gives to MediaMTX.
+    /// The ingestion node that has each stream. The agent directs MediaMTX there when a reader requests the stream.
     pub(super) owners: BTreeMap<StreamName, NodeId>,
     pub(super) sent_to_owner: bool,
-    /// Streams that the agent reads itself.
+    /// The streams that the agent reads itself, so that MediaMTX keeps them open without other readers.
     pub(super) warm: Vec<StreamName>,
     /// Whether the process is suspended. Events wait in `backlog` until it resumes.
     pub(super) is_frozen: bool,

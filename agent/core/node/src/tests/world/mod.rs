@@ -88,13 +88,13 @@ struct World {
     workers: BTreeMap<WorkerId, Worker>,
     viewers: BTreeMap<u32, Viewer>,
     tickets: u64,
-    /// Responses to operator requests, by ticket.
+    /// The nodes' responses to operators' drain and undrain requests, keyed by request number.
     answers: BTreeMap<u64, Answer>,
     /// Records of the camera handovers that happened outside a drain.
     handed_over: Vec<HandOverRecord>,
     /// Whether restarting MediaMTX repairs it.
     restarts_help: bool,
-    /// The maximum time that a camera may have no owner.
+    /// The maximum time that a camera may be without an ingestion node before the simulation fails.
     owner_within: Millis,
     transcript: Transcript,
     checker: InvariantChecker,
@@ -175,8 +175,7 @@ impl World {
         self.start_agent(&node);
     }
 
-    /// Returns the default test settings for a node with this name. The node is a candidate for orchestrator of its
-    /// role.
+    /// Returns the default test settings for a node with this name. The node may be elected orchestrator of its role.
     fn settings(name: &str, role: Role) -> NodeSettings {
         let mut settings = settings(role);
         settings.id = id(name);

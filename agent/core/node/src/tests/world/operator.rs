@@ -9,7 +9,7 @@ use super::{Millis, World};
 use crate::event::{Event, Ticket};
 use crate::tests::id;
 
-/// An orchestrator and the epoch of its term.
+/// An orchestrator and the number of its election term.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Leader {
     pub(super) node: NodeId,
@@ -39,7 +39,8 @@ impl World {
         self.request_drain(node, false);
     }
 
-    /// Requests a drain as an operator, and returns the ticket to pass to [`World::answer`].
+    /// Requests a drain as an operator. Returns a request number, which [`World::answer`] takes to get the node's
+    /// response.
     pub(super) fn request_drain(&mut self, node: &str, force: bool) -> u64 {
         self.transcript.external_event(self.now, format_args!("an operator drains {node}"));
         if force {
@@ -66,7 +67,7 @@ impl World {
         self.deliver(&id(by), Event::ControlRequested { order, paused });
     }
 
-    /// Waits for the response to the request with this ticket.
+    /// Waits for the node's response to the operator request with the number `ticket`.
     pub(super) fn answer(&mut self, ticket: u64) -> Answer {
         self.wait("an answer", 10, |world| world.answers.contains_key(&ticket));
         self.answers.remove(&ticket).expect("the response has arrived")
@@ -86,8 +87,8 @@ impl World {
         agent.node.drain_view(agent.time(self.now, self.wall()).mono)
     }
 
-    /// Returns the acting orchestrator of the role. There should never be several, but if there are, the latest term
-    /// wins.
+    /// Returns the acting orchestrator of the role. There should never be several, but if there are, the most recently
+    /// elected one is returned.
     pub(super) fn leader(&self, role: Role) -> Option<Leader> {
         let acts = self.machines.keys().filter_map(|node| {
             let agent = self.agent(node).filter(|agent| !agent.is_frozen)?;
@@ -136,7 +137,7 @@ impl World {
         members.into_iter().find(|member| member.node == id(node)).map(|member| member.liveness)
     }
 
-    /// Returns the workers that have lost all of their legs at least once since they first connected.
+    /// Returns the workers that have lost all of their RTSP connections at least once since they first connected.
     pub(super) fn interrupted_workers(&self) -> Vec<String> {
         let cut = self.workers.iter().filter(|(_, worker)| worker.interruptions > 0);
         cut.map(|(worker, _)| worker.to_string()).collect()

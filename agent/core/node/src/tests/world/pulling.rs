@@ -103,7 +103,8 @@ impl World {
         self.deliver(node, Event::PathsCompared(PullsReport { ours: wanted, ..PullsReport::default() }));
     }
 
-    /// Closes paths from the operator's own configuration that the node wants removed from MediaMTX for now.
+    /// Closes the camera paths that the node wants removed from MediaMTX for now. These paths come from the operator's
+    /// own MediaMTX configuration, not from the inventory.
     pub(super) fn remove_paths(&mut self, node: &NodeId, streams: Vec<StreamName>) {
         let is_ingestion = self.machines.get(node).is_some_and(|m| m.settings.facts.role == Role::Ingestion);
         for stream in streams.into_iter().filter(|_| is_ingestion) {

@@ -30,7 +30,7 @@ pub(super) struct Worker {
     pub(super) stream: StreamName,
     pub(super) legs: BTreeMap<LegId, Leg>,
     legs_opened: u32,
-    /// The number of times that the worker lost its last leg.
+    /// The number of times that the worker was left without any RTSP connection.
     pub(super) interruptions: u32,
     /// The drain notices and move commands that the worker has already handled. The flag is false for a notice and true
     /// for a command. Each can arrive over several channels.
@@ -39,10 +39,10 @@ pub(super) struct Worker {
 
 pub(super) struct Leg {
     pub(super) at: NodeId,
-    /// When the worker was first notified that this leg must move.
+    /// When the worker was first notified that this connection must move to another node.
     pub(super) notified_at: Option<Millis>,
-    /// Set while the leg temporarily reads from the camera's next owner. It holds the ID of the drain, and stays set
-    /// until that drain moves the leg back or ends.
+    /// The ID of the drain for which this connection temporarily reads directly from the camera's next ingestion node.
+    /// Cleared when that drain moves it back or ends.
     bridges: Option<DrainId>,
 }
 
@@ -93,8 +93,8 @@ impl World {
         });
     }
 
-    /// Opens a leg to the node, with retries. `then` receives the new leg, or `None` if the node does not deliver the
-    /// stream.
+    /// Opens a worker's RTSP connection to the node, with retries. `then` receives the new connection, or `None` if the
+    /// node does not deliver the stream.
     fn open_leg(
         &mut self,
         worker: &WorkerId,
@@ -198,8 +198,8 @@ impl World {
         }
     }
 
-    /// Delivers an agent's event to the workers that follow that agent. If `by_redis` is set and Redis is up, every
-    /// worker receives the event.
+    /// Delivers an agent's event to the workers that subscribe to that agent. If `by_redis` is set and Redis is up,
+    /// every worker receives the event.
     pub(super) fn notify_workers(&mut self, by: &NodeId, event: &FleetEvent, by_redis: bool) {
         let concerns = matches!(
             event.what,
@@ -250,7 +250,8 @@ impl World {
         }
     }
 
-    /// Returns the notices for this worker's legs that the worker has not handled yet, and marks them as handled.
+    /// Returns the drain notices for this worker's connections that the worker has not handled yet, and marks them as
+    /// handled.
     fn take_new_notices(
         &mut self,
         worker: &WorkerId,
@@ -271,7 +272,8 @@ impl World {
         fresh
     }
 
-    /// Moves a leg make-before-break: the new leg overlaps with the old leg for a while.
+    /// Moves a worker's connection to another node. The new connection opens first and overlaps with the old one for a
+    /// while.
     fn move_leg(&mut self, worker: &WorkerId, drain: &DrainId, notice: LegNotice) {
         let Some(target) = notice.candidates.first().map(|candidate| candidate.node.clone()) else { return };
         let overlap = self.draw("overlap", notice.leg.as_str(), 300, 1_200);
@@ -306,7 +308,7 @@ impl World {
         });
     }
 
-    /// Closes a leg from the worker's side, which does not trigger a reconnect.
+    /// Closes an RTSP connection from the worker's side, which does not trigger a reconnect.
     fn leave_leg(&mut self, worker: &WorkerId, leg: &LegId) {
         let left = self.workers.get_mut(worker).and_then(|known| known.legs.remove(leg));
         if let Some(Leg { at, .. }) = left {
@@ -314,8 +316,8 @@ impl World {
         }
     }
 
-    /// Moves the worker's temporary legs back to distribution nodes. The drain is over, so no move command will arrive
-    /// for them.
+    /// Moves the worker's temporary connections to an ingestion node back to distribution nodes. The drain is over, so
+    /// no move command will arrive for them.
     fn end_bridges(&mut self, worker: &WorkerId, drain: &DrainId) {
         let Some(known) = self.workers.get(worker) else { return };
         let bridges = known.legs.iter().filter(|(_, leg)| leg.bridges.as_ref() == Some(drain));

@@ -22,12 +22,12 @@ const LIST_INTERVAL: Millis = 30_000;
 pub(super) struct Redis {
     pub(super) is_down: bool,
     roles: BTreeMap<Role, RoleState>,
-    /// The admitted drains that are in progress.
+    /// The drains in progress that Redis has allowed to start, by node.
     admitted: BTreeMap<NodeId, (DrainId, Role)>,
-    /// Admissions that were released while Redis was down. They are removed when Redis returns.
+    /// The nodes whose drains ended while Redis was down. Their entries in `admitted` are removed when Redis returns.
     to_release: BTreeSet<NodeId>,
     nodes: BTreeMap<NodeId, NodeState>,
-    /// The role, epoch and node of every accepted fenced write.
+    /// The role, election term and node of every orchestrator write that Redis has accepted.
     writers: Vec<(Role, u64, NodeId)>,
 }
 
@@ -39,7 +39,7 @@ struct RoleState {
     quiet_until: Millis,
 }
 
-/// The arguments of the admission script.
+/// The arguments of the Redis script that decides whether a drain may start.
 pub(super) struct AdmissionRequest {
     pub(super) drain: DrainId,
     pub(super) node: NodeId,
@@ -54,7 +54,7 @@ impl Redis {
         self.roles.entry(role).or_default()
     }
 
-    /// Models `lease.lua`.
+    /// Models `lease.lua`, the Redis script that grants, renews and releases an orchestrator's lease.
     fn lease(&mut self, now: Millis, order: &LeaseRequest) -> LeaseResponse {
         let state = self.role_state(order.role);
         state.lease.take_if(|(_, ends)| *ends <= now);
@@ -86,7 +86,7 @@ impl Redis {
         }
     }
 
-    /// Models `admit.lua`.
+    /// Models `admit.lua`, the Redis script that decides whether a drain may start.
     fn admit(&mut self, ask: AdmissionRequest) -> Admission {
         let term = self.role_state(ask.role).term;
         if ask.plan.is_some() && ask.plan != term {
@@ -107,7 +107,8 @@ impl Redis {
         Admission::Admitted
     }
 
-    /// Models `fenced.lua`. The decision is not stored, because no test reads it.
+    /// Models `fenced.lua`, the Redis script that accepts a write only from the latest orchestrator. The scaling
+    /// decision is not stored, because no test reads it.
     fn fenced(&mut self, by: NodeId, writes: &FencedWrites) -> FencedResponse {
         match self.role_state(writes.role).term {
             Some(term) if term == writes.token => {
@@ -118,7 +119,8 @@ impl Redis {
         }
     }
 
-    /// Models `project.lua`. Only node states are stored, because the tests read nothing else.
+    /// Models `project.lua`, the Redis script that stores a node's records. Only node states are stored, because the
+    /// tests read nothing else.
     pub(super) fn project(&mut self, projection: &Projection) {
         if self.is_down {
             return;

@@ -28,7 +28,7 @@ fn quick_policy() -> Policy {
     }
 }
 
-/// Returns the settings for a cloud machine. Distribution nodes use [`quick_policy`].
+/// Returns the settings for a cloud machine. Distribution nodes use [`quick_policy`], which scales in within seconds.
 fn quick(name: &str, role: Role) -> NodeSettings {
     let mut settings = World::cloud_settings(name, role);
     (settings.drain.viewer_window, settings.drain.viewer_cut) = (Duration::from_secs(15), Duration::from_secs(5));

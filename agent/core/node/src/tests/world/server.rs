@@ -38,9 +38,9 @@ pub(super) struct Session {
 pub(super) enum Client {
     /// A publishing camera.
     Camera,
-    /// The MediaMTX of a distribution node.
+    /// The MediaMTX of the given distribution node, which pulls the stream from this server.
     Pull(NodeId),
-    /// The agent of this node, which reads the stream to keep it open.
+    /// The agent of the given node, which reads the stream only to keep it open.
     Warm(NodeId),
     Worker(WorkerId, LegId),
     Viewer(u32),
@@ -59,7 +59,8 @@ pub(super) enum Cause {
 }
 
 impl Cause {
-    /// Returns the cause that downstream readers see when their source ends for this cause.
+    /// Returns the cause of disconnection that a stream's readers see when the stream's source ends with the cause
+    /// `self`.
     const fn downstream(self) -> Self {
         match self {
             Self::Kicked => Self::SourceKicked,
@@ -74,7 +75,7 @@ pub(super) struct Path {
     since: Millis,
     /// The time at which data stopped arriving, if the path is stalled and MediaMTX has not noticed yet.
     stalled_since: Option<Millis>,
-    /// The bytes sent to readers up to the time `counted`.
+    /// The total bytes sent to the path's readers, as of the time in the `counted` field.
     sent: u64,
     counted: Millis,
     /// The time at which the last reader left, if the path has no readers.

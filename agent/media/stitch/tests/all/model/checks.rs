@@ -1,5 +1,7 @@
-//! The invariants of every run. Each unit that any leg delivered completely is emitted once, in order and unmodified.
-//! Every other unit is reported as lost, with an exact packet count.
+//! Checks the invariants of a simulation. Each access unit that any leg delivered completely is emitted once, in order
+//! and unmodified.
+//!
+//! Every other access unit is reported as lost, with an exact packet count.
 
 use std::collections::HashMap;
 
@@ -9,8 +11,9 @@ use mtxfleet_stitch::{AccessUnit, Codec, Discontinuity, DiscontinuityKind, Outpu
 use super::source::{Kind, Source, SourceUnit};
 use super::worker::Run;
 
-/// Panics if the run violates an invariant. Set `exact` if all legs carry the camera's own packets, to also check the
-/// packet counts of losses.
+/// Panics if the simulation lost, repeated or reordered frames without cause.
+///
+/// Set `exact` if all legs carry the camera's own packets, to also check the reported number of lost packets.
 pub fn check(source: &Source, run: &Run, exact: bool) {
     for track in 0..source.tracks.len() {
         check_track(source, run, track, exact);
@@ -84,13 +87,13 @@ fn check_track(source: &Source, run: &Run, track: usize, exact: bool) {
     }
     let first = emitted.iter().position(Option::is_some).expect("at least one unit was emitted");
     for index in first..units.len() {
-        // On a track without marker bits, the stitch must first learn that each packet is a whole unit. Until then, it
-        // drops the packet that precedes a gap.
+        // On a track without marker bits, the stitch must first learn that each packet is a whole access unit. Until
+        // then, it drops the packet that precedes a gap.
         let unlearned = source.tracks[track].kind == Kind::UnmarkedAudio && index < first + 12;
         if emitted[index].is_some() || unlearned {
             continue;
         }
-        // A leg that opened after the output had passed this unit could not have supplied it.
+        // Ignore legs that opened after a later access unit was emitted, because they were too late to supply this one.
         let went_on = emitted[index..].iter().flatten().min();
         let brought = (0..run.keys.len()).find(|leg| {
             let pushed = run.pushed[*leg][track].get(&index).copied().unwrap_or(0);

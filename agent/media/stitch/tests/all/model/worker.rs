@@ -10,7 +10,7 @@ use super::source::{CAMERA_MTU, Source, packetise};
 /// How a relay changes the numbering and packetization of the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Numbering {
-    /// Passes packets through.
+    /// The relay forwards the camera's packets unchanged.
     Same,
     /// Uses its own sequence numbers and timestamps, as when the camera is pulled twice.
     Other { sequence: u16, timestamp: u32 },
@@ -80,8 +80,8 @@ struct Delivery {
     packet: RtpPacket,
 }
 
-/// Simulates a worker that reads all of `source` over `legs`. Once the stitch reports that a newer leg covers an older
-/// one, the worker waits for `close_after` and then closes the older leg.
+/// Simulates a worker that reads all of `source` over `legs`. Once the stitch reports that a newer leg can take over,
+/// the worker waits for `close_after` and closes the older leg.
 pub fn run(source: &Source, legs: &[Leg], losses: &[Loss], config: StitchConfig, close_after: Duration) -> Run {
     let mut packets = Vec::new();
     let mut deliveries = Vec::new();

@@ -17,7 +17,7 @@ use crate::Snapshot;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The duration of one time slot, in milliseconds.
+/// The length of one time slot in the status page's 24-hour history, in milliseconds.
 const STEP: u64 = 5 * 60 * 1_000;
 const DAY: u64 = 24 * 60 * 60 * 1_000;
 
@@ -41,7 +41,7 @@ impl Default for Day {
     }
 }
 
-/// The history of both clusters. Clones share the same state.
+/// The 24-hour load history of the ingestion and distribution clusters. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct Days {
     roles: Arc<Mutex<BTreeMap<Role, Day>>>,

@@ -55,7 +55,8 @@ impl FinishedDrain {
 pub struct FinishedDrains(Arc<Mutex<Vec<FinishedDrain>>>);
 
 impl FinishedDrains {
-    /// Follows the snapshots, whether or not a page is open, until the event loop ends.
+    /// Watches the snapshots and records each drain that ends, whether or not a status page is open. Runs until the
+    /// event loop ends.
     pub async fn record(
         self,
         mut snapshots: watch::Receiver<Arc<Snapshot>>,

@@ -1,5 +1,5 @@
-//! Builds the status page's lines from a snapshot, one keyed JSON value per displayed item. Numbers are rounded so that
-//! lines change rarely.
+//! Converts a snapshot into the status page's data: one keyed JSON value, called a line, per displayed item. Numbers
+//! are rounded so that the values rarely change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,7 @@ pub struct Line {
     pub is_detail: bool,
 }
 
-/// Builds all lines, by key.
+/// Builds the status page's data as one JSON value per displayed item, by key.
 pub fn build(now: &Snapshot, found: &WorkersResult, days: &Days, moves: &mut Moves) -> BTreeMap<String, Line> {
     let mut lines = Lines::default();
     let HealthView { healthy: well, summary, problems, .. } = &now.health;
@@ -50,7 +50,7 @@ pub fn build(now: &Snapshot, found: &WorkersResult, days: &Days, moves: &mut Mov
     let agent = env!("CARGO_PKG_VERSION");
     lines.add("fleet", &json!({ "cluster": fleet.cluster, "seen_by": fleet.seen_by, "agent": agent, "watch": watch }));
     for view in &now.orchestrators {
-        // Each decision gets its own line below.
+        // Leave the scaling decisions out here, because the loop below adds each one under its own key.
         lines.add(&format!("role/{}", view.role), &OrchestratorView { decisions: Vec::new(), ..view.clone() });
         for view in &view.decisions {
             let key = format!("decision/{}/{:020}.{}", view.role, view.first.0, view.number);
@@ -145,9 +145,11 @@ impl Lines {
 struct Counts<'a> {
     count: usize,
     ailing: usize,
-    /// If `count` exceeds this, healthy items are sent only on request.
+    /// The largest list that is always sent in full. If `count` exceeds it, healthy items are sent only when the page
+    /// asks for them.
     few: usize,
-    /// The reason why the items cannot currently be read.
+    /// The error that currently prevents the worker records from being read, for display on the status page. It is
+    /// empty if there is none.
     #[serde(skip_serializing_if = "str::is_empty")]
     why: &'a str,
 }
@@ -202,8 +204,8 @@ fn load(load: &LoadReport, at: UnixMillis) -> Value {
     })
 }
 
-/// Returns the node's metrics that change every second. They are sent as a separate line, so that the node's other data
-/// is not sent again.
+/// Returns the node's metrics that change every second. They are sent to the status page under their own key, so that
+/// the node's other data is not sent again.
 ///
 /// The order is: cameras, workers, viewers, inbound bit/s, outbound bit/s, CPU percent, memory percent, free disk
 /// bytes, discarded packets.

@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, VecDeque};
 use mtxfleet_wire::{NodeId, StreamName, UnixMillis};
 use serde::Serialize;
 
-/// The number of moves shown. The cameras of one drain normally count as one move.
+/// The number of recent camera moves between nodes that the status page shows. The cameras of one drain normally count
+/// as one move.
 const MAX_MOVES: usize = 20;
 /// Cameras that move between the same two nodes within this time are grouped.
 const GROUP_WINDOW_MS: u64 = 60_000;
-/// The maximum number of cameras listed by name in one move.
+/// The maximum number of camera names in one entry of the status page's list of moves between nodes.
 const MAX_NAMES: usize = 5;
 /// The maximum number of vanished streams whose last owner is remembered. Their cameras may soon reconnect to another
 /// node, which counts as a move.

@@ -127,7 +127,7 @@ fn page_gets_a_full_response_and_then_only_changes() {
     assert_eq!(keys(&changed), ["health", "streams", "totals"]);
     assert_eq!(changed["gone"], serde_json::json!(["figures/dist-1", "node/dist-1", "stream/site/camera-2"]));
 
-    // A version from another run of the agent, or an invalid one, yields a full response.
+    // If the client's data version is invalid or predates a restart of the agent, the response contains the full data.
     for since in ["1.1", "nonsense", "99999999999999999999.1"] {
         page.since = since.to_owned();
         assert_eq!(page.ask(fleet(2, 3, 3), false)["whole"], Value::Bool(true), "{since}");
@@ -238,7 +238,8 @@ fn client_that_missed_too_many_removals_gets_a_full_response() {
     let mut page = Page::new();
     page.ask(fleet(1, 1, 0), false);
     let long_ago = page.since.clone();
-    // The list of removed lines (`MAX_TOMBSTONES`) has room for two rounds of 4,000 removals, but not for three.
+    // The agent remembers `MAX_TOMBSTONES` removed items, which is enough for two rounds of 4,000 removals. After three
+    // rounds, the client gets a full response.
     for (times, whole) in [(2, false), (1, true)] {
         for _ in 0..times {
             page.ask(fleet(1, 4_001, 0), false);

@@ -10,7 +10,8 @@ fn name(file: u64) -> OsString {
     format!("{:012}.mp4", file * LENGTH).into()
 }
 
-/// Returns a synthetic header. Each run has 1,000 segments, and one file in 100 is corrupt.
+/// Returns a synthetic segment header for a file name. Each continuous recording has 1,000 segments, and one file in
+/// 100 is corrupt.
 fn synthetic_head(name: &OsStr) -> Option<Head> {
     let start: u64 = name.to_str()?.strip_suffix(".mp4")?.parse().ok()?;
     let file = start / LENGTH;
@@ -64,7 +65,8 @@ fn new_segments_are_found_and_deleted_ones_forgotten() {
         File::open(path).and_then(|directory| directory.set_modified(time)).expect("set the modification time");
     };
     let (began, mut known) = (Instant::now(), Directory::default());
-    // Returns the segment numbers from `number` onwards, and how many segments are cached as the last of their run.
+    // The closure returns the segment numbers from `number` onwards, and how many segments are cached as being the last
+    // of their recording.
     let mut follow = |number: u64, after: u64| -> (Vec<u64>, usize) {
         let now = began + Duration::from_millis(after);
         let found = known.of_run(path, ("run 0", number), now, &mut synthetic_head);

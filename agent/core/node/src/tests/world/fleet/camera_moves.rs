@@ -35,7 +35,7 @@ fn fleet(seed: u64) -> World {
     world
 }
 
-/// Waits until each camera is delivered only by the node that placement assigns to it among `nodes`.
+/// Waits until each camera is delivered only by the node that should pull it, given that `nodes` are in service.
 fn wait_placed(world: &mut World, nodes: &[&str]) -> BTreeMap<StreamName, NodeId> {
     let nodes: BTreeSet<NodeId> = nodes.iter().map(|node| id(node)).collect();
     let expected: Vec<(StreamName, NodeId)> = placement::place(&names(&CAMERAS), &nodes).into_iter().collect();

@@ -49,7 +49,7 @@ fn idle_group_is_listed_every_15_s_by_one_node_with_no_other_calls() {
     let before = world.groups[&DISTRIBUTION].describe_calls;
     world.run_until(120 + 600);
     let group = &world.groups[&DISTRIBUTION];
-    // Each listing starts 15 s after the response to the previous one.
+    // The orchestrator lists the group's instances again 15 s after each response.
     assert!(
         (36..=40).contains(&(group.describe_calls - before)),
         "{} listings in 600 s",
@@ -72,8 +72,9 @@ fn cluster_reaches_the_right_size_despite_cloud_faults_and_a_frozen_leader() {
     let old_plan = plan(&world).expect("there").id;
     world.run_until(12);
 
-    // Thirteen readers arrive at a node sized for four. At the same moment the leader freezes and listings become
-    // incomplete. The cloud also refuses to terminate the frozen instance, so that the old leader can resume later.
+    // Thirteen readers arrive at a node sized for four. At the same moment the orchestrator freezes and the cloud's
+    // instance lists become incomplete. The cloud also refuses to terminate the frozen instance, so that the old
+    // orchestrator can resume later.
     let faults = world.faults(DISTRIBUTION);
     faults.listing_incomplete = true;
     faults.refuses_to_terminate = Some(InstanceId::new(format!("i-{}", frozen.node)).expect("valid"));
@@ -110,7 +111,7 @@ fn cluster_reaches_the_right_size_despite_cloud_faults_and_a_frozen_leader() {
     let calls = world.groups[&DISTRIBUTION].set_desired_calls;
     assert!(calls <= 3, "{calls} calls to set the desired size");
 
-    // The frozen leader's plan belongs to an expired term.
+    // Wait long enough that the frozen orchestrator has lost its lease, which makes its scaling plan stale.
     world.run_until_millis(world.now.max(frozen_at + FROZEN_FOR));
     assert_eq!(world.leader(DISTRIBUTION), Some(other.clone()), "the term must not have changed");
     world.freeze_machine(frozen.node.as_str(), false);

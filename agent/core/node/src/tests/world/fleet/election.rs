@@ -6,11 +6,11 @@ use mtxfleet_wire::{ElectionStatusView, NodeId};
 use super::super::operator::Leader;
 use super::{DISTRIBUTION, World, plain_fleet};
 
-/// The maximum failover time in seconds after the leader is killed. A lease lasts 6 s, and candidates request it every
-/// 0.5 s.
+/// The maximum failover time in seconds after the orchestrator is killed. Its lease lasts 6 s, and the other nodes
+/// request the lease every 0.5 s.
 const AFTER_KILL: f64 = 7.5;
-/// The maximum failover time in seconds after the leader releases its lease. A candidate takes the lease as soon as it
-/// learns of the release.
+/// The maximum failover time in seconds after the orchestrator releases its lease. Another node takes the lease as soon
+/// as it learns of the release.
 const AFTER_RELEASE: f64 = 1.0;
 const TIMEOUT: u64 = 30;
 
@@ -19,7 +19,8 @@ fn distribution_nodes(world: &World) -> Vec<NodeId> {
     of_role.map(|(node, _)| node.clone()).collect()
 }
 
-/// Waits until every distribution node reports this leader and epoch, and only the leader is acting.
+/// Waits until every distribution node reports the same orchestrator and election term as `leader`, and only that node
+/// acts as orchestrator.
 fn all_follow(world: &mut World, leader: &Leader) {
     world.wait("all to follow", TIMEOUT, |world| {
         distribution_nodes(world).iter().all(|node| {

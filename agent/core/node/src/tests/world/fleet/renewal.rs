@@ -97,7 +97,7 @@ fn renewal_replaces_every_machine_one_at_a_time_across_an_orchestrator_restart()
         assert!(world.now < 1_000 * PER_MACHINE * 4, "{} are left", left(&world, &first));
     }
     assert!(fewest >= NODES as usize - 1, "{fewest} served");
-    // No further machines are replaced once the renewal is complete.
+    // No further machines are replaced once the rolling replacement is complete.
     let renewed = instances(&world);
     world.run_until_millis(world.now + 120_000);
     assert_eq!(instances(&world), renewed);
@@ -194,7 +194,8 @@ fn cameras(seed: u64, cameras: u32) -> World {
     };
     world.add("dist-1", DISTRIBUTION);
     world.add_group(INGESTION, 2, 6, 2);
-    // Disable the ownership invariant, because one test has a camera that never reconnects.
+    // Disable the check that every camera soon has an ingestion node again, because one test has a camera that never
+    // reconnects.
     world.owner_within = u64::MAX;
     world.add_balancer("lb-1");
     world.wait("both to serve", 60, |world| serving(world, INGESTION) == 2 && world.leader(INGESTION).is_some());

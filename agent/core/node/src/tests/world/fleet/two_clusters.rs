@@ -50,7 +50,8 @@ fn size(world: &World, role: Role) -> usize {
 fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_by_the_other() {
     let mut world = World::new(1);
     world.configure = sized;
-    // Cameras have no owner for longer than usual, because the last ingestion node's replacement must boot first.
+    // Allow cameras to be without an ingestion node for longer than usual, because the last ingestion node's
+    // replacement must boot first.
     world.owner_within = 60_000;
     world.add_group(INGESTION, 1, 2, 1);
     world.add_group(DISTRIBUTION, 2, 4, 2);

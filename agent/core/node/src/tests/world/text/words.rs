@@ -16,13 +16,13 @@ use crate::drain::Saved;
 use crate::effect::{BackendState, DesiredPulls, Effect, Projection};
 
 pub(super) enum Entry {
-    /// Always written as a line.
+    /// The effect is written to the transcript every time, as this line.
     Line(String),
-    /// Written only when `key` differs from its previous value.
+    /// The effect is written to the transcript as `line`, but only when `key` differs from its previous value.
     OnChange { key: String, line: String },
-    /// Written as a line that lists only the streams that changed.
+    /// The effect is written to the transcript as a line that lists only the streams that changed.
     Streams(Streams),
-    /// Counted but never written.
+    /// The effect is counted, but never written to the transcript as a line.
     CountOnly,
 }
 
