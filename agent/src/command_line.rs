@@ -181,7 +181,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Simulate(simulate) => simulate.run(),
         Command::LocalCloud(cloud) => cloud.run().await,
         Command::UserData => {
-            let none = "this instance has no user data; add it to the launch template";
+            let none = "this EC2 instance has no user data; set the user data in the instance's launch template";
             print_text(cloud::user_data().await?.context(none)?)
         }
         Command::Secret { id } => print_text(cloud::secret(&id).await?),

@@ -43,7 +43,7 @@ pub async fn log_daily(file: PathBuf) {
     loop {
         if let Some(expiry_warning) = expiry_warning(&file).await {
             tracing::warn!(
-                "the certificate in {expiry_warning}; renew it, because clients reject an expired certificate"
+                "renew the TLS certificate, because clients reject an expired certificate: {expiry_warning}"
             );
         }
         tokio::time::sleep(DAY).await;

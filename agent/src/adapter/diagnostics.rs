@@ -98,7 +98,7 @@ impl Diagnostics {
                 RejectReason::OtherCluster => Some(kinds::OTHER_CLUSTER.found(address.ip(), port)),
                 RejectReason::OwnName | RejectReason::DuplicateId => {
                     let node = peer.node.as_ref().unwrap_or(&self.node);
-                    Some(kinds::NODE_ID_TWICE.found(node, format!("one of the nodes is at {address}")))
+                    Some(kinds::NODE_ID_TWICE.found(node, format!("one agent with this ID is at {address}")))
                 }
                 _ => None,
             });

@@ -53,8 +53,10 @@ pub fn watch(
             cameras
                 .retain(|stream, (_, last)| *last == now || (last.elapsed() < REPORT_DURATION && !is_flowing(stream)));
             let gone = cameras.iter().filter(|(_, (_, last))| *last != now).map(|(stream, (address, _))| {
-                kinds::NO_LOGIN
-                    .found(stream, format!("{address} published this stream on {node} and can no longer authenticate"))
+                kinds::NO_LOGIN.found(
+                    stream,
+                    format!("{address} published this stream on {node} without credentials and is offline"),
+                )
             });
             let connected = all.iter().map(|UnauthenticatedClientView { stream, publishes, address, .. }| {
                 let does = if *publishes { "publishes" } else { "watches" };

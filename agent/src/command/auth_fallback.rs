@@ -46,7 +46,8 @@ async fn serve(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Resu
     }
     if auth.servers.is_empty() {
         tracing::info!(
-            "the authentication fallback is not needed, because neither access.http nor access.jwks is set; exiting"
+            "exiting, because `mtxfleet auth-fallback` is only needed with an external authentication server, and \
+             neither access.http nor access.jwks is set"
         );
         return Ok(());
     }

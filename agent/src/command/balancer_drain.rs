@@ -97,7 +97,7 @@ impl Balancer {
                 printed = Some((accepts_connections, Instant::now()));
                 print_text(if accepts_connections {
                     "  the balancer now reports that it is not ready; its ports stay open until the load balancer in \
-                     front of it has noticed\n"
+                     front of it has had time to stop sending new clients\n"
                         .to_owned()
                 } else {
                     format!("  the ports are closed; {} left\n", counted(connections, "connection"))

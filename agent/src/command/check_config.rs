@@ -59,7 +59,7 @@ fn conclusion(config: &Config) -> String {
     }
     let orchestrates = match (config.orchestrator.enabled, config.orchestrator.dry_run) {
         (false, _) => "does not take part in autoscaling",
-        (true, true) => "is an orchestrator candidate in dry-run mode",
+        (true, true) => "can be elected to make autoscaling decisions, but only records them (dry run)",
         (true, false) => "is an orchestrator candidate",
     };
     format!("is valid: {node}, which {orchestrates}")

@@ -108,8 +108,8 @@ impl Clip {
         outcome.with_context(incomplete)?;
         ensure!(
             recorded.end.since(end) < MAX_SHORTFALL,
-            "{}; an agent of an older release cannot combine recordings into one clip, so use --agent to choose an \
-             upgraded agent",
+            "{}; the agent may run an older release, which cannot combine recordings into one clip, so use --agent to \
+             choose an upgraded agent",
             incomplete()
         );
 

@@ -109,7 +109,7 @@ fn render(orchestrators: &[OrchestratorView], decisions: &[DecisionView]) -> Str
 fn heading(view: &OrchestratorView) -> String {
     let status = match (&view.leader, view.epoch) {
         (Some(leader), Some(epoch)) => format!("{leader} is the orchestrator (term {epoch})"),
-        (Some(leader), None) => format!("{leader} can only add nodes while Redis is unreachable"),
+        (Some(leader), None) => format!("Redis is unreachable, so orchestrator {leader} can only add nodes"),
         (None, _) if view.off => "autoscaling is off".to_owned(),
         (None, _) if view.why.is_empty() => "no orchestrator is elected".to_owned(),
         (None, _) => format!("this agent knows of no orchestrator ({})", view.why),

@@ -117,7 +117,7 @@ fn describe_preview(view: &DrainView, preview: &DrainPreview, balancers: &[Balan
     for leg in &preview.legs {
         let to: Vec<&str> = leg.candidates.iter().map(|candidate| candidate.node.as_str()).collect();
         let how = match (leg.reason, to.is_empty()) {
-            (MoveReason::CameraLeaves, _) => "would be disconnected with the camera, then reconnect".to_owned(),
+            (MoveReason::CameraLeaves, _) => "would lose the stream until its camera has reconnected".to_owned(),
             (_, true) => "would move as soon as another node has the camera".to_owned(),
             (_, false) => format!("would move to {}", to.join(" or ")),
         };

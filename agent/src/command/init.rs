@@ -133,7 +133,7 @@ impl Init {
         if agent_toml.exists() {
             bail!(
                 "{} already exists, so nothing was written; to add another node to this machine, pass --second-node \
-                 with the other role, or choose another --directory",
+                 and set --role to the role that the existing node does not have, or choose another --directory",
                 agent_toml.display()
             );
         }
@@ -167,7 +167,8 @@ impl Init {
         };
         ensure!(
             first.is_some() || !open,
-            "--open only applies to a new fleet; use `mtxfleet settings` to change an existing fleet"
+            "--open only applies to a new fleet; to let clients of an existing fleet connect without credentials, set \
+             access.open = true with `mtxfleet settings edit`"
         );
 
         let config = check(&settings, &dir, first.as_ref())?;
@@ -377,7 +378,7 @@ fn secrets(settings: &mut InitKeys, dir: &Path, is_new_fleet: bool) -> anyhow::R
             ensure!(
                 requested.is_none_or(|requested| lines(&existing).starts_with(&lines(&requested))),
                 "{} already exists and differs from the secret that was given; delete the file if it is from another \
-                 fleet, or else omit the secret",
+                 fleet, or leave that secret out of this command's input to keep the file",
                 dir.join(name).display()
             );
             // Refer to the file, so that validation reads the secret as the agent will.

@@ -86,7 +86,7 @@ fn differences(old: &toml::Table, new: &toml::Table) -> Vec<Change> {
         let (verb, details) = match (old.get(entry), new.get(entry)) {
             (old, new) if old == new => return None,
             (Some(_), Some(_)) if entry.1.ends_with("token") => {
-                ("change", "both the current token and the token from the backup are valid")
+                ("change", "the token from the backup is added, and the current token stays valid")
             }
             (Some(_), Some(_)) => ("change", ""),
             (None, _) => ("add", ""),

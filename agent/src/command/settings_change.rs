@@ -115,12 +115,14 @@ pub async fn wait_for_rollout(api: &Api, version: &SettingsId) -> anyhow::Result
 /// Returns the node's name and the reason, if none of `versions` is in effect on the node.
 fn pending_reason(member: &MemberView, versions: &[&SettingsId]) -> Option<String> {
     let why = match &member.settings {
-        None => "its agent runs an older release",
+        None => "that node runs an older release of mtxfleet",
         Some(settings) if settings.version.as_ref().is_none_or(|has| !versions.contains(&has)) => {
             "has not received the change"
         }
-        Some(settings) if settings.refused => "the change conflicts with its agent.toml; see `mtxfleet status`",
-        Some(settings) if settings.unwritten => "its mediamtx.yml is not updated yet; see `mtxfleet status`",
+        Some(settings) if settings.refused => {
+            "the new fleet settings conflict with that node's agent.toml; see `mtxfleet status`"
+        }
+        Some(settings) if settings.unwritten => "that node's mediamtx.yml is not updated yet; see `mtxfleet status`",
         Some(_) => return None,
     };
     Some(format!("{} ({why})", member.node))

@@ -61,7 +61,7 @@ pub(super) fn declared_file(section: &Section<'_>) -> Option<PathBuf> {
     section.about("Fleet settings that are [declared in a file](../deploy/kubernetes.md#users-and-cameras).");
     let parse = |text: &str| match section.dir().join(path(text)?) {
         file if file == section.dir().join(INITIAL_FILE) => {
-            Err(format!("the agent imports and deletes {INITIAL_FILE} in this directory; choose another name"))
+            Err(format!("{INITIAL_FILE} is reserved: the agent imports and then deletes it; choose another file name"))
         }
         file => Ok(file),
     };

@@ -26,7 +26,7 @@ pub(super) fn line(of: &NodeId, own: &NodeId, what: &EventKind) -> Option<String
         EventKind::NodeReplaced { instance, why } => format!("replacing instance {instance}: {why}"),
         EventKind::DrainNotice(notice) => {
             format!(
-                "drain {}: sent advance notice to {}",
+                "drain {}: announced the upcoming drain to {}",
                 notice.drain,
                 counted(notice.legs.len(), "worker connection")
             )

@@ -321,8 +321,8 @@ impl ServerFileWriter {
         } else {
             let kept = self.mediamtx.kept(&commands.keep).await;
             cameras.extend(kept.context(
-                "cannot update mediamtx.yml, because the agent cannot read from MediaMTX the settings of cameras that \
-                 must stay connected",
+                "cannot read the current camera settings from MediaMTX's API; the agent needs them to update \
+                 mediamtx.yml without disconnecting cameras",
             )?);
         }
         Ok(Some(cameras))
@@ -373,7 +373,7 @@ fn with_cameras(document: &Document, cameras: &[(String, String)]) -> anyhow::Re
 async fn read_existing(file: &Path) -> anyhow::Result<Option<Document>> {
     match tokio::fs::read_to_string(file).await {
         Ok(text) => Document::parse(&text).map(Some).map_err(|why| {
-            let advice = "move it elsewhere, and put your own settings in the file set in mediamtx.overrides";
+            let advice = "move mediamtx.yml elsewhere, and put your own settings in the mediamtx.overrides file";
             anyhow::anyhow!("cannot parse the existing file ({why}); {advice}")
         }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),

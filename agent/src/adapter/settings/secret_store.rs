@@ -78,7 +78,9 @@ pub fn explain_missing(missing: Finder, problems: watch::Receiver<Vec<ProblemRep
         let mut reports = missing();
         if !problems.borrow().is_empty() {
             for report in &mut reports {
-                report.subject.why = "cannot read them from the Kubernetes Secret; fix kubernetes_api first".to_owned();
+                report.subject.why =
+                    "cannot read the settings from the Kubernetes Secret; fix the kubernetes_api problem first"
+                        .to_owned();
             }
         }
         reports

@@ -46,7 +46,7 @@ impl OldRecordings {
             ensure!(import.recordings.is_none() || directory.is_dir(), "--recordings: {shown} is not a directory");
             if !directory.is_dir() {
                 source.skipped.push(format!(
-                    "Old recordings are not linked into the fleet, because {shown} does not exist here. Run this \
+                    "Old recordings are not imported, because {shown} does not exist here. Run this \
                      command on the machine that has them, with --recordings DIRECTORY if they are elsewhere."
                 ));
             } else if recording_dir.is_none() {
@@ -101,7 +101,8 @@ impl OldRecordings {
             _ if self.segments.is_empty() => String::new(),
             true => format!(
                 "Linked {count}. The originals in {old} are unchanged and never expire. Delete them once you are sure \
-                 that you will not return to the old server. The fleet's hard links remain playable.\n"
+                 that you will not return to the old server. The fleet uses hard links, so it can still play the \
+                 recordings after that.\n"
             ),
             false => format!(
                 "Linked {count} symbolically. Keep the originals in {old} until the retention has passed, then delete them. New \

@@ -50,7 +50,8 @@ pub(super) fn restore(text: &str, sources: &[&str]) -> anyhow::Result<String> {
     }
     if !missing.is_empty() {
         bail!(
-            "the fleet settings contain no existing secret for {}; replace {HIDDEN:?} with the secret",
+            "the fleet settings contain no existing secret for {}; replace the placeholder {HIDDEN:?} with the real \
+             secret",
             missing.join(", ")
         );
     }

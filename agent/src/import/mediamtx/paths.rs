@@ -99,7 +99,10 @@ pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) 
     }));
     if options.is_own_settings {
         source.notes.extend(names(&|path| path.is_camera()).map(|names| {
-            format!("After the import, remove these paths from the imported file: {names}. Then run `mtxfleet apply`.")
+            format!(
+                "The import moves these cameras to the fleet settings: {names}. Afterwards, remove their paths from \
+                 the mediamtx.overrides file and run `mtxfleet apply`."
+            )
         }));
         return;
     }

@@ -106,7 +106,7 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
     }
     if recorded.iter().any(|(path, _)| path.text("recordFormat") == Some("mpegts")) {
         source.skipped.push(
-            "Recordings in MPEG-TS format are not linked into the fleet. The files stay where they are, and new \
+            "Recordings in MPEG-TS format are not imported. The files stay where they are, and new \
              recordings are fMP4."
                 .to_owned(),
         );

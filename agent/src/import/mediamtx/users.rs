@@ -42,9 +42,10 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
     source.notes.push("Every node must be able to reach the authentication server at the URL above.".to_owned());
     for key in ["authHTTPExclude", "authJWTExclude", "authHTTPFingerprint", "authJWTJWKSFingerprint"] {
         if root.get(key).is_some_and(is_set) {
-            source
-                .skipped
-                .push(format!("The setting {key} is not imported. The fleet authenticates every client and verifies the server's certificate."));
+            source.skipped.push(format!(
+                "The setting {key} is not imported. The fleet authenticates every client, and always \
+                 verifies the TLS certificate of the authentication server."
+            ));
         }
     }
 }
@@ -156,7 +157,7 @@ fn convert(account: &Account<'_>, options: Options, skipped: &mut Vec<String>) -
             return skip(format!("User {user} is not imported, because the user has no access to streams."));
         }
         Some(_) if user == "any" => {
-            return Err("MediaMTX uses the name `any` for every client, so this user cannot have a password".to_owned());
+            return Err("the user `any` matches every client, so it cannot have a password; rename the user".to_owned());
         }
         None if user == "any" && is_everywhere && !options.allow_anonymous => {
             return skip(

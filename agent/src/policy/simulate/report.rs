@@ -39,8 +39,9 @@ impl Report<'_> {
             for peer in frontiers.iter().filter(|peer| peer.setting != own.setting) {
                 text += &format!("\n{}", against(own, peer));
             }
-            text += "\n\nThe table lists all simulated settings. The reserve sets the policy key `spare`, and a \
-                     reserve below 0 also changes other keys (see docs/ref/simulate.md):\n\n";
+            text += "\n\nThe table lists all simulated settings. The reserve is the extra capacity that the policy \
+                     keeps free (the key `spare`). A reserve below 0 also changes other keys (see \
+                     docs/ref/simulate.md):\n\n";
             text += &self.points().to_string();
         }
         text

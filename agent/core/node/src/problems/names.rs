@@ -73,7 +73,7 @@ pub fn misdirected(view: View<'_>, names: &StableNames) -> Vec<ProblemReport> {
                 if wrong.is_empty() {
                     return None;
                 }
-                format!("resolves to {}, which is not a load balancer", wrong.join(" and "))
+                format!("the name resolves to {}, which is not a load balancer", wrong.join(" and "))
             }
         };
         Some(kinds::NAME_ASTRAY.found(name, why))

@@ -156,7 +156,7 @@ fn silent_path_reports(view: View<'_>, silent: &BTreeMap<StreamName, Mono>) -> i
     };
     let reason = match view.settings.supervisor {
         super::Supervisor::Systemd => format!("run `journalctl -u {unit}` there for the reason"),
-        _ => "see the log of its mediamtx container for the reason".to_owned(),
+        _ => "see the log of that node's mediamtx container for the reason".to_owned(),
     };
     let why = format!("defined in mediamtx.yml on {}; {reason}", view.settings.id);
     lasts.take(ProblemReport::MAX_PER_NODE / 2).map(move |(stream, _)| kinds::CAMERA_SILENT.found(stream, why.as_str()))
@@ -196,7 +196,7 @@ fn missing_path(view: View<'_>, cameras_publish: bool) -> Option<String> {
     let resolver = view.settings.expected.resolver;
     match view.role() {
         Role::Distribution if !takes.resolver_ports.contains(&resolver.port()) => {
-            Some(format!("mediamtx.yml has no path that requests streams from this agent at {resolver}"))
+            Some(format!("mediamtx.yml lacks the path that asks the agent at {resolver} where to pull streams from"))
         }
         Role::Ingestion if !takes.publishers && (cameras_publish || view.settings.cameras.is_none()) => {
             Some("no path accepts publishing cameras".to_owned())

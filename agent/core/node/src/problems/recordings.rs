@@ -75,7 +75,7 @@ fn different_retentions(view: View<'_>) -> Vec<ProblemReport> {
         let why = match (retention(member), longest) {
             (Some(own), Some((longest, node))) if own < longest => format!("keeps {own}, but {node} keeps {longest}"),
             _ if is_set && member.peer.load.is_some() && report(member).is_none() => {
-                "its agent runs an older release, which ignores [recording]".to_owned()
+                "the node runs an older mtxfleet release, which ignores the [recording] settings".to_owned()
             }
             _ => return None,
         };
