@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mtxfleet_stitch::{
-    AccessUnit, Codec, DiscontinuityKind, LegKey, Output, Stitch, StitchConfig, TrackConfig, TrackId,
+    AccessUnit, Codec, DiscontinuityKind, LegKey, OWNER_CHANGE_SKIP, Output, Stitch, StitchConfig, TrackConfig, TrackId,
 };
 use mtxfleet_wire::StitchCounters;
 
@@ -69,6 +69,8 @@ pub(crate) struct Assembly {
     /// True if frames carry their RTP packets.
     rtp_packets: bool,
     transparent: bool,
+    /// How often a node's relay has signalled a gap with [`OWNER_CHANGE_SKIP`]. Those sequence numbers are not lost packets.
+    owner_change_skips: u64,
     stitch: Stitch,
     /// The leg that delivered the latest frame of the `watched` track, and the time of that delivery on the stitch's
     /// clock.
@@ -150,6 +152,7 @@ impl Assembly {
             tracks,
             rtp_packets,
             transparent: false,
+            owner_change_skips: 0,
             stitch,
             latest: None,
             last_covered: None,
@@ -332,7 +335,9 @@ impl Assembly {
             frames: (counted.frames + replayed).saturating_sub(given_before + undecided.frames),
             handovers: counted.handovers,
             unproven_handovers: self.unproven,
-            lost_packets: counted.lost_packets.saturating_sub(repaired_packets + undecided.packets),
+            lost_packets: counted
+                .lost_packets
+                .saturating_sub(repaired_packets + undecided.packets + self.owner_change_skips * OWNER_CHANGE_SKIP),
             duplicates_dropped: counted.duplicates_dropped,
             replayed,
             missed_frames: self.missed_frames,
@@ -358,6 +363,15 @@ impl Assembly {
                 Output::Unit(unit) => {
                     let mut unreported_gap = 0;
                     match pending.take() {
+                        Some(gap) if gap.track.0 == self.watched && gap.lost_packets == Some(OWNER_CHANGE_SKIP) => {
+                            self.owner_change_skips += 1;
+                            let gap = mtxfleet_stitch::Discontinuity { lost_packets: None, ..gap }.into();
+                            if self.is_spliced {
+                                self.splice.gap(gap);
+                            } else {
+                                self.out.push_back(Item::Discontinuity(gap));
+                            }
+                        }
                         Some(gap) if self.is_camera_gap(&gap, unit.leg) => {
                             unreported_gap = gap.lost_packets.unwrap_or(0);
                         }

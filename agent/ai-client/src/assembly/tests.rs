@@ -87,6 +87,23 @@ fn few_packets_lost_by_the_camera_do_not_delay_viewers_and_stay_visible_on_the_n
 }
 
 #[test]
+fn short_gap_from_a_change_of_owner_is_filled_from_the_recording() {
+    let (two, _) = two_legs();
+    let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), true, true, None);
+    assembly.make_transparent();
+    let leg = assembly.open_leg(ms(0), &[]);
+    push_frames(&mut assembly, leg, 0..25);
+    for n in 0..3_u16 {
+        let (sequence, frame) = (25 + OWNER_CHANGE_SKIP as u16 + n, 30 + n);
+        let payload = Bytes::from(vec![0x65, 0x88, frame as u8]);
+        let packet = RtpPacket::new(sequence, u32::from(frame) * 3_600, true, payload);
+        assembly.push(ms(40 * u64::from(frame)), leg, LegItem::Rtp { track: 0, packet });
+    }
+    assert!(assembly.splice.is_filling());
+    assert_eq!(assembly.counters().lost_packets, 0);
+}
+
+#[test]
 fn gap_is_not_lost_while_a_recording_may_fill_it() {
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);

@@ -11,6 +11,7 @@ use mtxfleet_ai_client::ParameterSets;
 use mtxfleet_codec::{Codec, fmtp_with_parameter_sets, sdp_parameter_sets};
 use mtxfleet_rtsp::KeyframeClock;
 use mtxfleet_rtsp::sdp::Description;
+use mtxfleet_stitch::OWNER_CHANGE_SKIP;
 use mtxfleet_sys::clock::Clock;
 use subscriber::Subscriber;
 pub(crate) use subscriber::{Counters, QUEUE_ITEMS, Sink};
@@ -224,13 +225,20 @@ impl Channel {
     /// Records that frames are missing before the next frame of `track`. Forwarding continues, as in MediaMTX, but new
     /// viewers no longer start from the damaged group of pictures.
     ///
-    /// If the size of the gap is unknown and the reader is a MediaMTX server, one sequence number is skipped, so that
-    /// the workers behind that server notice the gap.
+    /// If the reader is a MediaMTX server, the gap must be visible to the readers behind it. A gap in the main track skips
+    /// [`OWNER_CHANGE_SKIP`] sequence numbers, and a gap of unknown size in another track skips one. Skips apply only if
+    /// the next frame comes from another connection, so the camera's own gaps keep their size.
     pub(crate) fn gap(&self, track: usize, lost_packets: Option<u64>) {
-        if self.main_track == Some(track) {
+        let is_main_track = self.main_track == Some(track);
+        if is_main_track {
             self.lock().cache = Cache::default();
         }
-        self.skip_sequence_numbers(track, lost_packets.unwrap_or(u64::from(self.audience == Audience::MediaMtx)));
+        let count = match self.audience {
+            Audience::MediaMtx if is_main_track => OWNER_CHANGE_SKIP,
+            Audience::MediaMtx => lost_packets.unwrap_or(1),
+            Audience::Viewers => lost_packets.unwrap_or(0),
+        };
+        self.skip_sequence_numbers(track, count);
     }
 
     /// Skips `count` outgoing sequence numbers of `track`, so that viewers see the packet loss even if the next frame

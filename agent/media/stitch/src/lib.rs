@@ -86,7 +86,7 @@ mod types;
 pub use hash::content_hash;
 pub use stitch::Stitch;
 pub use types::{
-    AccessUnit, Codec, Counters, Discontinuity, DiscontinuityKind, LegKey, Output, RtpPacket, StitchConfig,
-    TrackConfig, TrackId,
+    AccessUnit, Codec, Counters, Discontinuity, DiscontinuityKind, LegKey, OWNER_CHANGE_SKIP, Output, RtpPacket,
+    StitchConfig, TrackConfig, TrackId,
 };
 pub use unevenness::unevenness;

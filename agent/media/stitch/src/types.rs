@@ -127,6 +127,12 @@ impl AccessUnit {
     }
 }
 
+/// The number of sequence numbers that a node's relay skips if it lost video while changing to a new ingestion node.
+///
+/// MediaMTX passes the skip on. Its size tells readers that the camera did not cause the gap, so a recording may fill it.
+/// It is below the `MAX_DROPOUT` of RFC 3550 (appendix A.1), so that players treat it as packet loss.
+pub const OWNER_CHANGE_SKIP: u64 = 1_009;
+
 /// A point in a track's output where frames are or may be missing. It is emitted just before the unit with timestamp
 /// `before`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -169,7 +169,7 @@ struct Client {
     sdp: String,
     /// The sequence number of the latest packet.
     last: Option<u16>,
-    /// Allows one skipped sequence number, which is how the relay shows a gap of unknown size.
+    /// Allows one skip in the sequence numbers, which is how the relay shows that it lost frames.
     may_skip_once: bool,
 }
 
@@ -224,7 +224,11 @@ impl Client {
             }
             let sequence = word(0) as u16;
             let skipped = self.last.map_or(0, |last| sequence.wrapping_sub(last).wrapping_sub(1));
-            assert!(skipped <= u16::from(self.may_skip_once), "{sequence} follows {:?}", self.last);
+            assert!(
+                skipped == 0 || (self.may_skip_once && u64::from(skipped) == mtxfleet_stitch::OWNER_CHANGE_SKIP),
+                "{sequence} follows {:?}",
+                self.last
+            );
             self.may_skip_once &= skipped == 0;
             self.last = Some(sequence);
             if matches!(data[12] & 0x1f, 7 | 8) {
