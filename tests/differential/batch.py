@@ -101,8 +101,11 @@ class Trial:
         self.stopping = True
         if self.listener:
             self.listener.close()
-        for task in self.tasks:
-            task.cancel()
+        # Before Python 3.12, `asyncio.wait_for` swallows a cancellation that coincides with its result.
+        while running := [task for task in self.tasks if not task.done()]:
+            for task in running:
+                task.cancel()
+            await asyncio.wait(running, timeout=1)
         for outcome in await asyncio.gather(*self.tasks, return_exceptions=True):
             if isinstance(outcome, Exception):
                 raise outcome
