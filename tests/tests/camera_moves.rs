@@ -40,9 +40,14 @@ struct Fleet {
 impl Fleet {
     /// Starts the fleet. If `many` is set, the inventory has that many entries, and the extra ones point to the first
     /// camera.
-    async fn start(kinds: impl Into<Vec<CameraKind>>, many: Option<usize>, server: ServerBinary) -> Self {
+    async fn start(
+        kinds: impl Into<Vec<CameraKind>>,
+        many: Option<usize>,
+        server: ServerBinary,
+        base: Settings,
+    ) -> Self {
         let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
-        let settings = Settings { cameras, ..Settings::demo() };
+        let settings = Settings { cameras, ..base };
         let builder =
             TestCluster::builder().ingestion(2).distribution(2).pulled(kinds).settings(settings).server(server);
         let cluster = builder.start().await.expect("the fleet starts");
@@ -153,7 +158,8 @@ async fn no_frames_lost_when_a_node_joins_drains_and_returns_on_the_mock() {
 async fn node_joins_drains_and_returns(server: ServerBinary) {
     let _turn = cluster::turn().await;
     let kinds = [CameraKind::H264WithBFrames, CameraKind::H265, CameraKind::H264WithAudio];
-    let mut fleet = Fleet::start(kinds, None, server).await;
+    // Only in redirect mode do the workers themselves move with a camera, and only there does the control lose frames.
+    let mut fleet = Fleet::start(kinds, None, server, Settings::demo().redirecting()).await;
     let cluster = &fleet.cluster;
     let audience = Audience::start(cluster, PerCamera { workers: 2, controls: 1, viewers: 0 }).await.expect("readers");
     audience.wait_for_more(SETTLE_FRAMES, TIMEOUT).await.expect("frames");
@@ -225,7 +231,7 @@ async fn node_joins_drains_and_returns(server: ServerBinary) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cameras_move_without_redis_and_survive_the_next_owner_dying() {
     let _turn = cluster::turn().await;
-    let mut fleet = Fleet::start([CameraKind::H264; 3], None, mock_binary()).await;
+    let mut fleet = Fleet::start([CameraKind::H264; 3], None, mock_binary(), Settings::demo()).await;
     fleet.cluster.redis.as_mut().expect("the cluster has no Redis").process.kill();
     let audience =
         Audience::start(&fleet.cluster, PerCamera { workers: 1, controls: 0, viewers: 0 }).await.expect("readers");
@@ -259,7 +265,7 @@ async fn cameras_move_without_redis_and_survive_the_next_owner_dying() {
 async fn a_drain_of_many_pulled_cameras_loses_nothing() {
     let _turn = cluster::turn().await;
     let many = std::env::var("MTXFLEET_CAMERAS").ok().and_then(|text| text.parse().ok()).unwrap_or(12);
-    let mut fleet = Fleet::start([CameraKind::H264], Some(many), mock_binary()).await;
+    let mut fleet = Fleet::start([CameraKind::H264], Some(many), mock_binary(), Settings::demo()).await;
     fleet.start_second().await;
     let both = fleet.wait_placed(&[&fleet.first, &fleet.second], "a node joined").await;
     let reference = ReconnectingReader::start(&fleet.cluster.pulled[0].url());
