@@ -14,7 +14,7 @@ use mtxfleet_wire::{NodeId, StreamName};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::directory::Directory;
@@ -151,9 +151,30 @@ impl Supervisor {
 
     /// Passes a duplicate of MediaMTX's socket to the current relay. `read` holds the request that is to be answered.
     pub(crate) async fn pass(&self, stream: &StreamName, socket: &TcpStream, read: &[u8]) -> Result<(), Declined> {
+        // When a relay crashes, MediaMTX may reconnect before the agent has noticed. The next relay then gets the request.
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        loop {
+            let passed = self.try_pass(stream, socket, read, deadline).await;
+            if passed != Err(Declined::Unavailable)
+                || self.state.borrow().failure.is_some()
+                || Instant::now() >= deadline
+            {
+                return passed;
+            }
+            tokio::time::sleep(STARTING_SCAN_INTERVAL).await;
+        }
+    }
+
+    async fn try_pass(
+        &self,
+        stream: &StreamName,
+        socket: &TcpStream,
+        read: &[u8],
+        deadline: Instant,
+    ) -> Result<(), Declined> {
         let mut state = self.state.subscribe();
         let is_settled = |state: &State| state.current().is_some() || state.failure.is_some();
-        _ = timeout(REQUEST_TIMEOUT, state.wait_for(is_settled)).await.is_ok();
+        _ = timeout_at(deadline, state.wait_for(is_settled)).await.is_ok();
         let socket = socket.as_fd().try_clone_to_owned().map_err(|_| Declined::Unavailable)?;
         let (is_full, answer) = oneshot::channel();
         {
