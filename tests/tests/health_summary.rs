@@ -203,7 +203,7 @@ async fn operator_previews_starts_and_waits_for_a_drain() {
     assert!(done, "{text}");
     let begun: DrainView = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
     let (done, text) = run_drain(&["--wait"]).await;
-    assert!(done && text.contains("is out of service") && text.contains("No frames were lost"), "{text}");
+    assert!(done && text.contains("is out of service") && text.contains("that moved lost no frames"), "{text}");
     let (done, text) = run_drain(&["--dry-run"]).await;
     assert!(!done && text.contains("already out of service"), "{text}");
     drop((worker, viewer));
