@@ -120,24 +120,22 @@ async fn owners_are_killed(server: ServerBinary) -> Result<()> {
     let holes = holes(&reference.arrivals, &history.frames)?;
     let lost: Vec<usize> = holes.iter().map(|hole| hole.frames).collect();
     ensure!(holes.len() == 2, "lost {lost:?}, reported {:?}", history.gaps);
-    ensure!(history.gaps.len() == 2 && after_crash.gaps.len() == 1, "{:?}", history.gaps);
+    ensure!(history.gaps.len() == 2 && after_crash.gaps.len() == 1, "reported gaps: {:?}", history.gaps);
     for (((hole, gap), crash), span) in holes.iter().zip(&history.gaps).zip(crashes).zip(spans) {
         hole.check(gap_frames(gap)?, crash, span)?;
     }
     // The worker must recover everything that reached the disk between its stop and the second crash.
     let fetched = history.recorded - after_crash.recorded;
     ensure!(fetched >= DOWNTIME_FRAMES - NOT_WRITTEN, "{fetched} frames came from recordings after the second crash");
-    // The plain reader is disconnected at each crash, without any report of lost frames.
-    ensure!(plain.ends.len() >= 2, "{:?}", plain.ends);
+    // The node's relay keeps the plain reader connected, but nothing tells that reader how many frames it lost.
+    ensure!(plain.ends.is_empty(), "the plain reader was disconnected: {:?}", plain.ends);
     notes::ran(&format!(
         "an ingestion node killed twice, on {}: another node had its camera {:?} ms later; {lost:?} frames \
-         lost and reported as {:?}; {} frames recovered from recordings, including the dead node's; a plain \
-         reader was disconnected {} times",
+         lost and reported as {:?}; {} frames recovered from recordings, including the dead node's",
         cluster.server.kind,
         holes.iter().map(|hole| (hole.before - hole.after).as_millis()).collect::<Vec<_>>(),
         history.gaps.iter().map(gap_frames).collect::<Result<Vec<_>>>()?,
-        history.recorded,
-        plain.ends.len()
+        history.recorded
     ));
     Ok(())
 }
