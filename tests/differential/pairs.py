@@ -127,6 +127,10 @@ def generate_camera(rng: random.Random) -> CameraSpec:
         camera = replace(camera, keyframe_bytes=min(camera.keyframe_bytes, 4000))
     if video in NAL_CODECS:
         camera = vary_nal_units(rng, camera)
+    if video == "h265" and camera.markers == "never":
+        # MediaMTX finds the end of an H.265 frame only by its marker bit. Without markers, every MediaMTX server on the
+        # path drops packets of its own, so a fleet cannot match a single server.
+        camera = replace(camera, markers="frame")
     # MediaMTX refuses a publisher that announces packetization mode 0, but it pulls such a camera.
     return replace(camera, pulled=True) if camera.packetization == "mode-0" else camera
 
