@@ -353,6 +353,6 @@ fn configuration_without_access_warns_that_anyone_may_publish() {
         String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
     };
     for args in [&["check-config"][..], &["render", "mediamtx", "--config"]] {
-        assert!(run(args).contains("may publish"), "{args:?}");
+        assert!(run(args).contains("can watch, publish"), "{args:?}");
     }
 }

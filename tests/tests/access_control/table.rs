@@ -406,17 +406,8 @@ async fn check_redis_access(cluster: &TestCluster) -> Result<()> {
 
 /// The secret files in `docs/ref/security.md` that `mtxfleet init` does not create, because a configuration key names
 /// them or the agent writes them.
-const NAMED: [&str; 9] = [
-    "http.token",
-    "worker.token",
-    "mediamtx.own_settings",
-    "cameras.file",
-    "cameras.password_dir",
-    "archive.secret_key_file",
-    "mediamtx.certificate_key",
-    "http.certificate_key",
-    "--certificate",
-];
+const NAMED: [&str; 5] =
+    ["http.token", "worker.token", "cameras.file", "cameras.password_dir", "archive.secret_key_file"];
 
 /// Checks that other users cannot read the secret files that `mtxfleet init` or the systemd units create.
 #[test]
@@ -427,13 +418,13 @@ fn secret_files_are_not_readable_by_other_users() {
     let init = init.args(["init", "--role", "ingestion", "--advertise", "127.77.0.1", "--directory"]).arg(&fleet);
     let output = init.output().expect("it runs");
     assert!(output.status.success(), "{output:?}");
-    let table = table("| what |");
+    let table = table("| File |");
     assert!(table.len() > 6, "the table was not found: {table:?}");
     for row in &table[1..] {
         let unit = match row[0] {
-            "recordings" => include_str!("../../../packaging/systemd/mediamtx.service"),
+            "The recordings" => include_str!("../../../packaging/systemd/mediamtx.service"),
             "`node.state_dir`" => include_str!("../../../packaging/systemd/mtxfleet.service"),
-            "`stats.sock`, `master.sock` of a balancer" => {
+            "A balancer's `stats.sock` or `master.sock`" => {
                 include_str!("../../../packaging/systemd/mtxfleet-lb.service")
             }
             files => {
