@@ -243,6 +243,8 @@ async fn supervise_in_directory(
         let needs_process = state.borrow().needs_process();
         if needs_process && Instant::now() >= next_start {
             (last_start, next_start) = (Instant::now(), Instant::now() + START_TIMEOUT);
+            // The exit of a crashed relay may be reported only now, and must not count as a failure of this start.
+            children.detach_all();
             children.spawn((settings.launch)());
         } else if state.borrow().current.is_some() {
             next_start = last_start + RESTART_DELAY;
