@@ -88,7 +88,10 @@ async fn users_replicate_and_concurrent_changes_converge() {
     let obstacle = cluster.directory().join(cluster.nodes[1].id.as_str()).join("mediamtx.yml.new");
     std::fs::create_dir(&obstacle).expect("made");
     let output = run(&["user", "add", "yard", "--publish", "yard*"], &third).await;
-    assert!(output.contains(&format!("Not yet in effect on {} (its mediamtx.yml", cluster.nodes[1].id)), "{output}");
+    assert!(
+        output.contains(&format!("Not yet in effect on {} (that node's mediamtx.yml", cluster.nodes[1].id)),
+        "{output}"
+    );
     std::fs::remove_dir(obstacle).expect("it exists");
     let output = run(&["close", "--yes"], &second).await;
     assert!(output.contains("cam1") && output.contains("In effect on 3 nodes"), "{output}");

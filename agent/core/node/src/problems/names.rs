@@ -169,7 +169,7 @@ mod tests {
         let balancer = Some("10.0.0.3");
         assert_eq!(reason(to(&["10.0.0.3"]), &[], balancer), None);
         let wrong = reason(to(&["10.0.0.3", "10.0.0.9"]), &[], balancer);
-        assert_eq!(wrong.as_deref(), Some("resolves to 10.0.0.9, which is not a load balancer"));
+        assert_eq!(wrong.as_deref(), Some("the name resolves to 10.0.0.9, which is not a load balancer"));
         assert_eq!(reason(Resolution::NotFound, &[], None).as_deref(), Some("the name does not resolve"));
         assert_eq!(
             reason(Resolution::Unknown, &[], balancer),
@@ -223,6 +223,6 @@ mod tests {
         assert_eq!(reason(both.clone(), &[], Some("10.0.0.3")), None);
         assert_eq!(reason(both.clone(), &["203.0.113.0/24", "2001:db8::7"], Some("10.0.0.3")), None);
         let wrong = reason(both, &["203.0.113.7"], Some("10.0.0.3"));
-        assert_eq!(wrong.as_deref(), Some("resolves to 2001:db8::7, which is not a load balancer"));
+        assert_eq!(wrong.as_deref(), Some("the name resolves to 2001:db8::7, which is not a load balancer"));
     }
 }
