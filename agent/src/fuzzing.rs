@@ -6,11 +6,11 @@ use std::path::Path;
 
 use futures::FutureExt as _;
 pub use mtxfleet_agent_check::fuzzing::balancer;
-pub use mtxfleet_ai_client::fuzzing::{events, playback, rtp};
 pub use mtxfleet_auth::fuzzing::tokens;
 pub use mtxfleet_gossip::fuzzing::gossip;
 pub use mtxfleet_mediamtx::fuzzing::camera;
 use mtxfleet_mp4::segment;
+pub use mtxfleet_reader::fuzzing::{events, playback, rtp};
 pub use mtxfleet_resolver::fuzzing::resolver;
 pub use mtxfleet_rtmp::fuzzing::rtmp;
 use mtxfleet_rtsp::message::MessageReader;

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use mtxfleet_ai_client::{StreamConfig, Trust, Via};
 use mtxfleet_fanout::{RelayConfig, StreamStatus};
+use mtxfleet_reader::{StreamConfig, Trust, Via};
 
 use super::process::{init_default_logging, stop_signal};
 

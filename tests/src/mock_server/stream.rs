@@ -93,6 +93,8 @@ struct TrackState {
     last: Option<LastPacket>,
     packets: u32,
     octets: u32,
+    /// Whether an RTP packet has arrived. Until then, MediaMTX does not know the SSRC and ignores sender reports.
+    knows_source: bool,
     /// The NTP time (32.32 fixed point) and RTP timestamp from the source's latest sender report.
     source_clock: Option<(u64, u32)>,
 }
@@ -126,6 +128,7 @@ impl Stream {
             last: None,
             packets: 0,
             octets: 0,
+            knows_source: false,
             source_clock: None,
         };
         let inner = Inner { tracks: tracks.iter().map(state).collect(), readers: Vec::new(), recorder };
@@ -166,6 +169,7 @@ impl Stream {
         let Some(header) = rtp_header(&packet) else { return };
         let inner = &mut *self.lock();
         let state = &mut inner.tracks[track];
+        state.knows_source = true;
         if !state.started && !self.tracks[track].codec.starts_decoding(payload(&packet)) {
             return;
         }
@@ -205,7 +209,10 @@ impl Stream {
             && let Some((ntp, rest)) = rest.split_first_chunk::<8>()
             && let Some(rtp) = rest.first_chunk::<4>()
         {
-            self.lock().tracks[track].source_clock = Some((u64::from_be_bytes(*ntp), u32::from_be_bytes(*rtp)));
+            let state = &mut self.lock().tracks[track];
+            if state.knows_source {
+                state.source_clock = Some((u64::from_be_bytes(*ntp), u32::from_be_bytes(*rtp)));
+            }
         }
     }
 

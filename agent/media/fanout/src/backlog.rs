@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use mtxfleet_ai_client::newest::{Kind, Newest};
+use mtxfleet_reader::newest::{Kind, Newest};
 use tokio::sync::mpsc;
 
 use crate::channel::Counters;

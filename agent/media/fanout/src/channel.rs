@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use mtxfleet_ai_client::ParameterSets;
 use mtxfleet_codec::{Codec, fmtp_with_parameter_sets, sdp_parameter_sets};
+use mtxfleet_reader::ParameterSets;
 use mtxfleet_rtsp::KeyframeClock;
 use mtxfleet_rtsp::sdp::Description;
 use mtxfleet_stitch::OWNER_CHANGE_SKIP;
@@ -39,8 +39,8 @@ pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum Audience {
     Viewers,
     /// A MediaMTX that pulls the stream. MediaMTX discards all packets before the first sender report, and all video
-    /// before the first IDR frame or parameter set. The channel therefore sends it a sender report and the parameter
-    /// sets first.
+    /// before the first IDR frame or parameter set. The channel therefore sends it a preamble with both
+    /// ([`Numbering::preamble`]).
     MediaMtx,
 }
 

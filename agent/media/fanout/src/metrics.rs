@@ -1,6 +1,6 @@
 //! Renders the Prometheus metrics of the relay and of the balancer's shared streams.
 
-use mtxfleet_ai_client::Metrics;
+use mtxfleet_reader::Metrics;
 use mtxfleet_wire::StreamName;
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 

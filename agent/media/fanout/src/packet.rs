@@ -7,9 +7,9 @@ use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::{BufMut as _, Bytes};
-use mtxfleet_ai_client::LegKey;
 use mtxfleet_codec::{Codec, NalKind, RtpPacket, SenderReport, nal_units};
-use mtxfleet_rtsp::message::INTERLEAVED_PREFIX_LEN;
+use mtxfleet_reader::LegKey;
+use mtxfleet_rtsp::message::{INTERLEAVED_PREFIX_LEN, interleave};
 use tokio::time::Instant;
 
 /// Seconds from the NTP epoch (1900) to the Unix epoch (1970).
@@ -160,20 +160,22 @@ impl Numbering {
         packet.write(out, self.payload_type, sequence, timestamp, self.ssrc);
     }
 
-    /// Returns interleaved packets with `parameter_sets`, numbered so that they directly precede the frame `unit`.
-    pub(crate) fn parameter_sets_before(&self, unit: &Unit, channel: u8, parameter_sets: &[u8]) -> Vec<u8> {
-        let mut sequence = unit.sequence.wrapping_sub(nal_units(parameter_sets).count() as u16);
-        let mut bytes = Vec::new();
-        for nal in nal_units(parameter_sets) {
-            self.write(
-                &mut bytes,
-                channel,
-                &RtpPacket::new(0, 0, false, Bytes::copy_from_slice(nal)),
-                sequence,
-                unit.timestamp,
-            );
+    /// Returns the interleaved packets that a MediaMTX server needs before the first frame of a track, so that it does
+    /// not discard that frame: an empty RTP packet, a sender report and the parameter sets.
+    ///
+    /// MediaMTX discards every packet before the first sender report. It accepts a report only after a packet has shown
+    /// it the track's SSRC, which is the purpose of the empty packet. The packets are numbered to precede `unit`.
+    pub(crate) fn preamble(&self, unit: &Unit, (rtp, rtcp): (u8, u8), parameter_sets: &[u8]) -> Vec<u8> {
+        let mut sequence = unit.sequence.wrapping_sub(1 + nal_units(parameter_sets).count() as u16);
+        let mut write = |bytes: &mut Vec<u8>, payload: &[u8]| {
+            let packet = RtpPacket::new(0, 0, false, Bytes::copy_from_slice(payload));
+            self.write(bytes, rtp, &packet, sequence, unit.timestamp);
             sequence = sequence.wrapping_add(1);
-        }
+        };
+        let mut bytes = Vec::new();
+        write(&mut bytes, &[]);
+        bytes.extend(unit.report.iter().flat_map(|report| interleave(rtcp, report)));
+        nal_units(parameter_sets).for_each(|nal| write(&mut bytes, nal));
         bytes
     }
 

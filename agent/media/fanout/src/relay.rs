@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_ai_client::{MetricsListener, StreamConfig};
+use mtxfleet_reader::{MetricsListener, StreamConfig};
 use mtxfleet_rtsp::message::read_raw;
 use mtxfleet_rtsp::unavailable;
 use mtxfleet_wire::StreamName;
@@ -84,7 +84,7 @@ impl RelayConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("the settings for reading from the fleet are invalid")]
-    Upstream(#[source] mtxfleet_ai_client::Error),
+    Upstream(#[source] mtxfleet_reader::Error),
     #[error("cannot listen on {0}; choose another address")]
     Listen(SocketAddr, #[source] std::io::Error),
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_ai_client::{Connector, Follow, Owner, StreamConfig};
+use mtxfleet_reader::{Connector, Follow, Owner, StreamConfig};
 use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Socket, Successor};
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::net::TcpStream;

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_ai_client::{Item, Metrics, State, Status, StitchCounters, Stream, StreamConfig};
+use mtxfleet_reader::{Item, Metrics, State, Status, StitchCounters, Stream, StreamConfig};
 use mtxfleet_rtsp::KeyframeClock;
 use mtxfleet_rtsp::http_tunnel::Tunnels;
 use mtxfleet_rtsp::threads::MediaThread;
@@ -247,14 +247,9 @@ impl Streams {
         let opening = async {
             let config = (self.settings.upstream)(&name).ok_or("no owner of the stream is known")?;
             let config = StreamConfig { rtp_packets: true, transparent: true, ..config };
-            // Answer viewers before the first packet arrives, because VLC waits only 5 s for a response. For MediaMTX,
-            // wait for the first packet. MediaMTX waits as long for a response as for packets, and an error response
-            // tells it why there are no packets.
-            let opened = match self.settings.audience {
-                Audience::Viewers => Stream::open_without_packets(config).await,
-                Audience::MediaMtx => Stream::open(config).await,
-            };
-            opened.map_err(|error| error.to_string())
+            // Answer before the first packet arrives, as MediaMTX does. The camera may be silent for a while, and VLC
+            // waits only 5 s for a response.
+            Stream::open_without_packets(config).await.map_err(|error| error.to_string())
         };
         let opened = tokio::select! {
             opened = opening => opened,
@@ -321,8 +316,8 @@ impl Streams {
                     unused.set(self::unused(leases.subscribe(), self.settings.linger));
                 }
                 _ = keepalive.tick() => {
-                    let delivers = matches!(upstream.borrow().state, State::Live | State::Moving);
-                    channel.keep_alive(self.settings.waits_for_camera || delivers);
+                    let has_node = matches!(upstream.borrow().state, State::Opening | State::Live | State::Moving);
+                    channel.keep_alive(self.settings.waits_for_camera || has_node);
                 }
                 () = self.shutdown.cancelled() => return "the server is stopping",
             }

@@ -10,9 +10,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_ai_client::{MetricsListener, StreamConfig};
 use mtxfleet_fanout::{Shared, SharedConfig, worker};
 use mtxfleet_ingest::{PublishSettings, Publishing};
+use mtxfleet_reader::{MetricsListener, StreamConfig};
 use mtxfleet_rtsp::{
     Admission, AgentClient, AuthFailures, ClientKind, HandoverConnection, HandoverKind, Sessions, Slot, Socket, Splice,
     Successor, Tickets, transfer, unavailable,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use mtxfleet_ai_client::{Connector, Credentials, LegCredentials, NodeConnection};
+use mtxfleet_reader::{Connector, Credentials, LegCredentials, NodeConnection};
 use mtxfleet_rtsp::Registration;
 use mtxfleet_rtsp::node;
 use mtxfleet_wire::StreamName;

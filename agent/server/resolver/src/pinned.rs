@@ -4,8 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mtxfleet_ai_client::{Tls, Trust, open_tunnel};
 use mtxfleet_node::effect::StreamOwner;
+use mtxfleet_reader::{Tls, Trust, open_tunnel};
 use mtxfleet_wire::Rtsps;
 use tokio::net::TcpStream;
 use tokio_util::io::InspectReader;

@@ -5,11 +5,11 @@ use std::io;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use mtxfleet_ai_client::{Tls, Trust};
 use mtxfleet_config_reader::Credentials;
 use mtxfleet_mediamtx::checks::speaks_tls;
 use mtxfleet_mediamtx::rtsp::{Connection, RequestError};
 use mtxfleet_node::effect::StreamOwner;
+use mtxfleet_reader::{Tls, Trust};
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;

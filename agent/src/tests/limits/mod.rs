@@ -137,7 +137,10 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     ),
     (
         "Live frames that a worker holds while it reads a recording | 4,096 frames; 4 MiB per stream, plus 64 MiB shared by the process |",
-        concat!(include_str!("../../../ai-client/src/assembly.rs"), include_str!("../../../ai-client/src/budget.rs")),
+        concat!(
+            include_str!("../../../media/reader/src/assembly.rs"),
+            include_str!("../../../media/reader/src/budget.rs")
+        ),
         &[
             "const MAX_HELD_FRAMES: usize = 4096;",
             "const PER_STREAM_BYTES: usize = 4 << 20;",

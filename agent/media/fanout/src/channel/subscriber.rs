@@ -19,7 +19,7 @@ pub(crate) const QUEUE_ITEMS: usize = 2048;
 /// The capacity of a viewer's queue in bytes, which is 16 s at 8 Mbit/s.
 pub(super) const QUEUE_BYTES: usize = 16 << 20;
 
-/// The time between two sender reports of a track. The first report precedes the first packet.
+/// The time between two sender reports of a track.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The delay until the next sender report if the last report carried an estimated time. It is short so that the real
@@ -85,9 +85,10 @@ struct SubscribedTrack {
     is_video: bool,
     /// A video frame was discarded, so the frames up to the next keyframe would not decode.
     skips_to_keyframe: bool,
-    /// True if the parameter sets must be sent before the first frame, because the reader is a MediaMTX that discards
-    /// video until it has them ([`Audience::MediaMtx`]).
-    needs_parameter_sets: bool,
+    /// True until the track's first frame is sent, if the reader is a MediaMTX server ([`Audience::MediaMtx`]).
+    needs_preamble: bool,
+    /// Whether a frame of this track has been sent to the viewer.
+    has_started: bool,
     report_due: Instant,
 }
 
@@ -96,7 +97,8 @@ impl Subscriber {
         let track = |track: &TrackInfo| SubscribedTrack {
             is_video: track.is_video,
             skips_to_keyframe: false,
-            needs_parameter_sets: audience == Audience::MediaMtx,
+            needs_preamble: audience == Audience::MediaMtx,
+            has_started: false,
             report_due: Instant::now(),
         };
         Self {
@@ -124,10 +126,8 @@ impl Subscriber {
         if track.skips_to_keyframe && !unit.is_resume_point {
             return self.discard(unit);
         }
-        if std::mem::take(&mut track.needs_parameter_sets) && !state.parameter_sets.is_empty() {
-            let mut bytes = unit.report.map(|report| interleave(rtcp, &report)).unwrap_or_default();
-            bytes.extend(state.numbering.parameter_sets_before(unit, rtp, &state.parameter_sets));
-            _ = queue.try_send(Outgoing::Message(bytes));
+        if std::mem::take(&mut track.needs_preamble) {
+            _ = queue.try_send(Outgoing::Message(state.numbering.preamble(unit, (rtp, rtcp), &state.parameter_sets)));
         }
         let with_report = unit.report.is_some() && now >= track.report_due;
         // The writer subtracts these bytes as soon as they are written, so they must be added first.
@@ -143,7 +143,9 @@ impl Subscriber {
             return self.discard(unit);
         }
         counters.packets.fetch_add(unit.packets, Relaxed);
-        if with_report {
+        // Some clients, including MediaMTX, ignore a sender report that precedes the track's first packet. The second
+        // frame therefore carries a report as well.
+        if std::mem::replace(&mut track.has_started, true) && with_report {
             track.report_due = now + if unit.is_time_estimated { ESTIMATED_REPORT_INTERVAL } else { REPORT_INTERVAL };
         }
         track.skips_to_keyframe = false;

@@ -109,6 +109,22 @@ fn gap_of_unknown_size_is_visible_to_a_mediamtx_but_not_to_viewers() {
 }
 
 #[test]
+fn second_frame_repeats_the_sender_report_for_clients_that_ignored_the_first() {
+    let channel = channel(&[AUDIO]);
+    let mut viewer = TestViewer::join(&channel, 64);
+    let (packets, wall) = (&[RtpPacket::new(0, 0, true, vec![0; 4].into())], Some(UNIX_EPOCH));
+    for timestamp in 0..3 {
+        let frame = InputFrame { track: 0, packets, leg: None, timestamp, is_keyframe: true, wall };
+        channel.push(frame, None, NextFrame::Ready);
+    }
+    let reports = std::iter::from_fn(|| viewer.queue.try_recv().ok()).filter_map(|outgoing| match outgoing {
+        Outgoing::Unit { with_report, .. } => Some(with_report),
+        _ => None,
+    });
+    assert_eq!(reports.collect::<Vec<_>>(), [true, true, false]);
+}
+
+#[test]
 fn new_viewer_starts_at_the_latest_keyframe() {
     let channel = channel(&[VIDEO, AUDIO]);
     for (track, keyframe, number) in

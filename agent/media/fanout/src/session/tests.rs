@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use mtxfleet_ai_client::StreamConfig;
+use mtxfleet_reader::StreamConfig;
 use mtxfleet_rtsp::message::{Headers as _, Incoming, MessageReader};
 use mtxfleet_wire::StreamName;
 use rtsp_types::{Response, headers};

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Mutex;
 use std::task::{Context, Waker};
 
-use mtxfleet_ai_client::Stream;
+use mtxfleet_reader::Stream;
 use mtxfleet_rtsp::message::{Headers as _, Incoming, MessageReader};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
@@ -173,12 +173,14 @@ struct Client {
     may_skip_once: bool,
 }
 
-/// A frame with its timestamp and content, a parameter set, or a sender report with its Unix time in seconds.
+/// A frame with its timestamp and content, a parameter set, a sender report with its Unix time in seconds, or a
+/// packet without a payload.
 #[derive(Debug, PartialEq)]
 enum Received {
     Frame(u32, u64),
     Set(Vec<u8>),
     Report(u64),
+    Empty,
 }
 
 impl Client {
@@ -231,7 +233,9 @@ impl Client {
             );
             self.may_skip_once &= skipped == 0;
             self.last = Some(sequence);
-            if matches!(data[12] & 0x1f, 7 | 8) {
+            if data.len() == 12 {
+                received.push(Received::Empty);
+            } else if matches!(data[12] & 0x1f, 7 | 8) {
                 received.push(Received::Set(data[12..].to_vec()));
                 continue;
             }
@@ -360,6 +364,14 @@ async fn frames_that_are_ready_together_are_queued_for_one_write() {
 }
 
 #[tokio::test]
+async fn stream_of_a_silent_camera_can_be_played() {
+    let server = Server::start(&broadcast::Sender::new(1), 1_000).await;
+    let owner = watch::Sender::new(Some(server.owner("i1")));
+    let client = tokio::time::timeout(TIMEOUT, Client::play(&source(&owner, 1))).await.expect("in time");
+    assert!(client.sdp.contains(SPROP), "{}", client.sdp);
+}
+
+#[tokio::test]
 async fn stream_without_a_usable_owner_gets_404() {
     let config = SourceConfig { node: NodeId::new("d1").expect("valid"), connector: None, max_streams: 1 };
     let source = Arc::new(Source::new(config, Box::new(|_| None)));
@@ -378,12 +390,15 @@ async fn stream_without_a_usable_owner_gets_404() {
 }
 
 #[tokio::test]
-async fn mediamtx_gets_a_sender_report_and_parameter_sets_before_the_first_frame() {
+async fn mediamtx_gets_the_ssrc_a_sender_report_and_parameter_sets_before_the_first_frame() {
     let (frames, camera) = camera();
     let server = Server::start(&frames, 1_000).await;
     let owner = watch::Sender::new(Some(server.owner("i1")));
     let source = source(&owner, 1);
     let received = Client::play(&source).await.more(1).await;
-    assert!(matches!(&received[..], [Received::Report(_), Received::Set(_), Received::Set(_), ..]), "{received:?}");
+    assert!(
+        matches!(&received[..], [Received::Empty, Received::Report(_), Received::Set(_), Received::Set(_), ..]),
+        "{received:?}"
+    );
     camera.abort();
 }

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mtxfleet_ai_client::Credentials;
 use mtxfleet_fanout::Source;
+use mtxfleet_reader::Credentials;
 use mtxfleet_rtsp::{HandoverConnection, HandoverKind, Successor};
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::net::UnixListener;

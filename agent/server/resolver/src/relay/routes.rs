@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use mtxfleet_ai_client::{Connector, Credentials, LegCredentials, NodeConnection, Owner};
 use mtxfleet_fanout::{Source, SourceConfig};
 use mtxfleet_node::effect::StreamOwner;
+use mtxfleet_reader::{Connector, Credentials, LegCredentials, NodeConnection, Owner};
 use mtxfleet_rtsp::Socket;
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::sync::watch;
