@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A client's count of rejected passwords decreases by one per interval.
+/// A client's counts of rejected and of different passwords decrease by one per interval.
 const FORGET_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client is rate limited while its count of recently rejected passwords exceeds this. The count is capped at twice
-/// this value.
+/// A client is rate limited while its count of recently rejected passwords, or of different passwords, exceeds this.
+/// Each count is capped at twice this value.
 const FREE_REJECTIONS: u32 = 20;
 
 /// While a client is rate limited for guessing passwords, only one new password per interval is passed to a node.
@@ -42,11 +42,37 @@ pub(crate) struct GuessLimit {
     accepted: [HashSet<u64>; 2],
 }
 
+/// The recent logins for one user name from one address.
 #[derive(Debug)]
 struct Source {
-    /// When the client's count of rejected passwords will have decayed to zero.
-    forgotten: Instant,
+    rejections: DecayingCount,
+    /// Counts each password that differs from the previous one. MediaMTX delays a rejection by seconds, so the count of
+    /// rejections alone would let hundreds of guesses through at the start of a flood.
+    passwords: DecayingCount,
+    last_attempt: Option<u64>,
     next_attempt: Instant,
+}
+
+/// A count that decreases by one per [`FORGET_INTERVAL`].
+#[derive(Debug, Clone, Copy)]
+struct DecayingCount {
+    zero_at: Instant,
+}
+
+impl DecayingCount {
+    fn increment(&mut self, now: Instant) {
+        self.zero_at = (self.zero_at.max(now) + FORGET_INTERVAL).min(now + FORGET_INTERVAL * 2 * FREE_REJECTIONS);
+    }
+
+    fn exceeds(self, count: u32, now: Instant) -> bool {
+        self.zero_at > now + FORGET_INTERVAL * count
+    }
+}
+
+impl Source {
+    fn exceeds(&self, count: u32, now: Instant) -> bool {
+        self.rejections.exceeds(count, now) || self.passwords.exceeds(count, now)
+    }
 }
 
 impl GuessLimit {
@@ -63,17 +89,20 @@ impl GuessLimit {
     /// Whether the login may be passed to a node now. Returns false if the client is guessing passwords too fast.
     pub(crate) fn allows(&mut self, login: Login) -> bool {
         let now = Instant::now();
-        let Some(source) = self.sources.get_mut(&login.source) else { return true };
-        if source.forgotten <= now + FORGET_INTERVAL * FREE_REJECTIONS
-            || self.accepted.iter().any(|accepted| accepted.contains(&login.attempt))
-        {
+        if self.accepted.iter().any(|accepted| accepted.contains(&login.attempt)) {
             return true;
         }
-        let is_due = now >= source.next_attempt;
-        if is_due {
+        let Some(source) = self.source(login, now) else { return true };
+        if source.exceeds(FREE_REJECTIONS, now) {
+            if now < source.next_attempt {
+                return false;
+            }
             source.next_attempt = now + LIMITED_INTERVAL;
         }
-        is_due
+        if source.last_attempt.replace(login.attempt) != Some(login.attempt) {
+            source.passwords.increment(now);
+        }
+        true
     }
 
     pub(crate) fn record_accepted(&mut self, login: Login) {
@@ -86,15 +115,22 @@ impl GuessLimit {
     pub(crate) fn record_rejected(&mut self, login: Login) {
         let now = Instant::now();
         self.accepted.iter_mut().for_each(|accepted| _ = accepted.remove(&login.attempt));
+        if let Some(source) = self.source(login, now) {
+            source.rejections.increment(now);
+        }
+    }
+
+    /// Finds or creates the entry for the login's address and user name. Returns `None` if the table is full.
+    fn source(&mut self, login: Login, now: Instant) -> Option<&mut Source> {
         if self.sources.len() >= MAX_ENTRIES && !self.sources.contains_key(&login.source) {
-            self.sources.retain(|_, source| source.forgotten > now);
+            self.sources.retain(|_, source| source.exceeds(0, now));
             if self.sources.len() >= MAX_ENTRIES {
-                return;
+                return None;
             }
         }
-        let source = self.sources.entry(login.source).or_insert(Source { forgotten: now, next_attempt: now });
-        source.forgotten =
-            (source.forgotten.max(now) + FORGET_INTERVAL).min(now + FORGET_INTERVAL * 2 * FREE_REJECTIONS);
+        let zero = DecayingCount { zero_at: now };
+        let new = Source { rejections: zero, passwords: zero, last_attempt: None, next_attempt: now };
+        Some(self.sources.entry(login.source).or_insert(new))
     }
 }
 
@@ -138,6 +174,17 @@ mod tests {
         assert!(!(limit.allows(known) && limit.allows(known)), "a revoked password is no longer exempt");
         advance(FORGET_INTERVAL * FREE_REJECTIONS).await;
         assert!(limit.allows(known) && limit.allows(known), "the flood has ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_is_limited_before_any_rejection_but_a_wall_with_one_password_is_not() {
+        let mut limit = GuessLimit::default();
+        let mut passed = |user, password: fn(u32) -> String| {
+            let logins: Vec<_> = (0..400).map(|number| login(&limit, "192.0.2.1", user, &password(number))).collect();
+            logins.into_iter().filter(|login| limit.allows(*login)).count()
+        };
+        assert_eq!(passed("anna", |number| number.to_string()), 22);
+        assert_eq!(passed("wall", |_| "right".to_owned()), 400);
     }
 
     #[tokio::test(start_paused = true)]
