@@ -51,9 +51,11 @@ ingestion:
 
 distribution:
   replicas: 2
-  # The agent's container also runs the relay, through which each of the pod's streams passes once.
   agentResources:
-    requests: {cpu: 100m, memory: 128Mi}
+    requests: {cpu: 50m, memory: 64Mi}
+  # Each of the pod's streams passes once through the relay container.
+  relayResources:
+    requests: {cpu: 50m, memory: 64Mi}
   mediamtxResources:
     requests: {cpu: 100m, memory: 128Mi}
   podAnnotations: {}

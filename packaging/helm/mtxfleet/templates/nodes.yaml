@@ -42,8 +42,8 @@ spec:
       annotations:
         checksum/config: {{ $config | sha256sum }}
         kubectl.kubernetes.io/default-container: agent
-        # MediaMTX is exposed to clients, so it must not receive the pod's AWS identity.
-        eks.amazonaws.com/skip-containers: mediamtx
+        # Only the agent needs the pod's AWS identity. MediaMTX is exposed to clients, so it must not receive it.
+        eks.amazonaws.com/skip-containers: mediamtx,relay
         {{- with $values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -73,12 +73,30 @@ spec:
           volumeMounts:
             - {name: mediamtx-config, mountPath: /run/mediamtx, readOnly: true}
             - {name: mediamtx, mountPath: /var/lib/mediamtx}
+        {{- if eq $role "distribution" }}
+        # The relay pulls the pod's streams. In its own container, it keeps them running while the agent's container restarts.
+        - name: relay
+          restartPolicy: Always
+          image: {{ $image | quote }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          command: [mtxfleet, node-relay]
+          {{- $log := get $nodes.config "log" | default dict }}
+          args:
+            - {{ printf "--log-level=%s" ($log.level | default "info") | quote }}
+            {{- if eq ($log.format | default "") "json" }}
+            - --log-json
+            {{- end }}
+          {{- include "mtxfleet.containerSecurity" 998 | nindent 10 }}
+          resources: {{- toYaml $values.relayResources | nindent 12 }}
+          volumeMounts:
+            - {name: state, mountPath: /var/lib/mtxfleet}
+        {{- end }}
       containers:
         - name: agent
           image: {{ $image | quote }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
-          # The rest of the grace period is for leaving the member list and stopping MediaMTX. tini reaps the relay
-          # processes that outlive a restart of the agent.
+          # The rest of the grace period is for leaving the member list and stopping MediaMTX. tini reaps the
+          # temporary relay that the agent starts while the relay's container is down.
           command: [tini, --, mtxfleet, agent, --drain-on-sigterm={{ sub $nodes.terminationGracePeriodSeconds 8 }}s]
           env:
             - name: MTXFLEET_NODE_ID
