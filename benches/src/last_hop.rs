@@ -45,19 +45,20 @@ pub async fn run(arguments: &[String]) -> Result<()> {
     let held = stage.finish().await?;
     let controls = futures::future::try_join_all(controls.map(Chain::finish)).await?;
     let both = |what: &str, unit, metric: fn(&ChainResult) -> u64| {
-        let sum = |fates: &[ChainResult]| fates.iter().map(metric).sum::<u64>() as f64;
+        let sum = |results: &[ChainResult]| results.iter().map(metric).sum::<u64>() as f64;
         Measurement::new(format!("{what}, {of}"), sum(&held), unit, "0")
             .with_baseline("two cameras through HAProxy", sum(&controls))
             .print();
     };
-    both("cameras cut off", "times", |fate| fate.camera_disconnects);
-    both("viewers cut off", "times", |fate| fate.viewer_disconnects);
-    both("frames that workers lack", "frames", |fate| fate.worker.lost);
-    both("frames that viewers lack", "frames", |fate| fate.viewer.lost);
-    let sent = held.iter().map(|fate| fate.viewer.sent).sum::<u64>() as f64;
+    both("camera disconnections", "times", |result| result.camera_disconnects);
+    both("viewer disconnections", "times", |result| result.viewer_disconnects);
+    both("frames lost by workers", "frames", |result| result.worker.lost);
+    both("frames lost by viewers", "frames", |result| result.viewer.lost);
+    let sent = held.iter().map(|result| result.viewer.sent).sum::<u64>() as f64;
     Measurement::new(format!("frames sent to viewers, {of}"), sent, "frames", "none").print();
-    let pause =
-        |fates: &[ChainResult]| fates.iter().map(|fate| fate.viewer.longest_pause_ms).max().unwrap_or_default() as f64;
+    let pause = |results: &[ChainResult]| {
+        results.iter().map(|result| result.viewer.longest_pause_ms).max().unwrap_or_default() as f64
+    };
     // A frozen node is restarted once the clients of `mtxfleet balancer` have recovered. The baseline viewers behind
     // HAProxy stay paused until that restart.
     Measurement::new(format!("longest pause of a viewer, {of}"), pause(&held), "ms", "at most 3000")

@@ -42,7 +42,7 @@ pub struct ServerBinary {
     pub kind: ServerKind,
 }
 
-/// The kind of a [`ServerBinary`]. It is displayed as `mediamtx v1.20.1`, or as `stand-in` for the mock server.
+/// The kind of a [`ServerBinary`]. It is displayed as `mediamtx v1.20.1`, or as `mock server`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServerKind {
     /// MediaMTX itself.
@@ -58,7 +58,7 @@ impl fmt::Display for ServerKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ServerKind::Real { version } => write!(f, "mediamtx {version}"),
-            ServerKind::Mock => f.write_str("stand-in"),
+            ServerKind::Mock => f.write_str("mock server"),
         }
     }
 }

@@ -238,14 +238,14 @@ async fn reports_gap_after_restart(python: &Python, cluster: &TestCluster, direc
     python
         .script(&format!(
             "import mtxfleet\n\
-             told = []\n\
+             gaps = []\n\
              def worker():\n \
              rules = mtxfleet.Checkpoints(journal='{}')\n \
-             return mtxfleet.Stream('cam1', 'py-told', url='rtsp://{}', cluster='{}', recordings=False,\
-             checkpoints=rules, on_discontinuity=told.append)\n\
+             return mtxfleet.Stream('cam1', 'py-gaps', url='rtsp://{}', cluster='{}', recordings=False,\
+             checkpoints=rules, on_discontinuity=gaps.append)\n\
              with worker() as stream: last = [stream.next().rtp_time for _ in range(30)][-1]\n\
              with worker() as stream: gap, frame = (item for _, item in zip(range(2), stream.events()))\n\
-             assert isinstance(gap, mtxfleet.Discontinuity) and len(told) == 1, (gap, told)\n\
+             assert isinstance(gap, mtxfleet.Discontinuity) and len(gaps) == 1, (gap, gaps)\n\
              assert (gap.after, gap.before) == (last, frame.rtp_time) and gap.kind == 'lost', (gap, last, frame)\n\
              assert frame.gap.before == gap.before, frame.gap\n",
             directory.join("journal").display(),

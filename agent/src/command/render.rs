@@ -202,8 +202,8 @@ impl Mediamtx {
         }
         rendered.record &= !self.no_recordings;
         mediamtx.recording_dir = self.recordings.or(mediamtx.recording_dir.take());
-        let Composed { document, warnings: told, .. } = compose(&config)?;
-        told.iter().for_each(|line| eprintln!("note: {line}"));
+        let Composed { document, warnings: notes, .. } = compose(&config)?;
+        notes.iter().for_each(|line| eprintln!("note: {line}"));
         Ok(document.to_string())
     }
 }

@@ -23,8 +23,8 @@ impl Drain {
             .map(|node| node.to_candidate(&stream));
         // Reserve the last place in the list of suggested nodes for a node that already has the stream open (`warm`),
         // regardless of its rank.
-        let told = all.enumerate().filter(|(place, candidate)| candidate.warm || *place < MAX_CANDIDATES - 1);
-        let candidates = told.map(|(_, candidate)| candidate).take(MAX_CANDIDATES).collect();
+        let offered = all.enumerate().filter(|(place, candidate)| candidate.warm || *place < MAX_CANDIDATES - 1);
+        let candidates = offered.map(|(_, candidate)| candidate).take(MAX_CANDIDATES).collect();
         Some(LegNotice { leg: leg.clone(), worker, candidates, stream, reason: MoveReason::NodeLeaves })
     }
 

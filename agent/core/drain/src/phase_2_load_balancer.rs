@@ -25,7 +25,7 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation) -> Step {
 
     if blockers.is_empty() && !pollers.is_empty() && drain.out_of_balancer_seconds.is_none() {
         let last_notified = pollers.iter().filter_map(|p| Some(seen.polls_since_drain.get(p)?.first)).max();
-        drain.out_of_balancer_seconds = last_notified.map(|told| told.since(drain.live.begun).as_secs_f64());
+        drain.out_of_balancer_seconds = last_notified.map(|notified| notified.since(drain.live.begun).as_secs_f64());
     }
     if seen.sampled_at.is_none() {
         blockers.push(Blocker::ServerUnresponsive);

@@ -263,8 +263,8 @@ impl MoveBatch {
             }
             (progress.asked, progress.asked_once) = (true, true);
             drain.order_of_nodes.insert(stream.clone(), nodes.iter().map(|node| node.node.clone()).collect());
-            let told = nodes.iter().take(MAX_CANDIDATES).map(|node| node.to_candidate(&stream));
-            self.notices.push(notice(leg, told.collect(), MoveReason::OwnerChanged));
+            let offered = nodes.iter().take(MAX_CANDIDATES).map(|node| node.to_candidate(&stream));
+            self.notices.push(notice(leg, offered.collect(), MoveReason::OwnerChanged));
         }
         self.back.take(leg);
         Blocker::Returning { worker, stream }

@@ -239,11 +239,11 @@ async fn password_is_never_sent_in_plain_text_to_a_tls_only_owner() {
             let _ = sender.send(String::from_utf8_lossy(&begins[..length]).into_owned());
         }
     });
-    resolver.set_owners(vec![through_tls("told", "i1", &at), owner("untold", "i1", &at)]);
+    resolver.set_owners(vec![through_tls("secure", "i1", &at), owner("plain", "i1", &at)]);
     let mut client = connect(&resolver).await;
-    let found = ask(&mut client, &describe("told")).await;
-    assert!(found.contains(&format!("\r\nLocation: rtsps://{at}/told?pull=d1\r\n")), "{found}");
-    ask(&mut client, &describe("untold")).await;
+    let found = ask(&mut client, &describe("secure")).await;
+    assert!(found.contains(&format!("\r\nLocation: rtsps://{at}/secure?pull=d1\r\n")), "{found}");
+    ask(&mut client, &describe("plain")).await;
 
     let all = std::iter::from_fn(|| received.try_recv().ok());
     let (handshakes, in_clear): (Vec<_>, Vec<_>) = all.partition(|begins| begins.starts_with('\u{16}'));

@@ -173,8 +173,8 @@ fn put_with_length(out: &mut Vec<u8>, set: &[u8]) {
 /// Removes the emulation prevention bytes from a NAL unit (H.264 section 7.4.1).
 fn without_emulation(nal: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(nal.len());
-    for byte in nal {
-        if *byte != 3 || !out.ends_with(&[0, 0]) {
+    for (index, byte) in nal.iter().enumerate() {
+        if *byte != 3 || !nal[..index].ends_with(&[0, 0]) {
             out.push(*byte);
         }
     }

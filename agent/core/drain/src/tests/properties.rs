@@ -50,7 +50,7 @@ proptest! {
         workers in prop::collection::vec((0..4u8, behavior()), 0..12),
         viewers in 0..30usize,
         pollers in prop::collection::vec(0..8u32, 0..3),
-        fates in prop::collection::vec(disturbance(), 0..150),
+        disturbances in prop::collection::vec(disturbance(), 0..150),
     ) {
         let settings = DrainSettings::default();
         let mut world = World::new(settings.clone());
@@ -61,13 +61,13 @@ proptest! {
         for (n, every) in pollers.into_iter().enumerate() {
             world.pollers.insert(format!("lb-{n}"), every);
         }
-        let mut fates = fates.into_iter();
-        let mut told: BTreeSet<LegId> = BTreeSet::new();
+        let mut disturbances = disturbances.into_iter();
+        let mut notified: BTreeSet<LegId> = BTreeSet::new();
         let mut phase_three_at = None;
         let mut sessions_of_legs: BTreeSet<String> = BTreeSet::new();
         let mut away = Duration::ZERO;
         let record = loop {
-            match fates.next().unwrap_or(Disturbance::ServerDown(false)) {
+            match disturbances.next().unwrap_or(Disturbance::ServerDown(false)) {
                 Disturbance::Nothing => {}
                 Disturbance::AgentKilled(ms) => {
                     away += Duration::from_millis(ms);
@@ -91,9 +91,9 @@ proptest! {
             let mut ended = None;
             for action in world.poll() {
                 match action {
-                    Action::Notify(legs) => told.extend(legs.into_iter().map(|leg| leg.leg)),
+                    Action::Notify(legs) => notified.extend(legs.into_iter().map(|leg| leg.leg)),
                     Action::Move(legs) => for leg in legs {
-                        prop_assert!(told.contains(&leg.leg), "{:?} was told to move without a notice", leg.leg);
+                        prop_assert!(notified.contains(&leg.leg), "{:?} was told to move without a notice", leg.leg);
                         prop_assert!(!leg.candidates.is_empty());
                     },
                     Action::PhaseEntered(Phase::WorkerMigration) => phase_three_at = Some(world.now),
@@ -115,7 +115,7 @@ proptest! {
         };
         let phases: Vec<Phase> = record.phases.iter().map(|phase| phase.phase).collect();
         prop_assert_eq!(phases, Phase::ALL);
-        prop_assert_eq!(record.legs.len(), told.len());
+        prop_assert_eq!(record.legs.len(), notified.len());
         let server_hid_them = record.phases[4].timed_out;
         for leg in &record.legs {
             prop_assert!(server_hid_them || leg.how != LegEnd::Here, "{leg:?} is still here: {record:?}");

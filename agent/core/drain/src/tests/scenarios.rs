@@ -225,17 +225,17 @@ fn notice_lists_few_candidates_and_includes_a_warm_one() {
     world.candidates = cold;
     world.poll();
     let notices = |world: &World| -> Vec<LegNotice> {
-        let told = world.log.iter().filter_map(|action| match action {
+        let offered = world.log.iter().filter_map(|action| match action {
             Action::Notify(legs) | Action::Move(legs) => Some(legs.clone()),
             _ => None,
         });
-        told.flatten().collect()
+        offered.flatten().collect()
     };
     let first = notices(&world).remove(0).candidates;
     assert_eq!(first.len(), 3, "{first:?}");
     // The first ranking of target nodes is preserved, so a node that opens the stream later does not become one of the
     // first three.
-    let warm = world.candidates.iter_mut().find(|c| first.iter().all(|told| told.node != c.node)).expect("many");
+    let warm = world.candidates.iter_mut().find(|c| first.iter().all(|offered| offered.node != c.node)).expect("many");
     warm.warm.insert("cam1".parse().expect("valid"));
     let warm = warm.node.clone();
     world.run();
@@ -262,8 +262,8 @@ fn report_fits_gossip_and_eventually_covers_every_stream() {
             (leg.stream.clone(), [0_usize, 1, 2].map(|n| node(number + n)).into())
         };
         drain.order_of_nodes = drain.legs.values().zip(0..).map(order).collect();
-        let mut told = BTreeSet::new();
-        while told.len() < 2_000 {
+        let mut reported = BTreeSet::new();
+        while reported.len() < 2_000 {
             let report = drain.report();
             let length = serde_json::to_string(&report).expect("the report serializes").len();
             assert!(length < MAX_GOSSIP_VALUE && !report.streams.is_empty(), "{length} bytes");
@@ -275,7 +275,7 @@ fn report_fits_gossip_and_eventually_covers_every_stream() {
             for leg in drain.legs.values_mut().filter(|leg| report.streams.contains_key(&leg.stream)) {
                 leg.end = LegEnd::Moved(None);
             }
-            told.extend(report.streams.into_keys());
+            reported.extend(report.streams.into_keys());
         }
     }
 }

@@ -331,7 +331,7 @@ fn anonymous_access_is_critical_only_if_access_settings_forbid_it() {
     assert_eq!(check(None, watch, true), wrong("the fleet's own user is missing"));
     for (pending, is_reported) in [("authMethod", false), ("runOnReady", true)] {
         let (_, problems) = check_with_pending(pending, Some(nobody), all, false);
-        let has = |kind: &str| problems.iter().any(|told| told.starts_with(kind));
+        let has = |kind: &str| problems.iter().any(|problem| problem.starts_with(kind));
         assert_eq!((has("mediamtx_settings"), has("other_file")), (true, is_reported), "{problems:?}");
     }
 }

@@ -472,7 +472,7 @@ impl ReadPlanner {
                 let nearest = if seen.abs_diff(reported) < seen.unsigned_abs() { reported } else { 0 };
                 if seen.abs_diff(nearest) <= DRIFT.as_millis() as u64 { nearest } else { seen }
             }
-            (seen, told) => seen.or(told).unwrap_or(0),
+            (seen, reported) => seen.or(reported).unwrap_or(0),
         };
         let rate = f64::from(self.clock_rate);
         // The camera's timestamps may have continued from the previous run (uninterrupted recording) into this one.

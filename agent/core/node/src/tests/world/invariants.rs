@@ -149,7 +149,7 @@ impl World {
     /// notified. `with_source` is true if the leg ended because its source was disconnected.
     pub(super) fn check_disconnect(&self, leg: &str, notified_at: Option<Millis>, with_source: bool) {
         let time = if with_source { MIN_SOURCE_NOTICE } else { MIN_WORKER_NOTICE };
-        let had = notified_at.map(|told| self.now - told);
+        let had = notified_at.map(|at| self.now - at);
         self.require(Invariant::WorkersHaveTimeToMove, had.is_some_and(|had| had >= time), || match had {
             None => format!("leg {leg} was disconnected without notice to its worker"),
             Some(had) => format!("leg {leg} was disconnected {had} ms after its worker was notified"),
