@@ -62,10 +62,11 @@ const GUIDES_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The exit code of `tests/guides/run.py` on a machine that does not allow unprivileged namespaces.
 const NO_NAMESPACES: i32 = 77;
 
-/// The placeholders in the AWS CLI commands, and their replacements for moto.
+/// The placeholders in the AWS CLI commands, and their replacements for moto. Each command gets a different image,
+/// because a stack update must change something.
 const ON_MOTO: [(&str, &str); 2] = [
     ("packaging/aws/fleet.yaml", "fleet.yaml"),
-    ("ami-...", "$(aws ec2 describe-images --query Images[0].ImageId --output text)"),
+    ("ami-...", "$(aws ec2 describe-images --query Images[$COMMAND_NUMBER].ImageId --output text)"),
 ];
 
 /// A minimal `Resources` section that replaces the one in the AWS stack template, because the moto emulator does not
@@ -188,7 +189,8 @@ async fn aws_commands_in_the_manual_work_on_moto() {
     for (number, Line { page, text, .. }) in lines.enumerate() {
         let command = ON_MOTO.iter().fold(text.clone(), |text, (manual, substitute)| text.replace(manual, substitute));
         let spec = ProcessSpec::new(format!("aws-{number}"), programs::find("bash").expect("it exists"))
-            .args(["-c", &command]);
+            .args(["-c", &command])
+            .env("COMMAND_NUMBER", number.to_string());
         // Override HOME, so that the user's real AWS credentials are never used.
         let spec = spec.env("HOME", &home).env("PATH", &path).env("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "false");
         let services = ["", "_CLOUDFORMATION", "_EC2", "_AUTO_SCALING"];

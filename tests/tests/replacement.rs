@@ -270,5 +270,10 @@ async fn failed_machines_are_replaced_once_and_a_brief_stall_is_tolerated() {
     ));
     assert_eq!(results.imperfect().collect::<Vec<_>>().len(), 0, "{:#?}", results.workers);
     let counters = results.workers.iter().filter_map(|worker| worker.counters);
-    assert!(counters.map(|c| c.replayed).sum::<u64>() > 0, "the crashes affected no worker: {:#?}", results.workers);
+    // A worker needs no recording if its new leg starts before the last frame that it has.
+    assert!(
+        counters.map(|c| c.replayed + c.handovers).sum::<u64>() > 0,
+        "the crashes affected no worker: {:#?}",
+        results.workers
+    );
 }

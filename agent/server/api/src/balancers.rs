@@ -206,7 +206,7 @@ impl Balancers {
         let confirmed = known.wait_for(|known| known.get(name).is_some_and(|entry| entry.status.last_request == id));
         match timeout(REPORT_TIMEOUT, confirmed).await {
             Ok(Ok(known)) => Ok(known[name].view()),
-            _ => Err(ApiError::unavailable(format!(
+            _ => Err(ApiError::conflict(format!(
                 "{name} did not confirm the request within {REPORT_TIMEOUT:?}; check its log and `mtxfleet status`"
             ))),
         }

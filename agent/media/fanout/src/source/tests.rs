@@ -235,7 +235,9 @@ impl Client {
             self.last = Some(sequence);
             if data.len() == 12 {
                 received.push(Received::Empty);
-            } else if matches!(data[12] & 0x1f, 7 | 8) {
+                continue;
+            }
+            if matches!(data[12] & 0x1f, 7 | 8) {
                 received.push(Received::Set(data[12..].to_vec()));
                 continue;
             }
