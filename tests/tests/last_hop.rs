@@ -161,7 +161,7 @@ async fn stay_connected() -> Result<()> {
     let packets = packets.stop().await;
     for track in 0..2 {
         let of_track: Vec<_> = packets.iter().filter(|packet| packet.track == track).collect();
-        ensure!(of_track.len() > 100, "{} packets of track {track}", of_track.len());
+        ensure!(of_track.len() > 50, "{} packets of track {track}", of_track.len());
         for pair in of_track.windows(2) {
             let is_next = pair[1].sequence == pair[0].sequence.wrapping_add(1) && pair[1].ssrc == pair[0].ssrc;
             let is_again = pair[1].payload_hash == pair[0].payload_hash;

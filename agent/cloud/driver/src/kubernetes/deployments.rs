@@ -1,10 +1,12 @@
 //! The `kubernetes` cloud driver. Each role's group is a Deployment, and each instance is one of its pods.
 //!
 //! A ReplicaSet chooses the pod to remove itself. It prefers pending pods, then unready pods, then the lowest deletion
-//! cost. To remove a drained pod, the driver therefore lowers the pod's cost, lowers the replica count, and then deletes
-//! the pod. If the ReplicaSet chose a pending pod instead, the deletion makes it create that pod again.
+//! cost. To remove a drained pod, the driver therefore lowers the pod's cost, lowers the replica count, and waits for
+//! the ReplicaSet. If the ReplicaSet chose a pending pod instead, the driver deletes the drained pod, and the ReplicaSet
+//! creates the pending one again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse, Group, Instance, InstanceState};
@@ -29,6 +31,9 @@ const PAGE_SIZE: &str = "250";
 /// The maximum number of attempts to update a Deployment. The controller updates a Deployment's status often, so a
 /// conflict is common and is retried immediately.
 const MAX_ATTEMPTS: usize = 4;
+/// How often, and how many times, the driver checks whether the ReplicaSet has applied a lower replica count.
+const SHRINK_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const SHRINK_POLLS: usize = 10;
 
 #[derive(Debug)]
 pub(crate) struct Deployments {
@@ -228,12 +233,29 @@ impl Deployments {
             if decrement && !is_scaled && !self.shrink(&deployment, &pods, pod, &path).await? {
                 continue;
             }
+            if decrement {
+                self.wait_until_shrunk(name).await?;
+            }
             return match self.client.delete(CORE, &path).await {
                 Err(error) if !error.is_not_found() => Err(error.into()),
                 _ => Ok(()),
             };
         }
         Err(keeps_changing(name))
+    }
+
+    /// Waits briefly until the Deployment has no surplus pod. A lower replica count takes a moment to reach the
+    /// ReplicaSet, which would replace a pod that is deleted before then.
+    async fn wait_until_shrunk(&self, name: &str) -> Result<(), CloudError> {
+        let deployment = self.deployment(name).await?;
+        for _ in 0..SHRINK_POLLS {
+            let present = self.pods(&deployment).await?.iter().filter(|pod| pod.counts()).count();
+            if present <= deployment.spec.replicas as usize {
+                break;
+            }
+            tokio::time::sleep(SHRINK_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Marks `pod` as the one to remove and lowers the replica count by one. Returns false after a conflict.

@@ -84,6 +84,21 @@ async fn retry_after_a_lost_response_lowers_the_count_once() {
 }
 
 #[tokio::test]
+async fn pod_is_not_deleted_before_the_controller_has_seen_the_lower_count() {
+    let server = MockApiServer::start(3).await;
+    server.cluster().is_controller_paused = true;
+    let slow_controller = async {
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        let present = server.present();
+        server.cluster().is_controller_paused = false;
+        present
+    };
+    let (result, present_while_paused) = tokio::join!(call(&server, shrink("dist-1")), slow_controller);
+    assert_eq!((result, present_while_paused.len()), (DONE, 3));
+    assert_eq!(server.present(), ["dist-2", "dist-3"]);
+}
+
+#[tokio::test]
 async fn drained_pod_is_removed_even_if_the_controller_prefers_a_pending_one() {
     let server = MockApiServer::start(3).await;
     server.cluster().pods[2].phase = "Pending";
