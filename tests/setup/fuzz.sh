@@ -28,7 +28,7 @@ failed=()
 for target in "${targets[@]}"; do
     corpus=(fuzz/corpus/"$target")
     case $target in
-        recording | playback) corpus+=(agent/ai-client/tests/data) ;;
+        recording | playback) corpus+=(agent/media/mp4/tests/data) ;;
         settings) corpus+=(mediamtx-config/tests/golden) ;;
         *) corpus+=(fuzz/seeds/"$target") ;;
     esac
