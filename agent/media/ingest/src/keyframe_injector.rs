@@ -7,6 +7,7 @@ mod order;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use mtxfleet_codec::{Codec, NalKind, Payload, RtpHeader};
+use mtxfleet_rtsp::message::{INTERLEAVED_PREFIX_LEN, interleaved_prefix};
 
 use self::order::Layout;
 use crate::video::{SECOND, payload};
@@ -105,8 +106,8 @@ fn of_channel(bytes: &[u8], channel: u8) -> impl Iterator<Item = (&[u8], &[u8])>
 /// Splits interleaved data into packets, each including its four-byte prefix (RFC 2326, section 10.12).
 fn packets(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let [b'$', _, high, low, ..] = bytes else { return None };
-        let (packet, rest) = bytes.split_at_checked(4 + usize::from(u16::from_be_bytes([*high, *low])))?;
+        let (_, packet_len) = interleaved_prefix(bytes)?;
+        let (packet, rest) = bytes.split_at_checked(INTERLEAVED_PREFIX_LEN + packet_len)?;
         bytes = rest;
         Some(packet)
     })

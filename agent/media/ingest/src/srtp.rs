@@ -16,7 +16,7 @@ use bytes::{BufMut as _, BytesMut};
 use ctr::Ctr128BE;
 use ctr::cipher::{KeyIvInit as _, StreamCipher as _};
 use mtxfleet_rtsp::Socket;
-use mtxfleet_rtsp::message::{Headers as _, interleaved, parse};
+use mtxfleet_rtsp::message::{Headers as _, INTERLEAVED_PREFIX_LEN, interleaved, interleaved_prefix, parse};
 use rtsp_types::{HeaderName, Method, Request, Response, headers};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
@@ -189,19 +189,18 @@ impl Decrypting {
     /// Decrypts the next packet, or copies the next RTSP message, into the `plain` buffer. Returns `None` if it has not
     /// arrived completely.
     fn decrypt_next(&mut self) -> Option<()> {
-        let length = match self.received[..] {
-            [b'$', channel, high, low, ..] => {
-                let length = 4 + usize::from(u16::from_be_bytes([high, low]));
-                let track =
-                    self.tracks.iter_mut().find(|track| [track.channels.0, track.channels.1].contains(&channel));
-                let mut frame = (self.received.len() >= length).then(|| self.received.split_to(length))?;
-                if let Some(packet) = track.and_then(|track| track.decrypt(channel, &mut frame[4..])) {
-                    self.plain.put_slice(&[b'$', channel]);
-                    self.plain.put_u16(packet.len() as u16);
-                    self.plain.put_slice(packet);
-                }
-                return Some(());
+        if let Some((channel, packet_len)) = interleaved_prefix(&self.received) {
+            let length = INTERLEAVED_PREFIX_LEN + packet_len;
+            let track = self.tracks.iter_mut().find(|track| [track.channels.0, track.channels.1].contains(&channel));
+            let mut frame = (self.received.len() >= length).then(|| self.received.split_to(length))?;
+            if let Some(packet) = track.and_then(|track| track.decrypt(channel, &mut frame[INTERLEAVED_PREFIX_LEN..])) {
+                self.plain.put_slice(&[b'$', channel]);
+                self.plain.put_u16(packet.len() as u16);
+                self.plain.put_slice(packet);
             }
+            return Some(());
+        }
+        let length = match self.received[..] {
             [] | [b'$', ..] => return None,
             [first, ..] if !first.is_ascii_uppercase() => 1,
             _ => match parse(&self.received) {

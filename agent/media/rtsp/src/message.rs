@@ -1,5 +1,6 @@
 //! Splits a TCP stream into RTSP messages and interleaved packets (RFC 2326, section 10.12). The balancer, the
-//! relay and the workers' client read through this module, so they all accept the same input.
+//! relay and the workers' client share these parsers. Code that reads from publishing cameras calls [`parse`] and
+//! [`interleaved_prefix`] directly, and has its own rules for stray bytes between messages.
 
 use std::future::poll_fn;
 use std::io;
@@ -96,9 +97,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     /// Fails as [`parse`] does.
     pub fn next_buffered(&mut self) -> io::Result<Option<Incoming>> {
         self.buffer.advance(padding_len(&self.buffer));
-        if let [b'$', channel, high, low, rest @ ..] = &self.buffer[..] {
-            let (channel, length) = (*channel, usize::from(u16::from_be_bytes([*high, *low])));
-            if rest.len() < length {
+        if let Some((channel, length)) = interleaved_prefix(&self.buffer) {
+            if self.buffer.len() < INTERLEAVED_PREFIX_LEN + length {
                 return Ok(None);
             }
             self.buffer.advance(INTERLEAVED_PREFIX_LEN);
@@ -202,6 +202,14 @@ fn parse_leniently(bytes: &[u8]) -> Result<(Message<Vec<u8>>, usize), ParseError
     repaired.extend(&bytes[body..]);
     let (message, length) = Message::parse(&repaired)?;
     Ok((message, body + length.saturating_sub(repaired_head_len)))
+}
+
+/// Parses the prefix of an interleaved packet. Returns the channel and the length of the packet that follows the
+/// prefix, or `None` if `bytes` does not start with a complete prefix. The packet itself may still be incomplete.
+#[inline]
+pub fn interleaved_prefix(bytes: &[u8]) -> Option<(u8, usize)> {
+    let [b'$', channel, high, low, ..] = *bytes else { return None };
+    Some((channel, usize::from(u16::from_be_bytes([high, low]))))
 }
 
 /// Prefixes an RTP or RTCP packet of at most 65,535 bytes for sending on an interleaved channel.

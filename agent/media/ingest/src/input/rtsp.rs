@@ -1,7 +1,7 @@
 //! Reads the interleaved packets of a camera that publishes over RTSP, and responds to its requests.
 
 use bytes::Buf as _;
-use mtxfleet_rtsp::message::parse;
+use mtxfleet_rtsp::message::{INTERLEAVED_PREFIX_LEN, interleaved_prefix, parse};
 use mtxfleet_wire::Mono;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
 
@@ -58,12 +58,12 @@ impl RtspInput {
             }
         };
         let mut length = 0;
-        while let [b'$', channel, high, low, rest @ ..] = &buffers.read[length..]
-            && let Some(packet) = rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
+        while let Some((channel, packet_len)) = interleaved_prefix(&buffers.read[length..])
+            && let Some(packet) = buffers.read[length + INTERLEAVED_PREFIX_LEN..].get(..packet_len)
         {
-            let next = 4 + packet.len();
+            let next = INTERLEAVED_PREFIX_LEN + packet_len;
             let PacketKind { begins, is_late, is_keyframe } =
-                self.video.as_mut().map(|video| video.classify(*channel, packet)).unwrap_or_default();
+                self.video.as_mut().map(|video| video.classify(channel, packet)).unwrap_or_default();
             if begins {
                 push(buffers, std::mem::take(&mut length));
                 buffers.ring.begin_frame(arrived, is_late);
