@@ -5,22 +5,29 @@
 
 use std::time::Duration;
 
-/// A retry delay that doubles after each failure, up to a maximum.
+/// A retry delay that grows after each failure, up to a maximum. By default, the delay doubles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     initial: Duration,
     max: Duration,
+    factor: u32,
     failures: u32,
 }
 
 impl Backoff {
     pub const fn new(initial: Duration, max: Duration) -> Self {
-        Self { initial, max, failures: 0 }
+        Self { initial, max, factor: 2, failures: 0 }
+    }
+
+    /// Sets the factor by which each failure multiplies the delay.
+    #[must_use]
+    pub const fn with_factor(self, factor: u32) -> Self {
+        Self { factor, ..self }
     }
 
     /// Returns the delay after `failures` earlier failures, for callers that keep their own count.
     pub fn after(self, failures: u32) -> Duration {
-        self.initial.saturating_mul(2_u32.saturating_pow(failures)).min(self.max)
+        self.initial.saturating_mul(self.factor.saturating_pow(failures)).min(self.max)
     }
 
     /// Returns the current delay.
@@ -56,5 +63,11 @@ mod tests {
         assert_eq!(backoff.after(u32::MAX), Duration::from_secs(5));
         backoff.reset();
         assert_eq!(backoff.delay(), Duration::from_secs(1));
+    }
+
+    #[test]
+    fn delay_grows_by_the_given_factor() {
+        let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20)).with_factor(3);
+        assert_eq!([(); 4].map(|()| backoff.fail().as_secs()), [1, 3, 9, 20]);
     }
 }

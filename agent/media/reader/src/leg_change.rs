@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mtxfleet_wire::{DrainId, EventKind, FleetEvent, LegId, LegNotice, MoveReason, NodeId, NodeState};
+use mtxfleet_wire::{Backoff, DrainId, EventKind, FleetEvent, LegId, LegNotice, MoveReason, NodeId, NodeState};
 
 use crate::target::{Target, Via};
 
@@ -557,7 +557,7 @@ impl LegChange {
         if self.failures == 0 {
             return self.open_home(now, errors);
         }
-        let wait = INITIAL_BACKOFF.saturating_mul(1 << (self.failures - 1).min(8)).min(MAX_BACKOFF);
+        let wait = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).after(self.failures - 1);
         let leg = (self.new_id)();
         let (target, left) = (Target::StableUrl, VecDeque::new());
         let stage = Stage::Waiting;

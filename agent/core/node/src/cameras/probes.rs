@@ -20,7 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mtxfleet_wire::{CameraFault, Mono, StreamName};
+use mtxfleet_wire::{Backoff, CameraFault, Mono, StreamName};
 
 /// How long a camera may send no video before the agent connects to it to find out why.
 ///
@@ -476,7 +476,7 @@ impl SilentCamera {
 
 /// Returns the back-off delay after the given number of consecutive failures.
 fn backoff(failures: u32) -> Duration {
-    INITIAL_BACKOFF.saturating_mul(BACKOFF_FACTOR.saturating_pow(failures.saturating_sub(1))).min(MAX_BACKOFF)
+    Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).with_factor(BACKOFF_FACTOR).after(failures.saturating_sub(1))
 }
 
 #[cfg(test)]

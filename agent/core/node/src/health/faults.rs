@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mtxfleet_wire::{HealthFault, HealthReport, Mono, NodeId};
+use mtxfleet_wire::{Backoff, HealthFault, HealthReport, Mono, NodeId};
 
 use crate::tracking::is_due;
 
@@ -34,6 +34,9 @@ const DISK_GRACE: Duration = Duration::from_secs(10);
 /// The maximum number of times that the agent restarts MediaMTX. If the node is still unhealthy after that, it asks to
 /// be replaced.
 const MAX_RESTARTS: u32 = 3;
+
+/// Each restart multiplies the delay before the next one by this factor.
+const RESTART_BACKOFF_FACTOR: u32 = 3;
 /// If no command to restart MediaMTX is configured, an unhealthy node asks to be replaced after this multiple of the
 /// restart back-off (`HealthSettings::back_off`).
 const REPLACE_AFTER_BACKOFFS: u32 = 4;
@@ -132,7 +135,9 @@ impl FaultTracker {
             return false;
         }
         let HealthSettings { can_restart, back_off, disk_full_timeout } = settings;
-        let pause = back_off * 3_u32.pow(self.restarts.saturating_sub(1).min(MAX_RESTARTS));
+        let pause = Backoff::new(back_off, Duration::MAX)
+            .with_factor(RESTART_BACKOFF_FACTOR)
+            .after(self.restarts.saturating_sub(1).min(MAX_RESTARTS));
         let due = self.last_restart.is_none_or(|last| now.since(last) >= pause);
         if restart_may_help && can_restart && self.restarts < MAX_RESTARTS {
             if due {
