@@ -1,3 +1,5 @@
+//! Tests of importing an existing MediaMTX configuration file.
+
 use toml_edit::DocumentMut;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests of the orchestrator election.
+
 use mtxfleet_wire::LeaseHolder;
 
 use super::*;

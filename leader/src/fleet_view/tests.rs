@@ -1,3 +1,5 @@
+//! Tests of a node's view of the fleet.
+
 use mtxfleet_wire::UnixMillis;
 
 use super::*;

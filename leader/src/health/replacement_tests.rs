@@ -1,3 +1,5 @@
+//! Tests of the decision to replace an unhealthy node.
+
 use mtxfleet_wire::HealthReport;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests of the placement of cameras on ingestion nodes.
+
 use proptest::prelude::*;
 
 use super::*;

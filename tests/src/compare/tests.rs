@@ -1,3 +1,5 @@
+//! Tests of comparing the frames that a reader received with the frames that the camera sent.
+
 use super::*;
 
 const INTERVAL: Duration = Duration::from_millis(40);

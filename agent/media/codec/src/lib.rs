@@ -1,5 +1,7 @@
-//! Parses RTP packets and the H.264 and H.265 data in them. This is the only crate that reads NAL units, so the
-//! balancer and the worker library agree on what a keyframe is.
+//! Parses RTP packets and the H.264 and H.265 data in them. Other crates read NAL units through this one, so the
+//! balancer and the worker library agree on what a keyframe is. The exception is the keyframe injector in
+//! `mtxfleet-ingest`, which parses the SPS and slice headers with `h264-reader` because only the injector has to
+//! rewrite the picture order count.
 //!
 //! The crate does no I/O. All input comes from the network, so nothing here fails or panics on malformed data: a
 //! payload that cannot be parsed is [`Payload::Opaque`], and callers forward it unchanged.

@@ -1,6 +1,15 @@
-//! Connection handling shared by the camera side and the viewer side of the balancer. This crate connects to nodes,
-//! counts the connections to each node, tracks authentication failures, and forwards bytes between a client and a node.
-//! During an upgrade, it also hands open connections to the new balancer process.
+//! RTSP message framing, SDP parsing and an RTSP client, which the balancer, the relay, the agent and the worker
+//! library build on. This crate also contains the connection handling shared by the camera side and the viewer side of
+//! the balancer.
+//!
+//! The main modules are:
+//!
+//! - Protocol: `message` (framing), `sdp`, `client`, `target` (request URLs) and `http_tunnel`.
+//! - Connections to nodes: `node`, `agent_client`, `load` (connection counts) and `splice` (forwarding).
+//! - TLS: `tls`, `node_tls` and `tunnel`.
+//! - Admission and authentication: `admission`, `auth_failures`, `guess_limit`, `tickets` and `sessions`.
+//! - Handing connections to a new process during an upgrade: `successor` and `transfer`.
+//! - Media threads: `threads`.
 
 pub mod client;
 

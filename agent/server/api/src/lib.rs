@@ -15,6 +15,15 @@
 //! ```
 //! Read requests never wait for the event loop. They are served from the latest snapshot, or from Redis, MediaMTX or
 //! the disk. Every client is subject to limits on connections, bytes and time.
+//!
+//! The main modules are:
+//!
+//! - Server: `serve`, `certificate`, `auth`, `error` and `settings`.
+//! - Limits and caching: `client_limit`, `budget` and `cache`.
+//! - Routes and their documentation: `routes`, `api`, `openapi` and `reference`.
+//! - Handlers: `commands`, `access`, `balancers`, `workers`, `fleet_settings`, `recordings` and `page`.
+//! - Events: `events` and `feed`.
+//! - Metrics: `metrics`, `drains`, `amplification` and `former_metrics`.
 
 mod access;
 mod amplification;

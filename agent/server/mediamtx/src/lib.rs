@@ -7,6 +7,14 @@
 //!
 //! The API is documented at <https://mediamtx.org/docs/references/control-api>. Example responses from v1.20.1 are in
 //! `tests/`.
+//!
+//! The main modules are:
+//!
+//! - Control API: `client`, `poller`, `listing`, `commands` and `closing`.
+//! - Pulled cameras: `pulls`, `paths_by_file`, `removed_paths` and `camera` (diagnosis).
+//! - Configuration: `settings`, `file`, `reload` and `security`.
+//! - RTSP requests: `rtsp`, `checks` (health checks), `warmer` and `warm_reader`.
+//! - Recordings: `stored` and `recorded`.
 
 pub mod camera;
 mod certificate;

@@ -1,3 +1,5 @@
+//! Tests of parsing load traces from CSV.
+
 use super::*;
 
 fn parse(text: &str) -> Trace {

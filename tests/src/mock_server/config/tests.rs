@@ -1,3 +1,5 @@
+//! Tests of the mock server's configuration parser.
+
 use super::*;
 
 const DISTRIBUTION: &str = r#"

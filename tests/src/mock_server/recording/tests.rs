@@ -1,3 +1,5 @@
+//! Tests of the mock server's recorder.
+
 use super::super::media;
 use super::*;
 

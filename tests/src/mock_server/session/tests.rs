@@ -1,3 +1,5 @@
+//! Tests of the mock server's RTSP sessions.
+
 use super::*;
 
 fn request(method: Method, url: &str) -> Request<Vec<u8>> {

@@ -1,3 +1,5 @@
+//! Tests of the mock server's streams.
+
 use super::*;
 
 const SDP: &[u8] =

@@ -1,3 +1,5 @@
+//! Tests of the failure detector.
+
 use super::super::seal::Sender;
 use super::*;
 

@@ -1,3 +1,5 @@
+//! Tests of the fragmentation and reassembly of gossip messages.
+
 use mtxfleet_wire::ClusterName;
 use proptest::prelude::*;
 

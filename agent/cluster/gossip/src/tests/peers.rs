@@ -1,3 +1,5 @@
+//! Tests of the peer state that is derived from chitchat's view of the cluster.
+
 use std::net::SocketAddr;
 
 use chitchat::{ChitchatConfig, DeletionStatus, FailureDetectorConfig, VersionedValue};

@@ -1,3 +1,5 @@
+//! Tests of the encryption and authentication of gossip datagrams.
+
 use proptest::prelude::*;
 
 use super::*;

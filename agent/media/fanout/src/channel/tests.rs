@@ -1,3 +1,5 @@
+//! Tests of the channel that distributes a stream to its viewers. Other modules' tests share the fixtures defined here.
+
 use std::sync::atomic::Ordering::Relaxed;
 
 use mtxfleet_codec::RtpPacket;

@@ -1,3 +1,5 @@
+//! Tests of the writer that sends packets to a viewer.
+
 use tokio::io::{AsyncReadExt as _, DuplexStream};
 
 use super::*;

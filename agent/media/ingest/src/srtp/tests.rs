@@ -1,3 +1,5 @@
+//! Tests of SRTP decryption.
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

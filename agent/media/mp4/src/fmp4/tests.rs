@@ -1,3 +1,5 @@
+//! Tests of the fragmented MP4 parser.
+
 use mp4_atom::{Encode as _, Tfhd, Trun, TrunSamples};
 use proptest::prelude::*;
 

@@ -1,3 +1,5 @@
+//! Tests of joining several recordings into one.
+
 use std::ops::Range;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests of reading recording segments.
+
 use std::io::Cursor;
 
 use super::*;

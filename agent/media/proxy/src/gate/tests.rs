@@ -1,3 +1,5 @@
+//! Tests of how the balancer routes a new viewer, using a mock node.
+
 use mtxfleet_fanout::SharedConfig;
 use mtxfleet_wire::StreamName;
 use tokio::io::DuplexStream;

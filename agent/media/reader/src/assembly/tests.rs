@@ -1,3 +1,5 @@
+//! Tests of assembling frames from a stream's legs.
+
 use mtxfleet_codec::RtpPacket;
 
 use super::*;

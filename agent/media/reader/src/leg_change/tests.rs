@@ -1,3 +1,5 @@
+//! Tests of the state machine that opens and replaces legs.
+
 use mtxfleet_wire::{Candidate, DrainNotice, EventId, MoveCommand, SCHEMA, StreamName, UnixMillis, WorkerId};
 
 use super::*;

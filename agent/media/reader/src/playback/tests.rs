@@ -1,3 +1,5 @@
+//! Tests of reading recordings through the agents.
+
 use std::sync::{Arc, Mutex};
 
 use axum::extract::RawQuery;

@@ -1,3 +1,5 @@
+//! Tests of aligning the access units of two legs.
+
 use super::*;
 
 /// Builds access units with the given content hashes, 3,600 RTP ticks and 40 ms apart. `first` is the position of the

@@ -1,3 +1,5 @@
+//! Tests of stitching a single track across legs.
+
 use bytes::Bytes;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests of access revocation.
+
 use mediamtx_config::{Action, Permission, User};
 use mtxfleet_wire::ticket_user;
 

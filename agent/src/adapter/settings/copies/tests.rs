@@ -1,3 +1,5 @@
+//! Tests of the stored copies of the fleet settings.
+
 use mtxfleet_fleet_settings::Change;
 use mtxfleet_test_support::redis::TestRedis;
 use mtxfleet_wire::UnixMillis;

@@ -1,3 +1,5 @@
+//! Tests of loading the fleet settings from a file.
+
 use super::*;
 use crate::config::password;
 

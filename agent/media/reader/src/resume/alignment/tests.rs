@@ -1,3 +1,5 @@
+//! Tests of aligning recorded frames with live frames.
+
 use mtxfleet_leader::random::Random;
 
 use super::super::camera::{ALL, GOP, PLAIN, Quirks, RATE};

@@ -1,3 +1,5 @@
+//! Tests of how events are encoded for the event feed.
+
 use mtxfleet_wire::{
     Candidate, DrainId, DrainNotice, LegId, MoveCommand, MoveReason, NodeId, SCHEMA, StreamName, UnixMillis,
 };

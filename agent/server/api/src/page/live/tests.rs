@@ -1,3 +1,5 @@
+//! Tests of the status page's data endpoint.
+
 use mtxfleet_wire::{
     BalancerRecord, Bitrate, HealthView, Leg, Liveness, LoadReport, MemberView, NodeFacts, NodeId, Problem, Role,
     ServerHealth, Severity, StitchCounters, StreamName, StreamReport, Subject, UnixMillis, WorkerRecord,

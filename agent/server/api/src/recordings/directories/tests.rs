@@ -1,3 +1,5 @@
+//! Tests of listing the segments in recording directories.
+
 use std::fs::File;
 
 use super::*;
