@@ -58,7 +58,7 @@ pub struct GrowthSettings {
 
 /// This node's authorization to change the cloud group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mandate {
+pub enum ScalingAuthorization {
     /// The node holds the orchestrator's lease with this fencing token. `until` is the lease's expiry on the node's own
     /// clock.
     Term { token: Token, until: Mono },
@@ -138,7 +138,7 @@ struct Listing {
 pub struct GroupScaler {
     role: Role,
     settings: GrowthSettings,
-    mandate: Option<Mandate>,
+    authorization: Option<ScalingAuthorization>,
     /// This node's fencing token, if the registry has reported that a later orchestrator has superseded it.
     fenced: Option<Token>,
     term: TermCheck,
@@ -165,7 +165,7 @@ impl GroupScaler {
         Self {
             role,
             settings,
-            mandate: None,
+            authorization: None,
             fenced: None,
             term: TermCheck::default(),
             goal: None,
@@ -206,7 +206,7 @@ impl GroupScaler {
     /// Returns the newest complete listing of the cloud group, if it is recent enough and this node is authorized to
     /// change the group.
     pub fn group(&self, now: Mono) -> Option<&Group> {
-        self.mandate?;
+        self.authorization?;
         self.fresh_listing(now).map(|listing| &listing.group)
     }
 
@@ -222,15 +222,20 @@ impl GroupScaler {
     }
 
     /// Advances the time, updates this node's authorization, and returns the requests that are due.
-    pub fn tick(&mut self, now: Mono, mandate: Option<Mandate>, calls: &mut Calls) -> Vec<ScalerRequest> {
-        self.take_mandate(now, mandate, calls);
-        let Some(mandate) = self.mandate else { return Vec::new() };
+    pub fn tick(
+        &mut self,
+        now: Mono,
+        authorization: Option<ScalingAuthorization>,
+        calls: &mut Calls,
+    ) -> Vec<ScalerRequest> {
+        self.set_authorization(now, authorization, calls);
+        let Some(authorization) = self.authorization else { return Vec::new() };
         let mut requests = Vec::new();
         if !calls.is_listing(Caller::ScaleUp) && (now >= self.next_listing || self.would_be_stale(now)) {
             requests.push(self.list(now, calls));
         }
-        requests.extend(self.grow(now, mandate, calls));
-        requests.extend(self.terminate_next(now, mandate, calls));
+        requests.extend(self.grow(now, authorization, calls));
+        requests.extend(self.terminate_next(now, authorization, calls));
         requests
     }
 
@@ -277,7 +282,7 @@ impl GroupScaler {
         match answer {
             FencedResponse::Written => {}
             FencedResponse::Superseded { .. } => {
-                if let Some(Mandate::Term { token, .. }) = self.mandate {
+                if let Some(ScalingAuthorization::Term { token, .. }) = self.authorization {
                     self.fenced = Some(token);
                 }
                 self.problem = Some(Note::TermOver);
@@ -340,16 +345,16 @@ impl GroupScaler {
         problem.or_else(|| self.max_size_note(now, listing)).into_iter().chain(count).collect()
     }
 
-    fn take_mandate(&mut self, now: Mono, mandate: Option<Mandate>, calls: &mut Calls) {
-        let mandate = mandate.filter(|mandate| match mandate {
-            Mandate::Term { token, .. } => self.fenced != Some(*token),
-            Mandate::GrowOnly => true,
+    fn set_authorization(&mut self, now: Mono, authorization: Option<ScalingAuthorization>, calls: &mut Calls) {
+        let authorization = authorization.filter(|authorization| match authorization {
+            ScalingAuthorization::Term { token, .. } => self.fenced != Some(*token),
+            ScalingAuthorization::GrowOnly => true,
         });
-        let term = |mandate: &Mandate| match mandate {
-            Mandate::Term { token, .. } => Some(*token),
-            Mandate::GrowOnly => None,
+        let term = |authorization: &ScalingAuthorization| match authorization {
+            ScalingAuthorization::Term { token, .. } => Some(*token),
+            ScalingAuthorization::GrowOnly => None,
         };
-        if self.mandate.as_ref().map(term) != mandate.as_ref().map(term) {
+        if self.authorization.as_ref().map(term) != authorization.as_ref().map(term) {
             calls.forget(Caller::ScaleUp);
             calls.forget(Caller::Replacing);
             (self.term, self.goal, self.listed, self.short_since) = (TermCheck::default(), None, None, None);
@@ -357,7 +362,7 @@ impl GroupScaler {
             (self.pause_until, self.failures, self.problem, self.registry) = (now, 0, None, None);
             self.outgoing.begin_term(now);
         }
-        self.mandate = mandate;
+        self.authorization = authorization;
     }
 
     /// Whether the engine is about to request more nodes, and the cloud group's listing would be too old to use by
@@ -372,7 +377,7 @@ impl GroupScaler {
     }
 
     /// Requests the missing instances.
-    fn grow(&mut self, now: Mono, mandate: Mandate, calls: &mut Calls) -> Option<ScalerRequest> {
+    fn grow(&mut self, now: Mono, authorization: ScalingAuthorization, calls: &mut Calls) -> Option<ScalerRequest> {
         let listing = self.listed.as_ref()?;
         let goal = self.goal_on(now, listing);
         let desired = goal.and_then(|goal| self.wanted(now, &listing.group, goal));
@@ -390,18 +395,23 @@ impl GroupScaler {
             let may = !calls.is_listing(Caller::ScaleUp) && (self.listing_failures == 0 || now >= self.next_listing);
             return may.then(|| self.list(now, calls));
         }
-        self.change(now, mandate, Caller::ScaleUp, CloudCall::SetDesired { desired }, calls)
+        self.change(now, authorization, Caller::ScaleUp, CloudCall::SetDesired { desired }, calls)
     }
 
     /// Terminates one instance that is due for replacement. This always requires a lease.
-    fn terminate_next(&mut self, now: Mono, mandate: Mandate, calls: &mut Calls) -> Option<ScalerRequest> {
-        let listing = self.fresh_listing(now).filter(|_| mandate != Mandate::GrowOnly)?;
+    fn terminate_next(
+        &mut self,
+        now: Mono,
+        authorization: ScalingAuthorization,
+        calls: &mut Calls,
+    ) -> Option<ScalerRequest> {
+        let listing = self.fresh_listing(now).filter(|_| authorization != ScalingAuthorization::GrowOnly)?;
         if calls.is_modifying(Caller::Replacing) {
             return None;
         }
         let instance = self.outgoing.due(now, &listing.group, listing.at)?.clone();
         let decrement = self.is_already_replaced(now, listing, &instance)?;
-        self.change(now, mandate, Caller::Replacing, CloudCall::End { instance, decrement }, calls)
+        self.change(now, authorization, Caller::Replacing, CloudCall::End { instance, decrement }, calls)
     }
 
     /// Returns a cloud call that changes the group. If the registry has not yet confirmed that this node is still the
@@ -409,15 +419,15 @@ impl GroupScaler {
     fn change(
         &mut self,
         now: Mono,
-        mandate: Mandate,
+        authorization: ScalingAuthorization,
         by: Caller,
         call: CloudCall,
         calls: &mut Calls,
     ) -> Option<ScalerRequest> {
-        let until = match mandate {
-            Mandate::GrowOnly => None,
-            Mandate::Term { until, .. } if now + CALL_TIMEOUT >= until => return None,
-            Mandate::Term { token, until } => match self.term.clear(now, calls) {
+        let until = match authorization {
+            ScalingAuthorization::GrowOnly => None,
+            ScalingAuthorization::Term { until, .. } if now + CALL_TIMEOUT >= until => return None,
+            ScalingAuthorization::Term { token, until } => match self.term.clear(now, calls) {
                 Clearance::Given => Some(until),
                 Clearance::Ask(number) => return Some(ScalerRequest::CheckTerm { number, token }),
                 Clearance::NotYet => return None,

@@ -7,7 +7,7 @@
 //! 2. `mediamtx` on `PATH`.
 //! 3. The official release [`RELEASE`], downloaded once into `~/.cache/mtxfleet/` or under `$XDG_CACHE_HOME`. Set
 //!    `MTXFLEET_NO_DOWNLOAD` to skip this step.
-//! 4. The mock server `mtxfleet-standin` next to the running executable, with a notice on standard error.
+//! 4. The mock server `mtxfleet-mock-server` next to the running executable, with a notice on standard error.
 //!
 //! The download is verified against the release's `checksums.sha256`. Both files come from MediaMTX's GitHub releases
 //! over HTTPS. This detects a corrupted or swapped archive, but not a release that was replaced entirely.
@@ -50,7 +50,7 @@ pub enum ServerKind {
         /// As printed by `mediamtx --version`, e.g. `v1.20.1`.
         version: String,
     },
-    /// The mock server `mtxfleet-standin`, built from this crate.
+    /// The mock server `mtxfleet-mock-server`, built from this crate.
     Mock,
 }
 
@@ -115,7 +115,7 @@ pub fn find_real() -> anyhow::Result<Result<ServerBinary, Vec<String>>> {
 }
 
 /// Finds the mock server next to the running executable, or one level up for tests in `deps/`. Build it with `cargo
-/// build -p mtxfleet-tests --bin mtxfleet-standin`.
+/// build -p mtxfleet-tests --bin mtxfleet-mock-server`.
 ///
 /// # Errors
 ///
@@ -125,12 +125,12 @@ pub fn find_mock() -> anyhow::Result<ServerBinary> {
     exe.ancestors()
         .skip(1)
         .take(2)
-        .map(|dir| dir.join("mtxfleet-standin"))
+        .map(|dir| dir.join("mtxfleet-mock-server"))
         .find(|candidate| candidate.is_file())
         .map(|path| ServerBinary { path, kind: ServerKind::Mock })
         .with_context(|| {
             format!(
-                "mtxfleet-standin was not found next to {}; run: cargo build -p mtxfleet-tests --bins",
+                "mtxfleet-mock-server was not found next to {}; run: cargo build -p mtxfleet-tests --bins",
                 exe.display()
             )
         })

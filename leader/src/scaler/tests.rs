@@ -97,14 +97,14 @@ impl World {
         self.instances.values().filter(|(_, state)| *state != InstanceState::Terminating).count() as u32
     }
 
-    fn mandate(&self) -> Option<Mandate> {
+    fn authorization(&self) -> Option<ScalingAuthorization> {
         match self.has_lease {
             Some(true) => {
                 let token = Token { epoch: self.term, run: RunId(self.term) };
-                Some(Mandate::Term { token, until: Mono(Duration::from_secs(self.now + self.lease)) })
+                Some(ScalingAuthorization::Term { token, until: Mono(Duration::from_secs(self.now + self.lease)) })
             }
             Some(false) => None,
-            None => Some(Mandate::GrowOnly),
+            None => Some(ScalingAuthorization::GrowOnly),
         }
     }
 
@@ -152,8 +152,8 @@ impl World {
 
     /// Executes the scaler's requests until it has no more.
     fn turn(&mut self) {
-        let (now, mandate) = (self.mono(), self.mandate());
-        let asks = self.scaler.tick(now, mandate, &mut self.calls_in_flight);
+        let (now, authorization) = (self.mono(), self.authorization());
+        let asks = self.scaler.tick(now, authorization, &mut self.calls_in_flight);
         let is_over = asks.is_empty();
         for ask in asks {
             match ask {
@@ -662,17 +662,17 @@ fn refused_termination_does_not_launch_a_second_substitute() {
     // The target size includes the replacement for `i-2`. The cloud then refuses to terminate `i-2`, and the group has
     // not been listed again yet.
     world.scaler.replace([id("i-2")].into());
-    let (goal, now, mandate) = (world.goal(), world.mono(), world.mandate());
+    let (goal, now, authorization) = (world.goal(), world.mono(), world.authorization());
     world.scaler.set_goal(goal);
     let calls = &mut world.calls_in_flight;
-    let first = world.scaler.tick(now, mandate, calls);
+    let first = world.scaler.tick(now, authorization, calls);
     let [ScalerRequest::CheckTerm { number, .. }] = first[..] else { panic!("{first:?}") };
     world.scaler.term_checked(now, number, FencedResponse::Written);
-    let second = world.scaler.tick(now, mandate, calls);
+    let second = world.scaler.tick(now, authorization, calls);
     let [ScalerRequest::Cloud(end)] = &second[..] else { panic!("{second:?}") };
     let (_, call) = calls.answered(end.number).expect("the call is in flight");
     world.scaler.answered(now, call, Err(CloudError::Refused("it is kept".into())));
-    let next = world.scaler.tick(now, mandate, calls);
+    let next = world.scaler.tick(now, authorization, calls);
     assert!(matches!(&next[..], [ScalerRequest::Cloud(ask)] if ask.call == CloudCall::Describe), "{next:?}");
 }
 

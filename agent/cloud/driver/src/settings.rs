@@ -80,7 +80,7 @@ impl Machine {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Driver {
+enum DriverKind {
     Local,
     Exec,
     Aws,
@@ -104,8 +104,12 @@ pub fn cloud(
         "The [cloud driver](cloud.md) that launches and terminates instances. Without one, the fleet can drain \
      nodes but does not add or replace them.",
     );
-    let drivers =
-        [("local", Driver::Local), ("exec", Driver::Exec), ("aws", Driver::Aws), ("kubernetes", Driver::Kubernetes)];
+    let drivers = [
+        ("local", DriverKind::Local),
+        ("exec", DriverKind::Exec),
+        ("aws", DriverKind::Aws),
+        ("kubernetes", DriverKind::Kubernetes),
+    ];
     let driver = section
         .key(
             "driver",
@@ -113,7 +117,7 @@ pub fn cloud(
              groups, and `kubernetes` scales the Deployments in `[kubernetes]`.",
         )
         .optional_choice(&drivers);
-    let is_aws = driver == Some(Driver::Aws);
+    let is_aws = driver == Some(DriverKind::Aws);
     let url = section
         .key("url", "URL of `mtxfleet local-cloud`, for the `local` driver.")
         .optional("http://127.0.0.1:8770", http_url);
@@ -152,23 +156,23 @@ pub fn cloud(
     }
     for (name, its_driver) in drivers {
         let keys: &[&str] = match its_driver {
-            Driver::Local => &["url"],
-            Driver::Exec => &COMMANDS,
-            Driver::Aws => &["aws"],
-            Driver::Kubernetes => &[],
+            DriverKind::Local => &["url"],
+            DriverKind::Exec => &COMMANDS,
+            DriverKind::Aws => &["aws"],
+            DriverKind::Kubernetes => &[],
         };
         for key in keys.iter().filter(|key| section.has(key) && driver != Some(its_driver)) {
             section.refuse(key, format!("has no effect without driver = {name:?}; set that driver or remove this key"));
         }
     }
     let driver = match driver? {
-        Driver::Local => {
+        DriverKind::Local => {
             if !section.has("url") {
                 section.absent_key("url", "is missing; set it, for example url = \"http://127.0.0.1:8770\"");
             }
             CloudDriver::Local { url: url? }
         }
-        Driver::Exec => {
+        DriverKind::Exec => {
             for (key, command) in COMMANDS.iter().zip([&list, &grow, &end]) {
                 if command.is_empty() && section.are_valid(&[key]) {
                     section.absent_key(
@@ -179,8 +183,8 @@ pub fn cloud(
             }
             CloudDriver::Exec { list, grow, end }
         }
-        Driver::Aws => CloudDriver::Aws(Box::new(aws)),
-        Driver::Kubernetes => {
+        DriverKind::Aws => CloudDriver::Aws(Box::new(aws)),
+        DriverKind::Kubernetes => {
             let complete =
                 kubernetes.filter(|it| it.ingestion_deployment.is_some() && it.distribution_deployment.is_some());
             if complete.is_none() {

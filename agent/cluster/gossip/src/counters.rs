@@ -79,7 +79,7 @@ pub struct GossipCounters {
     /// The nodes that chitchat considered dead at the last poll.
     pub(super) dead: watch::Sender<Vec<ChitchatId>>,
     /// The dead nodes that this node knows only from its peers. It does not gossip about them.
-    pub(super) hearsay: watch::Sender<std::collections::BTreeSet<ChitchatId>>,
+    pub(super) unseen_dead_nodes: watch::Sender<std::collections::BTreeSet<ChitchatId>>,
     refused: [AtomicU64; RejectReason::ALL.len()],
     pub rejected_senders: RejectedSenders,
     /// Set if peers remember a higher generation (start time) of this agent, which happens if the clock went backwards.

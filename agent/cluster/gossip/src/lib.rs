@@ -16,7 +16,6 @@ mod detector;
 mod fragments;
 #[doc(hidden)]
 pub mod fuzzing;
-mod hearsay;
 mod pace;
 mod peers;
 mod probe;
@@ -29,6 +28,7 @@ mod sealed_transport;
 mod seeds;
 pub mod settings;
 mod silence;
+mod unseen_dead_nodes;
 
 use std::collections::HashSet;
 use std::net::SocketAddr;

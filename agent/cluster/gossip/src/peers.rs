@@ -17,9 +17,9 @@ use serde::de::DeserializeOwned;
 
 use super::counters::GossipCounters;
 use super::detector::{Detector, PeerHeartbeat};
-use super::hearsay::Hearsay;
 use super::probe::{NodeRun, Received};
 use super::publish::{CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LEFT, LOAD, MOVES, PLAN, SETTINGS, STREAMS, TERMS};
+use super::unseen_dead_nodes::UnseenDeadNodes;
 
 /// The number of polls (5 s) without a new heartbeat after which another process with this node's ID, known from peers'
 /// gossip, is considered stopped.
@@ -38,7 +38,7 @@ pub enum Change {
 
 pub struct View {
     pub detector: Detector,
-    hearsay: Hearsay,
+    unseen_dead_nodes: UnseenDeadNodes,
     known: BTreeMap<NodeId, ParsedPeer>,
     polls: u64,
     counters: Arc<GossipCounters>,
@@ -78,7 +78,7 @@ impl View {
         let detector = Detector::new(NodeRun { node: me, generation: my_generation }, round, random);
         Self {
             detector,
-            hearsay: Hearsay::default(),
+            unseen_dead_nodes: UnseenDeadNodes::default(),
             known: BTreeMap::new(),
             polls: 0,
             counters,
@@ -126,7 +126,7 @@ impl View {
             self.detector.pace.wake();
         }
         self.counters.handshakes_to_skip.store(self.detector.pace.handshakes_to_skip(), Relaxed);
-        self.counters.hearsay.send_replace(self.hearsay.poll(chitchat));
+        self.counters.unseen_dead_nodes.send_replace(self.unseen_dead_nodes.poll(chitchat));
         self.counters.dead.send_replace(chitchat.dead_nodes().cloned().collect());
         change
     }

@@ -240,7 +240,7 @@ impl Socket for SealedSocket {
         if to == self.me.address || self.should_skip(&message) {
             return Ok(());
         }
-        super::hearsay::omit(&mut message, &self.counters.hearsay.borrow());
+        super::unseen_dead_nodes::omit(&mut message, &self.counters.unseen_dead_nodes.borrow());
         let (bytes, raw_length) = self.codec.encode(&message, self.out.sealer.max_body());
         self.out.message(to, bytes, raw_length).await;
         if matches!(message, ChitchatMessage::Ack { .. }) {

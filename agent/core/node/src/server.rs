@@ -41,7 +41,7 @@ pub struct Server {
     pub traffic: Traffic,
     /// The stream reports for gossip, the registry and the HTTP API, sorted by name. They are built once per sample.
     pub streams: Arc<[StreamReport]>,
-    pub carried: Carried,
+    pub load: ServerLoad,
     pub last_new_session: Option<Mono>,
     pub machine: MachineSample,
     /// The recordings on the disk. `None` if their directory is unknown or cannot be read.
@@ -63,7 +63,7 @@ pub struct Server {
 
 /// The node's load. It is computed once per sample, because the node's record is rebuilt for every event.
 #[derive(Debug, Default)]
-pub struct Carried {
+pub struct ServerLoad {
     /// The number of cameras that this node receives directly and whose streams are ready to be read.
     pub cameras: u32,
     pub workers: u32,
@@ -112,7 +112,7 @@ impl Server {
         if self.sessions.keys().any(|session| !before.contains_key(session)) {
             self.last_new_session = Some(sample.at);
         }
-        self.carried = self.count(settings.facts.role, sample.at, fleet);
+        self.load = self.count(settings.facts.role, sample.at, fleet);
         if self.own_file != sample.own_file {
             self.notes = own_file::notes(settings, &sample.own_file);
             self.notes.iter().for_each(|note| tracing::warn!(note, "MediaMTX's configuration needs attention"));
@@ -139,10 +139,10 @@ impl Server {
             self.streams = Arc::default();
         }
         self.traffic.forget();
-        self.carried = Carried::default();
+        self.load = ServerLoad::default();
     }
 
-    fn count(&self, role: Role, at: Mono, fleet: &Fleet) -> Carried {
+    fn count(&self, role: Role, at: Mono, fleet: &Fleet) -> ServerLoad {
         let played_to = self.readers.viewers.iter().map(|viewer| &viewer.session);
         let played_to = played_to.filter(|session| self.traffic.counts(session, at));
         let sessions = played_to.map(|session| (self.readers.players.get(session).copied(), self.sessions[session]));
@@ -151,7 +151,7 @@ impl Server {
         let mut players = players::count(at, sessions, elsewhere);
         players.viewers += self.readers.balancer_streams();
         let ours = |stream: &&StreamReport| stream.owned && stream.ready;
-        Carried {
+        ServerLoad {
             cameras: self.streams.iter().filter(ours).count() as u32,
             workers: self.readers.workers(),
             players,

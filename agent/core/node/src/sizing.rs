@@ -212,9 +212,9 @@ impl Sizing {
         if let Some(plan) = self.plans.of(view.role()) {
             orchestrator.adopt((**plan).clone());
         }
-        let (manner, effect) = self.manner(view, token, orchestrator.policy().dry_run);
+        let (plan_mode, effect) = self.plan_mode(view, token, orchestrator.policy().dry_run);
         let lead = self.cloud.as_ref().and_then(|cloud| cloud.growing.lead());
-        let steered = orchestrator.evaluate(now.mono, now.wall, token.unwrap_or(NO_TERM), nodes, lead, manner);
+        let steered = orchestrator.evaluate(now.mono, now.wall, token.unwrap_or(NO_TERM), nodes, lead, plan_mode);
         if let Some(cloud) = &mut self.cloud {
             let size = size_for_cloud(effect, &steered, orchestrator);
             cloud.set_target(view, size, &steered.decision, orchestrator);
@@ -251,7 +251,7 @@ impl Sizing {
         now >= last.next
     }
 
-    fn manner(&self, view: View<'_>, token: Option<Token>, is_dry_run: bool) -> (PlanMode, DecisionEffect) {
+    fn plan_mode(&self, view: View<'_>, token: Option<Token>, is_dry_run: bool) -> (PlanMode, DecisionEffect) {
         match (token, self.controls.paused(view.role())) {
             _ if is_dry_run => (PlanMode::Consider, DecisionEffect::DryRun),
             (Some(_), Some(_)) => (PlanMode::Hold, DecisionEffect::Paused),

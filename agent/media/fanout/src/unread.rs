@@ -74,7 +74,7 @@ fn in_kernel(own: SocketAddr, viewer: SocketAddr) -> u64 {
 fn queues(from: SocketAddr, to: SocketAddr) -> Option<(u32, u32)> {
     const AF_NETLINK: i32 = 16;
     const NETLINK_SOCK_DIAG: i32 = 4;
-    const BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
+    const SOCK_DIAG_BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
     const TCP: u8 = 6;
     const TCP_LISTEN: u8 = 10;
     // A dual-stack listener sees an IPv4 viewer as `::ffff:a.b.c.d`, but the viewer's own socket is plain IPv4.
@@ -84,7 +84,7 @@ fn queues(from: SocketAddr, to: SocketAddr) -> Option<(u32, u32)> {
     };
     let ((family, source), (_, destination)) = (address(from), address(to));
     // The request is an `nlmsghdr` and an `inet_diag_req_v2` for these addresses, in any state and on any interface.
-    let head = [&72_u32.to_ne_bytes()[..], &BY_FAMILY, &1_u16.to_ne_bytes(), &[0; 8]].concat();
+    let head = [&72_u32.to_ne_bytes()[..], &SOCK_DIAG_BY_FAMILY, &1_u16.to_ne_bytes(), &[0; 8]].concat();
     let wanted = [i32::from(family) as u8, TCP, 0, 0, 0xff, 0xff, 0xff, 0xff];
     let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();
     let request = [&head[..], &wanted, &ports, &source, &destination, &[0; 4], &[0xff; 8]].concat();
@@ -93,7 +93,7 @@ fn queues(from: SocketAddr, to: SocketAddr) -> Option<(u32, u32)> {
     kernel.set_nonblocking(true).and_then(|()| kernel.send(&request)).ok()?;
     // The response is an `nlmsghdr` and an `inet_diag_msg`. If no such connection exists, it may describe a listener.
     let mut response = [0; 80];
-    kernel.read(&mut response).ok().filter(|_| response[4..6] == BY_FAMILY && response[17] != TCP_LISTEN)?;
+    kernel.read(&mut response).ok().filter(|_| response[4..6] == SOCK_DIAG_BY_FAMILY && response[17] != TCP_LISTEN)?;
     let word = |at: usize| u32::from_ne_bytes([response[at], response[at + 1], response[at + 2], response[at + 3]]);
     Some((word(72), word(76)))
 }

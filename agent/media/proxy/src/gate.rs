@@ -77,7 +77,7 @@ struct NodeLink {
 }
 
 /// The state that is needed to serve one viewer from the balancer's own copy of a stream, which its viewers share.
-struct Seat {
+struct SharedViewer {
     joined: Joined,
     viewer: Viewer,
     watching: ViewerGuard,
@@ -85,7 +85,7 @@ struct Seat {
 
 /// Where a client is served. Its buffer starts with the first request that has not been answered.
 enum Route {
-    Shared(Box<Seat>),
+    Shared(Box<SharedViewer>),
     /// The connection is forwarded straight to one node. `fallback` describes a viewer that a drain would disconnect.
     /// It is `None` for a worker, because a worker moves between nodes automatically.
     Node {
@@ -115,11 +115,12 @@ impl Gate {
 
     /// Serves a viewer that the previous process hands over.
     pub(super) async fn take_over(&self, admitted: serde_json::Value, call: HandoverConnection) -> io::Result<()> {
-        let seat =
+        let shared_viewer =
             self.join(serde_json::from_value(admitted)?, None, Instant::now()).await.map_err(io::Error::other)?;
-        let (ends, serving) = (seat.viewer.ends, self.shared.take_over(seat.joined, seat.viewer, call));
-        let released = seat.watching.expired.run_until_cancelled(serving).await.transpose()?.flatten();
-        drop(seat.watching);
+        let (ends, serving) =
+            (shared_viewer.viewer.ends, self.shared.take_over(shared_viewer.joined, shared_viewer.viewer, call));
+        let released = shared_viewer.watching.expired.run_until_cancelled(serving).await.transpose()?.flatten();
+        drop(shared_viewer.watching);
         let Some((socket, read)) = released else { return Ok(()) };
         self.serve_requests(Client { socket, read, ends, slot: Slot::default() }).await
     }
@@ -129,9 +130,9 @@ impl Gate {
     async fn serve_requests(&self, mut client: Client) -> io::Result<()> {
         loop {
             match timeout(HANDSHAKE_TIMEOUT, self.route(&mut client)).await?? {
-                Some(Route::Shared(seat)) => {
+                Some(Route::Shared(shared_viewer)) => {
                     self.totals.shared.fetch_add(1, Relaxed);
-                    let Seat { joined, viewer, watching } = *seat;
+                    let SharedViewer { joined, viewer, watching } = *shared_viewer;
                     let serving = self.shared.serve(joined, viewer, client.socket, client.read);
                     let Some(Some(released)) = watching.expired.run_until_cancelled(serving).await else {
                         return Ok(());
@@ -203,9 +204,9 @@ impl Gate {
                 Ok(admitted) => {
                     let admitted = Admitted { ticket_user: with_ticket.as_ref().map(user_of), ..admitted };
                     match self.join(admitted, Some(&Description::parse(response.body())), sent).await {
-                        Ok(seat) => {
+                        Ok(shared_viewer) => {
                             client.unread(bytes);
-                            return Ok(Some(Route::Shared(Box::new(seat))));
+                            return Ok(Some(Route::Shared(Box::new(shared_viewer))));
                         }
                         Err(reason) => reason,
                     }
@@ -245,7 +246,7 @@ impl Gate {
         admitted: Admitted,
         sdp: Option<&Description>,
         authenticated: Instant,
-    ) -> Result<Seat, &'static str> {
+    ) -> Result<SharedViewer, &'static str> {
         let handover = HandoverKind::Viewer(serde_json::to_value(&admitted).unwrap_or_default());
         let Admitted { stream, access, own, latest, ticket_user } = admitted;
         let registration = self.sessions.register(SessionInfo {
@@ -265,7 +266,7 @@ impl Gate {
                 JoinError::TracksDiffer => "the camera's tracks were changing when the viewer connected",
             }
         })?;
-        Ok(Seat { joined, viewer, watching })
+        Ok(SharedViewer { joined, viewer, watching })
     }
 
     async fn forward(&self, client: Client, node: NodeLink, fallback: Option<Fallback>) -> io::Result<()> {

@@ -14,6 +14,7 @@ use mtxfleet_stitch::{
 use mtxfleet_wire::StitchCounters;
 
 use crate::budget::Share;
+use crate::capture_time::{self, WallClock};
 use crate::clock::wall_now;
 use crate::frame::{self, Frame, Item, Track};
 use crate::ledger::{Ledger, LedgerEntry};
@@ -21,7 +22,6 @@ use crate::leg::LegItem;
 use crate::pace::Pace;
 use crate::playback;
 use crate::resume::{DeliveredFrame, Live, Out, Splice};
-use crate::wall::{self, WallClock};
 
 /// The tolerance for deciding whether a frame was captured before the worker restarted. It is needed because node
 /// clocks differ, and because B-frames carry presentation times.
@@ -488,7 +488,7 @@ impl Assembly {
                 Out::Live { known, frame } => {
                     // A newly opened leg has no sender report yet, so extrapolate the capture time from an earlier
                     // frame.
-                    let wall = frame.wall.or_else(|| wall::at(self.taken?, known.time, self.watched_rate()));
+                    let wall = frame.wall.or_else(|| capture_time::at(self.taken?, known.time, self.watched_rate()));
                     Frame { rtp_time: known.time, wall, entry: self.note(known), ..frame }
                 }
                 Out::Recorded { known, wall, decode_only, frame } => Frame {

@@ -9,9 +9,9 @@ use mtxfleet_stitch::LegKey;
 
 pub use mtxfleet_stitch::Codec;
 
+use crate::capture_time::DeferredTime;
 pub use crate::discontinuity::{Discontinuity, DiscontinuityKind};
 use crate::ledger::LedgerEntry;
-use crate::wall::DeferredTime;
 
 /// One track of the stream. Tracks are listed in SDP order.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -29,6 +29,7 @@ mod access;
 mod agent;
 mod assembly;
 mod budget;
+mod capture_time;
 mod catch_up;
 mod clock;
 mod connector;
@@ -61,7 +62,6 @@ mod target;
 mod tracks;
 mod uplink;
 mod verification;
-mod wall;
 
 pub use access::{NoList, published};
 pub use checkpoint::{CheckpointError, Checkpoints, Start};

@@ -73,7 +73,7 @@ pub(crate) enum Event {
 #[derive(Debug)]
 pub(crate) struct Reading {
     need: watch::Sender<Option<Need>>,
-    hurry: watch::Sender<bool>,
+    live_waiting_sender: watch::Sender<bool>,
     events: mpsc::Receiver<Event>,
     _task: AbortOnDropHandle<()>,
 }
@@ -93,7 +93,7 @@ pub(crate) struct Wanted {
 impl Reading {
     pub(crate) fn start(settings: &CheckedConfig, http: reqwest::Client, wanted: Wanted, first: Need) -> Self {
         let (need, needs) = watch::channel(None);
-        let (hurry, hurried) = watch::channel(false);
+        let (live_waiting_sender, live_waiting) = watch::channel(false);
         let (to_session, events) = mpsc::channel(QUEUE);
         let agents = Agents::new(settings, http, first.tail.last().map_or(Duration::ZERO, |last| last.wall));
         let began = Instant::now();
@@ -108,14 +108,14 @@ impl Reading {
             agents,
             wanted,
             needs,
-            hurried,
+            live_waiting,
             to_session,
             began,
             progress: began,
             refused: BTreeSet::new(),
             broke_off: None,
         };
-        Self { need, hurry, events, _task: AbortOnDropHandle::new(spawn(reader.run(log))) }
+        Self { need, live_waiting_sender, events, _task: AbortOnDropHandle::new(spawn(reader.run(log))) }
     }
 
     /// Returns the next event. Cancel-safe. It never returns `None` while the task is running.
@@ -129,8 +129,8 @@ impl Reading {
     }
 
     /// Sets whether live frames are waiting for the recording, which disables the idle back-off.
-    pub(crate) fn hurry(&self, waits: bool) {
-        self.hurry.send_if_modified(|last| std::mem::replace(last, waits) != waits);
+    pub(crate) fn set_live_waiting(&self, waits: bool) {
+        self.live_waiting_sender.send_if_modified(|last| std::mem::replace(last, waits) != waits);
     }
 }
 
@@ -138,7 +138,7 @@ struct Reader {
     agents: Agents,
     wanted: Wanted,
     needs: watch::Receiver<Option<Need>>,
-    hurried: watch::Receiver<bool>,
+    live_waiting: watch::Receiver<bool>,
     to_session: mpsc::Sender<Event>,
     /// The instant from which the times passed to the `ReadPlanner` are measured.
     began: Instant,
@@ -168,7 +168,7 @@ impl Reader {
             }
             tokio::time::sleep(pause).await;
             let idle = (self.progress.elapsed().saturating_sub(IDLE_AFTER) / IDLE_DIVISOR).min(MAX_IDLE_INTERVAL);
-            let _ = tokio::time::timeout(idle.saturating_sub(pause), self.hurried.wait_for(|waits| *waits)).await;
+            let _ = tokio::time::timeout(idle.saturating_sub(pause), self.live_waiting.wait_for(|waits| *waits)).await;
         }
     }
 

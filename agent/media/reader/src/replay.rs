@@ -182,7 +182,7 @@ impl Replay {
             self.reading = Some(Reading::start(&self.settings, self.http.clone(), wanted, need));
         }
         if let Some(reading) = &self.reading {
-            reading.hurry(waits);
+            reading.set_live_waiting(waits);
         }
         self.catch_up.update(now, passed, assembly.backlog(), self.frames, assembly.waiting() > 0);
         if waits && self.catch_up.is_too_slow() {

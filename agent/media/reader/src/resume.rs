@@ -16,18 +16,18 @@
 //! back. `replay` and `playback` do the actual reading.
 
 pub(crate) mod alignment;
+mod cursor;
 mod frames;
 mod joining;
 mod steps;
-mod take;
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
 use crate::discontinuity::{Discontinuity, DiscontinuityKind};
 
+use cursor::RecordingCursor;
 pub(crate) use frames::{DeliveredFrame, Entry, Live, Need, Out, Recorded};
-use take::Take;
 
 /// The number of delivered frames remembered for locating the position in a recording.
 pub(crate) const TAIL: usize = 64;
@@ -99,7 +99,7 @@ struct Filling<T> {
     skips_live: bool,
     /// The losses that the stitch reported among the live frames that were dropped because the recording also has them.
     skipped: Undecided,
-    take: Option<Take>,
+    cursor: Option<RecordingCursor>,
     /// Recorded frames that are not delivered yet, because they may turn out to be the same as held-back live frames.
     ahead: VecDeque<Located<T>>,
 }
@@ -394,7 +394,7 @@ impl<T> Filling<T> {
             is_current: false,
             skips_live: false,
             skipped: Undecided::default(),
-            take: None,
+            cursor: None,
             ahead: VecDeque::new(),
         }
     }

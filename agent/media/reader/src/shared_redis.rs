@@ -34,13 +34,13 @@ struct Server {
 
 #[derive(Debug, Default)]
 struct Link {
-    lent: Option<Lent>,
+    shared: Option<SharedConnection>,
     /// The time and error of the last failed connection attempt.
     failed: Option<(Instant, String)>,
 }
 
 #[derive(Debug, Clone)]
-struct Lent {
+struct SharedConnection {
     connection: MultiplexedConnection,
     /// Identifies this connection. The pointer is compared to check whether the connection has been replaced in the
     /// meantime.
@@ -69,9 +69,9 @@ impl SharedRedis {
     /// # Errors
     /// Returns the error message. Redis may or may not have executed the command.
     pub(crate) async fn ask<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, String> {
-        let mut lent = self.lend().await?;
-        let answer = command.query_async(&mut lent.connection).await;
-        self.take_back(&lent, answer).await
+        let mut shared = self.connection().await?;
+        let answer = command.query_async(&mut shared.connection).await;
+        self.discard_on_error(&shared, answer).await
     }
 
     /// Returns whether `key` exists.
@@ -87,16 +87,16 @@ impl SharedRedis {
     /// # Errors
     /// See [`SharedRedis::ask`].
     pub(crate) async fn run(&self, script: &ScriptInvocation<'_>) -> Result<Vec<String>, String> {
-        let mut lent = self.lend().await?;
-        let answer = script.invoke_async(&mut lent.connection).await;
-        self.take_back(&lent, answer).await
+        let mut shared = self.connection().await?;
+        let answer = script.invoke_async(&mut shared.connection).await;
+        self.discard_on_error(&shared, answer).await
     }
 
     /// Returns the connection, connecting if necessary. Concurrent callers wait for the same attempt.
-    async fn lend(&self) -> Result<Lent, String> {
+    async fn connection(&self) -> Result<SharedConnection, String> {
         let mut state = self.0.state.lock().await;
-        if let Some(lent) = &state.lent {
-            return Ok(lent.clone());
+        if let Some(shared) = &state.shared {
+            return Ok(shared.clone());
         }
         if let Some((at, why)) = &state.failed
             && at.elapsed() < PAUSE
@@ -106,9 +106,9 @@ impl SharedRedis {
         match self.0.redis.connect(&self.0.key, TIMEOUT).await {
             Ok(mut connection) => {
                 connection.set_response_timeout(TIMEOUT);
-                let lent = Lent { connection, mark: Arc::default() };
-                state.lent = Some(lent.clone());
-                Ok(lent)
+                let shared = SharedConnection { connection, mark: Arc::default() };
+                state.shared = Some(shared.clone());
+                Ok(shared)
             }
             Err(error) => {
                 let why = with_causes(&error);
@@ -119,9 +119,9 @@ impl SharedRedis {
     }
 
     /// Discards the connection after any error, because a new connection may reach a healthier server.
-    async fn take_back<T>(&self, lent: &Lent, answer: RedisResult<T>) -> Result<T, String> {
+    async fn discard_on_error<T>(&self, shared: &SharedConnection, answer: RedisResult<T>) -> Result<T, String> {
         if answer.is_err() {
-            self.0.state.lock().await.lent.take_if(|last| Arc::ptr_eq(&last.mark, &lent.mark));
+            self.0.state.lock().await.shared.take_if(|last| Arc::ptr_eq(&last.mark, &shared.mark));
         }
         answer.map_err(|error| error.to_string())
     }

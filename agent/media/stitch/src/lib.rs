@@ -75,7 +75,7 @@ mod alignment;
 
 mod history;
 
-mod unevenness;
+mod jitter;
 
 mod assembler;
 
@@ -84,9 +84,9 @@ mod hash;
 mod types;
 
 pub use hash::content_hash;
+pub use jitter::arrival_jitter;
 pub use stitch::Stitch;
 pub use types::{
     AccessUnit, Codec, Counters, Discontinuity, DiscontinuityKind, LegKey, OWNER_CHANGE_SKIP, Output, RtpPacket,
     StitchConfig, TrackConfig, TrackId,
 };
-pub use unevenness::unevenness;

@@ -11,12 +11,12 @@ use std::time::Duration;
 use crate::alignment::{self, Offsets, Search, UnitSummary};
 use crate::assembler::{JoinContext, PacketizationHints, Unit};
 use crate::history::History;
+use crate::jitter::arrival_jitter;
 use crate::leg::{LegState, LegTrack};
 use crate::stitch::Sink;
 use crate::types::{
     AccessUnit, Codec, Discontinuity, DiscontinuityKind, LegKey, Output, RtpPacket, StitchConfig, TrackConfig, TrackId,
 };
-use crate::unevenness::unevenness;
 
 /// The maximum time that the packets of one access unit take to arrive.
 const MAX_UNIT_ARRIVAL_TIME: Duration = Duration::from_secs(1);
@@ -369,7 +369,7 @@ impl Track {
     /// legs.
     fn tolerance(&self) -> f64 {
         let frames = self.history.iter().map(|emitted| (emitted.time, emitted.received));
-        BASE_TOLERANCE_S + unevenness(frames, self.config.clock_rate).as_secs_f64()
+        BASE_TOLERANCE_S + arrival_jitter(frames, self.config.clock_rate).as_secs_f64()
     }
 
     /// Returns twice the average packet rate of the history, to allow for bursts.

@@ -22,7 +22,7 @@ pub async fn list(
         .collect())
 }
 
-fn without_credentials(session: ClientSession, doorman: &Authenticator) -> Option<UnauthenticatedClientView> {
+fn without_credentials(session: ClientSession, authenticator: &Authenticator) -> Option<UnauthenticatedClientView> {
     let publishes = session.state == SessionState::Publish;
     // MediaMTX's session list does not show the `Authorization: Bearer` header. Assume that every HLS or WebRTC client
     // may have sent a token in it.
@@ -35,7 +35,7 @@ fn without_credentials(session: ClientSession, doorman: &Authenticator) -> Optio
         path: session.stream,
         ..AuthRequest::default()
     };
-    if session.state == SessionState::Idle || session.user == FLEET_USER || doorman.knows(&question) {
+    if session.state == SessionState::Idle || session.user == FLEET_USER || authenticator.knows(&question) {
         return None;
     }
     let (protocol, address) = (session.protocol.to_string(), session.address);
@@ -56,7 +56,7 @@ mod tests {
         let external = Access { http: Some("http://127.0.0.1:1/".parse().unwrap()), ..closed.clone() };
         let [closed, external] =
             [closed, external].map(|access| Authenticator::new(Some(&access), Vec::new()).unwrap());
-        let is_reported = |doorman: &Authenticator, protocol, query: &str| {
+        let is_reported = |authenticator: &Authenticator, protocol, query: &str| {
             let session = ClientSession {
                 protocol,
                 id: "1".to_owned(),
@@ -67,7 +67,7 @@ mod tests {
                 user: String::new(),
                 address: "10.0.0.9:5000".to_owned(),
             };
-            without_credentials(session, doorman).is_some()
+            without_credentials(session, authenticator).is_some()
         };
         for (protocol, query) in [(Protocol::Rtsp, "worker=a&token=x"), (Protocol::Rtmp, "jwt=x"), (Protocol::Hls, "")]
         {

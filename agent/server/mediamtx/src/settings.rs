@@ -157,7 +157,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
              after four times this delay.",
         )
         .duration("30s", "100ms"..="10m");
-    let disk_patience = section
+    let disk_full_timeout = section
         .key("disk_full_timeout", "How long the recordings disk may stay full before the node asks to be replaced.")
         .duration("10m", "1s"..="1d");
     MediaMtxSection {
@@ -174,7 +174,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
         rendered,
         recording_dir,
         min_disk_free,
-        health: HealthSettings { can_restart: !restart_command.is_empty(), back_off, disk_full_timeout: disk_patience },
+        health: HealthSettings { can_restart: !restart_command.is_empty(), back_off, disk_full_timeout },
         restart_command,
     }
 }

@@ -60,10 +60,10 @@ impl Node {
             state,
             server: server.health.clone(),
             cameras: self.carried_cameras(),
-            workers: is_known.then_some(server.carried.workers),
-            viewers: is_known.then_some(server.carried.players.viewers),
-            arrived: server.carried.players.arrived.clone(),
-            inbound: server.carried.inbound,
+            workers: is_known.then_some(server.load.workers),
+            viewers: is_known.then_some(server.load.players.viewers),
+            arrived: server.load.players.arrived.clone(),
+            inbound: server.load.inbound,
             outbound: server.traffic.outbound(),
             discarded_packets: server.traffic.discarded_packets(),
             anybody_publishes: by_access.or(server.own_file.open).map(|open| open.publish),
@@ -126,6 +126,6 @@ impl Node {
     /// as that node's load instead.
     fn carried_cameras(&self) -> Option<u32> {
         let server = &self.server;
-        server.sampled_at.map(|_| server.carried.cameras + self.cameras.unreachable_count(&self.settings.id))
+        server.sampled_at.map(|_| server.load.cameras + self.cameras.unreachable_count(&self.settings.id))
     }
 }

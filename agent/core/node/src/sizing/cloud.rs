@@ -15,7 +15,7 @@ use mtxfleet_leader::cloud::{CloudCall, CloudError, CloudResponse};
 use mtxfleet_leader::election::ElectionStatus;
 use mtxfleet_leader::engine::{Decision, NodeView};
 use mtxfleet_leader::health::replacement::ReplaceSettings;
-use mtxfleet_leader::scaler::{Goal, GroupScaler, Mandate, MemberStatus, ScalerRequest};
+use mtxfleet_leader::scaler::{Goal, GroupScaler, MemberStatus, ScalerRequest, ScalingAuthorization};
 use mtxfleet_leader::term_check::FencedResponse;
 use mtxfleet_leader::termination::{SelfTermination, WhenDrained};
 use mtxfleet_leader::{Evaluation, Member, Note, Orchestrator};
@@ -138,7 +138,7 @@ impl Cloud {
             self.dispatch_answer(now, by, call, Err(CloudError::TimedOut));
         }
         self.replace(view, may, &paused, out);
-        for ask in self.growing.tick(now, mandate(now, &may.duty), &mut self.calls) {
+        for ask in self.growing.tick(now, authorization(now, &may.duty), &mut self.calls) {
             out.push(match ask {
                 ScalerRequest::Cloud(ask) => Effect::Cloud(ask),
                 ScalerRequest::CheckTerm { number, token } => {
@@ -209,10 +209,12 @@ impl Cloud {
 
 /// Returns this node's permission to resize the scaling group, as orchestrator or for growth only. Returns `None` if
 /// its election status gives it none.
-fn mandate(now: Mono, duty: &ElectionStatus) -> Option<Mandate> {
+fn authorization(now: Mono, duty: &ElectionStatus) -> Option<ScalingAuthorization> {
     match duty {
-        ElectionStatus::Acting { token, valid_for } => Some(Mandate::Term { token: *token, until: now + *valid_for }),
-        ElectionStatus::GrowOnly { .. } => Some(Mandate::GrowOnly),
+        ElectionStatus::Acting { token, valid_for } => {
+            Some(ScalingAuthorization::Term { token: *token, until: now + *valid_for })
+        }
+        ElectionStatus::GrowOnly { .. } => Some(ScalingAuthorization::GrowOnly),
         ElectionStatus::Following { .. } | ElectionStatus::Idle(_) => None,
     }
 }

@@ -20,7 +20,7 @@ type Leader = Option<(NodeId, Option<u64>)>;
 impl Sizing {
     pub fn orchestrator_view(&self, view: View<'_>, role: Role) -> OrchestratorView {
         let (standing, why, leader) = if role == view.role() {
-            self.own_standing(view)
+            self.election_status(view)
         } else {
             (ElectionStatusView::Idle, String::new(), reported_leader(view, role))
         };
@@ -53,11 +53,11 @@ impl Sizing {
 
     /// Whether `role` is known to have an orchestrator.
     pub fn has_orchestrator(&self, view: View<'_>, role: Role) -> bool {
-        let leader = if role == view.role() { self.own_standing(view).2 } else { reported_leader(view, role) };
+        let leader = if role == view.role() { self.election_status(view).2 } else { reported_leader(view, role) };
         leader.is_some()
     }
 
-    fn own_standing(&self, view: View<'_>) -> (ElectionStatusView, String, Leader) {
+    fn election_status(&self, view: View<'_>) -> (ElectionStatusView, String, Leader) {
         let me = |epoch| Some((view.settings.id.clone(), epoch));
         let reported = || reported_leader(view, view.role());
         match self.election.status(view.now.mono) {

@@ -4,10 +4,10 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use mtxfleet_stitch::unevenness;
+use mtxfleet_stitch::arrival_jitter;
 
 use super::alignment::{Clocks, FrameSignature, Offset, offset, only_offset};
-use super::take::ticks;
+use super::cursor::ticks;
 use super::{
     COMPARED, DeliveredFrame, Filling, HASH_HISTORY, Live, Located, Out, Splice, TAIL, Undecided, Waiting, steps,
     timestamp_offset,
@@ -90,11 +90,11 @@ impl<T> Splice<T> {
             return None;
         }
         let handed_over = timestamp_offset(self.tail.iter().map(|known| (known.time, known.wall)), self.clock_rate);
-        let uneven = unevenness(self.arrivals.iter().copied(), self.clock_rate as u32);
+        let jitter = arrival_jitter(self.arrivals.iter().copied(), self.clock_rate as u32);
         let by = |wall: fn(&Live<T>) -> Duration| {
             let live = self.waiting().take(TAIL).map(|live| (live.time + self.shift, wall(live)));
             let expected = handed_over - timestamp_offset(live, self.clock_rate);
-            Clocks { expected, within: ticks(CLOCK_TOLERANCE + uneven, self.clock_rate) }
+            Clocks { expected, within: ticks(CLOCK_TOLERANCE + jitter, self.clock_rate) }
         };
         let agreed = |clocks| {
             only_offset(&ours, &theirs, clocks, self.rounding)

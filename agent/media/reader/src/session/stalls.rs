@@ -70,9 +70,9 @@ impl Stalls {
 
     fn timeout(&self, now: Duration, leg: &Running, camera_pause: Duration) -> Duration {
         let (pause, ended) = self.pause;
-        let habit = if now.saturating_sub(ended) < PAUSE_MEMORY { pause * 3 / 2 } else { Duration::ZERO };
+        let recent_pause = if now.saturating_sub(ended) < PAUSE_MEMORY { pause * 3 / 2 } else { Duration::ZERO };
         let base = if leg.first_video.is_some() { STALL_TIMEOUT } else { START_TIMEOUT };
-        base.max(camera_pause).max(habit) * (1 << self.fruitless_detours.min(MAX_DOUBLINGS))
+        base.max(camera_pause).max(recent_pause) * (1 << self.fruitless_detours.min(MAX_DOUBLINGS))
     }
 }
 

@@ -21,7 +21,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// The information that the agent sends to every relay process: this node's identity, the fleet's credentials and the
 /// current stream owners.
 #[derive(Debug, Clone)]
-pub(super) struct Briefing {
+pub(super) struct RelayContext {
     pub own: Own,
     pub credentials: Credentials,
     pub owners: watch::Receiver<Owners>,
@@ -44,13 +44,13 @@ pub(super) enum Command {
 /// Serves the relay at `socket` until it has exited. `report` gets each status, or `None` when the connection fails.
 pub(super) async fn run(
     socket: PathBuf,
-    mut briefing: Briefing,
+    mut context: RelayContext,
     mut commands: mpsc::UnboundedReceiver<Command>,
     report: impl Fn(Option<&Status>),
 ) {
     loop {
         match HandoverConnection::to(&socket, &HandoverKind::GetSettings).await {
-            Ok(relay) => _ = converse(relay, &mut briefing, &mut commands, &report).await,
+            Ok(relay) => _ = converse(relay, &mut context, &mut commands, &report).await,
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => return,
             Err(_) => {}
         }
@@ -64,7 +64,7 @@ pub(super) async fn run(
 
 async fn converse(
     mut relay: HandoverConnection,
-    Briefing { own, credentials, owners }: &mut Briefing,
+    RelayContext { own, credentials, owners }: &mut RelayContext,
     commands: &mut mpsc::UnboundedReceiver<Command>,
     report: &impl Fn(Option<&Status>),
 ) -> io::Result<()> {

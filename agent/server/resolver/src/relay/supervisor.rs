@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::directory::Directory;
-use super::link::{self, Briefing, Command};
+use super::link::{self, Command, RelayContext};
 use super::protocol::{RelayTotals, Status};
 use crate::owners::{Own, Owners};
 
@@ -137,7 +137,7 @@ impl Supervisor {
         owners: watch::Receiver<Owners>,
     ) -> Self {
         let state = watch::Sender::new(State::default());
-        let task = tokio::spawn(supervise(settings, Briefing { own, credentials, owners }, state.clone()));
+        let task = tokio::spawn(supervise(settings, RelayContext { own, credentials, owners }, state.clone()));
         Self { state, _task: AbortOnDropHandle::new(task) }
     }
 
@@ -206,9 +206,9 @@ impl Supervisor {
     }
 }
 
-async fn supervise(settings: RelaySettings, briefing: Briefing, state: watch::Sender<State>) {
+async fn supervise(settings: RelaySettings, context: RelayContext, state: watch::Sender<State>) {
     loop {
-        let Err(error) = supervise_in_directory(&settings, &briefing, &state).await;
+        let Err(error) = supervise_in_directory(&settings, &context, &state).await;
         let failure = Some(format!("cannot use the directory {}: {error}", settings.dir.display()));
         state.send_modify(|state| (state.failure, state.current, state.processes) = (failure, None, BTreeMap::new()));
         tokio::time::sleep(RESTART_DELAY).await;
@@ -217,7 +217,7 @@ async fn supervise(settings: RelaySettings, briefing: Briefing, state: watch::Se
 
 async fn supervise_in_directory(
     settings: &RelaySettings,
-    briefing: &Briefing,
+    context: &RelayContext,
     state: &watch::Sender<State>,
 ) -> io::Result<std::convert::Infallible> {
     let mut changes = state.subscribe();
@@ -228,10 +228,10 @@ async fn supervise_in_directory(
         let dir = Arc::new(Directory::open(&settings.dir)?);
         for id in dir.list()? {
             if !state.borrow().processes.contains_key(&id) {
-                links.spawn(adopt(id, Arc::clone(&dir), briefing.clone(), state.clone()));
+                links.spawn(adopt(id, Arc::clone(&dir), context.clone(), state.clone()));
             }
         }
-        let chosen = changes.borrow_and_update().choose(&briefing.own.node, &settings.program);
+        let chosen = changes.borrow_and_update().choose(&context.own.node, &settings.program);
         if chosen != state.borrow().current {
             if let Some(id) = &chosen {
                 dir.set_current(id)?;
@@ -266,7 +266,12 @@ async fn supervise_in_directory(
 }
 
 /// Registers a relay immediately, and returns the future that serves it until it exits.
-fn adopt(id: String, dir: Arc<Directory>, briefing: Briefing, state: watch::Sender<State>) -> impl Future<Output = ()> {
+fn adopt(
+    id: String,
+    dir: Arc<Directory>,
+    context: RelayContext,
+    state: watch::Sender<State>,
+) -> impl Future<Output = ()> {
     let (commands, received) = mpsc::unbounded_channel();
     let process = Process { commands, responds: None, status: Status::default() };
     state.send_modify(|state| _ = state.processes.insert(id.clone(), process));
@@ -282,7 +287,7 @@ fn adopt(id: String, dir: Arc<Directory>, briefing: Briefing, state: watch::Send
                 before != (process.responds, process.status.is_retired)
             });
         };
-        link::run(dir.socket(&id), briefing, received, report).await;
+        link::run(dir.socket(&id), context, received, report).await;
         if !dir.remove(&id) {
             // The socket file could not be deleted. Keep the relay listed as not responding, because the next scan
             // would otherwise add it again.

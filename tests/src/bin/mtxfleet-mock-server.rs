@@ -1,4 +1,4 @@
-//! `mtxfleet-standin CONFIG.yml` runs the mock MediaMTX server, which serves RTSP, the API and metrics. See
+//! `mtxfleet-mock-server CONFIG.yml` runs the mock MediaMTX server, which serves RTSP, the API and metrics. See
 //! `mtxfleet_tests::mock_server`.
 
 use std::{io::IsTerminal, path::PathBuf, process::ExitCode, sync::atomic::Ordering};

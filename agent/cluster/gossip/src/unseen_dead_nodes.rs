@@ -19,7 +19,7 @@ const LISTED_POLLS: u32 = 30;
 const ENTRY_VALUE_BYTES: usize = 24;
 
 #[derive(Debug, Default)]
-pub struct Hearsay {
+pub struct UnseenDeadNodes {
     nodes: BTreeMap<ChitchatId, Record>,
 }
 
@@ -30,7 +30,7 @@ struct Record {
     polls: u32,
 }
 
-impl Hearsay {
+impl UnseenDeadNodes {
     /// Returns the nodes that have shown no sign of life since this node learned of them.
     pub fn poll(&mut self, chitchat: &Chitchat) -> BTreeSet<ChitchatId> {
         let states = chitchat.node_states();

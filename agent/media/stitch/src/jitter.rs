@@ -10,7 +10,7 @@ const MAX_JITTER_S: f64 = 10.0;
 ///
 /// Each item is a frame's RTP timestamp and arrival time. The earliest and latest 5% are ignored, because some cameras
 /// timestamp occasional frames hours off.
-pub fn unevenness(frames: impl Iterator<Item = (i64, Duration)>, clock_rate: u32) -> Duration {
+pub fn arrival_jitter(frames: impl Iterator<Item = (i64, Duration)>, clock_rate: u32) -> Duration {
     let clock = f64::from(clock_rate.max(1));
     let mut late: Vec<f64> = frames.map(|(time, came)| came.as_secs_f64() - time as f64 / clock).collect();
     late.sort_unstable_by(f64::total_cmp);

@@ -7,7 +7,7 @@ use super::steps::Steps;
 use super::{DeliveredFrame, Entry, Located, Out, Recorded, Splice, shifted};
 
 #[derive(Debug)]
-pub(super) struct Take {
+pub(super) struct RecordingCursor {
     entry: Entry,
     steps: Steps,
     /// True once a keyframe has been seen, so that a fresh decoder can start.
@@ -23,30 +23,30 @@ impl<T> Splice<T> {
             filling.by_clock |= wanted && entry.by_clock;
             filling.promised |= wanted;
             (filling.at_end, filling.is_current) = (None, false);
-            filling.take = wanted.then(|| Take { entry, steps: Steps::default(), decodable: false });
+            filling.cursor = wanted.then(|| RecordingCursor { entry, steps: Steps::default(), decodable: false });
         }
     }
 
     /// Adds the next frame from the recording.
     pub(crate) fn recorded(&mut self, unit: Recorded<T>) {
         let Some(filling) = self.filling.as_mut().filter(|filling| !filling.abandoned && !filling.met) else { return };
-        let Some(take) = &mut filling.take else { return };
+        let Some(cursor) = &mut filling.cursor else { return };
         if unit.lasts > 0 {
-            take.steps.push(unit.decoded, unit.lasts);
+            cursor.steps.push(unit.decoded, unit.lasts);
         }
-        let (wall, time) = (shifted(unit.wall, -take.entry.clock_ahead), unit.ticks + take.entry.offset);
+        let (wall, time) = (shifted(unit.wall, -cursor.entry.clock_ahead), unit.ticks + cursor.entry.offset);
         let known = DeliveredFrame { hash: unit.hash, time, wall };
         let same = |other: &DeliveredFrame| {
             other.hash == known.hash && other.time.abs_diff(known.time) <= self.rounding as u64
         };
         if unit.lead || self.tail.iter().chain(filling.ahead.iter().map(|ahead| &ahead.known)).any(same) {
-            take.decodable |= unit.keyframe;
-            if filling.fresh_decoder && take.decodable {
+            cursor.decodable |= unit.keyframe;
+            if filling.fresh_decoder && cursor.decodable {
                 self.out.push_back(Out::Recorded { known, wall: unit.wall, decode_only: true, frame: unit.frame });
             }
             return;
         }
-        let missing = std::mem::take(&mut take.entry.after_hole) || take.steps.show_hole(&self.tail);
+        let missing = std::mem::take(&mut cursor.entry.after_hole) || cursor.steps.show_hole(&self.tail);
         (filling.fresh_decoder, filling.is_current) = (false, false);
         filling.ahead.push_back(Located { known, missing, wall: unit.wall, frame: unit.frame });
         self.advance();
