@@ -12,8 +12,9 @@ use mtxfleet_tests::{notes, server_binary};
 /// The random seeds for the differential test, which compares a fleet with a plain MediaMTX.
 ///
 /// Together their scenarios cover publishing and pulled cameras, H.264, H.265, AV1, packet loss, intra refresh, a
-/// metadata track with a constant timestamp, an HTTP tunnel, PAUSE, and SETUP on a new connection.
-const FIXED_SEEDS: [&str; 6] = ["5", "8", "11", "19", "20", "22"];
+/// keyframe in one NAL unit, oversized packets, a metadata track with a constant timestamp, an HTTP tunnel, PAUSE, and
+/// SETUP on a new connection.
+const FIXED_SEEDS: [&str; 9] = ["5", "8", "11", "19", "20", "22", "32", "51", "82"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fleet_delivers_what_mediamtx_delivers_for_fixed_seeds() {

@@ -88,6 +88,22 @@ fn hls_viewer_without_cookies_is_pinned_by_its_session_url() {
 }
 
 #[test]
+fn hls_session_url_can_be_repeated_with_credentials_after_a_401() {
+    let Some(haproxy) = program("haproxy") else { return };
+    let folder = TempDir::new("hls-password");
+    let (bind, settings, nodes) = hls_only();
+    let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
+    let (_, opened, _) = get(bind, "/site/cam1/index.m3u8", "").expect("a response");
+    let address = header(&opened, "Location").and_then(|to| to.strip_prefix("./")).expect("a session URL");
+    let request = format!("GET /site/cam1/{address} HTTP/1.1\r\nHost: live");
+    // ffmpeg sends its password only after a request without it has been refused.
+    for headers in ["", "\r\nAuthorization: Basic YTpi"] {
+        let response = ask(&mut connect(bind), &format!("{request}{headers}")).expect("a response");
+        assert_eq!(header(&response, "X-Node"), header(&opened, "X-Node"), "{response}");
+    }
+}
+
+#[test]
 fn ended_session_gives_mediamtxs_page_an_invalid_playlist() {
     let Some(haproxy) = program("haproxy") else { return };
     let folder = TempDir::new("ended");

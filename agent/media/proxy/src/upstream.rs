@@ -208,11 +208,15 @@ impl Connector for Upstream {
         Some((access.pass(), access.client.ip()))
     }
 
-    /// Whether no current viewer uses these credentials. A node disconnects a reader whose user is revoked, so the
-    /// balancer should read only with a current viewer's credentials.
+    /// Whether no current viewer uses these credentials, and a viewer has others to try. A node disconnects a reader
+    /// whose user is revoked, so the balancer should read with a current viewer's credentials.
+    ///
+    /// If nodes have refused all of those, for example because their tokens have expired, the working leg is kept.
+    /// MediaMTX also lets a viewer stay after its token has expired.
     fn is_outdated(&self, pass: &LegCredentials) -> bool {
-        let is_unused = |stream: &Stream| stream.viewers.iter().all(|viewer| viewer.access_id != pass.id);
-        self.viewers.lock().get(&self.stream).is_some_and(is_unused)
+        self.viewers.lock().get(&self.stream).is_some_and(|Stream { viewers, .. }| {
+            viewers.iter().all(|viewer| viewer.access_id != pass.id) && viewers.iter().any(|viewer| !viewer.was_refused)
+        })
     }
 
     fn refused(&self, pass: &LegCredentials) {
@@ -239,6 +243,20 @@ impl Connector for Upstream {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn leg_of_a_departed_viewer_is_kept_if_the_remaining_tokens_have_expired() {
+        let at: SocketAddr = ([127, 0, 0, 1], 1).into();
+        let (viewers, stream) = (Viewers::new(Nodes::with_node(at)), StreamName::new("cam1").expect("a name"));
+        let add = |query: &str| viewers.add(&stream, Access { login: None, query: query.to_owned(), client: at });
+        let (first, connector) = (add("jwt=first"), viewers.connector(&stream));
+        let (of_leg, _) = connector.viewer().expect("a viewer");
+        let _second = add("jwt=second");
+        drop(first);
+        assert!(connector.is_outdated(&of_leg));
+        connector.refused(&connector.viewer().expect("a viewer").0);
+        assert!(!connector.is_outdated(&of_leg));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn rejected_credentials_rotate_and_viewers_expire_after_the_grace_period() {

@@ -113,7 +113,7 @@ impl Client {
             base.clone_into(&mut self.base_url);
         }
         let description = Description::parse(response.body());
-        self.session_url = self.control_url(description.control.as_deref());
+        self.session_url = track_url(&self.base_url, description.control.as_deref().unwrap_or_default());
         Ok(description)
     }
 
@@ -125,7 +125,8 @@ impl Client {
     pub async fn setup(&mut self, control: Option<&str>, rtp_channel: u8) -> Result<(u8, u8), ClientError> {
         let wanted = (rtp_channel, rtp_channel.wrapping_add(1));
         let transport = format!("Transport: RTP/AVP/TCP;unicast;interleaved={}-{}\r\n", wanted.0, wanted.1);
-        let response = self.request("SETUP", &self.control_url(control), &transport).await?;
+        let response =
+            self.request("SETUP", &track_url(&self.base_url, control.unwrap_or_default()), &transport).await?;
         if let Some(session) = response.text(&headers::SESSION) {
             let mut parts = session.split(';').map(str::trim);
             self.session = parts.next().map(str::to_owned);
@@ -189,16 +190,6 @@ impl Client {
         Ok(())
     }
 
-    /// Resolves a control URL. A relative one is appended to the base URL as plain text, even if the base has a query.
-    /// FFmpeg does the same, so servers expect it.
-    fn control_url(&self, control: Option<&str>) -> String {
-        match control {
-            None | Some("" | "*") => self.base_url.clone(),
-            Some(absolute) if absolute.contains("://") => absolute.to_owned(),
-            Some(relative) => format!("{}/{relative}", self.base_url.trim_end_matches('/')),
-        }
-    }
-
     /// Sends a request, answers one authentication challenge, and fails unless the final response is a success.
     async fn request(
         &mut self,
@@ -252,6 +243,18 @@ impl Client {
             request += &format!("Authorization: {}\r\n", challenge.respond(&params).map_err(ClientError::Challenge)?);
         }
         Ok(request + "\r\n")
+    }
+}
+
+/// Resolves the value of an SDP `a=control` line against the stream's `base` URL (RFC 2326, appendix C.1.1).
+///
+/// A relative value is appended as plain text, even if the base has a query. ffmpeg does the same, so servers expect it.
+pub fn track_url(base: &str, control: &str) -> String {
+    let scheme = control.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
+    match (control, scheme.as_deref()) {
+        ("" | "*", _) => base.to_owned(),
+        (_, Some("rtsp" | "rtsps")) => control.to_owned(),
+        _ => format!("{}/{control}", base.trim_end_matches('/')),
     }
 }
 

@@ -227,10 +227,10 @@ async fn auth_server_failure_is_reported_until_it_recovers_or_expires() {
 #[tokio::test]
 async fn cached_password_grants_no_other_path_action_or_address_and_ends_with_its_user() {
     let hash = password::hash("s3cret").unwrap();
-    let doorman = authenticator(&format!(
+    let checker = authenticator(&format!(
         "balancers = []\n[[access.user]]\nname = \"anna\"\npassword = \"{hash}\"\nnetworks = [\"10.1.0.0/16\"]\nwatch = [\"gate\"]\n"
     ));
-    let allows = async |action, path, ip| doorman.allows(&auth_request(action, path, ip, "anna", "s3cret")).await;
+    let allows = async |action, path, ip| checker.allows(&auth_request(action, path, ip, "anna", "s3cret")).await;
     assert!(allows("read", "gate", "10.1.0.1").await);
     assert!(!allows("read", "yard", "10.1.0.1").await);
     assert!(!allows("publish", "gate", "10.1.0.1").await);
@@ -238,12 +238,12 @@ async fn cached_password_grants_no_other_path_action_or_address_and_ends_with_it
 
     let key = ClusterKey::new([1; 32]);
     let ticket = async |password: &str| {
-        doorman.ticket(&key, &BasicCredentials { user: "anna".to_owned(), password: password.to_owned() }).await
+        checker.ticket(&key, &BasicCredentials { user: "anna".to_owned(), password: password.to_owned() }).await
     };
     assert_eq!(ticket("s3cret").await, Some(ticket::issue(&key, "anna", &hash)));
     assert_eq!(ticket("guess").await, Some(ticket::for_wrong_password("anna", &hash)));
 
-    doorman.reconfigure(Some(&Access::deny_all()), Vec::new());
+    checker.reconfigure(Some(&Access::deny_all()), Vec::new());
     assert!(!allows("read", "gate", "10.1.0.1").await);
     assert_eq!(ticket("s3cret").await, None);
 }

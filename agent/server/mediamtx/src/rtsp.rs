@@ -95,12 +95,3 @@ impl Response {
         self.header("Session")?.split(';').next().map(str::trim)
     }
 }
-
-/// Resolves a track's `a=control` value against the stream's `base` URL (RFC 2326, appendix C.1.1).
-pub(crate) fn track_url(base: &str, control: &str) -> String {
-    match control {
-        "" | WHOLE_STREAM => base.to_owned(),
-        _ if control.starts_with("rtsp://") || control.starts_with("rtsps://") => control.to_owned(),
-        _ => format!("{}/{control}", base.trim_end_matches('/')),
-    }
-}

@@ -11,13 +11,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use mtxfleet_rtsp::client::track_url;
 use mtxfleet_rtsp::tls::Tls;
 use mtxfleet_wire::StreamName;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use super::WarmerSettings;
-use super::rtsp::{Connection, Response, WHOLE_STREAM, track_url};
+use super::rtsp::{Connection, Response, WHOLE_STREAM};
 
 /// The timeout for opening a stream. MediaMTX may keep a reader of an on-demand path waiting for 10 s
 /// (`sourceOnDemandStartTimeout`), and the rest is a margin for the handshake.

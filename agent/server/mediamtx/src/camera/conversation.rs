@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use url::Url;
 
-use crate::rtsp::{Connection, RequestError, Response, track_url};
+use crate::rtsp::{Connection, RequestError, Response};
 
 /// The timeout for the response to TEARDOWN. It is short because some cameras never respond to that request.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -152,5 +152,5 @@ fn track(described: &Response, url: &str) -> String {
     let section = sections.iter().find(|section| section.starts_with("video")).or(sections.first());
     let control = section.and_then(|section| section.lines().find_map(|line| line.trim().strip_prefix("a=control:")));
     let base = described.header("Content-Base").or(described.header("Content-Location")).unwrap_or(url);
-    track_url(base, control.unwrap_or_default())
+    mtxfleet_rtsp::client::track_url(base, control.unwrap_or_default())
 }
