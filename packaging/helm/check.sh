@@ -7,8 +7,8 @@ set -euo pipefail
 mtxfleet=$1
 chart=$(dirname "$0")/mtxfleet
 if ! command -v helm >/dev/null; then
-    echo "skipped: Helm chart: helm is not installed" | tee -a "${MTXFLEET_TEST_NOTES:-/dev/null}" >&2
-    exit 0
+    echo "Helm chart: helm is not installed; install Helm 3.14 or later to check the chart" >&2
+    exit 1
 fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -54,6 +54,16 @@ check --set autoscaling.enabled=true,podMonitor.enabled=true,keepSecrets=true,we
     fail "an upgrade of the nodes would restart the balancers"
 if helm template mtxfleet "${version[@]}" "$chart" --set ingestion.replica=3 >/dev/null 2>&1; then
     fail "the schema accepts a misspelled value"
+fi
+if helm template mtxfleet "${version[@]}" "$chart" --set 'autoscaling.enabled=true,settings.extra=[distribution]' >/dev/null 2>&1; then
+    fail "settings.extra can repeat a section of the scaling policies"
+fi
+helm template mtxfleet "${version[@]}" "$chart" --set existingSecret=own-keys,settings.existingSecret=own-settings >"$work/manifests"
+for name in own-keys own-settings; do
+    grep -q "secretName: $name" "$work/manifests" || fail "the Secret $name is not mounted"
+done
+if grep -qE 'mtxfleet-(credentials|settings)' "$work/manifests"; then
+    fail "the chart uses a generated Secret although the values name an existing one"
 fi
 grep -qx "appVersion: $("$mtxfleet" --version | cut -d' ' -f2)" "$chart/Chart.yaml" ||
     fail "appVersion in Chart.yaml is not the agent's version"

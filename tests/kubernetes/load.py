@@ -4,7 +4,7 @@ Each frame carries its number and a checksum of that number and its stream, so r
 Clients reconnect immediately, as a typical retry loop does. The test controls the program over HTTP on port 8000:
 
     /stats             the counters since the previous request
-    /extra?count=N     run N additional cameras that have no readers
+    /extra?count=N     run N additional cameras, each with a viewer whose frames are not checked
     /api?open=0|1      block or allow the TCP proxy on port 6443, which leads to the Kubernetes API server
     /frame             the number of the cameras' current frame
     /unarchived?first=A&last=B
@@ -182,6 +182,17 @@ class Reader:
             positions[self], self.last_arrival = number, now
 
 
+class UncheckedReader(Reader):
+    """A viewer that only adds load."""
+
+    def __init__(self):
+        super().__init__("extra")
+        del positions[self]
+
+    def check(self, stream, unit):
+        pass
+
+
 class Storage:
     """A mock of an S3 bucket, and of the EKS Pod Identity agent that issues the only credentials it accepts."""
 
@@ -241,8 +252,10 @@ class Control:
             while len(self.extra_cameras) > int(query["count"]):
                 self.extra_cameras.pop().cancel()
             while len(self.extra_cameras) < int(query["count"]):
-                url = f"{os.environ['PUBLISH_URL']}/extra{len(self.extra_cameras)}"
-                self.extra_cameras.append(asyncio.create_task(keep_connected("extra", url, publish)))
+                stream = f"extra{len(self.extra_cameras)}"
+                camera = keep_connected("extra", f"{os.environ['PUBLISH_URL']}/{stream}", publish)
+                viewer = keep_connected("extra", f"{os.environ['VIEWER_URL']}/{stream}", UncheckedReader())
+                self.extra_cameras.append(asyncio.gather(camera, viewer))
         elif path == "/api":
             self.api_is_open = query["open"] == "1"
             for connection in self.api_connections:

@@ -204,9 +204,14 @@ class Test:
     def enable_autoscaling(self):
         if self.cluster.pods("redis"):
             return
-        policy = {"cameras_per_node": self.options.cameras, "headroom": 0, "up_window": "4s", "down_window": "10s"}
-        # A test machine is usually overloaded, which must not add replicas.
-        policies = {"ingestion": {**policy, "cpu_limit": 0}, "distribution": {"cpu_limit": 0}}
+        # A test machine is usually overloaded, which must not add replicas, so the CPU limit is off.
+        policy = {"headroom": 0, "up_window": "4s", "down_window": "10s", "cpu_limit": 0}
+        # Each of the two balancers may read every camera.
+        readers = 2 * self.options.cameras + self.options.workers
+        policies = {
+            "ingestion": {**policy, "cameras_per_node": self.options.cameras},
+            "distribution": {**policy, "readers_per_node": readers},
+        }
         balancers = self.cluster.pod_names("balancer")
         self.cluster.helm("upgrade", {"autoscaling": {"enabled": True, **policies}})
         self.cluster.wait_until_stable("redis", *ROLES)
@@ -225,14 +230,15 @@ class Test:
                 for _ in range(self.options.cycles):
                     for extra, replicas in ((2 * self.options.cameras, 3), (0, 2)):
                         self.load.get(f"/extra?count={extra}")
-                        wait_for(f"{replicas} replicas", lambda n=replicas: cluster.replicas("ingestion") == n)
-                        cluster.wait_until_stable("ingestion")
+                        for role in ROLES:
+                            wait_for(f"{replicas} {role} pods", lambda r=role, n=replicas: cluster.replicas(r) == n)
+                        cluster.wait_until_stable(*ROLES)
             finally:
                 watch.terminate()
             rows = [line.split(",") for line in watch.stdout.read().splitlines()]
         removed = {name: bool(mark) for name, deleted, mark in rows if deleted}
         drained = sum(removed.values())
-        passed = drained == len(removed) >= self.options.cycles
+        passed = drained == len(removed) >= len(ROLES) * self.options.cycles
         self.report("pods removed by autoscaling", passed, f"{len(removed)} removed, {drained} had drained first")
         self.report_frames(f"load rises and falls {self.options.cycles} times")
 

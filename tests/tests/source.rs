@@ -3,6 +3,7 @@
 
 mod protocols;
 mod restarts;
+mod sigterm;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

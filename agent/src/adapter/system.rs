@@ -38,10 +38,11 @@ impl MachineSampler {
     }
 
     /// Measures CPU and memory against the limits of the node's containers instead of the machine. `mediamtx_usage` is the
-    /// file that `mtxfleet run-mediamtx` writes.
+    /// file that `mtxfleet run-mediamtx` writes, and `relay_usage` is the file that `mtxfleet node-relay` writes.
     #[must_use]
-    pub fn in_container(self, mediamtx_usage: PathBuf) -> Self {
-        Self { container: Some(Container { own: Cgroup::current(), mediamtx_usage, clock: Clock::start() }), ..self }
+    pub fn in_container(self, mediamtx_usage: PathBuf, relay_usage: PathBuf) -> Self {
+        let container = Container { own: Cgroup::current(), mediamtx_usage, relay_usage, clock: Clock::start() };
+        Self { container: Some(container), ..self }
     }
 
     /// Takes a sample. Values that cannot be read are `None`.
@@ -67,15 +68,18 @@ impl MachineSampler {
 struct Container {
     own: Cgroup,
     mediamtx_usage: PathBuf,
+    relay_usage: PathBuf,
     clock: Clock,
 }
 
 impl Container {
-    /// Samples the CPU and memory use of the agent's and MediaMTX's containers. If MediaMTX's container has written no
-    /// report, only the agent's is measured.
+    /// Samples the CPU and memory use of the node's containers. A container that has written no report is left out.
     fn sample(&mut self) -> Usage {
         let own = self.own.sample(self.clock.mono());
-        Usage::read(&self.mediamtx_usage, Clock::wall()).map_or(own, |mediamtx| own.max(mediamtx))
+        let mediamtx = Usage::read(&self.mediamtx_usage, Clock::wall());
+        // While the relay's container is down, the agent runs a relay in its own container, so a stale report is ignored.
+        let relay = Usage::read(&self.relay_usage, Clock::wall()).filter(|usage| usage.cpu.is_some());
+        mediamtx.into_iter().chain(relay).fold(own, Usage::max)
     }
 }
 
@@ -140,6 +144,18 @@ mod tests {
         assert!(first.disk_free.is_some());
         let second = sampler.sample();
         assert!(second.cpu.is_some_and(|share| (0.0..=1.0).contains(&share)), "{second:?}");
+    }
+
+    #[test]
+    fn busy_relay_container_counts_until_its_report_is_stale() {
+        let dir = tempfile::tempdir().unwrap();
+        let (relay, busy) = (dir.path().join("relay.json"), Usage { cpu: Some(1.0), memory: Some(1.0) });
+        let mut sampler = MachineSampler::new(None).in_container(dir.path().join("missing.json"), relay.clone());
+        let own = sampler.sample().memory;
+        busy.write(&relay, Clock::wall()).unwrap();
+        assert_eq!(sampler.sample().memory, own.and(busy.memory));
+        busy.write(&relay, mtxfleet_wire::UnixMillis(0)).unwrap();
+        assert_eq!(sampler.sample().memory.map(|share| share < 1.0), own.map(|_| true));
     }
 
     #[test]

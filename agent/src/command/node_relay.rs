@@ -1,12 +1,15 @@
 //! `mtxfleet node-relay` is the relay process of a distribution node. The agent normally starts it through [`settings`].
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::process::{init_logging, stop_signal};
+use crate::adapter::cgroup::Cgroup;
+use crate::adapter::clock::Clock;
 use crate::adapter::resolver::relay::{self, Launch, Lifetime, RelaySettings};
 use crate::config::{Config, Log, LogFormat};
 
@@ -48,6 +51,7 @@ impl NodeRelay {
             ended = relay::run(&dir, executable_id(), lifetime) => {
                 ended.with_context(|| format!("cannot create the relay's socket in {}", dir.display()))?;
             }
+            () = report_usage(&self.state_dir), if lifetime == Lifetime::Service => {}
             () = stop => {}
         }
         tracing::info!(pid = std::process::id(), "relay stopped");
@@ -57,6 +61,21 @@ impl NodeRelay {
 
 /// The directory of the relays' sockets, within the state directory.
 const SUBDIRECTORY: &str = "relay";
+
+/// The file in the state directory through which a relay in its own container reports its CPU and memory usage.
+pub(super) const USAGE_FILE: &str = "relay-usage.json";
+const USAGE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reports this container's usage to the agent, and never returns.
+async fn report_usage(state_dir: &Path) {
+    let (clock, mut cgroup) = (Clock::start(), Cgroup::current());
+    loop {
+        let (usage, file) = (cgroup.sample(clock.mono()), state_dir.join(USAGE_FILE));
+        // If the write fails, the agent measures only the other containers.
+        _ = tokio::task::spawn_blocking(move || usage.write(&file, Clock::wall())).await;
+        tokio::time::sleep(USAGE_INTERVAL).await;
+    }
+}
 
 fn executable_id() -> String {
     mtxfleet_proxy::process::RtspSettings::executable_id().unwrap_or_default()

@@ -167,7 +167,7 @@ impl Balancers {
         match self.known.borrow().get(name).map(Entry::view) {
             Some(view) if view.responding => Ok(view),
             Some(_) => Err(ApiError::conflict(format!(
-                "{name} is not responding; start it with `systemctl start mtxfleet-lb` on its machine"
+                "{name} is not responding; run `mtxfleet status` to see how to start it"
             ))),
             None => Err(ApiError::not_found(format!(
                 "no balancer named {name} reports to this agent; it needs --worker-token-file and this release"

@@ -73,7 +73,8 @@ impl Server {
         wiring.add_problem_source(server_version::watch(rendered.program.clone(), wiring.snapshot.subscribe()));
         let mut machine = MachineSampler::new(config.mediamtx.recording_dir.clone());
         if config.container.supervisor != crate::node::problems::Supervisor::Systemd {
-            machine = machine.in_container(config.container.mediamtx_usage_file.clone());
+            let relay_usage = config.node.state_dir.join(crate::command::node_relay::USAGE_FILE);
+            machine = machine.in_container(config.container.mediamtx_usage_file.clone(), relay_usage);
         }
         let (restart_command, checked) =
             (config.mediamtx.restart_command.clone(), wiring.event_sender(8, Event::Checked));

@@ -71,6 +71,9 @@ redis://{{ include "mtxfleet.name" . }}-redis.{{ .Release.Namespace }}.svc.{{ .V
 {{ $settings.extra }}
 {{- if .Values.autoscaling.enabled }}
 {{- range $role := list "ingestion" "distribution" }}
+{{- if regexMatch (printf `(?m)^\s*(\[\s*%s\s*\]|%s\.)` $role $role) $settings.extra }}
+{{- fail (printf "settings.extra sets [%s], which autoscaling also sets; move those keys to autoscaling.%s" $role $role) }}
+{{- end }}
 
 [{{ $role }}]
 {{- include "mtxfleet.tomlKeys" (get $.Values.autoscaling $role) }}

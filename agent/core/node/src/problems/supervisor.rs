@@ -56,6 +56,9 @@ impl Supervisor {
             Self::Systemd => None,
             Self::Compose => Some(compose(remedy, Intent::of(remedy)?)),
             Self::Kubernetes { namespace } => {
+                if let Some(change) = helm_change(remedy) {
+                    return Some(format!("helm upgrade --namespace {namespace}, with {change}"));
+                }
                 Some(format!("kubectl --namespace {namespace} {}", kubectl(Intent::of(remedy)?)))
             }
         }
@@ -75,6 +78,17 @@ fn compose(remedy: &str, intent: Intent<'_>) -> String {
         Intent::ReadLog { container } => format!("on NAME: docker compose logs --since 10m {container}"),
         Intent::Run(command) => format!("on NAME: docker compose exec agent {command}"),
     }
+}
+
+/// Returns the change to the Helm values for a remedy that edits a node's software or configuration, which are
+/// read-only in a pod.
+fn helm_change(remedy: &str) -> Option<&'static str> {
+    let changes = [
+        ("installed a supported version", "an image that has a supported MediaMTX version"),
+        ("corrected gossip.seeds", "the correct value of clusterDomain, from which the seeds are derived"),
+        ("added an [archive] section", "the value archive.url"),
+    ];
+    changes.into_iter().find_map(|(correction, change)| remedy.contains(correction).then_some(change))
 }
 
 /// Returns the `kubectl` arguments for a remedy. A node has the same name as its pod. To restart a node, its pod is
@@ -103,6 +117,9 @@ mod tests {
                 let remedy = supervisor.translate(kind.remedy).unwrap_or_else(|| kind.remedy.to_owned());
                 assert!(!remedy.contains("systemctl") && !remedy.contains("journalctl"), "{}: {remedy}", kind.id);
             }
+        }
+        for kind in kinds::ALL.iter().filter(|kind| kind.remedy.contains("after you have")) {
+            assert!(kubernetes.translate(kind.remedy).is_some_and(|remedy| remedy.starts_with("helm")), "{}", kind.id);
         }
         let remedy = kubernetes.translate(kinds::STREAMS_STILL.remedy);
         assert_eq!(remedy.as_deref(), Some("kubectl --namespace video logs NAME --container mediamtx --since 10m"));
