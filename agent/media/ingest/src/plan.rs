@@ -215,8 +215,16 @@ impl Plan {
         }
         let has_leg = |node: &Node| self.legs.iter().any(|leg| leg.node == node.id);
         let is_avoided = |node: &Node| failure(node).is_some_and(|failure| failure.avoided_until > now);
-        let candidates = ranked.into_iter().filter(|node| !is_avoided(node) && !has_leg(node));
-        if let Some(node) = candidates.min_by_key(|node| failure(node).map(|failure| failure.at)) {
+        // A draining node soon disconnects the camera, and without a node the camera loses frames. In both cases, a
+        // node that stopped reading earlier is better than none.
+        let is_urgent = !owner.is_some_and(|owner| is_open(&owner.node));
+        let is_last_resort = |node: &Node| {
+            failure(node)
+                .is_some_and(|failure| is_urgent && !failure.is_refusal && now.since(failure.at) >= UNREACHABLE_BACKOFF)
+        };
+        let candidates =
+            ranked.into_iter().filter(|node| (!is_avoided(node) || is_last_resort(node)) && !has_leg(node));
+        if let Some(node) = candidates.min_by_key(|node| (is_avoided(node), failure(node).map(|failure| failure.at))) {
             let id = self.next;
             self.next += 1;
             self.legs.push(PlannedLeg { id, node: node.id.clone(), since: now, is_recording: false });

@@ -201,3 +201,16 @@ fn camera_is_disconnected_when_replaced_or_rejected_everywhere() {
     }
     assert_eq!(plan.step(at(400), &nodes, three, |_| false), [Command::End(EndReason::Refused)]);
 }
+
+#[test]
+fn camera_of_a_draining_node_moves_to_a_node_that_was_recently_stuck() {
+    let (mut nodes, at) = ([node(0), node(1)], |seconds| Mono(Duration::from_secs(seconds)));
+    let mut plan = Plan::new(nodes[0].id.clone(), at(0));
+    let opens = |id, node: &Node| [Command::Open(id, Box::new(node.clone()))];
+    assert_eq!(plan.step(at(1), &nodes, || nodes.to_vec(), |leg| leg == 0), opens(1, &nodes[1]));
+    plan.opened(1, at(1));
+    assert_eq!(plan.step(at(1), &nodes, || nodes.to_vec(), |leg| leg == 0), [Command::Close(0)]);
+    assert_eq!(plan.step(at(3), &nodes, || nodes.to_vec(), |_| true), [], "two slow nodes must not swap the camera");
+    nodes[1].is_open = false;
+    assert_eq!(plan.step(at(3), &nodes, || nodes[..1].to_vec(), |_| false), opens(2, &nodes[0]));
+}
