@@ -57,7 +57,9 @@ pub(crate) async fn find(settings: CheckedConfig, http: reqwest::Client) -> Opti
         let (fleet, streams) = tokio::try_join!(get(http, agent, "fleet"), get(http, agent, "streams"))?;
         Ok(owners(&fleet, streams))
     };
-    cache.refresh(async { first_of(&settings.agents, fetch).await.ok() }).await;
+    // A single address usually stands for several agents, so a second request can bypass an agent that has just frozen.
+    let agents: Vec<_> = settings.agents.iter().cycle().take(settings.agents.len().max(2)).cloned().collect();
+    cache.refresh(async { first_of(&agents, fetch).await.ok() }).await;
     cache.owners.get(&settings.stream).cloned()
 }
 

@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mtxfleet_wire::{LegId, MoveReason, NodeId};
+use mtxfleet_wire::{Backoff, LegId, MoveReason, NodeId};
 
 use super::{Action, Attempt, LegChange, RETURN_RETRY_INTERVAL, Stage, Target};
 
@@ -25,8 +25,9 @@ pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 /// receives the stream.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait after a direct leg to the stream's owner has failed before the same owner is tried again.
-const OWNER_BACKOFF: Duration = Duration::from_secs(30);
+/// How long to wait after a direct leg to the stream's owner has failed before the same owner is tried again. The
+/// first delay is short, because the node may have been asked a moment before the camera arrived there.
+const OWNER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(400), Duration::from_secs(30));
 
 /// Why a leg is being opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +45,8 @@ pub(super) struct Detour {
     return_at: Option<Duration>,
     /// The owner to which the last direct leg (detour) failed, and the time at which that owner may be tried again.
     failed: Option<(NodeId, Duration)>,
+    /// The number of detours that have failed since a new leg last took over.
+    failures: u32,
 }
 
 impl LegChange {
@@ -126,6 +129,7 @@ impl LegChange {
 
     pub(super) fn attempt_succeeded(&mut self, now: Duration, attempt: &Attempt) {
         let changes_owner = attempt.command.as_ref().is_some_and(|command| command.reason != MoveReason::NodeLeaves);
+        self.detour.failures = 0;
         match attempt.purpose {
             Purpose::Detour => self.detour.return_at = Some(now + RETURN_DELAY),
             Purpose::Regular if !changes_owner => {}
@@ -135,7 +139,10 @@ impl LegChange {
 
     pub(super) fn attempt_failed(&mut self, now: Duration, attempt: &Attempt) {
         match (attempt.purpose, attempt.target.node()) {
-            (Purpose::Detour, Some(owner)) => self.detour.failed = Some((owner.clone(), now + OWNER_BACKOFF)),
+            (Purpose::Detour, Some(owner)) => {
+                self.detour.failed = Some((owner.clone(), now + OWNER_BACKOFF.after(self.detour.failures)));
+                self.detour.failures = self.detour.failures.saturating_add(1);
+            }
             (Purpose::Return, _) => self.detour.return_at = Some(now + RETURN_RETRY_INTERVAL),
             _ => {}
         }
@@ -244,8 +251,22 @@ mod tests {
         assert!(change.detour(SECOND, &id("1"), node("owner")));
         change.apply(SECOND, Input::Unreachable(&id("2"), "no route".to_owned()));
         assert_eq!(change.actions(), [open("2", node("owner")), close("2")]);
-        assert!(!change.detour(2 * SECOND, &id("1"), node("owner")));
-        assert!(change.detour(2 * SECOND, &id("1"), node("next-owner")));
+        assert!(!change.detour(SECOND, &id("1"), node("owner")));
+        assert!(change.detour(SECOND, &id("1"), node("next-owner")));
+    }
+
+    #[test]
+    fn owner_that_refuses_is_retried_soon_and_then_less_often() {
+        let mut change = silent();
+        let (mut attempts, mut legs) = (Vec::new(), 2..);
+        for now in (10..80).map(|tenths| tenths * SECOND / 10) {
+            if change.detour(now, &id("1"), node("owner")) {
+                let leg = id(&legs.next().unwrap_or(0).to_string());
+                change.apply(now, Input::Refused(&leg, "404".to_owned()));
+                attempts.push(now.as_millis());
+            }
+        }
+        assert_eq!(attempts, [1000, 1400, 2200, 3800, 7000]);
     }
 
     #[test]

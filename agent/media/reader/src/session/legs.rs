@@ -104,6 +104,7 @@ impl Session {
             }
         };
         let now = self.now();
+        self.stalls.leg_opened(&target);
         if self.ready.is_some() {
             // No leg has delivered yet, so this leg defines the stream's tracks.
             self.assembly = None;

@@ -34,6 +34,10 @@ const MIN_LEAD: Duration = Duration::from_millis(200);
 const PAUSE_MEMORY: Duration = Duration::from_secs(60);
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
+/// A camera sends in bursts if one pause follows another within this time. A single pause is more likely an outage, and
+/// treating it as normal would delay the detection of the next outage.
+const MAX_BURST: Duration = Duration::from_secs(3);
+
 /// The owner is looked up on every tick for this long after video stops, and then at `SLOW_LOOKUP_INTERVAL`.
 const FAST_LOOKUP_PERIOD: Duration = Duration::from_secs(6);
 const SLOW_LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
@@ -50,28 +54,50 @@ pub(super) struct Stalls {
     /// The task that is looking up the stream's owner. At most one runs at a time.
     pub lookup: JoinSet<Option<Target>>,
     next_lookup: Duration,
-    /// The number of detours (temporary legs directly to the owner) since the last video packet. Each one doubles the
-    /// stall timeouts.
+    /// The owner to which a detour (a temporary leg directly to the owner) was last started, until that leg has opened.
+    opening_detour: Option<Target>,
+    /// The number of detours that have opened since the last video packet. Each one doubles the stall timeouts, because
+    /// it shows that the owner has no video either. A detour that did not open may have gone to a former owner.
     fruitless_detours: u32,
-    /// The longest recent pause after which a leg resumed, and when it ended.
-    pause: (Duration, Duration),
+    /// The latest pause between two bursts of the camera, and when it ended.
+    normal_pause: (Duration, Duration),
+    /// When the latest pause of any kind ended.
+    resumed: Option<Duration>,
     next_renewal: Duration,
 }
 
 impl Stalls {
     pub(super) fn video_received(&mut self, now: Duration, leg: &mut Running) {
-        let pause = now.saturating_sub(std::mem::replace(&mut leg.last_video, now));
-        if leg.first_video.is_some() && pause >= STALL_TIMEOUT {
-            self.pause = (pause.min(MAX_PAUSE), now);
+        let last_video = std::mem::replace(&mut leg.last_video, now);
+        if leg.first_video.is_some() {
+            self.video_resumed(now, last_video);
         }
         leg.first_video.get_or_insert(now);
         self.fruitless_detours = 0;
     }
 
-    fn timeout(&self, now: Duration, leg: &Running, camera_pause: Duration) -> Duration {
-        let (pause, ended) = self.pause;
+    fn video_resumed(&mut self, now: Duration, last_video: Duration) {
+        let pause = now.saturating_sub(last_video);
+        if pause < STALL_TIMEOUT {
+            return;
+        }
+        // If the previous pause ended after this one began, two legs have reported the same pause.
+        let burst = self.resumed.replace(now).and_then(|resumed| last_video.checked_sub(resumed));
+        if burst.is_some_and(|burst| burst < MAX_BURST) {
+            self.normal_pause = (pause.min(MAX_PAUSE), now);
+        }
+    }
+
+    pub(super) fn leg_opened(&mut self, target: &Target) {
+        if self.opening_detour.take_if(|owner| owner == target).is_some() {
+            self.fruitless_detours += 1;
+        }
+    }
+
+    fn timeout(&self, now: Duration, has_delivered: bool, camera_pause: Duration) -> Duration {
+        let (pause, ended) = self.normal_pause;
         let recent_pause = if now.saturating_sub(ended) < PAUSE_MEMORY { pause * 3 / 2 } else { Duration::ZERO };
-        let base = if leg.first_video.is_some() { STALL_TIMEOUT } else { START_TIMEOUT };
+        let base = if has_delivered { STALL_TIMEOUT } else { START_TIMEOUT };
         base.max(camera_pause).max(recent_pause) * (1 << self.fruitless_detours.min(MAX_DOUBLINGS))
     }
 }
@@ -102,7 +128,7 @@ impl Session {
         let Some((leg, silent_for)) = self.stalled_leg(now) else { return };
         if self.leg_changes.first_mut().detour(now, &leg, owner.clone()) {
             tracing::info!(%leg, ?silent_for, %owner, "the leg delivers no video, so the stream is read from its owner");
-            self.stalls.fruitless_detours += 1;
+            self.stalls.opening_detour = Some(owner);
             // Opening a leg to the owner may have made this stalled leg the current leg, although it has delivered
             // nothing. Mark it as `flowing`, so that it can time out like any other leg.
             self.legs.iter_mut().filter(|running| running.id == leg).for_each(|running| running.flowing = true);
@@ -115,7 +141,7 @@ impl Session {
         let camera_pause = self.camera_pause();
         for leg in self.legs.iter().rev() {
             let silent_for = now.saturating_sub(leg.last_video);
-            let is_stalled = silent_for >= self.stalls.timeout(now, leg, camera_pause);
+            let is_stalled = silent_for >= self.stalls.timeout(now, leg.first_video.is_some(), camera_pause);
             if is_stalled && self.leg_changes.first().may_detour(&leg.id) {
                 return Some((leg.id.clone(), silent_for));
             }
@@ -157,5 +183,45 @@ impl Session {
     /// Returns the longest pause in the video that is normal at the camera's frame rate.
     fn camera_pause(&self) -> Duration {
         self.frame_interval * 3
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn timeout_at(stalls: &Stalls, now: Duration) -> Duration {
+        stalls.timeout(now, true, Duration::ZERO)
+    }
+
+    #[test]
+    fn outages_do_not_delay_the_detection_of_the_next_outage() {
+        let mut stalls = Stalls::default();
+        stalls.video_resumed(14 * SECOND, 10 * SECOND);
+        // A second leg resumes after the same outage.
+        stalls.video_resumed(15 * SECOND, 10 * SECOND);
+        stalls.video_resumed(34 * SECOND, 30 * SECOND);
+        assert_eq!(timeout_at(&stalls, 35 * SECOND), STALL_TIMEOUT);
+    }
+
+    #[test]
+    fn pauses_between_bursts_are_normal_for_a_minute() {
+        let mut stalls = Stalls::default();
+        stalls.video_resumed(14 * SECOND, 10 * SECOND);
+        stalls.video_resumed(19 * SECOND, 15 * SECOND);
+        assert_eq!(timeout_at(&stalls, 20 * SECOND), 6 * SECOND);
+        assert_eq!(timeout_at(&stalls, 19 * SECOND + PAUSE_MEMORY), STALL_TIMEOUT);
+    }
+
+    #[test]
+    fn only_a_detour_that_opened_doubles_the_timeout() {
+        let owner = Target::Node { node: "owner".parse().expect("a valid ID"), rtsp: "owner:8554".to_owned() };
+        let mut stalls = Stalls { opening_detour: Some(owner.clone()), ..Stalls::default() };
+        stalls.leg_opened(&Target::StableUrl);
+        assert_eq!(timeout_at(&stalls, SECOND), STALL_TIMEOUT);
+        stalls.leg_opened(&owner);
+        assert_eq!(timeout_at(&stalls, SECOND), 2 * STALL_TIMEOUT);
     }
 }
