@@ -60,8 +60,10 @@ impl Outcome {
         Self { imperfect, day: Some(outcome), took, ..self }
     }
 
-    /// Returns whether the demo passed. Workers and balancer viewers must receive every frame once and in order, and
-    /// the HAProxy viewers must lose some, which proves that the drain affected readers.
+    /// Returns whether the demo passed. Workers and the viewers behind `mtxfleet balancer` must receive every frame
+    /// once and in order. The viewers behind plain HAProxy are the control group and must lose some frames, which shows
+    /// that the drains would have interrupted an unprotected client. If the demo also ran the simulated day of
+    /// autoscaling (`day`), that part must pass too.
     #[must_use]
     pub fn passed(&self) -> bool {
         let day = self.day.as_ref().is_none_or(|day| day.passed);

@@ -226,9 +226,12 @@ impl Aws {
 
 /// Derives the stage of a lifecycle hook from the state that the Auto Scaling API lists for the instance.
 ///
-/// The API lags behind the instance's metadata, so three results mean that the hook is not waiting yet. A launching
-/// instance is not listed, a terminating instance is listed as in service, or an instance is listed in a warm pool that
-/// it has already left.
+/// The instance metadata announces a launch or termination before the API shows it. In these cases the API's state is
+/// out of date, and the result is `Stage::Before`, which means that the hook is not waiting for a response yet:
+///
+/// - The instance is launching, but the API does not list it yet (`state` is `None`).
+/// - The instance is terminating, but the API still lists it as in service.
+/// - The instance has left the warm pool, but the API still lists it with a `Warmed:` state.
 fn stage(hook: Hook, is_warm: bool, state: Option<&str>) -> Stage {
     let Some(state) = state else {
         return if hook == Hook::Launch { Stage::Before } else { Stage::After };

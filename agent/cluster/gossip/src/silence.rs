@@ -31,8 +31,9 @@ const HELPER_DELAY: u32 = 6;
 const DECLARE_AFTER: u32 = 3;
 /// Another node's failure report is accepted once this node's own pings have gone unanswered for this many polls.
 const ACCEPT_REPORT_AFTER: u32 = 2;
-/// The maximum number of polls for which probe responses keep a peer alive without a new heartbeat. That is 5 s, or
-/// more with longer gossip rounds. After that the peer counts as silent, because its gossip is not arriving.
+/// A peer may respond to pings although its gossip heartbeats no longer arrive. After this many polls without a new
+/// heartbeat (5 s, at one poll every 100 ms), its ping responses are ignored, so that it is declared unresponsive.
+/// [`Silence::on_ack`] raises this limit if gossip rounds are long.
 const MAX_POLLS_WITHOUT_HEARTBEAT: u32 = 50;
 /// The interval in polls at which a silent peer is probed again. After [`LONG_SILENCE`] polls, the slower interval
 /// applies.

@@ -156,8 +156,9 @@ impl Drain {
     /// Continues the drain in the same phase after an agent restart. Move commands and unacknowledged notices are sent
     /// again.
     ///
-    /// The time that has already elapsed uses up at most half of the phase's deadline, because the drain could not
-    /// progress while the agent was down.
+    /// Time spent in the phase before the restart, including the agent's downtime, still counts towards the phase's
+    /// timeout. The drain could not progress while the agent was down, so that time is capped to leave at least half of
+    /// the timeout.
     pub fn resume(&mut self, now: Mono, wall: UnixMillis) -> Vec<Action> {
         self.live.begun = now;
         self.live.phase_entered = now;

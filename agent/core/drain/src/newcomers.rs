@@ -41,8 +41,9 @@ impl Drain {
         waits.then_some(Blocker::BalancerStillRouting { left_ms: left.as_millis() as u64 })
     }
 
-    /// Returns how long after the start of this phase clients may be disconnected, or zero if disconnects are not
-    /// postponed.
+    /// Returns how long the drain must wait, counted from the start of the current phase, before it disconnects any
+    /// client. The drain waits while a load balancer could still route a disconnected client back to this node. Returns
+    /// zero if no wait is needed.
     pub(crate) fn disconnect_delay(&self) -> Duration {
         let until = self.disconnects_allowed_at();
         if until > self.live.phase_entered {

@@ -62,7 +62,8 @@ fn legs_through(view: View<'_>, cameras: &[ObservedCamera]) -> Vec<ObservedLeg> 
     pulled(view, cameras).into_iter().flat_map(|(node, report)| legs_of(node, report)).collect()
 }
 
-/// Counts the readers without a leg ID on nodes that pull these cameras from this node. They cannot be migrated.
+/// Counts the ordinary viewers that watch these cameras through another node, which pulls the stream from this node.
+/// Unlike workers, these viewers cannot be asked to move, so they must reconnect when the cameras leave this node.
 pub(crate) fn readers_through(view: View<'_>, cameras: &[ObservedCamera]) -> u32 {
     pulled(view, cameras).into_iter().map(|(_, report)| report.readers).sum()
 }
