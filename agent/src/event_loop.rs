@@ -162,8 +162,11 @@ impl EventLoop {
         // Log changes of leadership, which operators search for when an orchestrator is missing.
         let acts = self.node.is_orchestrator(self.clock.mono());
         if std::mem::replace(&mut self.acted, acts) != acts {
-            let what = if acts { "this node is" } else { "this node is no longer" };
-            tracing::info!("{what} the orchestrator of its role");
+            if acts {
+                tracing::info!("this node is the orchestrator of its role and makes the autoscaling decisions");
+            } else {
+                tracing::info!("this node is no longer the orchestrator of its role");
+            }
             self.adapters.fleet.cloud.as_ref().inspect(|cloud| cloud.set_orchestrator(acts));
             self.publish_snapshot();
         }

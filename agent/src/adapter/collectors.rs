@@ -23,7 +23,8 @@ metrics! {
     counter DOUBTS = "mtxfleet_gossip_indirect_probes_total",
         "Number of times that this node asked the other nodes to probe a node that did not respond.";
     counter OLD_KEY = "mtxfleet_gossip_opened_with_old_key_total",
-        "Gossip datagrams that could only be decrypted with `cluster.next_key`. The count increases until a key rotation is complete.";
+        "Gossip datagrams that could be decrypted only with `cluster.next_key`, the second key that is accepted \
+         while the cluster key is rotated. The count increases until the rotation is complete.";
     counter FAILURES = "mtxfleet_gossip_failures_total",
         "Gossip errors. Labels: `kind` (`send`, `receive`, `unreadable_value`, `oversize_value`, `seed_lookup`).";
     counter REDIRECTS = "mtxfleet_resolver_redirects_total",
@@ -32,13 +33,16 @@ metrics! {
     counter UNKNOWN = "mtxfleet_resolver_unknown_total",
         "Number of requests from the local MediaMTX that timed out because no ingestion node had the requested stream.";
     counter RESOLVER_REFUSED = "mtxfleet_resolver_refused_total",
-        "Connections and requests that the resolver rejected. Labels: `reason` (`own_address`, `connections`, \
-         `held_questions`, `garbage`, `oversize`, `slow`).";
+        "Connections and requests rejected by the resolver, the agent's RTSP server that tells the local MediaMTX \
+         where to pull each stream from. Labels: `reason` (`own_address`, `connections`, `held_questions`, \
+         `garbage`, `oversize`, `slow`).";
     counter RELAYED = "mtxfleet_relay_opened_total",
         "Number of requests from the local MediaMTX that the agent served by relaying the requested stream.";
     counter RELAY_FULL = "mtxfleet_relay_overflow_total",
-        "Streams that were redirected instead of relayed because `relay_max_streams` was reached.";
-    counter RELAY_NOT_OPENED = "mtxfleet_relay_not_opened_total", "Streams that the relay could not open on their ingestion node.";
+        "Streams for which MediaMTX was redirected to the ingestion node, because this node's relay had reached its \
+         limit of `relay_max_streams`.";
+    counter RELAY_NOT_OPENED = "mtxfleet_relay_not_opened_total", "Streams that this node's relay could not open on \
+        the ingestion node that has the camera.";
     counter RELAY_PACKETS = "mtxfleet_relay_packets_total", "RTP packets relayed to MediaMTX.";
     counter RELAY_DISCARDED = "mtxfleet_relay_discarded_packets_total",
         "RTP packets dropped because MediaMTX read too slowly.";
@@ -50,12 +54,13 @@ metrics! {
         "Number of health checks (HAProxy `agent-check`) received from load balancers. Labels: `outcome` (`answered`, \
          `refused`, `broken`).";
     gauge NOT_GOSSIPED = "mtxfleet_gossip_streams_not_gossiped",
-        "Number of streams that do not fit in this node's gossip report. They are omitted, or listed without some of \
-         their AI workers.";
+        "Number of streams that do not fit in the size-limited stream list that this node sends to the other nodes. \
+         These streams are omitted from the list, or listed without some of their AI workers.";
     gauge HOLDING = "mtxfleet_resolver_pending_requests",
         "Number of requests from the local MediaMTX that are waiting for a stream to appear on an ingestion node.";
     gauge RELAY_PROCESSES = "mtxfleet_relay_processes",
-        "Relay processes that respond to this agent. There is more than one while a replaced relay still has streams.";
+        "Number of relay processes that respond to this agent. There is more than one while an old relay process \
+         that has been replaced still serves streams.";
     gauge RELAY_STREAMS = "mtxfleet_relay_streams",
         "Streams that are being relayed to this node's MediaMTX (`distribution.source = \"relay\"`).";
 }

@@ -82,12 +82,16 @@ impl Diagnostics {
         let mut found = self.startup_problems.clone();
         found.extend(self.finders.iter().flat_map(|finder| finder()));
         if let Some(now) = *self.moved_to.borrow() {
-            let why =
-                format!("the node's host name now resolves to {now}, but the node advertises {}", self.advertised.ip());
+            let why = format!(
+                "the node's host name now resolves to {now}, but the node still advertises {old_address}",
+                old_address = self.advertised.ip()
+            );
             found.push(kinds::ADDRESS_CHANGED.found(&self.node, why));
         } else if self.was_local && !is_local(self.advertised.ip()) {
-            let why =
-                format!("this machine no longer has the address {}; correct node.advertise", self.advertised.ip());
+            let why = format!(
+                "this machine no longer has the address {advertised}; correct node.advertise",
+                advertised = self.advertised.ip()
+            );
             found.push(kinds::ADDRESS_CHANGED.found(&self.node, why));
         }
         for peer in self.gossip.rejected_senders.all(Instant::now()) {
@@ -98,7 +102,10 @@ impl Diagnostics {
                 RejectReason::OtherCluster => Some(kinds::OTHER_CLUSTER.found(address.ip(), port)),
                 RejectReason::OwnName | RejectReason::DuplicateId => {
                     let node = peer.node.as_ref().unwrap_or(&self.node);
-                    Some(kinds::NODE_ID_TWICE.found(node, format!("one agent with this ID is at {address}")))
+                    Some(
+                        kinds::NODE_ID_TWICE
+                            .found(node, format!("one of the agents that use this node ID is at {address}")),
+                    )
                 }
                 _ => None,
             });
@@ -201,7 +208,10 @@ mod tests {
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
         let problems = world.node.health_view(world.now, "fleet").problems;
         for (problem, concerned) in [
-            ("address_changed", "me (the node's host name now resolves to 10.0.0.9, but the node advertises 10.0.0.7)"),
+            (
+                "address_changed",
+                "me (the node's host name now resolves to 10.0.0.9, but the node still advertises 10.0.0.7)",
+            ),
             ("address_family", "me (gossip.listen is [::1]:7946)"),
         ] {
             let expected =

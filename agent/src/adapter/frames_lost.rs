@@ -133,8 +133,8 @@ impl UnreportingWorkers {
                 let (_, since) = before.get(&name).filter(|(known, _)| *known == last).copied().unwrap_or((last, now));
                 if now.duration_since(since) >= REPORT_TIMEOUT {
                     let why = format!(
-                        "this AI worker reads {stream} on {node}, but none of its reports arrive through Redis or an \
-                         agent"
+                        "this AI worker reads {stream} on {node}, but the worker's status reports reach neither \
+                         Redis nor any agent"
                     );
                     found.entry(&leg.worker).or_insert_with(|| kinds::WORKER_DEAF.found(&leg.worker, why));
                 }

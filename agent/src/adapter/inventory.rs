@@ -94,7 +94,10 @@ async fn settled(path: &Path, last: Option<&Result<String, String>>) -> Result<S
             return found;
         }
     }
-    Err(format!("{} keeps changing; it must stay unchanged for one second to be loaded", path.display()))
+    Err(format!(
+        "{file} keeps changing; the file must stay unchanged for one second to be loaded",
+        file = path.display()
+    ))
 }
 
 async fn read(path: &Path) -> Result<String, String> {
@@ -109,9 +112,9 @@ async fn read(path: &Path) -> Result<String, String> {
     // Reject an empty file. A full disk or a power failure can leave one behind, and that must not remove all cameras.
     if text.trim().is_empty() {
         return Err(format!(
-            "{} is empty, so it was not loaded; if you want an inventory without cameras, put a comment line in the \
-             file",
-            path.display()
+            "{file} is empty, so it was not loaded; if you want an inventory without cameras, put a comment line in \
+             the file",
+            file = path.display()
         ));
     }
     Ok(text)

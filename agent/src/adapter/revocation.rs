@@ -55,7 +55,7 @@ impl Revoker {
                 // A disk that hangs must not delay the next check for long.
                 if let Ok(Err(error)) = tokio::time::timeout(POLL_INTERVAL, self.file.save(Some(ledger.clone()))).await
                 {
-                    tracing::warn!(%error, "cannot save the revoked permissions in node.state_dir");
+                    tracing::warn!(%error, "cannot save the list of revoked user permissions in node.state_dir");
                 }
                 saved = ledger;
             }

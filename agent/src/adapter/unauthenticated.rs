@@ -55,7 +55,7 @@ pub fn watch(
             let gone = cameras.iter().filter(|(_, (_, last))| *last != now).map(|(stream, (address, _))| {
                 kinds::NO_LOGIN.found(
                     stream,
-                    format!("{address} published this stream on {node} without credentials and is offline"),
+                    format!("{address} published this stream on {node} without credentials and is now offline"),
                 )
             });
             let connected = all.iter().map(|UnauthenticatedClientView { stream, publishes, address, .. }| {

@@ -195,10 +195,11 @@ impl Webhooks {
 
 metrics! {
     METRICS;
-    counter DELIVERED = "mtxfleet_webhook_delivered_total", "Events that the receiver accepted with a 2xx status. Labels: `hook`.";
+    counter DELIVERED = "mtxfleet_webhook_delivered_total", "Events that the webhook receiver accepted with a 2xx \
+        status. Labels: `hook`.";
     counter FAILED = "mtxfleet_webhook_failed_attempts_total", "Failed delivery attempts. Labels: `hook`.";
     counter DROPPED = "mtxfleet_webhook_dropped_total",
-        "Events dropped after five failed attempts, because the queue was full, or because the receiver \
+        "Webhook events that were dropped because five delivery attempts failed, the queue was full, or the receiver \
          returned 410 Gone. Labels: `hook`.";
     gauge QUEUED = "mtxfleet_webhook_waiting", "Events queued for delivery. Labels: `hook`.";
 }

@@ -26,13 +26,17 @@ pub(super) fn line(of: &NodeId, own: &NodeId, what: &EventKind) -> Option<String
         EventKind::NodeReplaced { instance, why } => format!("replacing instance {instance}: {why}"),
         EventKind::DrainNotice(notice) => {
             format!(
-                "drain {}: announced the upcoming drain to {}",
-                notice.drain,
-                counted(notice.legs.len(), "worker connection")
+                "drain {id}: announced the upcoming drain to {workers}",
+                id = notice.drain,
+                workers = counted(notice.legs.len(), "worker connection")
             )
         }
         EventKind::DrainMove(order) => {
-            format!("drain {}: asked {} to move", order.drain, counted(order.legs.len(), "worker connection"))
+            format!(
+                "drain {id}: asked {workers} to move",
+                id = order.drain,
+                workers = counted(order.legs.len(), "worker connection")
+            )
         }
         EventKind::CamerasTaken { streams, from } => {
             let from = from.as_ref().map(|from| format!(", taken over from {from}")).unwrap_or_default();
@@ -45,20 +49,23 @@ pub(super) fn line(of: &NodeId, own: &NodeId, what: &EventKind) -> Option<String
         }
         EventKind::CamerasUnreachable { streams, why } => {
             let why = why.iter().next().map(|(stream, why)| format!("; {stream}: {why}")).unwrap_or_default();
-            format!("cameras are sending no data: {}{why}", list_streams(streams.iter()))
+            format!("cameras are sending no data: {cameras}{why}", cameras = list_streams(streams.iter()))
         }
         EventKind::CamerasReachable { streams } => {
-            format!("cameras are sending data again: {}", list_streams(streams.iter()))
+            format!("cameras are sending data again: {cameras}", cameras = list_streams(streams.iter()))
         }
         EventKind::InventoryTaken { hash, cameras, wrong } => {
             format!(
-                "loaded inventory {hash} with {}; invalid entries skipped: {}",
-                counted(cameras, "camera"),
-                wrong.count
+                "loaded inventory {hash} with {camera_count}; invalid entries skipped: {skipped}",
+                camera_count = counted(cameras, "camera"),
+                skipped = wrong.count
             )
         }
         EventKind::InventoryRefused { problems, first } => {
-            format!("rejected the new inventory because of {}; the first is: {first}", counted(problems, "error"))
+            format!(
+                "rejected the new camera inventory because of {error_count}; the first error is: {first}",
+                error_count = counted(problems, "error")
+            )
         }
         EventKind::ProblemFound(problem) => {
             format!("{}; {} -> {}", describe_problem(problem), problem.explanation, problem.remedy)

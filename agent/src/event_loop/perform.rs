@@ -54,7 +54,8 @@ impl EventLoop {
             }
             Effect::PersistControls(saved) => {
                 if let Err(error) = files.controls.save(Some(saved)).await {
-                    tracing::error!(%error, "cannot save the effect of `mtxfleet pause` or `mtxfleet protect`; check the free space in node.state_dir");
+                    tracing::error!(%error, "cannot save the autoscaling state that `mtxfleet pause` or `mtxfleet \
+                        protect` has set; check the free space in node.state_dir");
                 }
             }
             Effect::Project(projection) => {

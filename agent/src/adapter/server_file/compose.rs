@@ -88,9 +88,9 @@ impl Composed {
         if *policy == RecordingPolicy::default() && !overrides.cameras.is_empty() {
             self.document.add_recording_overrides(&overrides);
             self.warnings.push(format!(
-                "the retention setting of {} was removed, so this node keeps the previous value to avoid deleting \
-                 recordings; restore [[recording.camera]], or set recording.retention",
-                mtxfleet_wire::counted(overrides.cameras.len(), "camera")
+                "the retention setting of {cameras} was removed, so this node keeps the previous value to avoid \
+                 deleting recordings; restore the [[recording.camera]] entries, or set recording.retention",
+                cameras = mtxfleet_wire::counted(overrides.cameras.len(), "camera")
             ));
         }
     }

@@ -156,7 +156,10 @@ fn encode(history: &History, key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
 
 /// Returns the versions in a copy, newest first.
 fn decode(copy: &[u8], key: &ClusterKey) -> anyhow::Result<Vec<Arc<Version>>> {
-    exchange::decrypt(copy.strip_prefix(FORMAT).context("the format is unknown")?, &[*key])
+    exchange::decrypt(
+        copy.strip_prefix(FORMAT).context("the stored copy of the fleet settings has an unknown format")?,
+        &[*key],
+    )
 }
 
 #[cfg(test)]

@@ -316,8 +316,9 @@ impl SettingsReplicator {
             let marker = self.initial_file.with_file_name(disk::CLOSED_MARKER);
             if let Err(error) = tokio::fs::write(&marker, "").await {
                 let file = marker.display();
-                tracing::warn!(%file, %error, "cannot write the file that makes this node require authentication after \
-                                a restart; set cluster.require_auth_at_start = true in agent.toml");
+                tracing::warn!(%file, %error, "cannot write the marker file that makes this node require \
+                    authentication after a restart; to get the same effect, set cluster.require_auth_at_start = \
+                    true in agent.toml");
             }
         }
         if let Some(newest) = self.saved.history.newest() {

@@ -57,7 +57,9 @@ impl SecretStore {
         loop {
             let value = self.secret.read().await?;
             let stored = value.bytes.as_deref().map(serde_json::from_slice::<History>).transpose().ok();
-            let stored = stored.with_context(|| format!("the Secret's key {KEY} is damaged; remove it"))?;
+            let stored = stored.with_context(|| {
+                format!("the key {KEY} in the Kubernetes Secret is damaged; remove that key from the Secret")
+            })?;
             let stored = stored.unwrap_or_default();
             self.restored.send(stored.versions().cloned().collect()).await?;
             let local = Arc::clone(&self.history.borrow_and_update());
@@ -79,7 +81,8 @@ pub fn explain_missing(missing: Finder, problems: watch::Receiver<Vec<ProblemRep
         if !problems.borrow().is_empty() {
             for report in &mut reports {
                 report.subject.why =
-                    "cannot read the settings from the Kubernetes Secret; fix the kubernetes_api problem first"
+                    "cannot read the settings from the Kubernetes Secret; first fix the problem that `mtxfleet \
+                     status` reports as kubernetes_api"
                         .to_owned();
             }
         }

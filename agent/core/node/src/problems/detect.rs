@@ -106,7 +106,7 @@ fn check_load(member: &Member, load: &LoadReport, detected: &mut Detected) {
     };
     for fault in health.faults.iter().filter(|fault| !is_covered(fault)) {
         let tried = match (health.needs_replacement, health.restarts) {
-            (true, _) => "the node has asked to be replaced".to_owned(),
+            (true, _) => "the node has asked for its machine to be replaced".to_owned(),
             (false, 0) => String::new(),
             (false, restarts) => format!("MediaMTX was restarted {}", mtxfleet_wire::counted(restarts, "time")),
         };
@@ -136,9 +136,9 @@ fn check_cameras(member: &Member, cameras: &CamerasReport, detected: &mut Detect
     let mut refused = |names: &StreamList, why: &str| {
         names.first.iter().for_each(|stream| detected.add(&kinds::CAMERA_REFUSED, stream, format!("{node}: {why}")));
     };
-    refused(&cameras.conflicting, "mediamtx.yml already has a path with this name");
-    refused(&cameras.refused, "MediaMTX rejected the path; see the agent's log");
-    refused(&cameras.wrong, "the inventory entry is invalid or duplicated");
+    refused(&cameras.conflicting, "mediamtx.yml already has a path with this camera's name");
+    refused(&cameras.refused, "MediaMTX rejected the path configuration for this camera; see the agent's log");
+    refused(&cameras.wrong, "the camera's inventory entry is invalid or duplicated");
     if let Some(problem) = &cameras.problem {
         detected.add(&kinds::INVENTORY_REFUSED, node, problem);
     }
@@ -194,7 +194,7 @@ fn balancers(view: View<'_>, detected: &mut Detected) {
                 detected.add(
                     &kinds::BALANCER_SILENT,
                     &member.peer.node,
-                    format!("other {role} nodes are being polled"),
+                    format!("load balancers check the health of other {role} nodes, but not of this one"),
                 );
             }
         }

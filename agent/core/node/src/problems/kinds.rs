@@ -286,8 +286,8 @@ kinds! {
     /// $ cat /etc/mtxfleet/own.yml
     /// Fix: Copy the same file to all nodes of the role, and run `mtxfleet reload` for each node.
     OWN_SETTINGS_DIFFER = "own_settings_differ", Warning, 30,
-        "Nodes of the same role have different MediaMTX overrides.",
-        "on NAME: grep -v '^#' /etc/mtxfleet/own.yml, to compare the file with that of the other nodes";
+        "Nodes of the same role have different custom MediaMTX settings (mediamtx.overrides).",
+        "on NAME: grep -v '^#' /etc/mtxfleet/own.yml, to compare these MediaMTX settings with those of the other nodes";
     /// The disk that holds the recordings has less free space than `mediamtx.min_disk_free`.
     /// Impact: The node gets no new connections. After ten minutes, the node asks to be replaced.
     /// Diagnosis: Check the free space and the size of the recordings.
@@ -496,8 +496,8 @@ kinds! {
     /// Fix: To apply the discarded change, restore its version with `mtxfleet settings restore 7`. To keep the current
     /// settings and clear the warning, run `mtxfleet settings discard-lost`.
     SETTINGS_LOST = "settings_lost", Warning, 0,
-        "A change to the fleet settings was lost in a conflict.",
-        "mtxfleet settings restore NAME, to apply the lost change";
+        "A change to the fleet settings was lost, because it conflicted with another change.",
+        "mtxfleet settings restore NAME, to apply the settings change that was lost";
     /// No running node has the fleet settings. This happens when every node has lost its `node.state_dir`.
     /// Impact: The fleet has none of its users or pulled cameras. A fleet that required authentication rejects all
     /// clients.
@@ -525,7 +525,7 @@ kinds! {
     /// Fix: To keep the declared value, delete the other one with `mtxfleet user remove`, `mtxfleet camera remove` or
     /// `mtxfleet settings edit`. To use the value from the command, remove the entry from the declared settings.
     SETTINGS_CONFLICT = "settings_conflict", Warning, 0,
-        "A setting that was changed with a command is overridden by settings.file or the Helm values.",
+        "A change made with an mtxfleet command has no effect, because settings.file or the Helm values override it.",
         "mtxfleet settings history, to see who made the change";
     /// Impact: Any client that can reach the node can watch every stream, publish a stream, or replace a camera's
     /// stream.
@@ -630,7 +630,7 @@ kinds! {
     /// Fix: Upgrade mtxfleet, or go back to a supported version of MediaMTX.
     MEDIAMTX_UNTESTED = "mediamtx_untested", Note, 0,
         "MediaMTX is newer than the tested versions.",
-        "mtxfleet drain NAME --keep --wait, to test a drain with this version";
+        "mtxfleet drain NAME --keep --wait, to test a drain with this MediaMTX version";
     /// An operator ran `mtxfleet pause`.
     /// Impact: The orchestrator still records its decisions, but does not launch, drain or replace nodes.
     /// Diagnosis: The list of decisions shows what the orchestrator would do.

@@ -73,7 +73,10 @@ pub fn misdirected(view: View<'_>, names: &StableNames) -> Vec<ProblemReport> {
                 if wrong.is_empty() {
                     return None;
                 }
-                format!("the name resolves to {}, which is not a load balancer", wrong.join(" and "))
+                format!(
+                    "the DNS name resolves to {addresses}, which is not a load balancer",
+                    addresses = wrong.join(" and ")
+                )
             }
         };
         Some(kinds::NAME_ASTRAY.found(name, why))
@@ -89,8 +92,11 @@ pub fn unpolled(view: View<'_>, names: &StableNames) -> Option<ProblemReport> {
     // Nodes that run an older release report no count of load balancers (`None`), which must not be read as zero.
     let none_polled = is_expected && loads.all(|load| load.balancers == Some(0));
     none_polled.then(|| {
-        kinds::BALANCER_SILENT
-            .found(&view.settings.id, "balancer.names is set, but no load balancer is checking the health of any node")
+        kinds::BALANCER_SILENT.found(
+            &view.settings.id,
+            "balancer.names lists DNS names for load balancers, but no load balancer is checking the health of \
+                 any node",
+        )
     })
 }
 
@@ -169,7 +175,7 @@ mod tests {
         let balancer = Some("10.0.0.3");
         assert_eq!(reason(to(&["10.0.0.3"]), &[], balancer), None);
         let wrong = reason(to(&["10.0.0.3", "10.0.0.9"]), &[], balancer);
-        assert_eq!(wrong.as_deref(), Some("the name resolves to 10.0.0.9, which is not a load balancer"));
+        assert_eq!(wrong.as_deref(), Some("the DNS name resolves to 10.0.0.9, which is not a load balancer"));
         assert_eq!(reason(Resolution::NotFound, &[], None).as_deref(), Some("the name does not resolve"));
         assert_eq!(
             reason(Resolution::Unknown, &[], balancer),

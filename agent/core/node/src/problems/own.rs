@@ -108,7 +108,7 @@ impl ProblemTracker {
 fn disk(view: View<'_>, health: &HealthReport) -> Option<ProblemReport> {
     let is_reported = view.state != NodeState::Offline && health.faults.contains(&HealthFault::Disk);
     let why = view.full_disk().filter(|_| is_reported)?;
-    let asks = if health.needs_replacement { "; the node has asked to be replaced" } else { "" };
+    let asks = if health.needs_replacement { "; the node has asked for its machine to be replaced" } else { "" };
     Some(kinds::DISK_FULL.found(&view.settings.id, why + asks))
 }
 
@@ -155,10 +155,10 @@ fn silent_path_reports(view: View<'_>, silent: &BTreeMap<StreamName, Mono>) -> i
         unit => format!("mediamtx@{unit}"),
     };
     let reason = match view.settings.supervisor {
-        super::Supervisor::Systemd => format!("run `journalctl -u {unit}` there for the reason"),
+        super::Supervisor::Systemd => format!("run `journalctl -u {unit}` on that node for the reason"),
         _ => "see the log of that node's mediamtx container for the reason".to_owned(),
     };
-    let why = format!("defined in mediamtx.yml on {}; {reason}", view.settings.id);
+    let why = format!("defined in mediamtx.yml on {node}; {reason}", node = view.settings.id);
     lasts.take(ProblemReport::MAX_PER_NODE / 2).map(move |(stream, _)| kinds::CAMERA_SILENT.found(stream, why.as_str()))
 }
 
@@ -169,7 +169,7 @@ fn other_file(view: View<'_>, cameras_publish: bool) -> Option<String> {
         return None;
     }
     let is_foreign = view.settings.expected.writes_file && view.server.own_file.lacks_fleet;
-    let missing_user = is_foreign.then(|| "the fleet's own user is missing".to_owned());
+    let missing_user = is_foreign.then(|| "MediaMTX lacks the user account that mtxfleet uses internally".to_owned());
     // A pending change of `authMethod` is reported as a pending setting, with its own remedy.
     let unexpected_anonymous_access =
         unexpected_anonymous_access(view).filter(|_| !view.server.waits_for("authMethod"));
@@ -187,7 +187,7 @@ fn unexpected_anonymous_access(view: View<'_>) -> Option<String> {
         (false, true) => "read",
         (true, true) => "publish and read",
     };
-    Some(format!("anyone can {does} without credentials, although [access] forbids it"))
+    Some(format!("MediaMTX lets anyone {does} without credentials, although the [access] settings forbid that"))
 }
 
 /// Describes the path that MediaMTX's configuration lacks for this node's role, if any.
@@ -195,11 +195,12 @@ fn missing_path(view: View<'_>, cameras_publish: bool) -> Option<String> {
     let takes = view.server.own_file.accepts.as_ref()?;
     let resolver = view.settings.expected.resolver;
     match view.role() {
-        Role::Distribution if !takes.resolver_ports.contains(&resolver.port()) => {
-            Some(format!("mediamtx.yml lacks the path that asks the agent at {resolver} where to pull streams from"))
-        }
+        Role::Distribution if !takes.resolver_ports.contains(&resolver.port()) => Some(format!(
+            "mediamtx.yml has no path whose source is the agent at {resolver}, so MediaMTX cannot find the \
+                 fleet's streams"
+        )),
         Role::Ingestion if !takes.publishers && (cameras_publish || view.settings.cameras.is_none()) => {
-            Some("no path accepts publishing cameras".to_owned())
+            Some("no path in mediamtx.yml accepts publishing cameras".to_owned())
         }
         Role::Distribution | Role::Ingestion => None,
     }
@@ -274,8 +275,9 @@ mod tests {
         };
         let mut world = World::serving(Role::Ingestion);
         assert_eq!(reported(&mut world, &kinds::CAMERA_SILENT, 12, &see), [] as [&str; 0]);
-        let dead =
-            |unit| format!("dead (defined in mediamtx.yml on me; run `journalctl -u {unit}` there for the reason)");
+        let dead = |unit| {
+            format!("dead (defined in mediamtx.yml on me; run `journalctl -u {unit}` on that node for the reason)")
+        };
         assert_eq!(reported(&mut world, &kinds::CAMERA_SILENT, 5, &see), [dead("mediamtx")]);
         world.node.settings.facts.unit = "second".to_owned();
         assert_eq!(reported(&mut world, &kinds::CAMERA_SILENT, 3, &see), [dead("mediamtx@second")]);

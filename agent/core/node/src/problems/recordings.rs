@@ -73,7 +73,9 @@ fn different_retentions(view: View<'_>) -> Vec<ProblemReport> {
     let is_set = view.settings.has_retention || members().filter_map(report).any(|report| report.fleet_retention);
     let problem = |member: &Member| {
         let why = match (retention(member), longest) {
-            (Some(own), Some((longest, node))) if own < longest => format!("keeps {own}, but {node} keeps {longest}"),
+            (Some(own), Some((longest, node))) if own < longest => {
+                format!("keeps recordings for {own}, but {node} keeps them for {longest}")
+            }
             _ if is_set && member.peer.load.is_some() && report(member).is_none() => {
                 "the node runs an older mtxfleet release, which ignores the [recording] settings".to_owned()
             }

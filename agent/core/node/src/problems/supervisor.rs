@@ -85,7 +85,10 @@ fn compose(remedy: &str, intent: Intent<'_>) -> String {
 fn helm_change(remedy: &str) -> Option<&'static str> {
     let changes = [
         ("installed a supported version", "an image that has a supported MediaMTX version"),
-        ("corrected gossip.seeds", "the correct value of clusterDomain, from which the seeds are derived"),
+        (
+            "corrected gossip.seeds",
+            "the correct value of clusterDomain, from which the addresses in gossip.seeds are derived",
+        ),
         ("added an [archive] section", "the value archive.url"),
     ];
     changes.into_iter().find_map(|(correction, change)| remedy.contains(correction).then_some(change))

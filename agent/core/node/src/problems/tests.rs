@@ -325,10 +325,10 @@ fn anonymous_access_is_critical_only_if_access_settings_forbid_it() {
         "MediaMTX delegates to the agent, which allows anonymous publishing"
     );
     let wrong = |why: &str| (false, vec![format!("other_file: {why}")]);
-    let suffix = "without credentials, although [access] forbids it";
-    assert_eq!(check(Some(nobody), all, false), wrong(&format!("anyone can publish and read {suffix}")));
-    assert_eq!(check(Some(nobody), watch, false), wrong(&format!("anyone can read {suffix}")));
-    assert_eq!(check(None, watch, true), wrong("the fleet's own user is missing"));
+    let suffix = "without credentials, although the [access] settings forbid that";
+    assert_eq!(check(Some(nobody), all, false), wrong(&format!("MediaMTX lets anyone publish and read {suffix}")));
+    assert_eq!(check(Some(nobody), watch, false), wrong(&format!("MediaMTX lets anyone read {suffix}")));
+    assert_eq!(check(None, watch, true), wrong("MediaMTX lacks the user account that mtxfleet uses internally"));
     for (pending, is_reported) in [("authMethod", false), ("runOnReady", true)] {
         let (_, problems) = check_with_pending(pending, Some(nobody), all, false);
         let has = |kind: &str| problems.iter().any(|problem| problem.starts_with(kind));

@@ -100,7 +100,7 @@ impl DeclaredFile {
         if !errors.is_empty() {
             return Err(errors.join("\n"));
         }
-        tracing::info!(file = %self.path.display(), "the declared settings have changed");
+        tracing::info!(file = %self.path.display(), "the fleet settings declared in settings.file have changed");
         self.current.send_replace(Arc::new(declared));
         Ok(())
     }

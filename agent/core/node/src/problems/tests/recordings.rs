@@ -40,7 +40,7 @@ fn shorter_retention_and_older_agent_are_reported() {
     let (mut world, mut fleet) = (world(), fleet_with("b", |load| load.recording = keeps(WEEK)));
     fleet[1].load.as_mut().expect("set").recording = keeps(300);
     advance(&mut world, 20, &fleet);
-    assert_eq!(details(&world), ["retention_differs: c (keeps 5m, but b keeps 7d)"]);
+    assert_eq!(details(&world), ["retention_differs: c (keeps recordings for 5m, but b keeps them for 7d)"]);
     fleet[1].load.as_mut().expect("set").recording = None;
     advance(&mut world, 20, &fleet);
     assert_eq!(details(&world), [] as [&str; 0], "an older agent may have the same own.yml");
