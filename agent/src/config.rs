@@ -94,8 +94,8 @@ impl Config {
     /// Returns warnings about settings that are valid but probably unintended.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let instance = (self.cloud.is_some() && self.node.instance.is_none()).then_some(
-            "[cloud] is configured, but neither node.instance nor MTXFLEET_INSTANCE is set. If this machine \
-             is a cloud instance, it will not be terminated after a drain or replaced after a failure.",
+            "[cloud] is configured, but neither node.instance nor MTXFLEET_INSTANCE is set. Without an instance ID, \
+             mtxfleet cannot terminate this machine after a drain or replace it after a failure.",
         );
         let HttpSection { tokens, worker_tokens, .. } = &self.http;
         let have_own = worker_tokens.iter().any(|token| !tokens.contains(token));

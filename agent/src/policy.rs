@@ -26,9 +26,9 @@ pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, cluster_min
     let under = |min: u32| cluster_min.filter(|cluster_min| min < *cluster_min);
     if let Some(cluster_min) = under(policy.min) {
         let problem = format!(
-            "{} is below {cluster_min_key} ({cluster_min}), the number of nodes that must stay in service; raise min \
-             to at least that number",
-            policy.min
+            "{min} is below {cluster_min_key} ({cluster_min}), the number of nodes that must stay in service; raise \
+             min to at least that number",
+            min = policy.min
         );
         section.refuse("min", problem);
         return policy;
@@ -36,9 +36,9 @@ pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, cluster_min
     for schedule in &policy.schedules {
         if let Some(cluster_min) = schedule.min.and_then(under) {
             let problem = format!(
-                "{:?}: its min is below {cluster_min_key} ({cluster_min}), the number of nodes that must stay in \
-                 service; raise the schedule's min to at least that number",
-                schedule.name
+                "the min of schedule {name:?} is below {cluster_min_key} ({cluster_min}), the number of nodes that \
+                 must stay in service; raise the schedule's min to at least that number",
+                name = schedule.name
             );
             section.refuse("schedule", problem);
             return policy;
@@ -60,7 +60,8 @@ pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, cluster_min
 fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclusive<f64>) -> Option<Schedule> {
     section.about("Overrides the policy's limits at scheduled times.");
     let text = |text: &str| Ok(text.to_owned());
-    let name = section.key("name", "Name of the schedule, as shown in decisions.").required("match day", text);
+    let name =
+        section.key("name", "Name of the schedule, as shown by `mtxfleet decisions`.").required("match day", text);
     let cron = section
         .key("cron", "Start times as a cron expression: minute, hour, day of month, month, day of week.")
         .required("0 14 * * 6", text);
@@ -74,12 +75,24 @@ fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclu
     let min = section
         .key(
             "min",
-            "Replaces the policy's `min` while the schedule is active. If schedules overlap, the highest value \
-         applies.",
+            "Minimum number of nodes while the schedule is active, in place of the policy's `min`. If schedules \
+             overlap, the highest value applies.",
         )
         .optional_integer(nodes.clone());
-    let max = section.key("max", "Replaces the policy's `max` while the schedule is active. If schedules overlap, the highest value applies.").optional_integer(nodes);
-    let spare = section.key("spare", "Replaces the policy's `spare` while the schedule is active. If schedules overlap, the highest value applies.").optional_number(spare);
+    let max = section
+        .key(
+            "max",
+            "Maximum number of nodes while the schedule is active, in place of the policy's \
+        `max`. If schedules overlap, the highest value applies.",
+        )
+        .optional_integer(nodes);
+    let spare = section
+        .key(
+            "spare",
+            "Spare capacity, in nodes, while the schedule is active, in place of the policy's `spare`. If schedules \
+         overlap, the highest value applies.",
+        )
+        .optional_number(spare);
     let inhibit_scale_down =
         section.key("inhibit_scale_down", "Do not remove nodes while the schedule is active.").flag(false);
     let (min, max) = (min.map(|nodes| nodes as u32), max.map(|nodes| nodes as u32));

@@ -55,7 +55,8 @@ pub(super) fn cameras(
     let password_dir = section
         .key(
             "password_dir",
-            "Directory for the `password_file` of cameras that are stored in Redis. Files outside it are rejected.",
+            "Directory that holds the cameras' password files when the camera inventory is stored in Redis. A \
+             camera's `password_file` is rejected if it is outside this directory.",
         )
         .text("passwords", |text| path(text).map(|path| section.dir().join(path)));
     let settle = section
@@ -64,18 +65,23 @@ pub(super) fn cameras(
     let release_after = section
         .key(
             "release_delay",
-            "When a camera moves, how long the new node must receive its video before the old node disconnects. The new node starts recording at a keyframe, so set this longer than the keyframe interval.",
+            "When a camera moves to another node, how long the new node must receive the video before the old node \
+             disconnects from the camera. The new node starts recording at a keyframe, so set this longer than the \
+             keyframe interval.",
         )
         .duration("3s", "0s"..="10m");
     if !section.are_valid(&["file", "redis"]) {
         return None;
     }
     if file.is_some() && redis {
-        section.refuse("redis", "cannot be used together with cameras.file; remove one of them");
+        section.refuse("redis", "cannot be used together with cameras.file; remove one of the two keys");
         return None;
     }
     if redis && !has_registry {
-        section.refuse("redis", "requires Redis; set registry.url, or use cameras.file instead");
+        section.refuse(
+            "redis",
+            "requires Redis; set registry.url to the URL of a Redis server, or use cameras.file instead",
+        );
         return None;
     }
     let inventory = match file {

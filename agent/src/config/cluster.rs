@@ -154,7 +154,7 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
         .key(
             "key",
             "Shared secret that encrypts gossip. The fleet's internal credentials and certificates are derived from \
-             it. Either this key or `key_file` is required. Generate the secret with `openssl rand -hex 32`.",
+             it. Set either `key` or `key_file`. Generate the secret with `openssl rand -hex 32`.",
         )
         .secret("key_file", "8f3a...", ClusterKey::from_hex);
     if !section.has("key") && !section.has("key_file") {
@@ -166,7 +166,8 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let next_key = section
         .key(
             "next_key",
-            "A second key that is accepted during a [key rotation](../operate/users.md#rotate-the-cluster-key).",
+            "A second cluster key that the node also accepts during a [key \
+             rotation](../operate/users.md#rotate-the-cluster-key).",
         )
         .secret("next_key_file", "8f3a...", ClusterKey::from_hex);
     let min_ingestion = section
@@ -186,14 +187,15 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let starts_closed = section
         .key(
             "require_auth_at_start",
-            "Require authentication until this node has received the fleet settings. `mtxfleet init` sets this.",
+            "Require clients to authenticate while this node is still waiting to receive the fleet settings, which \
+             define who has access. `mtxfleet init` sets this key.",
         )
         .flag(false);
     let starts_strict = section
         .key(
             "strict_by_default",
-            "Default value of `cluster.strict`. `mtxfleet init` sets this key for a new fleet unless you pass \
-             `--open`.",
+            "Default value of `cluster.strict`, which turns on stricter security rules. `mtxfleet init` sets this \
+             key for a new fleet unless you pass `--open`.",
         )
         .flag(false);
     let strict = section

@@ -21,7 +21,7 @@ pub(super) fn container(node: &Section<'_>, namespace: Option<&str>) -> Containe
         "systemd" => Ok(Supervisor::Systemd),
         "compose" => Ok(Supervisor::Compose),
         "kubernetes" => Ok(Supervisor::Kubernetes { namespace: namespace.unwrap_or("default").to_owned() }),
-        _ => Err(format!("{text:?} is not a supervisor; use systemd, compose or kubernetes")),
+        _ => Err(format!("{text:?} is not a supported supervisor; use systemd, compose or kubernetes")),
     };
     let supervisor = node
         .key(
@@ -36,7 +36,9 @@ pub(super) fn container(node: &Section<'_>, namespace: Option<&str>) -> Containe
     let mediamtx_usage_file = node
         .key(
             "mediamtx_usage_file",
-            "File in which `mtxfleet run-mediamtx` reports the CPU and memory usage of MediaMTX's container. The node reports that usage or the agent's own usage, whichever is higher. The file is not used with `systemd`.",
+            "File in which `mtxfleet run-mediamtx` reports the CPU and memory usage of MediaMTX's container. The \
+             node reports the usage of MediaMTX's container or of the agent's container, whichever is higher. The \
+             file is not used if `supervisor` is `systemd`.",
         )
         .text("/var/lib/mediamtx/usage.json", path);
     Container { supervisor: supervisor.unwrap_or_default(), mediamtx_usage_file }
@@ -60,18 +62,19 @@ pub(super) fn from_env<T>(
 pub(super) fn declared_file(section: &Section<'_>) -> Option<PathBuf> {
     section.about("Fleet settings that are [declared in a file](../deploy/kubernetes.md#users-and-cameras).");
     let parse = |text: &str| match section.dir().join(path(text)?) {
-        file if file == section.dir().join(INITIAL_FILE) => {
-            Err(format!("{INITIAL_FILE} is reserved: the agent imports and then deletes it; choose another file name"))
-        }
+        file if file == section.dir().join(INITIAL_FILE) => Err(format!(
+            "{INITIAL_FILE} is reserved for the initial fleet settings, and the agent deletes that file after \
+                 importing it; choose another file name"
+        )),
         file => Ok(file),
     };
     section
         .key(
             "file",
-            "TOML file with fleet settings, read again when it changes. Give every node the same file. Its users, \
-             cameras and keys override those set with the command line. With this file, clients must authenticate \
-             unless the file sets `access.open`. Users may have a plain `password`, and users and cameras may have a \
-             `password_file`.",
+            "TOML file with fleet settings, which the agent reloads when it changes. Give every node the same file. \
+             The users, cameras and other settings in the file override those set with `mtxfleet` commands. Clients \
+             must authenticate unless the file sets `access.open`. In the file, users may have a plain `password`, \
+             and users and cameras may have a `password_file`.",
         )
         .optional("/etc/mtxfleet/declared.toml", parse)
 }

@@ -33,8 +33,8 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
         warm_timeout: section
             .key(
                 "warmup_timeout",
-                "How long a drain waits for another node to open an AI worker's stream. After this time, the worker is \
-                 asked to move anyway.",
+                "Before a drain moves an AI worker, another node opens the worker's stream in advance. If the stream \
+                 is not open after this time, the worker is asked to move anyway.",
             )
             .duration("5s", "0s"..="10m"),
         batch: section
@@ -50,8 +50,9 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
         viewer_cut: section
             .key(
                 "viewer_disconnect_period",
-                "The final part of `viewer_window`, during which remaining viewers are disconnected at an \
-                 even rate. With many viewers, the period is extended to respect `disconnects_per_second`, but it never extends into the first 20 s of the window.",
+                "How long a drain takes to disconnect the viewers that have not left, at an even rate. This period \
+                 is the final part of `viewer_window`. With many viewers, it starts earlier to respect \
+                 `disconnects_per_second`, but is never extended into the first 20 s of `viewer_window`.",
             )
             .duration("10s", "0s"..="1d"),
         disconnects_per_second: section

@@ -26,16 +26,17 @@ impl Config {
         let mut found: Vec<String> = mixed
             .map(|(key, listen, advertised)| {
                 format!(
-                    "{key} is {listen}, but the node advertises {advertised}; change the listen address to \"[::]:{}\"",
-                    listen.port()
+                    "{key} is {listen}, but the node advertises {advertised}; change the listen address to \
+                     \"[::]:{port}\" to accept both IPv4 and IPv6",
+                    port = listen.port()
                 )
             })
             .collect();
         let seeds = self.gossip.seeds.iter().filter_map(|seed| host(seed));
         let other = gossip.and_then(|own| seeds.into_iter().find(|seed| seed.is_ipv4() != own.is_ipv4()));
-        found.extend(
-            other.map(|seed| format!("{seed} in gossip.seeds is not in the same IP family as this node's address")),
-        );
+        found.extend(other.map(|seed| {
+            format!("{seed} in gossip.seeds is not in the same IP family (IPv4 or IPv6) as this node's address")
+        }));
         found
     }
 }

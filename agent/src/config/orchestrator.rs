@@ -48,19 +48,27 @@ impl Policies {
 pub(super) fn orchestrator(section: &Section<'_>, has_cloud: bool, has_registry: bool) -> OrchestratorSection {
     section.about("Controls [autoscaling](../operate/autoscaling.md). Use the same values on every node.");
     let enabled = section
-        .key("enabled", "Elect one orchestrator per role, which adds and drains nodes. Requires `registry.url`.")
+        .key(
+            "enabled",
+            "Turn on autoscaling. The nodes of each role elect one agent, the orchestrator, which adds and drains \
+             nodes. Requires Redis (`registry.url`).",
+        )
         .otherwise("true if `[cloud]` is configured")
         .flag(has_cloud);
     let dry_run = section
         .key(
             "dry_run",
-            "Record decisions without acting on them. No instance is launched, drained, replaced or terminated.",
+            "Record autoscaling decisions without acting on them. No instance is launched, drained, replaced or \
+             terminated.",
         )
         .flag(false);
     if enabled && !has_registry && section.are_valid(&["enabled"]) {
-        let because = if section.has("enabled") { "the" } else { "[cloud] enables autoscaling by default, and its" };
-        let problem = "orchestrator is elected through Redis; set registry.url, or set orchestrator.enabled = false";
-        section.refuse("enabled", format!("{because} {problem}"));
+        let cause = if section.has("enabled") {
+            "the orchestrator is elected through Redis"
+        } else {
+            "[cloud] enables autoscaling by default, and autoscaling requires Redis"
+        };
+        section.refuse("enabled", format!("{cause}; set registry.url, or set orchestrator.enabled = false"));
     }
     OrchestratorSection { enabled, dry_run }
 }

@@ -112,7 +112,7 @@ fn merge_table<'a>(
                 reader.refuse(
                     name.span(),
                     key,
-                    "cannot be set in the fleet settings; set it in each node's agent.toml",
+                    "cannot be set in the fleet settings; set this key in each node's agent.toml",
                 );
                 continue;
             }

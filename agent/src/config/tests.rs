@@ -83,10 +83,10 @@ events = [\"drain.over\"]
         "agent.toml:3: node.adverties: unknown key; did you mean \"advertise\"?",
         "agent.toml:6: mediamtx.capacity: \"Gbps\" is not a valid unit here; use bit/s, kbit/s, Mbit/s, Gbit/s, for example \"800Mbit/s\"",
         "agent.toml:7: mediamtx.user: requires password: set both or neither",
-        "agent.toml:8: mediamtx.sample_every: is a number; expected a quoted string, for example \"1s\"",
+        "agent.toml:8: mediamtx.sample_every: the value is a number; expected a quoted string, for example \"1s\"",
         "agent.toml:11: gossip.listen: \"localhost:7946\" is not a listen address; use IP:PORT or [IPV6]:PORT, not a host name",
         "agent.toml:12: gossip.seeds: seed \"nonsense\" is not valid: write host:port, such as 10.0.0.5:7946 or seeds.example:7946, or an SRV name, such as _gossip._udp.fleet.example",
-        "agent.toml:12: gossip.seeds: contains a number; expected quoted strings",
+        "agent.toml:12: gossip.seeds: the list contains a number; expected quoted strings",
         "agent.toml:13: gossip.suspect_phi: \"8\" is not valid; expected a number from 1 to 100, without quotes",
         "agent.toml:16: drain.worker_deadline: \"5\" has no unit; use for example \"5s\"",
         "agent.toml:17: drain.batch: 2 is not valid; expected a number from 0.01 to 1, without quotes",
@@ -207,7 +207,7 @@ fn values_out_of_range_name_the_range() {
     }
     assert_eq!(
         errors(&("drain = 5\n".to_owned() + &minimal())),
-        ["agent.toml:1: drain: is a number; expected a table [drain]"]
+        ["agent.toml:1: drain: the value is a number; expected a table [drain]"]
     );
 }
 
@@ -398,10 +398,10 @@ fn policy_errors_say_how_to_fix_them() {
             "distribution.readers_per_node: 0 is not valid; expected a number from 1",
         ),
         ("[distribution]\ncameras_per_node = 5\n", "distribution.cameras_per_node: unknown key"),
-        ("[ingestion]\nup_window = 5\n", "ingestion.up_window: is a number; expected a quoted string"),
+        ("[ingestion]\nup_window = 5\n", "ingestion.up_window: the value is a number; expected a quoted string"),
         (
             "[orchestrator]\nenabled = \"yes\"\n",
-            "orchestrator.enabled: is a string; expected true or false, without quotes",
+            "orchestrator.enabled: the value is a string; expected true or false, without quotes",
         ),
         (
             "[orchestrator]\nenabled = true\n",
@@ -413,7 +413,7 @@ fn policy_errors_say_how_to_fix_them() {
         ),
         (
             "[[distribution.schedule]]\nname = \"night\"\ncron = \"0 1 * * *\"\nlasts = \"1h\"\nmin = 1\n",
-            "distribution.schedule: \"night\": its min is below cluster.min_distribution (2)",
+            "distribution.schedule: the min of schedule \"night\" is below cluster.min_distribution (2)",
         ),
     ] {
         let errors = errors_with(lines);

@@ -42,22 +42,30 @@ pub(crate) static KEYS: [Key; 19] = [
     key("cameras_per_node", Field::Capacity(Metric::Cameras, 1.0..=100_000.0), "Number of cameras that one node can handle."),
     key("readers_per_node", Field::Capacity(Metric::Readers, 1.0..=1_000_000.0), "Number of viewers and AI workers \
         that one node can handle."),
-    key("inbound_per_node", Field::BitrateCapacity(Metric::Inbound), "Bandwidth that one node can receive. Autoscaling uses this limit or the limit on clients, whichever requires more nodes."),
-    key("outbound_per_node", Field::BitrateCapacity(Metric::Outbound), "Bandwidth that one node can send. Autoscaling uses this limit or the limit on clients, whichever requires more nodes."),
+    key("inbound_per_node", Field::BitrateCapacity(Metric::Inbound), "Bandwidth that one node can receive. \
+        Autoscaling computes the required number of nodes from both bandwidth and the number of clients, and uses \
+        the higher result."),
+    key("outbound_per_node", Field::BitrateCapacity(Metric::Outbound), "Bandwidth that one node can send. \
+        Autoscaling computes the required number of nodes from both bandwidth and the number of clients, and uses \
+        the higher result."),
     key("headroom", Field::Number(|p| &mut p.headroom, -0.5..=10.0), "Extra capacity to keep free, as a fraction of the load."),
     key("tolerance", Field::Number(|p| &mut p.tolerance, 0.0..=0.5), "The orchestrator acts only if the required number of nodes differs from the current number by more than this fraction."),
-    key("up_window", Field::Time(|p| &mut p.up_window), "How long the load must stay high before the orchestrator launches nodes. For ingestion nodes the minimum is 4 s, because a camera is counted twice while it moves."),
+    key("up_window", Field::Time(|p| &mut p.up_window), "How long the load must stay high before the orchestrator \
+        launches nodes. For ingestion nodes the minimum is 4 s, because a camera that is moving between two nodes \
+        is briefly counted on both."),
     key("down_window", Field::Time(|p| &mut p.down_window), "How long the load must stay low before the orchestrator drains a node."),
     key("assumed_lead", Field::Time(|p| &mut p.lead.assumed), "How long a new node takes from its launch until it serves clients. The orchestrator uses this estimate until it has measured the real time."),
-    key("lag", Field::Time(|p| &mut p.lead.lag), "Assumed age of the load measurements at the time when the \
-        orchestrator makes a decision."),
+    key("lag", Field::Time(|p| &mut p.lead.lag), "How old the load measurements are assumed to be when the \
+        orchestrator makes an autoscaling decision."),
     key("slope_window", Field::Time(|p| &mut p.lead.window), "Period over which the orchestrator measures how fast the load is growing. It must be at least 20 s for growth to be detected."),
     key("shrink_step", Field::Nodes(|p| &mut p.shrink_step), "Maximum number of nodes that drain concurrently."),
     key("grow_step", Field::NodeLimit(|p| &mut p.grow_step), "Maximum number of nodes that one decision launches. 0 means no limit."),
     key("spare", Field::Number(|p| &mut p.spare, 0.0..=1000.0), "Additional capacity to keep free, in nodes. Fractions are allowed."),
-    key("gain", Field::Number(|p| &mut p.lead.gain, 0.0..=10.0), "How strongly the orchestrator anticipates a rising load. It multiplies the growth that is expected during a node's start-up by this factor."),
-    key("noise", Field::Number(|p| &mut p.lead.noise, 0.0..=100.0), "The orchestrator treats growth of the load as \
-        noise if the growth is smaller than this multiple of its standard error."),
+    key("gain", Field::Number(|p| &mut p.lead.gain, 0.0..=10.0), "How strongly autoscaling anticipates a rising \
+        load. The load growth that is expected while a new node starts is multiplied by this factor."),
+    key("noise", Field::Number(|p| &mut p.lead.noise, 0.0..=100.0), "Threshold for telling real load growth from \
+        random fluctuation. Autoscaling treats the measured growth as noise if it is smaller than its standard \
+        error multiplied by this value."),
     key("cpu_limit", Field::Share(|p| &mut p.cpu_limit), "If the nodes' mean CPU usage exceeds this fraction, the orchestrator adds 20% more nodes and drains none. Set it to 0 to ignore CPU usage."),
 ];
 
@@ -104,7 +112,7 @@ impl Key {
     /// # Errors
     /// Fails if the value is invalid. The policy is then unchanged.
     pub(crate) fn set(&self, policy: &mut Policy, text: &str) -> Result<(), String> {
-        let wrong_role = || "this key only exists in the other role's policy".to_owned();
+        let wrong_role = || "this key only exists in the other role's policy; pass a different --role".to_owned();
         match &self.field {
             Field::Nodes(at) => *at(policy) = number(text)?,
             Field::NodeLimit(at) => *at(policy) = unless_none(text)?.filter(|step| *step > 0),

@@ -179,7 +179,7 @@ impl Simulate {
         let usual = if self.role == Role::Ingestion { 300.0 } else { 800.0 };
         let peak = self.peak.unwrap_or(usual);
         if !(1.0..=1e7).contains(&peak) {
-            anyhow::bail!("--peak {peak}: expected a number of {} from 1 to 10000000", self.unit());
+            anyhow::bail!("--peak {peak}: expected a number of {unit} from 1 to 10000000", unit = self.unit());
         }
         let what = format!("generated weeks {first} to {last} of seed {seed}");
         let trace = match self.role {
@@ -232,10 +232,16 @@ impl Simulate {
         }
         errors.extend(policy.errors().iter().map(ToString::to_string));
         if !(0.05..=2.0).contains(&self.target) {
-            errors.push(format!("--target {}: expected a fraction of a node's capacity from 0.05 to 2", self.target));
+            errors.push(format!(
+                "--target {value}: expected a fraction of a node's capacity from 0.05 to 2",
+                value = self.target
+            ));
         }
         if !(0.0..=1e6).contains(&self.price) {
-            errors.push(format!("--price {}: expected the hourly cost of a node, from 0 to 1000000", self.price));
+            errors.push(format!(
+                "--price {value}: expected the hourly cost of a node, from 0 to 1000000",
+                value = self.price
+            ));
         }
         let lead = self.lead.unwrap_or(policy.lead.assumed);
         for (flag, value) in [("--lead", lead), ("--lag", self.lag), ("--drain", self.drain)] {

@@ -156,19 +156,20 @@ impl Report<'_> {
 fn against(own: &Frontier, peer: &Frontier) -> String {
     let points = own.against(peer);
     let Some(worst) = points.iter().max_by(|a, b| a.cost.total_cmp(&b.cost)) else {
-        return format!("There is no service level at which {} can be compared.", peer.name);
+        return format!("There is no service level at which {other} can be compared.", other = peer.name);
     };
     let cheaper = points.iter().filter(|point| point.cost < 1.0).count();
     let costlier = points.iter().filter(|point| point.cost > 1.0 + COST_TOLERANCE).count();
     format!(
-        "At {} service levels that can be compared with {}, {} is cheaper at {cheaper} of them and more than {:.2} % \
-         costlier at {costlier} of them. In the worst case it costs {:.3} times as much, at {:.5} % over capacity.",
-        points.len(),
-        peer.name,
-        own.name,
-        COST_TOLERANCE * 100.0,
-        worst.cost,
-        worst.over * 100.0
+        "At {total} service levels that can be compared with {other}, {autoscaler} is cheaper at {cheaper} of them \
+         and more than {tolerance:.2} % costlier at {costlier} of them. In the worst case it costs {ratio:.3} times \
+         as much, at {overload:.5} % over capacity.",
+        total = points.len(),
+        other = peer.name,
+        autoscaler = own.name,
+        tolerance = COST_TOLERANCE * 100.0,
+        ratio = worst.cost,
+        overload = worst.over * 100.0
     )
 }
 

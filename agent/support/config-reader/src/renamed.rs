@@ -124,7 +124,10 @@ mod tests {
         };
         assert_eq!([timeout("warmup_timeout = 7"), timeout("warm_patience = 7")], [Ok(7), Ok(7)]);
         let both = timeout("warmup_timeout = 7\nwarm_patience = 8").expect_err("a conflict");
-        assert!(both.starts_with("a.toml:3: drain.warm_patience: is the former name of warmup_timeout"), "{both}");
+        assert!(
+            both.starts_with("a.toml:3: drain.warm_patience: this key is the former name of warmup_timeout"),
+            "{both}"
+        );
         let invalid = timeout("warm_patience = 10").expect_err("out of range");
         assert!(invalid.starts_with("a.toml:2: drain.warm_patience: 10 is not valid"), "{invalid}");
     }

@@ -163,7 +163,14 @@ impl<'a> Section<'a> {
         let Some(value) = self.written(key) else { return self.subsection(key, None) };
         let section = self.subsection(key, Some(value));
         if !section.is_present() {
-            self.refuse(key, format!("is {}; expected a table [{}]", kind(value.get_ref()), section.path));
+            self.refuse(
+                key,
+                format!(
+                    "the value is {found}; expected a table [{table}]",
+                    found = kind(value.get_ref()),
+                    table = section.path
+                ),
+            );
         }
         section
     }
@@ -178,14 +185,20 @@ impl<'a> Section<'a> {
         }
         let Some(value) = self.written(key) else { return Vec::new() };
         let DeValue::Array(items) = value.get_ref() else {
-            self.refuse(key, format!("is {}; expected tables written as [[{key}]]", kind(value.get_ref())));
+            self.refuse(
+                key,
+                format!("the value is {found}; expected tables written as [[{key}]]", found = kind(value.get_ref())),
+            );
             return Vec::new();
         };
         for item in items.iter().filter(|item| !item.get_ref().is_table()) {
             self.record_error(
                 key,
                 Some(item.span()),
-                format!("contains {}; expected tables written as [[{key}]]", kind(item.get_ref())),
+                format!(
+                    "the list contains {found}; expected tables written as [[{key}]]",
+                    found = kind(item.get_ref())
+                ),
             );
         }
         items.iter().map(|item| self.subsection(key, Some(item))).filter(Section::is_present).collect()
@@ -277,7 +290,8 @@ impl Drop for Section<'_> {
             let name: &str = key.get_ref();
             let current = renamed::current_name(&self.path, name);
             if self.written_name(current) != name {
-                let problem = format!("is the former name of {current}, which is also set; remove one of them");
+                let problem =
+                    format!("this key is the former name of {current}, which is also set; remove one of the two keys");
                 self.record_error(name, Some(key.span()), problem);
             } else if !known.contains(&current) {
                 let distance_to = |known: &str| {

@@ -46,7 +46,10 @@ fn quantity(text: &str, units: &[(&str, f64)], example: &str) -> Result<f64, Str
         number.parse().map_err(|_| format!("{text:?} is not a number with a unit; use for example {example:?}"))?;
     let Some((_, factor)) = units.iter().find(|(name, _)| *name == unit) else {
         let names: Vec<_> = units.iter().map(|(name, _)| *name).collect();
-        return Err(format!("{unit:?} is not a valid unit here; use {}, for example {example:?}", names.join(", ")));
+        return Err(format!(
+            "{unit:?} is not a valid unit here; use {valid_units}, for example {example:?}",
+            valid_units = names.join(", ")
+        ));
     };
     // Above 2^53 an `f64` is no longer exact, and no sensible setting is that large.
     let value = number * factor;

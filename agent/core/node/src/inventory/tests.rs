@@ -238,7 +238,7 @@ fn the_hash_in_redis_has_the_same_keys_and_errors() {
     assert_eq!(message.lines().count(), 4, "{message}");
     assert!(
         message.contains("camera \"cam2\": is not a JSON object")
-            && message.contains("camera \"cam3\": url: is a number")
+            && message.contains("camera \"cam3\": url: the value is a number")
     );
     assert!(fields(&[]).is_err(), "an empty hash is not accepted as an empty inventory");
 }
@@ -283,7 +283,8 @@ fn the_example_is_valid_and_has_every_key() {
 fn a_password_without_quotes_is_not_repeated() {
     let message = errors(&camera("user = \"u\"\npassword = 4711\n"));
     assert!(
-        message.contains("camera.password: is a number; expected a quoted string") && !message.contains("4711"),
+        message.contains("camera.password: the value is a number; expected a quoted string")
+            && !message.contains("4711"),
         "{message}"
     );
 }

@@ -45,7 +45,10 @@ impl<'s, 'a> Key<'s, 'a> {
         self.document(Unset::Required, || such_as(format!("{example:?}")));
         let value = self.parsed(None, example, parse);
         if !self.section.has(self.name) {
-            self.section.absent_key(self.name, &format!("is missing; set it, for example {} = {example:?}", self.name));
+            self.section.absent_key(
+                self.name,
+                &format!("is missing; set it, for example {key} = {example:?}", key = self.name),
+            );
         }
         value
     }
@@ -126,12 +129,15 @@ impl<'s, 'a> Key<'s, 'a> {
         self.document(Unset::Nothing, || such_as(format!("{example:?}")));
         let Some(value) = self.value(Some("[]")) else { return Vec::new() };
         let DeValue::Array(items) = value.get_ref() else {
-            let problem = format!("is {}; expected a list such as [\"a\", \"b\"]", kind(value.get_ref()));
+            let problem =
+                format!("the value is {found}; expected a list such as [\"a\", \"b\"]", found = kind(value.get_ref()));
             return self.wrong(value, problem).unwrap_or_default();
         };
         let item = |item: &Spanned<DeValue<'_>>| match item.get_ref() {
             DeValue::String(text) => self.accept(item.span(), parse(text)),
-            other => self.wrong(item, format!("contains {}; expected quoted strings", kind(other))),
+            other => {
+                self.wrong(item, format!("the list contains {found}; expected quoted strings", found = kind(other)))
+            }
         };
         items.iter().filter_map(item).collect()
     }
@@ -176,9 +182,10 @@ impl<'s, 'a> Key<'s, 'a> {
         match value.get_ref() {
             DeValue::String(text) => self.accept(value.span(), parse(text)),
             // Do not quote the value, because it may be a password.
-            other => {
-                self.wrong(value, format!("is {}; expected a quoted string, for example {example:?}", kind(other)))
-            }
+            other => self.wrong(
+                value,
+                format!("the value is {found}; expected a quoted string, for example {example:?}", found = kind(other)),
+            ),
         }
     }
 
@@ -186,7 +193,10 @@ impl<'s, 'a> Key<'s, 'a> {
         let value = self.value(default)?;
         match value.get_ref() {
             DeValue::Boolean(flag) => Some(*flag),
-            other => self.wrong(value, format!("is {}; expected true or false, without quotes", kind(other))),
+            other => self.wrong(
+                value,
+                format!("the value is {found}; expected true or false, without quotes", found = kind(other)),
+            ),
         }
     }
 

@@ -55,7 +55,7 @@ impl Key<'_, '_> {
             parse(&section.secret_lines(file_key, file)?).map_err(|problem| format!("its content {problem}"))
         });
         if section.has(name) && section.has(file_key) {
-            section.refuse(file_key, format!("cannot be used together with {name}; remove one of them"));
+            section.refuse(file_key, format!("cannot be used together with {name}; remove one of the two keys"));
         }
         value
     }
@@ -69,18 +69,27 @@ impl Section<'_> {
         let path = dir.join(name);
         let is_inside = || path.starts_with(dir) && !path.components().any(|part| part == Component::ParentDir);
         if self.reader.is_confined && !is_inside() {
-            return Err(format!("{name:?} is outside {}; move the file into that directory", dir.display()));
+            return Err(format!(
+                "{name:?} is outside {directory}; move the file into that directory",
+                directory = dir.display()
+            ));
         }
         // Limit the read, because a wrong path may name an endless device.
         let text = std::fs::File::open(&path)
             .and_then(|file| file.take(4096).read_to_end(&mut bytes))
             .and_then(|_| decode_text(bytes))
             .map_err(|error| {
-                format!("cannot read {}: {error}; create the file and make it readable by the agent", path.display())
+                format!(
+                    "cannot read {file}: {error}; create the file and make it readable by the agent",
+                    file = path.display()
+                )
             })?;
         // A full disk or a power failure can leave an empty file, which must not become an empty secret.
         if text.lines().next().is_none_or(|line| line.trim().is_empty()) {
-            return Err(format!("the first line of {} is empty; write the secret to the file again", path.display()));
+            return Err(format!(
+                "the first line of {file} is empty; write the secret to the file again",
+                file = path.display()
+            ));
         }
         self.note(key, &text);
         Ok(text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect())
