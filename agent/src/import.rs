@@ -65,9 +65,10 @@ pub fn read(bytes: &[u8], options: Options) -> Result<Source, String> {
         if mediamtx::is_config(&text) { mediamtx::read(&text, options)? } else { spreadsheet::read(&text)? };
     for camera in source.cameras.iter().filter(|camera| is_guessed && !camera.is_ascii()) {
         source.notes.push(format!(
-            "{}: the file is not UTF-8, so accented characters were read as Windows-1252. If {} rejects its \
-             credentials, save the file as UTF-8 and import it again.",
-            camera.place, camera.name
+            "{place}: the file is not UTF-8, so accented characters were read as Windows-1252. If {camera} rejects \
+             its credentials, save the file as UTF-8 and import it again.",
+            place = camera.place,
+            camera = camera.name
         ));
     }
     Ok(source)

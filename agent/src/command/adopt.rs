@@ -34,8 +34,9 @@ impl Adopt {
         let taken = take(&mut own, &config);
         ensure!(
             own.get("access").is_none(),
-            "{file_name}: cannot move [access] to the fleet settings, because access.auth_listen is a per-node key \
-             and the section cannot be split. Remove access.auth_listen and try again"
+            "{file_name}: cannot move [access] to the fleet settings, because the section can only be moved as a \
+             whole and access.auth_listen can only be set per node. Remove access.auth_listen from the file and try \
+             again"
         );
         if taken.is_empty() {
             return print_text(format!("{file_name} contains no fleet-wide settings.\n"));
@@ -62,9 +63,9 @@ impl Adopt {
             }
             ensure!(
                 differing.is_empty(),
-                "the fleet settings already have different values for {}. Remove these keys from {file_name}, or \
-                 change the fleet settings with `mtxfleet settings edit`",
-                differing.join(", ")
+                "the fleet settings already have different values for {conflicts}. Remove these keys from \
+                 {file_name}, or change the fleet settings with `mtxfleet settings edit`",
+                conflicts = differing.join(", ")
             );
             Ok(())
         };

@@ -122,7 +122,8 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal, signa
             restart_after = Some(*last);
         }
         address = moves => {
-            tracing::warn!(%address, "this machine's address differs from the one advertised to peers; restarting the agent");
+            tracing::warn!(%address, "this machine's address differs from the address that the agent advertises to \
+                other nodes; restarting the agent");
             restart_after = Some(0);
         }
     }

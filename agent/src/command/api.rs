@@ -193,13 +193,15 @@ impl Api {
     pub fn for_member(&self, fleet: &FleetView, node: &NodeId) -> anyhow::Result<Self> {
         let Some(member) = fleet.members.iter().find(|member| member.node == *node) else {
             let known: Vec<&str> = fleet.members.iter().map(|member| member.node.as_str()).collect();
-            bail!("there is no node {node} in this fleet; its nodes are {}", known.join(", "));
+            bail!("there is no node {node} in this fleet; its nodes are {nodes}", nodes = known.join(", "));
         };
         // Keep the address that already works. The agent's advertised address may be reachable from other nodes only.
         if *node == fleet.seen_by {
             return Ok(self.clone());
         }
-        let Some(facts) = &member.facts else { bail!("{node} has not advertised its agent's address yet; try again") };
+        let Some(facts) = &member.facts else {
+            bail!("the address of the agent on {node} is not known yet; try again")
+        };
         Ok(Self { agent: facts.agent_url(), client: client(facts.tls.agent.clone())?, ..self.clone() })
     }
 
@@ -281,9 +283,9 @@ impl Api {
                 client = self::client(Some(certificate))?;
             } else if self.needs_tls && !is_https(&self.agent) {
                 bail!(
-                    "refusing to send the token unencrypted to the agent at {}; pass `--agent https://HOST:PORT` with \
-                     that node's http.tls_listen address",
-                    self.agent
+                    "refusing to send the token unencrypted to the agent at {agent}; pass `--agent \
+                     https://HOST:PORT` with that node's http.tls_listen address",
+                    agent = self.agent
                 );
             }
             let bearer = format!("Bearer {token}").parse().context("the token contains invalid characters")?;

@@ -98,8 +98,8 @@ impl Apply {
         if load.waiting_settings > 0 {
             let plural = if load.waiting_settings == 1 { "" } else { "s" };
             self.print_progress(format!(
-                "{node}: draining to apply {} pending setting{plural}",
-                load.waiting_settings
+                "{node}: draining to apply {count} pending setting{plural}",
+                count = load.waiting_settings
             ))?;
             let (force, reason, ordered_by) = (self.force, REASON.to_owned(), RequestedBy::Apply);
             let order = DrainCommand { force, keep: true, reason, ordered_by, ..DrainCommand::default() };
@@ -166,8 +166,8 @@ async fn skip_reason(agent: &Api, node: &NodeId) -> String {
         return format!("{node} is back in service, because another command cancelled its drain");
     }
     format!(
-        "{node} remains drained because this command did not start its drain; run `mtxfleet undrain {node}` to \
-     return it to service"
+        "{node} remains drained because `mtxfleet apply` did not start its drain; run `mtxfleet undrain {node}` to \
+         return the node to service"
     )
 }
 

@@ -89,7 +89,12 @@ impl AuthService {
     /// Fails if the authentication address cannot be bound. Nothing is changed in that case.
     pub(super) async fn reconfigure(&mut self, config: &Config) -> anyhow::Result<()> {
         if let Some(access) = config.access.as_ref().filter(|access| access.needs_http_auth()) {
-            let why = || format!("access.auth_listen: cannot listen on {}; choose another address", access.auth_listen);
+            let why = || {
+                format!(
+                    "access.auth_listen: cannot listen on {address}; choose another address",
+                    address = access.auth_listen
+                )
+            };
             self.listen(access.auth_listen).await.with_context(why)?;
         }
         self.authenticator.reconfigure(config.access.as_ref(), fleet_credentials(config));

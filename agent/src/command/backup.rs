@@ -39,8 +39,9 @@ impl BackupArgs {
         // last good file with an empty one.
         ensure!(
             current.version.is_some() || !is_waiting && !has_settings(&self.file),
-            "node {} has no fleet settings, so no backup was written; if they were lost, run `mtxfleet restore FILE`",
-            fleet.seen_by
+            "node {node} has no fleet settings, so no backup was written; if the settings were lost, run `mtxfleet \
+             restore FILE`",
+            node = fleet.seen_by
         );
         // An agent of an older release returns newer settings in their stored form.
         let current = SettingsView { text: mtxfleet_fleet_settings::reveal(current.text), ..current };
@@ -70,11 +71,11 @@ impl BackupArgs {
         let count = |item: Option<&Item>| item.and_then(Item::as_array_of_tables).map_or(0, |all| all.len());
         let users = count(settings.get("access").and_then(|access| access.get("user")));
         print_text(format!(
-            "Wrote {} with {} and {}. It contains passwords and keys, but no recordings. Keep a copy on another \
-             machine.\n{notes}",
-            self.file.display(),
-            counted(count(settings.get("camera")), "camera"),
-            counted(users, "user"),
+            "Wrote {file} with {cameras} and {users}. The backup contains passwords and keys, but no recordings. \
+             Keep a copy on another machine.\n{notes}",
+            file = self.file.display(),
+            cameras = counted(count(settings.get("camera")), "camera"),
+            users = counted(users, "user"),
         ))
     }
 }

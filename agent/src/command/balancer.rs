@@ -138,7 +138,9 @@ impl Balancer {
             refused = balancer.run() => return Err(refused.into()),
         }
         let has_exited = finish_stop(&dir, drain_within).await;
-        match has_exited.with_context(|| format!("cannot save the balancer's drain state in {}", dir.display()))? {
+        match has_exited.with_context(|| {
+            format!("cannot save the balancer's drain state in {directory}", directory = dir.display())
+        })? {
             true => tracing::info!("the balancer, HAProxy and the RTSP proxy have stopped"),
             false if drain_within.is_some() => {
                 anyhow::bail!("the RTSP proxy did not exit within the time given by --drain-on-stop")

@@ -44,8 +44,9 @@ impl Balancer {
         }
         if is_balancer || api.balancers().await.iter().any(|record| record.balancer == name.as_str()) {
             bail!(
-                "cannot drain balancer {name}, because it does not report its state to the agents; start it with \
-                 --worker-token-file, and check that the balancer and the agents run this release"
+                "cannot drain balancer {name}, because it does not report its state to the agents; start the \
+                 balancer with --worker-token-file, and check that the balancer and the agents run the same mtxfleet \
+                 release as this command"
             );
         }
         Ok(None)
@@ -100,7 +101,10 @@ impl Balancer {
                      front of it has had time to stop sending new clients\n"
                         .to_owned()
                 } else {
-                    format!("  the ports are closed; {} left\n", counted(connections, "connection"))
+                    format!(
+                        "  the balancer's ports are closed; {remaining} left\n",
+                        remaining = counted(connections, "connection")
+                    )
                 })?;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -111,7 +115,10 @@ impl Balancer {
                 })
             };
             view = wait_for(AGENT_RESTART_TIMEOUT, poll).await.ok().with_context(|| {
-                format!("{name} has not reported on its drain for {AGENT_RESTART_TIMEOUT:?}; check it with `mtxfleet status`")
+                format!(
+                    "{name} has not reported the progress of its drain for {AGENT_RESTART_TIMEOUT:?}; check the \
+                     balancer with `mtxfleet status`"
+                )
             })?;
         }
     }

@@ -140,8 +140,8 @@ fn insert(entry: &CameraEntry, document: &mut DocumentMut) -> anyhow::Result<()>
 pub(super) fn require_fleet_inventory(current: &SettingsView) -> anyhow::Result<()> {
     ensure!(
         !current.own.iter().any(|key| key.starts_with("cameras.file") || key.starts_with("cameras.redis")),
-        "this fleet reads its cameras from a separate inventory; edit the cameras in the file or in Redis, as set by \
-         cameras.file or cameras.redis in agent.toml"
+        "this command cannot change the cameras, because this fleet reads them from a separate inventory; edit the \
+         file named by cameras.file in agent.toml, or the inventory in Redis if cameras.redis is set"
     );
     Ok(())
 }

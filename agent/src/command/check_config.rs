@@ -51,7 +51,12 @@ impl CheckConfig {
 
 /// Returns the overall result, which is printed as the last line.
 fn conclusion(config: &Config) -> String {
-    let node = format!("{} node {} in the fleet \"{}\"", config.node.role, config.node.id, config.cluster.name);
+    let node = format!(
+        "{role} node {id} in the fleet \"{fleet}\"",
+        role = config.node.role,
+        id = config.node.id,
+        fleet = config.cluster.name
+    );
     if !config.mixed_families(None).is_empty() {
         return format!(
             "has valid syntax, but {node} and its peers cannot reach each other; correct the addresses noted above"
@@ -60,7 +65,7 @@ fn conclusion(config: &Config) -> String {
     let orchestrates = match (config.orchestrator.enabled, config.orchestrator.dry_run) {
         (false, _) => "does not take part in autoscaling",
         (true, true) => "can be elected to make autoscaling decisions, but only records them (dry run)",
-        (true, false) => "is an orchestrator candidate",
+        (true, false) => "can be elected to make autoscaling decisions",
     };
     format!("is valid: {node}, which {orchestrates}")
 }

@@ -72,10 +72,11 @@ impl Clip {
         let Some((first, last)) = timeline.pieces.first().zip(timeline.pieces.last()) else {
             eprint!("{}", recordings::unanswered(&listed));
             bail!(
-                "{stream} has no recordings from {} to {} {}; run `mtxfleet recordings {stream}` to see what exists",
-                local.format(range.start),
-                local.format(range.end),
-                local.zone_at(range.end)
+                "{stream} has no recordings from {start} to {end} {zone}; run `mtxfleet recordings {stream}` to see \
+                 what exists",
+                start = local.format(range.start),
+                end = local.format(range.end),
+                zone = local.zone_at(range.end)
             );
         };
         let recorded = first.time.start..last.time.end;
@@ -104,13 +105,13 @@ impl Clip {
         let size = file_size(file.length());
         let (_, frames) = file.finish(init).with_context(cannot_write)?;
         std::fs::rename(&partial.0, &self.output).with_context(cannot_write)?;
-        let incomplete = || format!("{output} is incomplete and ends at {}", local.format(end));
+        let incomplete = || format!("{output} is incomplete and ends at {time}", time = local.format(end));
         outcome.with_context(incomplete)?;
         ensure!(
             recorded.end.since(end) < MAX_SHORTFALL,
-            "{}; the agent may run an older release, which cannot combine recordings into one clip, so use --agent to \
-             choose an upgraded agent",
-            incomplete()
+            "{clip_is_incomplete}; the agent may run an older mtxfleet release that cannot combine recordings into \
+             one clip; use --agent to choose an upgraded agent",
+            clip_is_incomplete = incomplete()
         );
 
         let (from, to, zone) = (local.format(recorded.start), local.format(recorded.end), local.zone_at(end));
@@ -130,7 +131,12 @@ impl Clip {
             None => later(start, self.duration.unwrap_or_default()),
         };
         ensure!(start < end, "--end must be later than --start");
-        ensure!(start < local.now, "--start is in the future: {} {}", local.format(start), local.zone_at(start));
+        ensure!(
+            start < local.now,
+            "--start is in the future: {time} {zone}",
+            time = local.format(start),
+            zone = local.zone_at(start)
+        );
         Ok(start..end.min(local.now))
     }
 }

@@ -40,7 +40,10 @@ pub struct RoleArgs {
 
 pub async fn pause(flags: RoleArgs) -> anyhow::Result<()> {
     let ends = format!("Run `mtxfleet resume {}` to resume.", flags.role);
-    let message = format!("autoscaling is paused. No new actions start, and drains in progress continue. {ends}");
+    let message = format!(
+        "autoscaling is paused. No nodes will be launched, drained or replaced, but drains in progress continue. \
+         {ends}"
+    );
     control_role(flags, "/v1/pause", &message).await
 }
 
@@ -133,7 +136,8 @@ fn cloud_roles(fleet: &FleetView) -> BTreeSet<Role> {
 }
 
 pub async fn protect(flags: NodeArgs) -> anyhow::Result<()> {
-    set_protection(flags, Method::POST, "is protected: autoscaling will not drain it, but an operator still can").await
+    set_protection(flags, Method::POST, "is protected: autoscaling will not drain this node, but an operator still can")
+        .await
 }
 
 pub async fn unprotect(flags: NodeArgs) -> anyhow::Result<()> {

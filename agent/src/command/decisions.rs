@@ -112,7 +112,7 @@ fn heading(view: &OrchestratorView) -> String {
         (Some(leader), None) => format!("Redis is unreachable, so orchestrator {leader} can only add nodes"),
         (None, _) if view.off => "autoscaling is off".to_owned(),
         (None, _) if view.why.is_empty() => "no orchestrator is elected".to_owned(),
-        (None, _) => format!("this agent knows of no orchestrator ({})", view.why),
+        (None, _) => format!("this agent knows of no orchestrator ({reason})", reason = view.why),
     };
     let dry = if view.dry_run { "; dry run, no actions are taken" } else { "" };
     let paused = view.paused.as_ref().map(|control| {

@@ -84,7 +84,7 @@ impl Drain {
         if !self.wait {
             let text = match &view.outlook {
                 Some(preview) => describe_preview(&view, preview, &node.balancers().await),
-                None => format!("{begun}To follow the drain, run `mtxfleet drain {} --wait`.\n", view.node),
+                None => format!("{begun}To follow the drain, run `mtxfleet drain {node} --wait`.\n", node = view.node),
             };
             return print_result(self.json, &view, text);
         }
@@ -117,8 +117,8 @@ fn describe_preview(view: &DrainView, preview: &DrainPreview, balancers: &[Balan
     for leg in &preview.legs {
         let to: Vec<&str> = leg.candidates.iter().map(|candidate| candidate.node.as_str()).collect();
         let how = match (leg.reason, to.is_empty()) {
-            (MoveReason::CameraLeaves, _) => "would lose the stream until its camera has reconnected".to_owned(),
-            (_, true) => "would move as soon as another node has the camera".to_owned(),
+            (MoveReason::CameraLeaves, _) => "would lose the stream until the camera has reconnected".to_owned(),
+            (_, true) => "would move as soon as another node receives the camera's stream".to_owned(),
             (_, false) => format!("would move to {}", to.join(" or ")),
         };
         let reader = match leg.worker.balancer_among(balancers) {
@@ -180,7 +180,10 @@ pub(super) async fn watch(node: &Api, mut view: DrainView, json: bool) -> anyhow
         tokio::time::sleep(POLL_INTERVAL).await;
         let poll = async || node.drain().await.ok()?.filter(|next| next.drain == id);
         view = wait_for(AGENT_RESTART_TIMEOUT, poll).await.ok().with_context(|| {
-            format!("the agent has not reported on drain {id} for {AGENT_RESTART_TIMEOUT:?}; check the node with `mtxfleet status`")
+            format!(
+                "the agent has not reported the progress of drain {id} for {AGENT_RESTART_TIMEOUT:?}; check the node \
+                 with `mtxfleet status`"
+            )
         })?;
     }
 }
@@ -268,7 +271,7 @@ fn camera_line(camera: &CameraOutcome) -> String {
         (CameraEnd::NotSeenElsewhere, _) => {
             format!("  {stream} was disconnected and has not reconnected to another node\n")
         }
-        (CameraEnd::Here, _) => format!("  {stream} was not handed over\n"),
+        (CameraEnd::Here, _) => format!("  {stream} was not moved to another node\n"),
     }
 }
 

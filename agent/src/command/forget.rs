@@ -40,8 +40,9 @@ impl Forget {
         print_result(self.json, &answered, if knew > 0 { done } else { String::new() })?;
         ensure!(
             failed.is_empty(),
-            "run the command again, because these agents may still report {name} as missing:\n{}",
-            failed.join("\n")
+            "the request failed on these agents, which may still report {name} as missing; run the command \
+             again:\n{failures}",
+            failures = failed.join("\n")
         );
         ensure!(
             knew > 0,

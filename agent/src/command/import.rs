@@ -91,8 +91,8 @@ impl Import {
                     Ok(InvalidEntries(errors)) => {
                         let list: String = errors.iter().map(|error| format!("\n  {error}")).collect();
                         Exit::Refused.with(format!(
-                            "nothing was imported, because {file} has {}:{list}",
-                            counted(errors.len(), "error")
+                            "nothing was imported, because {file} has {error_count}:{list}",
+                            error_count = counted(errors.len(), "error")
                         ))
                     }
                     Err(error) => error,
@@ -164,10 +164,10 @@ impl Import {
         if !limited.is_empty() {
             changes.extend(self.add_balancers(document)?);
             notes.push(format!(
-                "These users may connect only from certain networks: {}. Behind a load balancer, nodes see the \
-                 balancer's address instead of the client's. Add each balancer to access.balancers (or pass --balancer \
-                 ADDRESS), run `mtxfleet apply`, and then start the balancer with --send-proxy.",
-                import::abbreviate(&limited)
+                "These users may connect only from certain networks: {users}. Behind a load balancer, nodes see the \
+                 balancer's address instead of the client's. Add each balancer to access.balancers (or pass \
+                 --balancer ADDRESS), run `mtxfleet apply`, and then start the balancer with --send-proxy.",
+                users = import::abbreviate(&limited)
             ));
         }
         Ok(Outcome { changes, notes })

@@ -132,9 +132,9 @@ impl Init {
         let agent_toml = dir.join(AGENT_TOML);
         if agent_toml.exists() {
             bail!(
-                "{} already exists, so nothing was written; to add another node to this machine, pass --second-node \
-                 and set --role to the role that the existing node does not have, or choose another --directory",
-                agent_toml.display()
+                "{file} already exists, so nothing was written; to add another node to this machine, pass \
+                 --second-node with the --role that the existing node does not have, or choose another --directory",
+                file = agent_toml.display()
             );
         }
         let second_role = role.filter(|_| self.beside);
@@ -183,11 +183,11 @@ impl Init {
         let node = format!("{} node{id}", config.node.role);
         let pages = if has_units { "/usr/share/doc/mtxfleet" } else { "docs/ref" };
         let text = format!(
-            "# {node} of fleet {}. Reference: {pages}/config.md. After a change, run: mtxfleet check-config \
-             {}\n{}",
-            config.cluster.name,
-            agent_toml.display(),
-            settings.write()?
+            "# {node} of fleet {fleet}. Reference: {pages}/config.md. After a change, run: mtxfleet check-config \
+             {file}\n{keys}",
+            fleet = config.cluster.name,
+            file = agent_toml.display(),
+            keys = settings.write()?
         );
         // Write `agent.toml` last, because its presence marks the setup as complete.
         let mut files = secrets;
@@ -252,8 +252,9 @@ fn render(mut config: Config, own_settings: Option<&str>) -> anyhow::Result<Stri
     {
         // MediaMTX deletes expired files as soon as it starts, and the default retention is five minutes.
         eprintln!(
-            "note: {} already contains recordings, so the node keeps all recordings until you set recording.retention",
-            directory.display()
+            "note: {directory} already contains recordings, so the node keeps all recordings until you set \
+             recording.retention",
+            directory = directory.display()
         );
         config.recording.defaults.retention = Some(mediamtx_config::Retention::Forever);
     }
@@ -282,8 +283,8 @@ fn second_node_keys(directory: &Path) -> anyhow::Result<InitKeys> {
     )?;
     ensure!(
         !uses_instance_metadata(&settings),
-        "--second-node is not supported on AWS, where each instance belongs to one role's group; launch another \
-     instance for this role"
+        "--second-node is not supported on AWS, where each instance belongs to the Auto Scaling group of a single \
+         role; launch another instance for this role"
     );
     settings.set("node.advertise", config.node.advertise)?;
     settings.set("node.id", config.node.id.as_str())?;
@@ -377,9 +378,9 @@ fn secrets(settings: &mut InitKeys, dir: &Path, is_new_fleet: bool) -> anyhow::R
         if let Some(existing) = config_dir::secret(dir, name)? {
             ensure!(
                 requested.is_none_or(|requested| lines(&existing).starts_with(&lines(&requested))),
-                "{} already exists and differs from the secret that was given; delete the file if it is from another \
-                 fleet, or leave that secret out of this command's input to keep the file",
-                dir.join(name).display()
+                "{file} already exists and differs from the secret that was passed to `mtxfleet init`; delete the \
+                 file if it is from another fleet, or omit that secret from the input to keep the file",
+                file = dir.join(name).display()
             );
             // Refer to the file, so that validation reads the secret as the agent will.
             settings.remove(key);
@@ -391,10 +392,10 @@ fn secrets(settings: &mut InitKeys, dir: &Path, is_new_fleet: bool) -> anyhow::R
             Some(requested) => requested,
             None if key != "cluster.key" && (is_new_fleet || !settings.seeds().is_empty()) => continue,
             None if !settings.seeds().is_empty() => bail!(
-                "joining {} requires the cluster key; run `mtxfleet invite` on that node and pass the \
-                 output to --from, or copy its cluster.key to {}",
-                settings.seeds()[0],
-                dir.display()
+                "joining {seed_node} requires the cluster key; run `mtxfleet invite` on that node and pass the \
+                 output to --from, or copy that node's cluster.key to {directory}",
+                seed_node = settings.seeds()[0],
+                directory = dir.display()
             ),
             None => random()?,
         };
@@ -436,7 +437,8 @@ fn check(settings: &InitKeys, dir: &Path, first: Option<&InitialSettings>) -> an
 /// Parses the contents of the `--from` file. `file` is only used in error messages.
 fn parse_input(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
     let (shown, hint) = if file == Path::new("-") {
-        let hint = "; to check whether SSH or sudo fails, run only the command to the left of the `|`";
+        let hint = "; if you piped `mtxfleet invite` into this command, run the part before the `|` alone to see \
+            whether SSH or sudo fails";
         ("standard input".to_owned(), hint)
     } else {
         (file.display().to_string(), "")
@@ -448,8 +450,11 @@ fn parse_input(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
 impl Plan {
     /// Returns the command's output: the files written and the next steps.
     fn summary(&self, new: &[PathBuf], has_units: bool) -> String {
-        let mut text =
-            format!("Created {} in the fleet \"{}\", with these files:", self.node, self.config.cluster.name);
+        let mut text = format!(
+            "Created {node} in the fleet \"{fleet}\", with these files:",
+            node = self.node,
+            fleet = self.config.cluster.name
+        );
         for file in &self.files {
             let path = self.dir.join(file.name);
             let how = if new.contains(&path) { "" } else { "  (already existed)" };
@@ -492,7 +497,10 @@ impl Plan {
                 format!("ssh root@{address} mtxfleet invite{config} | mtxfleet init --from - --role distribution");
             let _ =
                 writeln!(text, "\nTo add another machine to the fleet, run this command on that machine:\n  {invite}");
-            let _ = writeln!(text, "If that machine's host name is already used by a node, add --set node.id=NAME.");
+            let _ = writeln!(
+                text,
+                "If a node already uses the new machine's host name, add --set node.id=NAME to that command."
+            );
         }
         text
     }

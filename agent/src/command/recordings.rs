@@ -53,7 +53,10 @@ pub(super) async fn list(
 
 /// Returns one line for each node that did not list its recordings.
 pub(super) fn unanswered(view: &RecordingsView) -> String {
-    view.unanswered.iter().map(|node| format!("Recordings on {} may be missing: {}.\n", node.node, node.why)).collect()
+    view.unanswered
+        .iter()
+        .map(|node| format!("Recordings on {node} may be missing: {reason}.\n", node = node.node, reason = node.why))
+        .collect()
 }
 
 pub(super) fn file_size(bytes: u64) -> String {
@@ -91,5 +94,9 @@ fn describe(view: &RecordingsView, start: Option<UnixMillis>, end: Option<UnixMi
         }
     };
     let zone = local.zone_at(range.end);
-    format!("{}\n{recorded} recorded, {missing}. Times are local ({zone}).\n{}", table.table, unanswered(view))
+    format!(
+        "{table}\n{recorded} recorded, {missing}. Times are local ({zone}).\n{warnings}",
+        table = table.table,
+        warnings = unanswered(view)
+    )
 }

@@ -14,7 +14,9 @@ pub async fn run(flags: NodeArgs) -> anyhow::Result<()> {
     if !view.triggers_restart.is_empty() {
         // Look the agent up again on each poll, because a new cluster key changes its certificate.
         let back = async || flags.agent().await.ok()?.started().await.ok()?.filter(|now| Some(*now) != before);
-        let timeout_error = || format!("the agent of {} restarted and has not come back; check its log", view.node);
+        let timeout_error = || {
+            format!("the agent of {node} is not responding after its restart; check the agent's log", node = view.node)
+        };
         wait_for(AGENT_RESTART_TIMEOUT, back).await.with_context(timeout_error)?;
     }
     print_result(flags.json, &view, describe(&view))

@@ -142,8 +142,8 @@ impl Render {
             if rendered.file.as_ref().is_some_and(|agents| is_same_file(&file, agents)) {
                 // Only the agent knows which cameras this node pulls, so do not overwrite its file.
                 return print_text(format!(
-                    "{shown} is managed by the agent (mediamtx.file); to update it, change agent.toml and then restart \
-                     the agent\n"
+                    "{shown} is managed by the agent, because mediamtx.file names it; to update the file, change \
+                     agent.toml and then restart the agent\n"
                 ));
             }
             let unchanged = || format!("{shown} was not changed");

@@ -63,8 +63,9 @@ impl Restore {
             Ok(())
         };
         let ((), rollout) = change(&api, &format!("restored the backup from {}", backup.created), replace).await?;
-        let undo =
-            current.version.map(|before| format!("To undo it, run `mtxfleet settings restore {}`.\n", before.version));
+        let undo = current.version.map(|before| {
+            format!("To undo it, run `mtxfleet settings restore {version}`.\n", version = before.version)
+        });
         print_text(format!("Restored the backup. {rollout}\n{}", undo.unwrap_or_default()))
     }
 }
@@ -125,10 +126,10 @@ fn notes(backup: &Backup, current: &SettingsView) -> String {
     let mut notes = String::new();
     if backup.node.is_some() {
         notes += "The backup also has the cluster key and other settings from agent.toml, which this command does not \
-                  restore. To set up the first node of a new fleet with them, run `mtxfleet init --from FILE`.\n";
+             restore. To set up the first node of a new fleet with those settings, run `mtxfleet init --from FILE`.\n";
     }
     if !current.own.is_empty() {
-        notes += &format!("This node's agent.toml overrides these settings: {}.\n", current.own.join(", "));
+        notes += &format!("This node's agent.toml overrides these settings: {keys}.\n", keys = current.own.join(", "));
     }
     notes
 }

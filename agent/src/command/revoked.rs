@@ -61,8 +61,8 @@ impl std::fmt::Display for Ended {
             let nodes = self.unconfirmed.join(", ");
             write!(
                 f,
-                " No confirmation from {nodes} that the revoked sessions have ended. If a node's agent is down or runs \
-                 an earlier release, its sessions stay connected."
+                " No confirmation from {nodes} that the revoked sessions have ended. Clients stay connected to a \
+                 node whose agent is down or runs an earlier mtxfleet release."
             )?;
         }
         Ok(())

@@ -87,7 +87,7 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
     let SettingsView { version, text, own } = current.clone();
     let from = version.map(|version| version.version);
     if !own.is_empty() {
-        eprintln!("note: this node's agent.toml overrides these fleet settings: {}", own.join(", "));
+        eprintln!("note: this node's agent.toml overrides these fleet settings: {keys}", keys = own.join(", "));
     }
     if let Some(file) = given.as_deref().map(SettingsFile::parse) {
         let base = match file.stale_base(&current) {
@@ -114,7 +114,8 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         let error = match settings_change::submit(api, &text, &request).await {
             Ok(Some(made)) => return report_rollout(api, &made.version, began).await,
             Ok(None) => {
-                return Err(Exit::Refused.with(format!("{CONFLICT_MESSAGE}; your edits are saved in {}", file.keep())));
+                return Err(Exit::Refused
+                    .with(format!("{CONFLICT_MESSAGE}; your edits are saved in {file}", file = file.keep())));
             }
             Err(error) => error,
         };
@@ -129,8 +130,8 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
 fn note_kept_access(current: &str, new: &str) {
     if closed::keep_closed(current, new.to_owned()) != new {
         eprintln!(
-            "note: the new settings have no [access] section, so the current one is kept; to allow clients without \
-             credentials, set access.open = true"
+            "note: the new settings have no [access] section, so the current [access] section is kept; to allow \
+             clients without credentials, set access.open = true"
         );
     }
 }
@@ -188,7 +189,9 @@ async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
     let current = api.settings(None).await?;
     note_kept_access(&current.text, &old.text);
     let from = current.version.map(|version| version.version);
-    let Some(SettingsVersion { version, lost, .. }) = old.version else { bail!("there is no version {name}") };
+    let Some(SettingsVersion { version, lost, .. }) = old.version else {
+        bail!("there is no version {name} of the fleet settings; run `mtxfleet settings history` to list the versions")
+    };
     let why = format!("restored version {version}");
     submit(api, &current.text, new_request(from, old.text, why, if lost { vec![version] } else { Vec::new() })).await
 }

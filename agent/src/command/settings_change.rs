@@ -75,9 +75,9 @@ async fn older_nodes_warning(api: &Api, old: &str, new: &str) -> Option<String> 
         answers.iter().filter(|(_, answer)| matches!(answer, Ok(false))).map(|(node, _)| node.as_str()).collect();
     (!older.is_empty()).then(|| {
         format!(
-            "upgrade mtxfleet on {}. The older release there ignores the retention in [recording]. It also ignores \
-             permissions that are regular expressions.",
-            older.join(", ")
+            "upgrade mtxfleet on {nodes}. The older release there ignores the retention in [recording], and ignores \
+             user permissions that are regular expressions.",
+            nodes = older.join(", ")
         )
     })
 }
@@ -106,7 +106,7 @@ pub async fn wait_for_rollout(api: &Api, version: &SettingsId) -> anyhow::Result
             return Ok(Some(format!("In effect on {}.", super::output::counted(live_members(&fleet).count(), "node"))));
         }
         if Instant::now() >= until {
-            return Ok(Some(format!("Not yet in effect on {}.", pending.join(", "))));
+            return Ok(Some(format!("Not yet in effect on {nodes}.", nodes = pending.join(", "))));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -117,7 +117,7 @@ fn pending_reason(member: &MemberView, versions: &[&SettingsId]) -> Option<Strin
     let why = match &member.settings {
         None => "that node runs an older release of mtxfleet",
         Some(settings) if settings.version.as_ref().is_none_or(|has| !versions.contains(&has)) => {
-            "has not received the change"
+            "that node has not received the change"
         }
         Some(settings) if settings.refused => {
             "the new fleet settings conflict with that node's agent.toml; see `mtxfleet status`"

@@ -105,7 +105,12 @@ fn render(fleet: &FleetView) -> String {
         .column("REDIS", |member| metric(member, |load| Some(if load.redis? { "yes" } else { "no" })))
         .column("DRAIN", |member| or_dash(drain(member)));
     let nodes = super::output::counted(fleet.members.len(), "node");
-    format!("The fleet \"{}\" has {nodes}, as seen by {}.\n\n{}", fleet.cluster, fleet.seen_by, shown.table)
+    format!(
+        "The fleet \"{fleet}\" has {nodes}, as seen by {node}.\n\n{table}",
+        fleet = fleet.cluster,
+        node = fleet.seen_by,
+        table = shown.table
+    )
 }
 
 /// Formats one metric of a node. A dead node's last report is stale, so its metrics are shown as unknown.

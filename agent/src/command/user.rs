@@ -225,8 +225,8 @@ pub fn hash_password() -> anyhow::Result<()> {
 pub fn is_open(current: &SettingsView, document: &DocumentMut) -> anyhow::Result<bool> {
     ensure!(
         !current.own.iter().any(|key| key == "access"),
-        "users are defined in [access] of each node's agent.toml; run `mtxfleet settings adopt` to move \
-         them to the fleet settings"
+        "users are defined in the [access] section of each node's agent.toml, which overrides the fleet settings; \
+         run `mtxfleet settings adopt` to move them to the fleet settings"
     );
     let access = document.get("access");
     let open = access.and_then(|access| access.get("open")).and_then(|open| open.as_bool());

@@ -112,13 +112,16 @@ fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
     if !keys.is_empty() {
         skipped.push(format!(
             "Protocols other than RTSP are not enabled. If clients use them, add these settings to [mediamtx] in \
-             agent.toml: {}. HLS and WebRTC are served by distribution nodes.",
-            keys.join(", ")
+             agent.toml: {settings}. HLS and WebRTC are served by distribution nodes.",
+            settings = keys.join(", ")
         ));
     }
     let rtsp = address("rtspAddress", ":8554");
     if let Some((_, port)) = rtsp.rsplit_once(':').filter(|(_, port)| *port != "8554") {
-        skipped.push(format!("The node does not listen on RTSP port {port}. To keep that port, set mediamtx.rtsp = \"127.0.0.1:{port}\" in agent.toml."));
+        skipped.push(format!(
+            "The old server's RTSP port {port} is not imported. To keep that port, set mediamtx.rtsp = \
+             \"127.0.0.1:{port}\" in agent.toml."
+        ));
     }
     let encrypted = ["rtspEncryption", "encryption", "rtmpEncryption", "hlsEncryption", "webrtcEncryption"];
     if encrypted.into_iter().any(is_on) {
@@ -128,8 +131,11 @@ fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
         );
     }
     if is_on("playback") {
-        skipped
-            .push("MediaMTX's playback port is not open to users. Users play recordings at /v1/playback of any agent instead.".to_owned());
+        skipped.push(
+            "In the fleet, MediaMTX's playback port is not open to users. Users fetch recordings from \
+                 /v1/playback in the HTTP API of any agent instead."
+                .to_owned(),
+        );
     }
     if is_on("api") || is_on("metrics") {
         skipped.push(

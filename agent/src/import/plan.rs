@@ -93,8 +93,9 @@ fn upsert(
     for entry in entries {
         if let Some(first) = seen.insert(&entry.name, &entry.place) {
             let error = format!(
-                "{}: the name {} is already used on {first}; give each camera its own name",
-                entry.place, entry.name
+                "{place}: the name {name} is already used on {first}; give each camera its own name",
+                place = entry.place,
+                name = entry.name
             );
             errors.extend((kind == "camera").then_some(error));
             continue;

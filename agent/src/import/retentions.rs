@@ -41,7 +41,10 @@ impl Retentions {
         let names: Vec<&str> =
             shorter.iter().map(|camera| camera.unwrap_or("all cameras without an override")).collect();
         (!names.is_empty()).then(|| {
-            format!("WARNING: this shortens the retention, which deletes older recordings of {}.", abbreviate(&names))
+            format!(
+                "WARNING: this shortens the retention, which deletes older recordings of {cameras}.",
+                cameras = abbreviate(&names)
+            )
         })
     }
 }

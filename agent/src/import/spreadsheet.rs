@@ -27,9 +27,10 @@ pub(super) fn read(text: &str) -> Result<Source, String> {
     let mut source = Source::default();
     let ignored = header.ignored();
     if !ignored.is_empty() {
-        source
-            .skipped
-            .push(format!("These columns are ignored, because they are not camera settings: {}.", ignored.join(", ")));
+        source.skipped.push(format!(
+            "These columns are ignored, because they are not camera settings: {columns}.",
+            columns = ignored.join(", ")
+        ));
     }
     let header_line = header.row.as_ref().map_or(0, |row| row.line);
     for row in rows.iter().filter(|row| row.line > header_line) {
@@ -40,9 +41,10 @@ pub(super) fn read(text: &str) -> Result<Source, String> {
         }
         let is_comment = cell("name").starts_with('#') || row.cell(0).starts_with('#') && !is_url(cell("url"));
         if is_comment || is_caption(row, cell("name"), cell("url")) {
-            source
-                .skipped
-                .push(format!("Line {} is ignored, because it is a comment, a caption or a total.", row.line));
+            source.skipped.push(format!(
+                "Line {number} is ignored, because it is a comment, a caption or a total.",
+                number = row.line
+            ));
             continue;
         }
         match camera(row, &header, &mut source.notes) {
@@ -112,8 +114,8 @@ fn camera(row: &Row, header: &Header, notes: &mut Vec<String>) -> Result<CameraE
     let password = merge("password", password, cell("password"))?;
     if password.as_deref().is_some_and(is_scientific_number) {
         notes.push(format!(
-            "line {}: the password looks like a number that the spreadsheet has rounded. Check it.",
-            row.line
+            "line {number}: the password looks like a number that the spreadsheet has rounded. Check it.",
+            number = row.line
         ));
     }
     match (user, password) {

@@ -100,8 +100,12 @@ impl Api {
         let (feed, (requests_in, requests)) = (EventFeed::default(), mpsc::channel(64));
         let server =
             HttpServer::start(settings, snapshots.clone(), requests_in, feed.clone(), Arc::clone(&wiring.metrics));
-        let listen_error =
-            || format!("cannot serve HTTP on {}; choose another address in http.listen", config.http.listen);
+        let listen_error = || {
+            format!(
+                "cannot serve HTTP on {address}; choose another address in http.listen",
+                address = config.http.listen
+            )
+        };
         let server = server.await.with_context(listen_error)?;
         wiring.on_reload(auth::reload_hook(&server, &agent_login));
         wiring.add_problem_source(frames_lost::watch(server.workers.clone(), snapshots.clone()));

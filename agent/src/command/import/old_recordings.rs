@@ -100,14 +100,14 @@ impl OldRecordings {
         Ok(match are_hard_links {
             _ if self.segments.is_empty() => String::new(),
             true => format!(
-                "Linked {count}. The originals in {old} are unchanged and never expire. Delete them once you are sure \
-                 that you will not return to the old server. The fleet uses hard links, so it can still play the \
-                 recordings after that.\n"
+                "Linked {count}. The original files in {old} are unchanged and never expire. Delete them once you \
+                 are sure that you will not return to the old server. The links are hard links, so the fleet can \
+                 still play the recordings after you delete the originals.\n"
             ),
             false => format!(
-                "Linked {count} symbolically. Keep the originals in {old} until the retention has passed, then delete them. New \
-                 recordings go to {} (mediamtx.recording_dir).\n",
-                self.recording_dir.display()
+                "Linked {count} symbolically. Keep the original files in {old} until the retention period has \
+                 passed, then delete them. New recordings go to {directory} (mediamtx.recording_dir).\n",
+                directory = self.recording_dir.display()
             ),
         })
     }

@@ -54,7 +54,10 @@ pub(super) fn write(dir: &Path, files: &[File]) -> anyhow::Result<Vec<PathBuf>> 
     let conflicts: Vec<String> =
         files.iter().filter(differs).map(|file| dir.join(file.name).display().to_string()).collect();
     if !conflicts.is_empty() {
-        bail!("{} already exists, so nothing was written; move it or choose another --directory", conflicts.join(", "));
+        bail!(
+            "{file} already exists, so nothing was written; move it or choose another --directory",
+            file = conflicts.join(", ")
+        );
     }
     create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut new = Vec::new();

@@ -28,9 +28,9 @@ pub fn node_of(given: Option<&Path>, fleet: &FleetView) -> anyhow::Result<Option
         let is_ours = is_member && config.cluster.name.as_str() == fleet.cluster;
         anyhow::ensure!(
             is_ours,
-            "{} belongs to another fleet, not to the fleet of the agent that this command contacted; check --config \
-             and --agent",
-            path.display()
+            "{config_file} belongs to a different fleet than the agent that this command contacted; check --config and \
+             --agent",
+            config_file = path.display()
         );
         Ok((path.to_owned(), config))
     });

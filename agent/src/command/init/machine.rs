@@ -56,8 +56,8 @@ pub(super) fn address(seeds: &[&str]) -> anyhow::Result<IpAddr> {
             let several: Vec<String> = several.iter().map(ToString::to_string).collect();
             bail!(
                 "this machine has several addresses; use --advertise to choose the one that other machines can \
-             reach: {}",
-                several.join(" or ")
+                 reach: {choices}",
+                choices = several.join(" or ")
             )
         }
     }

@@ -124,11 +124,11 @@ impl OldServer {
             Manager::Shell => (format!("kill {}", self.pid), "start the old server as before".to_owned()),
         };
         let mut text = format!(
-            "Another MediaMTX is running (process {}, {}). These commands replace it, and move its cameras, users, \
-             retention and recordings into the fleet. The last command does the import, which you can preview with \
-             --dry-run.\n  {stop}\n  {start}\n  ",
-            self.pid,
-            self.file.display()
+            "Another MediaMTX is running (process {pid}, {config_file}). These commands replace it, and move its \
+             cameras, users, retention and recordings into the fleet. The last command does the import, which you \
+             can preview with --dry-run.\n  {stop}\n  {start}\n  ",
+            pid = self.pid,
+            config_file = self.file.display()
         );
         _ = match (&self.manager, &self.recordings) {
             (Manager::Container(_), _) => {

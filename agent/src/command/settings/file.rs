@@ -73,9 +73,9 @@ impl SettingsFile {
             .to_string();
         let diff = if diff.is_empty() { "Only passwords or tokens differ.\n" } else { &diff };
         format!(
-            "the file was made from settings version {base}, but the fleet now has version {version}. Applying it would undo the \
-             newer changes:\n\n{diff}\nNothing was changed. Run `mtxfleet settings show` again and repeat your edit, or apply the \
-             file as it is with --force."
+            "the file was made from settings version {base}, but the fleet now has version {version}. Applying the \
+             file would undo the newer changes:\n\n{diff}\nNothing was changed. Run `mtxfleet settings show` again \
+             and repeat your edit, or apply the file as it is with --force."
         )
     }
 }

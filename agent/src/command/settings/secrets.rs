@@ -50,9 +50,9 @@ pub(super) fn restore(text: &str, sources: &[&str]) -> anyhow::Result<String> {
     }
     if !missing.is_empty() {
         bail!(
-            "the fleet settings contain no existing secret for {}; replace the placeholder {HIDDEN:?} with the real \
-             secret",
-            missing.join(", ")
+            "the fleet settings contain no existing secret for {keys}; replace the placeholder {HIDDEN:?} with the \
+             real secret",
+            keys = missing.join(", ")
         );
     }
     Ok(document.to_string())

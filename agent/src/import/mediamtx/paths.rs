@@ -88,11 +88,11 @@ pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) 
         let names: Vec<&str> = paths.iter().filter(|path| matches(path)).map(|path| path.name).collect();
         (!names.is_empty()).then(|| abbreviate(&names))
     };
-    source.notes.extend(
-        names(&|path| path.is_camera() && path.get("sourceOnDemand").is_some_and(is_set)).map(|names| {
-            format!("The fleet pulls cameras all the time, including those with sourceOnDemand: {names}.")
-        }),
-    );
+    source.notes.extend(names(&|path| path.is_camera() && path.get("sourceOnDemand").is_some_and(is_set)).map(
+        |names| {
+            format!("The fleet pulls cameras all the time, so sourceOnDemand is ignored for these cameras: {names}.")
+        },
+    ));
     let changes_transport = |path: &Path<'_>| path.is_camera() && !matches!(transport(path), "tcp" | "udp");
     source.notes.extend(names(&changes_transport).map(|names| {
         format!("These cameras are pulled over TCP instead of an automatic or multicast transport: {names}.")
@@ -161,9 +161,9 @@ fn report_unsupported(paths: &[Path<'_>], skipped: &mut Vec<String>) {
     }
     skipped.extend(users_of.iter().map(|(key, names)| {
         format!(
-            "The setting {key} of {} is not imported. To keep it, add it to the file set in mediamtx.overrides. For \
-             pulled cameras, put it under pathDefaults.",
-            abbreviate(names)
+            "The setting {key} of {path_names} is not imported. To keep the setting, add it to the file set in \
+             mediamtx.overrides. For cameras that the fleet pulls, put it under pathDefaults in that file.",
+            path_names = abbreviate(names)
         )
     }));
 }

@@ -100,8 +100,8 @@ pub(super) fn import(root: &Map, paths: &[Path<'_>], options: Options, source: &
     if !differing.is_empty() {
         source.notes.push(format!(
             "The fleet records every stream that is published to it. The retention {retention} now also applies to \
-             these paths, which had other recording settings or were not recorded: {}.",
-            abbreviate(&differing)
+             these paths, which had other recording settings or were not recorded: {path_names}.",
+            path_names = abbreviate(&differing)
         ));
     }
     if recorded.iter().any(|(path, _)| path.text("recordFormat") == Some("mpegts")) {

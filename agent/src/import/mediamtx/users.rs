@@ -105,7 +105,11 @@ fn accounts<'a>(root: &'a Map, paths: &[Path<'a>]) -> Result<Vec<Account<'a>>, S
                 let path = match permission.get("path") {
                     None | Some(Yaml::Null) => "",
                     Some(Yaml::Text(path) | Yaml::Number(path)) => path,
-                    Some(_) => return Err(format!("a path of user {user} is not a string; put it in quotes")),
+                    Some(_) => {
+                        return Err(format!(
+                            "a permission of user {user} has a path that is not a string; put the path in quotes"
+                        ));
+                    }
                 };
                 Ok((text(permission.get("action")).unwrap_or_default(), path))
             }
@@ -120,7 +124,9 @@ fn accounts<'a>(root: &'a Map, paths: &[Path<'a>]) -> Result<Vec<Account<'a>>, S
 
 fn only_keys(map: &Map, known: &[&str], user: &str) -> Result<(), String> {
     match map.entries().find(|(key, _)| !known.contains(key)) {
-        Some((key, _)) => Err(format!("user {user} has the unknown key {key:?}; use {}", known.join(", "))),
+        Some((key, _)) => {
+            Err(format!("user {user} has the unknown key {key:?}; use {valid_keys}", valid_keys = known.join(", ")))
+        }
         None => Ok(()),
     }
 }
@@ -133,7 +139,8 @@ fn convert(account: &Account<'_>, options: Options, skipped: &mut Vec<String>) -
         match (ACTIONS.iter().position(|known| known == action), pattern(path)) {
             (Some(index), Some(pattern)) => permissions[index].push(pattern),
             (Some(_), None) => skipped.push(format!(
-                "The permission of {user} for {path:?} is not imported, because that is not a stream name or a supported regular expression."
+                "The permission of {user} for {path:?} is not imported, because that path is neither a stream name \
+                 nor a supported regular expression."
             )),
             (None, _) if ["api", "metrics", "pprof"].contains(action) => {}
             (None, _) => return Err(format!("{action:?} is not an action; use publish, read or playback")),
@@ -169,7 +176,8 @@ fn convert(account: &Account<'_>, options: Options, skipped: &mut Vec<String>) -
         None if user == "any" => None,
         _ if password::is_hash(user) => {
             return skip(
-                "A user with a hashed name is not imported. Add that user with `mtxfleet user add --password-stdin`."
+                "A user whose name is stored as a hash in mediamtx.yml is not imported. Add that user with `mtxfleet \
+                 user add --password-stdin`."
                     .to_owned(),
             );
         }

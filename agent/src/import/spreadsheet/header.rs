@@ -111,8 +111,9 @@ impl Header {
             {
                 let (first, second) = (row.cell(first), row.cell(second));
                 return Err(format!(
-                    "line {}: both {first:?} and {second:?} could be the {key} column; rename one",
-                    row.line
+                    "line {number}: both {first:?} and {second:?} could be the {key} column; rename one of these \
+                     headings",
+                    number = row.line
                 ));
             }
             columns.extend(ranked.first().map(|(_, column)| (key, *column)));
@@ -122,8 +123,9 @@ impl Header {
         }
         if let Some(missing) = ["name", "url"].iter().find(|key| !columns.contains_key(*key)) {
             return Err(format!(
-                "line {}: cannot tell which column has the camera's {missing}; give that column the heading {missing:?}",
-                row.line
+                "line {number}: cannot tell which column has the camera's {missing}; give that column the heading \
+                 {missing:?}",
+                number = row.line
             ));
         }
         Ok(Self { row: Some(row.clone()), columns })
@@ -138,9 +140,9 @@ impl Header {
             [a, b] => (a, b),
             _ => {
                 return Err(format!(
-                    "line {}: there is no header above the first camera; add a row that names the columns, such as \
-                     name,url,user,password",
-                    first.line
+                    "line {number}: there is no header above the first camera; add a row that names the columns, \
+                     such as name,url,user,password",
+                    number = first.line
                 ));
             }
         };
