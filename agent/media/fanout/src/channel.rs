@@ -241,8 +241,8 @@ impl Channel {
         self.skip_sequence_numbers(track, count);
     }
 
-    /// Skips `count` outgoing sequence numbers of `track`, so that viewers see the packet loss even if the next frame
-    /// comes from another connection to the fleet.
+    /// Leaves a gap of `count` in the RTP sequence numbers that viewers receive on `track`. Without this call, a switch
+    /// to another node would renumber the packets consecutively and hide the loss from the viewers.
     pub(crate) fn skip_sequence_numbers(&self, track: usize, count: u64) {
         self.lock().tracks.get_mut(track).into_iter().for_each(|track| track.numbering.skip(count));
     }

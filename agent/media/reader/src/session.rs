@@ -58,7 +58,8 @@ pub(crate) struct Outlets {
     pub lag: watch::Sender<Lag>,
     /// Receives the tracks when the first packet arrives, or the error if the stream does not open.
     pub ready: oneshot::Sender<Result<Described, Error>>,
-    /// If true, `ready` is signalled as soon as a leg plays, without waiting for a packet.
+    /// If true, opening the stream completes as soon as a node has accepted the PLAY request. Otherwise it completes when
+    /// the first packet arrives.
     pub without_packets: bool,
 }
 
