@@ -17,6 +17,8 @@ from video import FU_A, H265_AP, H265_FU, STAP_A, START_CODE
 # Shorter payloads, such as the last fragment of a frame, can be equal by chance.
 MIN_UNIQUE_BYTES = 16
 SENDER_REPORT = 200
+# The number of sequence numbers that a node's relay skips when video is missing at a change of the ingestion node.
+OWNER_CHANGE_SKIP = 1009
 
 
 @dataclass
@@ -178,9 +180,15 @@ def header_differences(wanted: list[Packet], got: list[Packet], timeline: Timeli
         when = timeline.describe(a.time)
         yield f"{len(changed)} RTP headers differ, first {when} ({b.header.hex()} instead of {a.header.hex()})"
     for name, modulus in ("sequence", 2**16), ("timestamp", 2**32), ("ssrc", 2**32):
-        offsets = [(getattr(b, name) - getattr(a, name), a.time) for a, b in matched]
-        steps = [((after - before) % modulus, moment) for (before, _), (after, moment) in pairwise(offsets)]
-        if jumps := [(step, moment) for step, moment in steps if step]:
+        jumps = []
+        for (a, b), (next_a, next_b) in pairwise(matched):
+            expected = (getattr(next_a, name) - getattr(a, name)) % modulus
+            actual = (getattr(next_b, name) - getattr(b, name)) % modulus
+            # If the camera loses packets exactly at a handover, the relay cannot tell who lost them and marks the gap.
+            is_marked_camera_gap = name == "sequence" and expected > 1 and actual == OWNER_CHANGE_SKIP + 1
+            if actual != expected and not is_marked_camera_gap:
+                jumps.append(((actual - expected) % modulus, next_a.time))
+        if jumps:
             step, moment = jumps[0]
             signed = step - modulus if step > modulus // 2 else step
             yield f"the {name} offset has {len(jumps)} changes, first by {signed}, {timeline.describe(moment)}"
