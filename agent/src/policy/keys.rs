@@ -112,7 +112,8 @@ impl Key {
     /// # Errors
     /// Fails if the value is invalid. The policy is then unchanged.
     pub(crate) fn set(&self, policy: &mut Policy, text: &str) -> Result<(), String> {
-        let wrong_role = || "this key only exists in the other role's policy; pass a different --role".to_owned();
+        let wrong_role =
+            || "this key does not apply to the simulated node role; change --role or remove the key".to_owned();
         match &self.field {
             Field::Nodes(at) => *at(policy) = number(text)?,
             Field::NodeLimit(at) => *at(policy) = unless_none(text)?.filter(|step| *step > 0),

@@ -124,9 +124,9 @@ impl OldServer {
             Manager::Shell => (format!("kill {}", self.pid), "start the old server as before".to_owned()),
         };
         let mut text = format!(
-            "Another MediaMTX is running (process {pid}, {config_file}). These commands replace it, and move its \
-             cameras, users, retention and recordings into the fleet. The last command does the import, which you \
-             can preview with --dry-run.\n  {stop}\n  {start}\n  ",
+            "Another MediaMTX is running (process {pid}, {config_file}). To replace it, run the commands below. They \
+             stop that server, start mtxfleet, and import the server's cameras, users, retention and recordings. To \
+             preview the import, add --dry-run to `mtxfleet import`.\n  {stop}\n  {start}\n  ",
             pid = self.pid,
             config_file = self.file.display()
         );

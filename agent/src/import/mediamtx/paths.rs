@@ -95,7 +95,10 @@ pub(super) fn import(paths: &[Path<'_>], options: Options, source: &mut Source) 
     ));
     let changes_transport = |path: &Path<'_>| path.is_camera() && !matches!(transport(path), "tcp" | "udp");
     source.notes.extend(names(&changes_transport).map(|names| {
-        format!("These cameras are pulled over TCP instead of an automatic or multicast transport: {names}.")
+        format!(
+            "The fleet will use TCP for these cameras, because it does not support the rtspTransport values automatic \
+             and multicast: {names}."
+        )
     }));
     if options.is_own_settings {
         source.notes.extend(names(&|path| path.is_camera()).map(|names| {

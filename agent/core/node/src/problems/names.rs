@@ -229,6 +229,6 @@ mod tests {
         assert_eq!(reason(both.clone(), &[], Some("10.0.0.3")), None);
         assert_eq!(reason(both.clone(), &["203.0.113.0/24", "2001:db8::7"], Some("10.0.0.3")), None);
         let wrong = reason(both, &["203.0.113.7"], Some("10.0.0.3"));
-        assert_eq!(wrong.as_deref(), Some("the name resolves to 2001:db8::7, which is not a load balancer"));
+        assert_eq!(wrong.as_deref(), Some("the DNS name resolves to 2001:db8::7, which is not a load balancer"));
     }
 }
