@@ -91,6 +91,8 @@ pub struct ObservedCamera {
     pub source: CameraSource,
     /// Whether the stream can be read on this node. An unreachable pulled camera is listed but not available.
     pub available: bool,
+    /// Whether media has arrived recently. A camera can be connected, and therefore available, while it sends nothing.
+    pub sending: bool,
     /// The session ID, if the camera is a publisher.
     pub session: Option<String>,
     /// The connections of distribution nodes that pull this stream.

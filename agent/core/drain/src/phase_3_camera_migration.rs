@@ -69,9 +69,13 @@ const REDISCONNECT_DELAY: Duration = Duration::from_secs(3);
 ///
 /// So many failures suggest that the cameras cannot reach the other nodes.
 const MAX_MISSING: usize = 3;
-/// The drain stops waiting for a pulled camera that has sent no data for this long. This covers two MediaMTX retries, 5
-/// s apart.
+/// The drain stops waiting for a pulled camera that has been unreachable for this long. This covers two MediaMTX
+/// retries, 5 s apart.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
+/// The drain stops waiting for a pulled camera that is connected but has sent no media for this long. No other node can
+/// deliver such a camera, so it would never get a next owner. MediaMTX closes an idle connection after the same time,
+/// so a working camera cannot pause for longer.
+const SILENT_AFTER: Duration = Duration::from_secs(25);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, side: &IngestionSide, actions: &mut Vec<Action>) -> Step {
     let is_late = drain.without_progress(seen.now) >= drain.settings.camera_deadline;
@@ -97,10 +101,11 @@ fn lost(drain: &Drain) -> Option<Blocker> {
     (lost > 0).then_some(Blocker::CamerasDoNotReturn { lost })
 }
 
-/// Returns a blocker for each camera that is available only on this node.
+/// Returns a blocker for each camera that sends media only to this node.
 fn without_next_owner(drain: &Drain, side: &IngestionSide) -> Vec<Blocker> {
     let has_owner = |stream| drain.cameras.get(stream).is_some_and(|camera| camera.live.owner_seen.is_some());
-    let without_next_owner = side.cameras.iter().filter(|camera| camera.available && !has_owner(&camera.stream));
+    let without_next_owner =
+        side.cameras.iter().filter(|camera| camera.available && camera.sending && !has_owner(&camera.stream));
     without_next_owner.map(|camera| Blocker::NoNextOwner { stream: camera.stream.clone() }).collect()
 }
 
@@ -164,7 +169,8 @@ impl MoveBatch {
     ) {
         let stream = &camera.stream;
         let Some(progress) = drain.cameras.get_mut(stream).filter(|camera| !camera.must_reconnect()) else { return };
-        let silent_since = (!camera.available).then(|| progress.live.silent_since.unwrap_or(seen.now));
+        let is_silent = !camera.available || (!camera.sending && progress.live.owner_seen.is_none());
+        let silent_since = is_silent.then(|| progress.live.silent_since.unwrap_or(seen.now));
         progress.live.silent_since = silent_since;
         // If the next owner disappeared before MediaMTX dropped the camera's path, no other node has the stream. Keep
         // the camera here.
@@ -179,7 +185,8 @@ impl MoveBatch {
         if let Some(since) = silent_since {
             // Wait briefly, because the camera may recover and no other node has it. If the camera stays down, it stops
             // blocking the drain, but this node keeps its path.
-            if seen.now.since(since) < UNREACHABLE_AFTER {
+            let timeout = if camera.available { SILENT_AFTER } else { UNREACHABLE_AFTER };
+            if seen.now.since(since) < timeout {
                 blockers.push(Blocker::CameraStalled { stream: stream.clone() });
             }
             return;

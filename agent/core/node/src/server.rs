@@ -230,6 +230,7 @@ impl Server {
             stream: StreamName::new(path.name.as_str()).ok()?,
             source,
             available: path.available,
+            sending: self.sampled_at.is_some_and(|at| self.traffic.flows(&path.name, at)),
             session: publisher.map(|publisher| publisher.session.clone()),
             pulls: pulls
                 .map(|pull| Pull { session: pull.session.clone(), node: pull.node.clone(), moves: pull.moves })

@@ -33,8 +33,10 @@ pub(super) struct Camera {
     pub(super) elsewhere_after: Delay,
     pub(super) elsewhere_since: Option<Duration>,
     gone_at: Option<u32>,
-    /// The camera is reachable and sending data.
+    /// The camera is reachable.
     pub(super) available: bool,
+    /// The camera sends media while it is reachable.
+    pub(super) sending: bool,
     /// The nodes that pull the camera from the draining node.
     pulls: BTreeSet<&'static str>,
     /// The camera reconnects to the draining node every time it is disconnected.
@@ -130,7 +132,7 @@ impl World {
 
     pub(super) fn camera(mut self, name: &str, source: CameraSource, elsewhere_after: Delay) -> Self {
         let (here, pulls) = (true, BTreeSet::new());
-        let available = true;
+        let (available, sending) = (true, true);
         let (elsewhere_since, gone_at, comes_back_here, is_held, returns) = Default::default();
         let camera = Camera {
             source,
@@ -139,6 +141,7 @@ impl World {
             elsewhere_since,
             gone_at,
             available,
+            sending,
             pulls,
             comes_back_here,
             is_held,
@@ -291,6 +294,7 @@ impl World {
             stream: id(name),
             source: camera.source,
             available: camera.available,
+            sending: camera.available && camera.sending,
             session: (camera.source == CameraSource::Pushed).then(|| format!("publisher {name} {}", camera.returns)),
             pulls: camera
                 .pulls

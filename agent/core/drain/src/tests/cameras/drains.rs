@@ -136,6 +136,32 @@ fn dead_camera_does_not_block_the_drain_and_is_released_if_another_node_has_it()
 }
 
 #[test]
+fn connected_camera_that_sends_nothing_does_not_block_the_drain() {
+    let mut world =
+        World::new(DrainSettings::default()).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
+    reach_phase_3(&mut world);
+    world.cameras.get_mut("cam1").expect("known").sending = false;
+    let record = world.run();
+    let third = &record.phases[2];
+    assert!(!third.timed_out && (25.0..27.0).contains(&third.seconds), "{third:?}");
+}
+
+#[test]
+fn camera_that_sends_one_frame_every_20_seconds_keeps_the_drain_waiting_for_its_next_owner() {
+    let mut world =
+        World::new(DrainSettings::default()).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
+    reach_phase_3(&mut world);
+    while world.now < Duration::from_secs(120) {
+        world.cameras.get_mut("cam1").expect("known").sending = world.now.as_secs() % 20 < 5;
+        world.poll();
+        assert_eq!(world.drain.phase(), Phase::WorkerMigration);
+    }
+    world.cameras.get_mut("cam1").expect("known").elsewhere_after = Some(0);
+    let record = world.run();
+    assert_eq!((world.disconnected.len(), &record.cameras[0].how), (0, &CameraEnd::At(id(OWNER))));
+}
+
+#[test]
 fn worker_still_moves_after_its_node_misses_a_report() {
     let mut world =
         World::new(DrainSettings::default()).camera("cam1", Pulled, Some(20)).worker("cam1", Some("dist-1"), None);
