@@ -34,8 +34,9 @@ metrics! {
         "Number of requests from the local MediaMTX that timed out because no ingestion node had the requested stream.";
     counter RESOLVER_REFUSED = "mtxfleet_resolver_refused_total",
         "Connections and requests rejected by the resolver, the agent's RTSP server that tells the local MediaMTX \
-         where to pull each stream from. Labels: `reason` (`own_address`, `connections`, `held_questions`, \
-         `garbage`, `oversize`, `slow`).";
+         where to pull each stream from. Labels: `reason` (`own_address`: the stream's only known source is this node \
+         itself; `connections`: too many connections; `held_questions`: too many waiting requests; `garbage`: a \
+         malformed request; `oversize`: a request that is too large; `slow`: a request that timed out).";
     counter RELAYED = "mtxfleet_relay_opened_total",
         "Number of requests from the local MediaMTX that the agent served by relaying the requested stream.";
     counter RELAY_FULL = "mtxfleet_relay_overflow_total",
@@ -51,11 +52,11 @@ metrics! {
          packets may have been lost in the move.";
     counter RELAY_LOST = "mtxfleet_relay_lost_packets_total", "RTP packets that the relay never received from any ingestion node, for example after a crash.";
     counter POLLS = "mtxfleet_agent_check_polls_total",
-        "Number of health checks (HAProxy `agent-check`) received from load balancers. Labels: `outcome` (`answered`, \
-         `refused`, `broken`).";
+        "Number of health checks (HAProxy `agent-check`) received from load balancers. Labels: `outcome` (`answered`; \
+         `refused`: the connection limit was reached; `broken`: the connection failed before the response was sent).";
     gauge NOT_GOSSIPED = "mtxfleet_gossip_streams_not_gossiped",
-        "Number of streams that do not fit in the size-limited stream list that this node sends to the other nodes. \
-         These streams are omitted from the list, or listed without some of their AI workers.";
+        "Number of streams that this node reports incompletely to the other nodes, because its stream list has \
+         reached the size limit. Such a stream is either omitted or listed without some of its AI workers.";
     gauge HOLDING = "mtxfleet_resolver_pending_requests",
         "Number of requests from the local MediaMTX that are waiting for a stream to appear on an ingestion node.";
     gauge RELAY_PROCESSES = "mtxfleet_relay_processes",

@@ -32,8 +32,8 @@ const MAX_ADDRESSES: usize = 16;
 metrics! {
     METRICS;
     gauge NAMES = "mtxfleet_stable_names",
-        "Number of DNS names in `balancer.names`, by whether this node can resolve them to an address. Labels: `leads` \
-         (`somewhere`, `nowhere`, `unknown`).";
+        "Number of DNS names in `balancer.names`, by the result of this node's DNS lookup. Labels: `leads` \
+         (`somewhere`: the name has an address; `nowhere`: it has none; `unknown`: no name server has responded yet).";
 }
 
 /// The values of `balancer.names` and `balancer.addresses`.

@@ -166,8 +166,8 @@ async fn skip_reason(agent: &Api, node: &NodeId) -> String {
         return format!("{node} is back in service, because another command cancelled its drain");
     }
     format!(
-        "{node} remains drained because `mtxfleet apply` did not start its drain; run `mtxfleet undrain {node}` to \
-         return the node to service"
+        "{node} remains drained, because `mtxfleet apply` only ends drains that it started itself; run `mtxfleet \
+         undrain {node}` to return the node to service"
     )
 }
 

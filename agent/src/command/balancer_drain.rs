@@ -44,9 +44,9 @@ impl Balancer {
         }
         if is_balancer || api.balancers().await.iter().any(|record| record.balancer == name.as_str()) {
             bail!(
-                "cannot drain balancer {name}, because it does not report its state to the agents; start the \
-                 balancer with --worker-token-file, and check that the balancer and the agents run the same mtxfleet \
-                 release as this command"
+                "cannot drain balancer {name}, because it does not report its state to the agents; a balancer uses \
+                 the AI workers' token for its reports, so start it with --worker-token-file, and check that the \
+                 balancer and the agents run the same mtxfleet release as this command"
             );
         }
         Ok(None)
@@ -97,8 +97,8 @@ impl Balancer {
             if !json && printed.is_none_or(is_due) {
                 printed = Some((accepts_connections, Instant::now()));
                 print_text(if accepts_connections {
-                    "  the balancer now reports that it is not ready; its ports stay open until the load balancer in \
-                     front of it has had time to stop sending new clients\n"
+                    "  the balancer now fails its readiness check; it keeps its ports open for a short time, so that \
+                     an external load balancer can stop sending it new clients\n"
                         .to_owned()
                 } else {
                     format!(

@@ -99,7 +99,10 @@ impl Drain {
 pub(super) async fn join(node: &Api, drain: &DrainId) -> anyhow::Result<DrainView> {
     let in_progress = node.drain().await?.filter(|view| view.drain == *drain);
     in_progress.ok_or_else(|| {
-        Exit::Busy.with(format!("the fleet is still checking whether drain {drain} may start; run the command again"))
+        Exit::Busy.with(format!(
+            "drain {drain} has not started yet, because the nodes are still checking that it is safe; run the command \
+             again"
+        ))
     })
 }
 

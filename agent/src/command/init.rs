@@ -132,8 +132,9 @@ impl Init {
         let agent_toml = dir.join(AGENT_TOML);
         if agent_toml.exists() {
             bail!(
-                "{file} already exists, so nothing was written; to add another node to this machine, pass \
-                 --second-node with the --role that the existing node does not have, or choose another --directory",
+                "{file} already exists, so nothing was written; to run both an ingestion and a distribution node on \
+                 this machine, pass --second-node and the new node's --role; to write the files elsewhere, pass \
+                 --directory",
                 file = agent_toml.display()
             );
         }
@@ -378,8 +379,8 @@ fn secrets(settings: &mut InitKeys, dir: &Path, is_new_fleet: bool) -> anyhow::R
         if let Some(existing) = config_dir::secret(dir, name)? {
             ensure!(
                 requested.is_none_or(|requested| lines(&existing).starts_with(&lines(&requested))),
-                "{file} already exists and differs from the secret that was passed to `mtxfleet init`; delete the \
-                 file if it is from another fleet, or omit that secret from the input to keep the file",
+                "{file} already contains a different secret than the one that `mtxfleet init` was asked to write; if \
+                 the file is left over from another fleet, delete it and run the command again",
                 file = dir.join(name).display()
             );
             // Refer to the file, so that validation reads the secret as the agent will.

@@ -87,7 +87,7 @@ fn differences(old: &toml::Table, new: &toml::Table) -> Vec<Change> {
         let (verb, details) = match (old.get(entry), new.get(entry)) {
             (old, new) if old == new => return None,
             (Some(_), Some(_)) if entry.1.ends_with("token") => {
-                ("change", "the token from the backup is added, and the current token stays valid")
+                ("change", "the fleet will accept both the backup's token and the current one")
             }
             (Some(_), Some(_)) => ("change", ""),
             (None, _) => ("add", ""),

@@ -85,7 +85,7 @@ const EXAMPLES: &[(&str, &str)] = &[
         "balancer --agents http://10.0.0.5:8780 --ingestion-bind 0.0.0.0:8554",
     ),
     (
-        "Serve the fleet's streams to programs on this machine",
+        "Run a local RTSP server that keeps its clients connected during drains",
         "relay --cluster fleet --upstream rtsp://live.example:9554 --agents http://10.0.0.5:8780",
     ),
     ("Install completions for bash", "completions bash > /etc/bash_completion.d/mtxfleet"),

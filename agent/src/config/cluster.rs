@@ -194,7 +194,7 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let starts_strict = section
         .key(
             "strict_by_default",
-            "Default value of `cluster.strict`, which turns on stricter security rules. `mtxfleet init` sets this \
+            "Whether the stricter security rules apply while `cluster.strict` is not set. `mtxfleet init` sets this \
              key for a new fleet unless you pass `--open`.",
         )
         .flag(false);

@@ -38,8 +38,8 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
             )
             .duration("5s", "0s"..="10m"),
         batch: section
-            .key("batch", "A drain moves AI workers in batches. One batch may use this fraction of the other nodes' \
-                           spare bandwidth.")
+            .key("batch", "Limits how many AI workers a drain moves at once. The total bitrate of their streams may \
+                be at most this fraction of the other nodes' spare bandwidth.")
             .number(0.5, 0.01..=1.0),
         viewer_window: section
             .key(
@@ -50,9 +50,9 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
         viewer_cut: section
             .key(
                 "viewer_disconnect_period",
-                "How long a drain takes to disconnect the viewers that have not left, at an even rate. This period \
-                 is the final part of `viewer_window`. With many viewers, it starts earlier to respect \
-                 `disconnects_per_second`, but is never extended into the first 20 s of `viewer_window`.",
+                "A drain gradually disconnects the remaining viewers during this period at the end of \
+                 `viewer_window`. If that would exceed `disconnects_per_second`, the disconnections start earlier, \
+                 but not within the first 20 s of `viewer_window`.",
             )
             .duration("10s", "0s"..="1d"),
         disconnects_per_second: section

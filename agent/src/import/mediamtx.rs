@@ -119,8 +119,8 @@ fn report_server_settings(root: &Map, skipped: &mut Vec<String>) {
     let rtsp = address("rtspAddress", ":8554");
     if let Some((_, port)) = rtsp.rsplit_once(':').filter(|(_, port)| *port != "8554") {
         skipped.push(format!(
-            "The old server's RTSP port {port} is not imported. To keep that port, set mediamtx.rtsp = \
-             \"127.0.0.1:{port}\" in agent.toml."
+            "The old server's RTSP port {port} is not imported. To make the new MediaMTX listen on that port, set \
+             mediamtx.rtsp = \"127.0.0.1:{port}\" in agent.toml."
         ));
     }
     let encrypted = ["rtspEncryption", "encryption", "rtmpEncryption", "hlsEncryption", "webrtcEncryption"];

@@ -120,7 +120,7 @@ impl Simulate {
     fn seeds(&self, seeds: std::ops::RangeInclusive<u64>) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.csv.is_none(),
-            "a --seed range generates its own load, so it cannot be combined with --csv"
+            "--csv cannot be combined with a --seed range, because each seed generates a random load"
         );
         anyhow::ensure!(
             self.svg.is_none() && !self.json,

@@ -316,9 +316,9 @@ impl SettingsReplicator {
             let marker = self.initial_file.with_file_name(disk::CLOSED_MARKER);
             if let Err(error) = tokio::fs::write(&marker, "").await {
                 let file = marker.display();
-                tracing::warn!(%file, %error, "cannot write the marker file that makes this node require \
-                    authentication after a restart; to get the same effect, set cluster.require_auth_at_start = \
-                    true in agent.toml");
+                tracing::warn!(%file, %error, "cannot record on disk that the fleet requires authentication, so this \
+                    node may accept anonymous clients after a restart; to prevent that, set \
+                    cluster.require_auth_at_start = true in agent.toml");
             }
         }
         if let Some(newest) = self.saved.history.newest() {
@@ -411,9 +411,9 @@ fn others_are_closed(now: &Snapshot) -> bool {
 
 fn warn_of_staying_closed() {
     tracing::warn!(
-        "this node rejects all clients, because the other nodes require authentication and the fleet settings have no \
-         [access] section. Run `mtxfleet settings adopt` on a node that has the users, or copy that node's [access] \
-         section into this node's agent.toml"
+        "this node rejects all clients, because the fleet requires authentication and this node knows no users (the \
+         fleet settings have no [access] section). Run `mtxfleet settings adopt` on a node whose agent.toml defines \
+         the users, or copy that node's [access] section into this node's agent.toml"
     );
 }
 /// Returns a random number, which distinguishes versions that two nodes create simultaneously.

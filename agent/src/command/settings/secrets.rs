@@ -50,8 +50,8 @@ pub(super) fn restore(text: &str, sources: &[&str]) -> anyhow::Result<String> {
     }
     if !missing.is_empty() {
         bail!(
-            "the fleet settings contain no existing secret for {keys}; replace the placeholder {HIDDEN:?} with the \
-             real secret",
+            "the placeholder {HIDDEN:?} keeps a secret's current value, but there is no current value for {keys}; \
+             replace the placeholder with the real secret",
             keys = missing.join(", ")
         );
     }

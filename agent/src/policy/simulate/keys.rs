@@ -61,7 +61,7 @@ mod tests {
         );
         assert!(set(&mut changed, "up_window", "10").is_err_and(|why| why.contains("no unit")));
         assert!(set(&mut changed, "min", "-1").is_err());
-        assert!(set(&mut changed, "cameras_per_node", "9").is_err_and(|why| why.contains("the other role")));
+        assert!(set(&mut changed, "cameras_per_node", "9").is_err_and(|why| why.contains("change --role")));
         assert_eq!(changed, policy());
         assert_eq!(set(&mut changed, "grow_step", "3"), Ok(()));
         assert_eq!(changed.grow_step, Some(3));

@@ -156,14 +156,17 @@ impl Report<'_> {
 fn against(own: &Frontier, peer: &Frontier) -> String {
     let points = own.against(peer);
     let Some(worst) = points.iter().max_by(|a, b| a.cost.total_cmp(&b.cost)) else {
-        return format!("There is no service level at which {other} can be compared.", other = peer.name);
+        return format!(
+            "The cost cannot be compared with {other}, which never had a similar overload.",
+            other = peer.name
+        );
     };
     let cheaper = points.iter().filter(|point| point.cost < 1.0).count();
     let costlier = points.iter().filter(|point| point.cost > 1.0 + COST_TOLERANCE).count();
     format!(
-        "At {total} service levels that can be compared with {other}, {autoscaler} is cheaper at {cheaper} of them \
-         and more than {tolerance:.2} % costlier at {costlier} of them. In the worst case it costs {ratio:.3} times \
-         as much, at {overload:.5} % over capacity.",
+        "Of {total} comparisons with {other} at equal overload, {autoscaler} is cheaper in {cheaper} and more than \
+         {tolerance:.2} % costlier in {costlier}. In the worst case it costs {ratio:.3} times as much, with \
+         {overload:.5} % of the load over capacity.",
         total = points.len(),
         other = peer.name,
         autoscaler = own.name,

@@ -429,7 +429,7 @@ kinds! {
     /// addresses](balancers.md#client-addresses).
     /// $ mtxfleet settings edit
     CLIENTS_HIDDEN = "clients_hidden", Warning, 0,
-        "Clients behind a load balancer can bypass a network restriction.",
+        "Clients behind a load balancer can bypass a user's list of allowed networks.",
         "mtxfleet settings edit, to add NAME to access.balancers";
     /// The node's clock differs from the median of the fleet's clocks by more than 10 seconds.
     /// Impact: The node's events, recordings and logs have wrong timestamps, and the node may reject valid JSON Web
@@ -542,10 +542,10 @@ kinds! {
     /// Diagnosis: The status output lists the affected clients.
     /// $ mtxfleet status
     /// Fix: Create a user for the client, and enter the printed URL in the camera or player.
-    /// $ mtxfleet user add camera-2 --publish NAME
+    /// $ mtxfleet user add new-camera --publish NAME
     NO_LOGIN = "no_login", Warning, 0,
         "A client is still connected without credentials.",
-        "mtxfleet user add camera-2 --publish NAME, to get a URL with credentials for the camera";
+        "mtxfleet user add new-camera --publish NAME, to create a user for the camera and print its URL";
     /// A camera, recorder or worker keeps connecting with wrong or missing credentials.
     /// Impact: The client cannot publish or watch.
     /// Diagnosis: Compare the client's user name and stream with the permissions of the users. Unless you use an
@@ -583,7 +583,7 @@ kinds! {
     /// $ journalctl --unit mtxfleet --since -10min
     /// Fix: Remove the cause, such as a full or read-only `node.state_dir`. The agent keeps trying to start the relay.
     RELAY_UNAVAILABLE = "relay_unavailable", Warning, 10,
-        "The relay of a distribution node is not running.",
+        "The process that pulls streams to a distribution node (mtxfleet node-relay) is not running.",
         "on NAME: journalctl --unit mtxfleet --since -10min";
     /// Impact: If only some camera entries are invalid, the valid entries are in effect. If the inventory cannot be
     /// read at all, the previous inventory stays in effect.

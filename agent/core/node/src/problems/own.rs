@@ -196,8 +196,8 @@ fn missing_path(view: View<'_>, cameras_publish: bool) -> Option<String> {
     let resolver = view.settings.expected.resolver;
     match view.role() {
         Role::Distribution if !takes.resolver_ports.contains(&resolver.port()) => Some(format!(
-            "mediamtx.yml has no path whose source is the agent at {resolver}, so MediaMTX cannot find the \
-                 fleet's streams"
+            "no path in mediamtx.yml has the agent's RTSP address {resolver} as its source, so MediaMTX cannot ask \
+             the agent for the fleet's streams"
         )),
         Role::Ingestion if !takes.publishers && (cameras_publish || view.settings.cameras.is_none()) => {
             Some("no path in mediamtx.yml accepts publishing cameras".to_owned())
