@@ -59,7 +59,8 @@ fn conclusion(config: &Config) -> String {
     );
     if !config.mixed_families(None).is_empty() {
         return format!(
-            "has valid syntax, but {node} and its peers cannot reach each other; correct the addresses noted above"
+            "has valid syntax, but {node} could not reach its peers, because their addresses mix IPv4 and IPv6; \
+             correct the addresses noted above"
         );
     }
     let orchestrates = match (config.orchestrator.enabled, config.orchestrator.dry_run) {

@@ -55,8 +55,8 @@ pub(crate) static KEYS: [Key; 19] = [
         is briefly counted on both."),
     key("down_window", Field::Time(|p| &mut p.down_window), "How long the load must stay low before the orchestrator drains a node."),
     key("assumed_lead", Field::Time(|p| &mut p.lead.assumed), "How long a new node takes from its launch until it serves clients. The orchestrator uses this estimate until it has measured the real time."),
-    key("lag", Field::Time(|p| &mut p.lead.lag), "How old the load measurements are assumed to be when the \
-        orchestrator makes an autoscaling decision."),
+    key("lag", Field::Time(|p| &mut p.lead.lag), "Typical age of the load measurements. The orchestrator adds this time to a node's startup time when it \
+        forecasts the load, so a larger value makes it scale out earlier."),
     key("slope_window", Field::Time(|p| &mut p.lead.window), "Period over which the orchestrator measures how fast the load is growing. It must be at least 20 s for growth to be detected."),
     key("shrink_step", Field::Nodes(|p| &mut p.shrink_step), "Maximum number of nodes that drain concurrently."),
     key("grow_step", Field::NodeLimit(|p| &mut p.grow_step), "Maximum number of nodes that one decision launches. 0 means no limit."),
