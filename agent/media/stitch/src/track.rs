@@ -401,7 +401,7 @@ impl Track {
         // In transparent (forwarding) mode, switch without waiting for a keyframe once the other legs have ended. The
         // next keyframe may be far away or unrecognizable, and a viewer that read directly from MediaMTX would not have
         // to wait for it.
-        let any_unit = self.limits.transparent && others_ended && over;
+        let any_unit = self.limits.transparent && others_ended && (over || self.can_never_match(at));
         let fits = |unit: &Unit| (unit.keyframe || any_unit) && unit.received >= since;
         let Some(keyframe) = self.legs[at].queue.iter().position(fits) else { return false };
         for _ in 0..keyframe {
@@ -422,6 +422,19 @@ impl Track {
         leg.searching_since = None;
         self.emit(at, Some((DiscontinuityKind::UnprovenSwitch, None)), sink);
         true
+    }
+
+    /// Returns whether it is pointless to keep searching for frames that the leg at index `at` shares with the output.
+    ///
+    /// That is so if every aligned leg is closed, so that the output cannot grow, and the leg's timestamps show that it
+    /// starts after the end of the output.
+    fn can_never_match(&self, at: usize) -> bool {
+        let (Some(front), Some(last)) = (self.legs[at].queue.front(), self.history.last()) else { return false };
+        let by_time = (front.time - last.time) as f64 / f64::from(self.config.clock_rate.max(1));
+        let by_clock = front.received.saturating_sub(last.received).as_secs_f64();
+        self.legs.iter().all(|leg| leg.closed || leg.offsets().is_none())
+            && self.history.iter().all(|emitted| emitted.time < front.time)
+            && (by_time - by_clock).abs() <= self.tolerance()
     }
 
     /// Handles the case in which no leg has the next access unit. If one leg is past the gap and no other leg can still

@@ -148,3 +148,34 @@ fn complete_frame_from_another_leg_replaces_an_incomplete_one() {
     });
     assert_eq!(packets.sum::<usize>(), 30);
 }
+
+/// Ends the first leg after 50 frames. A second leg, with unrelated sequence numbers and with `ticks` added to its
+/// timestamps, starts at frame 100. Returns how long it takes until the output continues.
+fn delay_after_an_outage(ticks: u32) -> Duration {
+    let config = StitchConfig { transparent: true, ..StitchConfig::default() };
+    let mut stitch = Stitch::new(vec![TrackConfig { codec: Codec::H264, clock_rate: 90_000 }], config);
+    let first = stitch.open_leg(Duration::ZERO);
+    for frame in 0..50 {
+        fragments(frame).into_iter().for_each(|packet| stitch.push(FRAME_INTERVAL * frame, first, TrackId(0), packet));
+    }
+    stitch.close_leg(FRAME_INTERVAL * 50, first);
+    while stitch.poll().is_some() {}
+    let second = stitch.open_leg(FRAME_INTERVAL * 100);
+    let continues = |frame: &u32| {
+        let now = FRAME_INTERVAL * *frame;
+        for mut packet in fragments(*frame) {
+            (packet.sequence, packet.timestamp) = (packet.sequence + 20_000, packet.timestamp + ticks);
+            stitch.push(now, second, TrackId(0), packet);
+        }
+        stitch.tick(now);
+        std::iter::from_fn(|| stitch.poll()).any(|output| matches!(output, Output::Unit(_)))
+    };
+    FRAME_INTERVAL * ((100..300).find(continues).expect("the output continues") - 100)
+}
+
+#[test]
+fn leg_that_starts_after_the_end_of_a_closed_leg_is_used_at_once() {
+    assert!(delay_after_an_outage(0) <= 2 * FRAME_INTERVAL);
+    // With unrelated timestamps, the leg may be behind the output, so the stitch keeps searching for a common frame.
+    assert!(delay_after_an_outage(1 << 30) >= StitchConfig::default().alignment_wait);
+}
