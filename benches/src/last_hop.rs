@@ -5,7 +5,8 @@
 //! `MTXFLEET_BENCH_CRASHES` sets the number of drains and of crashes per role (default 50). Half of the crashes are
 //! freezes. `mtxfleet-bench last_hop freeze` does nothing but freeze nodes.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use mtxfleet_leader::random::Random;
@@ -30,6 +31,7 @@ pub async fn run(arguments: &[String]) -> Result<()> {
     let start = async |stream| Chain::start(&stage.cluster, haproxy, stream, GOPS[0]).await;
     let controls = <[_; 2]>::from(tokio::try_join!(start("plain1"), start("plain2"))?);
     let mut random = Random::new(1);
+    let mut pauses: BTreeMap<String, Vec<Duration>> = BTreeMap::new();
     for round in 0..count {
         let stream = format!("cam{}", 1 + round % GOPS.len());
         let crash = if round % 2 == 0 { Event::Kill } else { Event::Freeze };
@@ -38,8 +40,11 @@ pub async fn run(arguments: &[String]) -> Result<()> {
             events.into_iter().flat_map(|event| [(event, Role::Ingestion), (event, Role::Distribution)])
         {
             tokio::time::sleep(Duration::from_millis(random.next() % 1_000)).await;
+            let start = Instant::now();
             let node = stage.disrupt(event, role, &stream).await?;
-            eprintln!("round {} of {count}: {event:?} of {node}, which had {stream}", round + 1);
+            let pause = stage.chains.iter().map(|chain| chain.longest_pause_since(start)).max().unwrap_or_default();
+            eprintln!("round {} of {count}: {event:?} of {node}, which had {stream}: paused {pause:.2?}", round + 1);
+            pauses.entry(format!("{event:?} of one {role} node").to_lowercase()).or_default().push(pause);
         }
     }
     let held = stage.finish().await?;
@@ -64,6 +69,13 @@ pub async fn run(arguments: &[String]) -> Result<()> {
     Measurement::new(format!("longest pause of a viewer, {of}"), pause(&held), "ms", "at most 3000")
         .with_baseline("through HAProxy, until the node is restarted", pause(&controls))
         .print();
+    for (event, pauses) in &mut pauses {
+        pauses.sort();
+        for (statistic, index) in [("median", pauses.len() / 2), ("longest", pauses.len() - 1)] {
+            let milliseconds = pauses[index].as_millis() as f64;
+            Measurement::new(format!("{statistic} pause at the {event}, {of}"), milliseconds, "ms", "none").print();
+        }
+    }
     ensure!(held.iter().all(ChainResult::noticed_nothing), "{held:#?}");
     ensure!(
         !controls.iter().all(ChainResult::noticed_nothing),

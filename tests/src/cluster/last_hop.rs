@@ -2,7 +2,7 @@
 //! behind it are drained, killed or frozen.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use mtxfleet_ai_client::StreamConfig;
@@ -91,6 +91,14 @@ impl Chain {
             Ok(())
         })
         .await
+    }
+
+    /// Returns the longest time between two frames at the viewer, among the frames that arrived after `start`.
+    #[must_use]
+    pub fn longest_pause_since(&self, start: Instant) -> Duration {
+        let frames = self.viewer.so_far();
+        let recent = frames.windows(2).filter(|pair| pair[1].at >= start);
+        recent.map(|pair| pair[1].at.saturating_duration_since(pair[0].at)).max().unwrap_or_default()
     }
 
     /// Stops the viewer and the worker, and compares the frames that they received with those that the camera sent.
