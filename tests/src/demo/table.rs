@@ -13,7 +13,9 @@ pub(super) fn print(cluster: &TestCluster, results: &Results) {
         "", "sent", "received", "lost", "duplicated", "reordered", "max pause", "max delay"
     );
     let part = |title: &str, rows: &[ReaderResult], stayed: &str| {
-        println!("{title}");
+        if !rows.is_empty() {
+            println!("{title}");
+        }
         for row in rows {
             let frames = &row.frames;
             let reader = format!("  {:<15} {:<16}", row.worker, kind(&row.stream));
