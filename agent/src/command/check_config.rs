@@ -59,7 +59,7 @@ fn conclusion(config: &Config) -> String {
     );
     if !config.mixed_families(None).is_empty() {
         return format!(
-            "has valid syntax, but {node} could not reach its peers, because their addresses mix IPv4 and IPv6; \
+            "has valid syntax, but {node} cannot reach its peers, because their addresses mix IPv4 and IPv6; \
              correct the addresses noted above"
         );
     }

@@ -380,7 +380,8 @@ fn secrets(settings: &mut InitKeys, dir: &Path, is_new_fleet: bool) -> anyhow::R
             ensure!(
                 requested.is_none_or(|requested| lines(&existing).starts_with(&lines(&requested))),
                 "{file} already contains a different secret than the one that `mtxfleet init` was asked to write; if \
-                 the file is left over from another fleet, delete it and run the command again",
+                 the file is left over from another fleet, delete it; to keep the file, omit that secret from the \
+                 command's input",
                 file = dir.join(name).display()
             );
             // Refer to the file, so that validation reads the secret as the agent will.

@@ -38,8 +38,8 @@ pub(super) fn drain(section: &Section<'_>) -> DrainSection {
             )
             .duration("5s", "0s"..="10m"),
         batch: section
-            .key("batch", "Limits how many AI workers a drain moves at once. The total bitrate of their streams may \
-                be at most this fraction of the other nodes' spare bandwidth.")
+            .key("batch", "Limits how many AI workers a drain moves concurrently. The total bitrate of their \
+                streams may be at most this fraction of the other nodes' spare bandwidth.")
             .number(0.5, 0.01..=1.0),
         viewer_window: section
             .key(
