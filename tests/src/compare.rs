@@ -252,7 +252,7 @@ impl Positions {
 }
 
 /// Returns the longest gap between frames in milliseconds, including the gap between the last frame and `ended`.
-fn longest_pause(frames: &[Arrival], ended: Instant) -> u64 {
+pub(crate) fn longest_pause(frames: &[Arrival], ended: Instant) -> u64 {
     let between = frames.windows(2).map(|pair| pair[1].at.saturating_duration_since(pair[0].at));
     let last = frames.last().map(|frame| ended.saturating_duration_since(frame.at));
     between.chain(last).max().unwrap_or_default().as_millis() as u64

@@ -14,7 +14,7 @@ use super::reader::ReconnectingReader;
 use super::wait::{TIMEOUT, wait_for};
 use super::worker::Worker;
 use super::{TestCluster, drain};
-use crate::compare::{Comparison, compare};
+use crate::compare::{Comparison, compare, longest_pause};
 use crate::quirky_camera::{Quirk, QuirkyCamera};
 use crate::server_binary::ServerBinary;
 
@@ -93,12 +93,12 @@ impl Chain {
         .await
     }
 
-    /// Returns the longest time between two frames at the viewer, among the frames that arrived after `start`.
+    /// Returns the viewer's longest wait for a frame since `start`.
     #[must_use]
     pub fn longest_pause_since(&self, start: Instant) -> Duration {
         let frames = self.viewer.so_far();
-        let recent = frames.windows(2).filter(|pair| pair[1].at >= start);
-        recent.map(|pair| pair[1].at.saturating_duration_since(pair[0].at)).max().unwrap_or_default()
+        let last_before = frames.partition_point(|frame| frame.at < start).saturating_sub(1);
+        Duration::from_millis(longest_pause(&frames[last_before..], Instant::now()))
     }
 
     /// Stops the viewer and the worker, and compares the frames that they received with those that the camera sent.

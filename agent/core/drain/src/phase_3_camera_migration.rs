@@ -101,11 +101,10 @@ fn lost(drain: &Drain) -> Option<Blocker> {
     (lost > 0).then_some(Blocker::CamerasDoNotReturn { lost })
 }
 
-/// Returns a blocker for each camera that sends media only to this node.
+/// Returns a blocker for each camera that is available only on this node.
 fn without_next_owner(drain: &Drain, side: &IngestionSide) -> Vec<Blocker> {
     let has_owner = |stream| drain.cameras.get(stream).is_some_and(|camera| camera.live.owner_seen.is_some());
-    let without_next_owner =
-        side.cameras.iter().filter(|camera| camera.available && camera.sending && !has_owner(&camera.stream));
+    let without_next_owner = side.cameras.iter().filter(|camera| camera.available && !has_owner(&camera.stream));
     without_next_owner.map(|camera| Blocker::NoNextOwner { stream: camera.stream.clone() }).collect()
 }
 

@@ -238,3 +238,27 @@ impl Server {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn connected_camera_is_sending_only_while_its_byte_count_grows() {
+        let mut server = Server::default();
+        let mut is_sending = |seconds, inbound_bytes| {
+            let (name, source) = ("cam1".into(), "rtspSource".into());
+            let path = PathSample { name, source, available: true, inbound_bytes, ..PathSample::default() };
+            let at = Mono(Duration::from_secs(seconds));
+            let sample = ServerSample { at, paths: vec![path], ..ServerSample::default() };
+            server.traffic.update(&sample);
+            (server.sampled_at, server.paths) = (Some(at), sample.paths);
+            server.cameras()[0].sending
+        };
+        assert!(!is_sending(0, 0));
+        assert!(is_sending(1, 1_000));
+        assert!(!is_sending(10, 1_000));
+    }
+}

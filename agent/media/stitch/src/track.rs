@@ -410,9 +410,9 @@ impl Track {
         let Some(front) = self.legs[at].queue.front() else { return false };
         let clock = f64::from(self.config.clock_rate.max(1));
         let elapsed = front.received.saturating_sub(end).as_secs_f64();
-        let same_time = ((front.time - end_time) as f64 / clock - elapsed).abs() <= self.tolerance();
         let newest = self.history.iter().map(|emitted| emitted.time).fold(end_time, i64::max);
-        let time = if same_time { 0 } else { newest + ((elapsed * clock) as i64).max(1) - front.time };
+        let time =
+            if self.continues_timestamps(front) { 0 } else { newest + ((elapsed * clock) as i64).max(1) - front.time };
         for leg in self.legs.iter_mut().filter(|leg| leg.key != key) {
             // An older leg that is not aligned yet may carry the same stream as this leg, so it keeps searching.
             if leg.key < key && leg.place != LegState::Searching { leg.retire() } else { leg.search_again() }
@@ -424,17 +424,24 @@ impl Track {
         true
     }
 
-    /// Returns whether it is pointless to keep searching for frames that the leg at index `at` shares with the output.
+    /// Returns whether the leg at index `at` can never share a frame with the output, so that searching is pointless.
     ///
-    /// That is so if every aligned leg is closed, so that the output cannot grow, and the leg's timestamps show that it
-    /// starts after the end of the output.
+    /// This requires that every aligned leg is closed, so that the output cannot grow, and that the leg's timestamps
+    /// start after the end of the output.
     fn can_never_match(&self, at: usize) -> bool {
-        let (Some(front), Some(last)) = (self.legs[at].queue.front(), self.history.last()) else { return false };
-        let by_time = (front.time - last.time) as f64 / f64::from(self.config.clock_rate.max(1));
-        let by_clock = front.received.saturating_sub(last.received).as_secs_f64();
+        let Some(front) = self.legs[at].queue.front() else { return false };
         self.legs.iter().all(|leg| leg.closed || leg.offsets().is_none())
             && self.history.iter().all(|emitted| emitted.time < front.time)
-            && (by_time - by_clock).abs() <= self.tolerance()
+            && self.continues_timestamps(front)
+    }
+
+    /// Returns whether the RTP time between the end of the output and `unit` agrees with the time between their
+    /// arrivals, which shows that both use the same timestamps.
+    fn continues_timestamps(&self, unit: &Unit) -> bool {
+        let Some(last) = self.history.last() else { return false };
+        let by_time = (unit.time - last.time) as f64 / f64::from(self.config.clock_rate.max(1));
+        let by_clock = unit.received.saturating_sub(last.received).as_secs_f64();
+        (by_time - by_clock).abs() <= self.tolerance()
     }
 
     /// Handles the case in which no leg has the next access unit. If one leg is past the gap and no other leg can still

@@ -149,16 +149,18 @@ fn complete_frame_from_another_leg_replaces_an_incomplete_one() {
     assert_eq!(packets.sum::<usize>(), 30);
 }
 
-/// Ends the first leg after 50 frames. A second leg, with unrelated sequence numbers and with `ticks` added to its
+/// The first leg stops after 50 frames. A second leg, with unrelated sequence numbers and with `ticks` added to its
 /// timestamps, starts at frame 100. Returns how long it takes until the output continues.
-fn delay_after_an_outage(ticks: u32) -> Duration {
+fn delay_after_an_outage(close_first_leg: bool, ticks: u32) -> Duration {
     let config = StitchConfig { transparent: true, ..StitchConfig::default() };
     let mut stitch = Stitch::new(vec![TrackConfig { codec: Codec::H264, clock_rate: 90_000 }], config);
     let first = stitch.open_leg(Duration::ZERO);
     for frame in 0..50 {
         fragments(frame).into_iter().for_each(|packet| stitch.push(FRAME_INTERVAL * frame, first, TrackId(0), packet));
     }
-    stitch.close_leg(FRAME_INTERVAL * 50, first);
+    if close_first_leg {
+        stitch.close_leg(FRAME_INTERVAL * 50, first);
+    }
     while stitch.poll().is_some() {}
     let second = stitch.open_leg(FRAME_INTERVAL * 100);
     let continues = |frame: &u32| {
@@ -174,8 +176,13 @@ fn delay_after_an_outage(ticks: u32) -> Duration {
 }
 
 #[test]
-fn leg_that_starts_after_the_end_of_a_closed_leg_is_used_at_once() {
-    assert!(delay_after_an_outage(0) <= 2 * FRAME_INTERVAL);
-    // With unrelated timestamps, the leg may be behind the output, so the stitch keeps searching for a common frame.
-    assert!(delay_after_an_outage(1 << 30) >= StitchConfig::default().alignment_wait);
+fn leg_that_starts_after_the_end_of_a_closed_leg_is_used_immediately() {
+    assert!(delay_after_an_outage(true, 0) <= 2 * FRAME_INTERVAL);
+}
+
+#[test]
+fn search_for_a_common_frame_continues_while_a_match_is_possible() {
+    let wait = StitchConfig::default().alignment_wait;
+    assert!(delay_after_an_outage(false, 0) >= wait, "an open leg may still catch up");
+    assert!(delay_after_an_outage(true, 1 << 30) >= wait, "a leg with unrelated timestamps may be behind the output");
 }
