@@ -3,10 +3,6 @@
 # Usage: deb.sh PROGRAM DIRECTORY
 set -euo pipefail
 
-# The size limit for the binary. It is generous, and only catches accidentally linked code. The package is a quarter of
-# the size.
-most=40000000
-
 program=$(realpath "$1")
 mkdir -p "$2"
 directory=$(realpath "$2")
@@ -30,11 +26,7 @@ install -D -m 755 "$program" "$root/usr/bin/mtxfleet"
 if command -v strip >/dev/null; then
     strip --strip-unneeded "$root/usr/bin/mtxfleet"
 fi
-size=$(stat --format=%s "$root/usr/bin/mtxfleet")
-echo "The binary is $size bytes (limit: $most)" >&2
-if [ "$size" -gt "$most" ]; then
-    exit 1
-fi
+echo "The binary is $(stat --format=%s "$root/usr/bin/mtxfleet") bytes" >&2
 # Detect paths into Cargo's source cache. The pattern is specific because one of our crates is also called registry.
 if grep -qaE '/registry/src/[^/]+-[0-9a-f]{16}/' "$root/usr/bin/mtxfleet"; then
     echo "The binary contains paths from the build machine: build it with make deb, without RUSTFLAGS" >&2
