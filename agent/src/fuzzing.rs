@@ -4,27 +4,21 @@
 use std::io::Cursor;
 use std::path::Path;
 
-use futures::FutureExt as _;
 pub use mtxfleet_agent_check::fuzzing::balancer;
 pub use mtxfleet_auth::fuzzing::tokens;
 pub use mtxfleet_gossip::fuzzing::gossip;
+pub use mtxfleet_ingest::fuzzing::{sdp, slices, srtp};
 pub use mtxfleet_mediamtx::fuzzing::camera;
 use mtxfleet_mp4::segment;
 pub use mtxfleet_reader::fuzzing::{events, playback, rtp};
 pub use mtxfleet_resolver::fuzzing::resolver;
 pub use mtxfleet_rtmp::fuzzing::rtmp;
-use mtxfleet_rtsp::message::MessageReader;
+pub use mtxfleet_rtsp::fuzzing::{relay, tls, tunnel};
 use mtxfleet_wire::{
     Checkpoint, FleetEvent, LegRecord, NodeRecord, StreamRecord, UnixMillis, WorkerRecord, WorkerReport,
 };
 
 use crate::config::{ClusterKey, Inventory};
-
-/// Parses the RTSP messages that a reader sends to the relay.
-pub fn relay(bytes: &[u8]) {
-    let mut messages = MessageReader::new(bytes);
-    while let Some(Ok(Some(_))) = messages.next().now_or_never() {}
-}
 
 /// Parses a MediaMTX recording, which may be corrupt.
 pub fn recording(bytes: &[u8]) {
@@ -78,13 +72,13 @@ mod tests {
 
     use super::*;
 
-    const PARSERS: [fn(&[u8]); 14] = [
+    const PARSERS: [fn(&[u8]); 19] = [
         gossip, resolver, balancer, relay, recording, registry, inventory, settings, camera, tokens, rtp, playback,
-        events, rtmp,
+        events, rtmp, sdp, slices, srtp, tls, tunnel,
     ];
 
     /// Valid inputs for the parsers, which the test corrupts.
-    const VALID_INPUTS: [&[u8]; 14] = [
+    const VALID_INPUTS: [&[u8]; 19] = [
         b"DESCRIBE rtsp://127.0.0.1:8700/site/cam1 RTSP/1.0\r\nCSeq: 3\r\nContent-Length: 4\r\n\r\nbody$\x00\x00\x02ab",
         b"\x00\x00\x00\x10ftypiso6\x00\x00\x00\x00\x00\x00\x00\x10moov\x00\x00\x00\x08mvhd\x00\x00\x00\x08moof",
         br#"{"worker":"w","stream":"cam1","node":"d1","leg":"l1","owner":"i1","url":"rtsp://h/s","updated":1}"#,
@@ -99,6 +93,11 @@ mod tests {
         include_bytes!("../../fuzz/seeds/gossip/unsealed"),
         include_bytes!("../../fuzz/seeds/balancer/haproxy"),
         include_bytes!("../../fuzz/seeds/rtmp/ffmpeg"),
+        include_bytes!("../../fuzz/seeds/sdp/camera"),
+        include_bytes!("../../fuzz/seeds/slices/h264"),
+        include_bytes!("../../fuzz/seeds/srtp/key-and-packets"),
+        include_bytes!("../../fuzz/seeds/tls/records"),
+        include_bytes!("../../fuzz/seeds/tunnel/get-and-post"),
     ];
 
     proptest! {

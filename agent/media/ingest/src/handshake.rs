@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use mtxfleet_rtmp::ChunkReader;
-use mtxfleet_rtsp::message::{Headers as _, read_raw};
+use mtxfleet_rtsp::message::Headers as _;
 use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::{ConnectionGuard, Socket, request_bytes};
+use mtxfleet_rtsp::{Answer, ConnectionGuard, Socket, exchange};
 use mtxfleet_wire::NodeId;
-use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
-use tokio::io::AsyncWriteExt as _;
+use rtsp_types::{Method, Request, StatusCode, headers};
 use tokio::time::{Instant, timeout};
 
 use crate::plan::{OpenError, PathState};
@@ -103,14 +102,13 @@ impl RtspRequests {
             .into_iter()
             .chain(self.setups.iter().map(|(setup, _)| setup))
             .chain([&self.record]);
-        for (number, request) in requests.enumerate() {
+        for request in requests {
             let mut request = request.clone();
-            request.insert_header(headers::CSEQ, (number + 1).to_string());
             request.remove_header(&headers::SESSION);
             if let Some(session) = &connection.session {
                 request.insert_header(headers::SESSION, session.clone());
             }
-            let answer = connection.call(&request).await?;
+            let answer = connection.call(&request).await?.response;
             if answer.status() != StatusCode::Ok {
                 return Err(OpenError::Refused(format!("status {}", u16::from(answer.status()))));
             }
@@ -126,7 +124,7 @@ impl RtspRequests {
         describe.remove_header(&headers::CONTENT_TYPE);
         let asked = async { publishing.connect(node, client).await?.call(&describe).await };
         match timeout(RESPONSE_TIMEOUT, asked).await {
-            Ok(Ok(answer)) if answer.status() == StatusCode::NotFound => PathState::Free,
+            Ok(Ok(answer)) if answer.response.status() == StatusCode::NotFound => PathState::Free,
             Ok(Ok(_)) => PathState::Taken,
             Ok(Err(_)) | Err(_) => PathState::Gone,
         }
@@ -134,20 +132,12 @@ impl RtspRequests {
 }
 
 impl Connection {
-    async fn call(&mut self, request: &Request<Vec<u8>>) -> io::Result<Response<Vec<u8>>> {
-        self.socket.write_all(&request_bytes(request)).await?;
-        loop {
-            let (message, _) = read_raw(&mut self.socket, &mut self.read).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-            if let Message::Response(answer) = message {
-                self.note_session(&answer);
-                return Ok(answer);
-            }
-        }
-    }
-
-    pub(crate) fn note_session(&mut self, answer: &Response<Vec<u8>>) {
-        let named = answer.text(&headers::SESSION).and_then(|session| session.split(';').next());
+    /// Sends a request, and remembers the session ID in the response. The caller must apply a timeout.
+    pub(crate) async fn call(&mut self, request: &Request<Vec<u8>>) -> io::Result<Answer> {
+        let answer = exchange(&mut self.socket, &mut self.read, request).await?;
+        let named = answer.response.text(&headers::SESSION).and_then(|session| session.split(';').next());
         self.session = named.map(str::to_owned).or_else(|| self.session.take());
+        Ok(answer)
     }
 }
 

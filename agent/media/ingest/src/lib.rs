@@ -46,4 +46,8 @@ mod video;
 mod choice;
 
 mod srtp;
+
+#[doc(hidden)]
+pub mod fuzzing;
+
 pub use publishing::{PublishSettings, Publishing, SilentCamera, Status};

@@ -1,6 +1,6 @@
 //! Handles a new RTSP connection from a camera until the balancer knows whether it can move the camera between nodes.
 //!
-//! Requests and responses are forwarded unchanged between the client and one node.
+//! Each request is rebuilt for one node, whose response goes back to the client.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,7 +11,8 @@ use bytes::BytesMut;
 use mtxfleet_rtsp::message::{Headers as _, interleaved, read_raw};
 use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::target::Target;
-use mtxfleet_rtsp::{ConnectionGuard, Fallback, Slot, Socket, Splice, path, request_bytes, unavailable, user_of};
+use mtxfleet_rtsp::{Answer, ConnectionGuard, Fallback, Slot, Socket, Splice, path, unavailable, user_of};
+use percent_encoding::percent_decode_str;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout};
@@ -89,11 +90,8 @@ pub(crate) async fn serve(
         }
         let is_announced = accepted.announce.is_some();
         // Like MediaMTX, the balancer accepts SRTP only inside TLS, because the request contains the key.
-        let mut secure = SecureSetup::of(&request).filter(|_| is_announced && matches!(client, Socket::Right(_)));
-        let (request, bytes) = match &secure {
-            Some(setup) => (setup.for_node.clone(), request_bytes(&setup.for_node)[..].into()),
-            None => (request, bytes),
-        };
+        let secure = SecureSetup::of(&request).filter(|_| is_announced && matches!(client, Socket::Right(_)));
+        let request = secure.as_ref().map_or(request, |setup| setup.for_node.clone());
         let method = request.method();
         if matches!(method, Method::Describe | Method::Play) || method == Method::Setup && !is_announced {
             let fallback = Fallback::new(&Target::of(&request).path, false, "it reads from the port for cameras");
@@ -103,19 +101,10 @@ pub(crate) async fn serve(
         let is_announce = *request.method() == Method::Announce;
         let with_ticket = if is_announce { publishing.settings.tickets.apply(&target, &request).await } else { None };
         let sent = Instant::now();
-        node.socket.write_all(with_ticket.as_ref().map(request_bytes).as_deref().unwrap_or(&bytes)).await?;
-        let answer = loop {
-            match with_timeout(read_raw(&mut node.socket, &mut node.read)).await? {
-                Some((Message::Response(answer), bytes)) => {
-                    let for_srtp = secure.take().and_then(|setup| setup.accept(&answer, &mut srtp_tracks));
-                    client.write_all(for_srtp.as_deref().unwrap_or(&bytes)).await?;
-                    break answer;
-                }
-                Some((_, bytes)) => client.write_all(&bytes).await?,
-                None => return Ok(()),
-            }
-        };
-        node.note_session(&answer);
+        let Answer { response: answer, bytes } =
+            with_timeout(node.call(with_ticket.as_ref().unwrap_or(&request))).await?;
+        let for_srtp = secure.and_then(|setup| setup.accept(&answer, &mut srtp_tracks));
+        client.write_all(&for_srtp.unwrap_or(bytes)).await?;
         publishing.settings.logins.record_response(address, &request, answer.status());
         if answer.status() == StatusCode::Ok {
             if is_announce {
@@ -133,7 +122,8 @@ pub(crate) async fn serve(
                     let fallback = publishing.report_unprotected(address, self::path(&request), why);
                     return splice(client, node, &[&read], Some(fallback)).await;
                 };
-                let path = self::path(&announce).to_owned();
+                // Revocation must find the camera under the name that the node authorized.
+                let path = percent_decode_str(self::path(&announce)).decode_utf8_lossy().into_owned();
                 let requests = Box::new(RtspRequests { announce, setups: accepted.setups, record: request, is_srtp });
                 let input = Input::Rtsp(RtspInput::new(&requests, node.session.clone()));
                 let handshake =

@@ -37,7 +37,7 @@ const MAX_SSRCS: usize = 256;
 const RTP_LABEL: u8 = 0;
 const RTCP_LABEL: u8 = 3;
 
-fn key_mgmt() -> HeaderName {
+pub(crate) fn key_mgmt() -> HeaderName {
     HeaderName::from_static_str("KeyMgmt").expect("the name is ASCII")
 }
 

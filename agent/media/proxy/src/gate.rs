@@ -1,6 +1,6 @@
 //! Routes a connection on the viewer port.
 //!
-//! The connection's first requests are relayed to a node. The node authenticates the client, and any refusal reaches
+//! The connection's first requests are rebuilt for a node. The node authenticates the client, and any refusal reaches
 //! the client unchanged. Once the node has answered DESCRIBE, the viewer is served from the balancer's single copy of
 //! the stream, which all viewers share. Workers, and viewers that cannot use the shared copy, stay connected to that
 //! node.
@@ -22,10 +22,10 @@ use mtxfleet_rtsp::node::Node;
 use mtxfleet_rtsp::sdp::Description;
 use mtxfleet_rtsp::target::Target;
 use mtxfleet_rtsp::{
-    AuthFailures, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT, HandoverConnection, HandoverKind, SessionInfo,
-    Sessions, Slot, Socket, Splice, Successor, Unprotected, request_bytes, unavailable, user_of,
+    Answer, AuthFailures, ConnectionGuard, Fallback, HANDSHAKE_TIMEOUT, HandoverConnection, HandoverKind, SessionInfo,
+    Sessions, Slot, Socket, Splice, Successor, Unprotected, exchange, unavailable, user_of,
 };
-use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
+use rtsp_types::{Message, Method, Request, StatusCode, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
 
@@ -186,10 +186,9 @@ impl Gate {
                 Some(describe) => self.nodes.tickets.apply(&node.node, describe).await,
                 None => None,
             };
-            let rewritten = with_ticket.as_ref().or(describe.as_ref().filter(|_| request.method() == Method::Setup));
+            let for_node = with_ticket.as_ref().or(describe.as_ref()).unwrap_or(&request);
             let sent = Instant::now();
-            node.link.write_all(rewritten.map(request_bytes).as_deref().unwrap_or(&bytes)).await?;
-            let (response, response_bytes) = next_response(&mut node).await?;
+            let Answer { response, bytes: response_bytes } = exchange(&mut node.link, &mut node.read, for_node).await?;
             describe
                 .iter()
                 .for_each(|describe| self.logins.record_response(client.ends.1, describe, response.status()));
@@ -307,15 +306,6 @@ async fn next_request(
     tokio::select! {
         request = timeout(REQUEST_TIMEOUT, request) => request?,
         closed = node_closed => closed,
-    }
-}
-
-async fn next_response(node: &mut NodeLink) -> io::Result<(Response<Vec<u8>>, BytesMut)> {
-    loop {
-        let message = read_raw(&mut node.link, &mut node.read).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        if let (Message::Response(response), bytes) = message {
-            return Ok((response, bytes));
-        }
     }
 }
 

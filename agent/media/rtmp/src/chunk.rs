@@ -153,7 +153,12 @@ impl ChunkReader {
             (SET_CHUNK_SIZE, Some(size @ 1..=MAX_MESSAGE_BYTES)) => self.chunk_size = size,
             (SET_CHUNK_SIZE, _) => return Err(ChunkError::ChunkSize),
             (ABORT, Some(id)) => {
-                self.streams.iter_mut().filter(|stream| stream.id == id).for_each(|stream| stream.body = Vec::new());
+                if let Some(stream) = self.streams.iter_mut().find(|stream| stream.id == id && !stream.body.is_empty())
+                {
+                    stream.body = Vec::new();
+                    // MediaMTX also forgets the length, which decides where a following chunk without one ends.
+                    stream.header.length = 0;
+                }
             }
             (WINDOW_SIZE, Some(window)) => self.window = window,
             _ => {}

@@ -22,24 +22,33 @@ pub struct Commands {
     url: Option<String>,
 }
 
+/// A command that selects the stream cannot be parsed. MediaMTX may still accept it, so later commands say nothing
+/// about the stream or the user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("cannot parse the connect, publish or play command")]
+pub struct UnreadableCommand;
+
 impl Commands {
-    /// Returns the client's request if this message completes it.
-    pub fn observe(&mut self, message: &Message) -> Option<Request> {
+    /// Returns the client's request if this message completes it. As in MediaMTX, only the first `connect` and the first
+    /// `publish` or `play` count, so the caller must stop at the first result.
+    pub fn observe(&mut self, message: &Message) -> Option<Result<Request, UnreadableCommand>> {
         let (name, mut arguments) = command(message)?;
-        if name == b"connect" && self.url.is_none() {
-            let object = arguments.next()?;
-            let url = object.property("tcUrl").or_else(|| object.property("tcurl"))?;
-            self.url = Some(String::from_utf8_lossy(url).trim_matches('\'').to_owned());
-        }
+        let Some(url) = &self.url else {
+            let object = arguments.next().filter(|_| name == b"connect");
+            let url = object.and_then(|object| object.property("tcUrl").or_else(|| object.property("tcurl")));
+            self.url = url.map(|url| String::from_utf8_lossy(url).trim_matches('\'').to_owned());
+            return self.url.is_none().then_some(Err(UnreadableCommand));
+        };
         if name != b"publish" && name != b"play" {
             return None;
         }
-        let (mut url, key) = (self.url.clone()?, String::from_utf8_lossy(arguments.nth(1)?.as_bytes()?));
-        if !key.is_empty() && !key.starts_with('?') {
-            url = format!("{url}/{key}");
-        }
-        let (path, credentials) = path_and_credentials(&url);
-        Some(Request { publishes: name == b"publish", path, credentials })
+
+        let (path, credentials) = match arguments.nth(1).and_then(|key| key.as_bytes()) {
+            None => return Some(Err(UnreadableCommand)),
+            Some([] | [b'?', ..]) => path_and_credentials(url),
+            Some(key) => path_and_credentials(&format!("{url}/{}", String::from_utf8_lossy(key))),
+        };
+        Some(Ok(Request { publishes: name == b"publish", path, credentials }))
     }
 }
 
@@ -73,14 +82,25 @@ fn command(message: &Message) -> Option<(&[u8], impl Iterator<Item = Value<'_>>)
 /// Extracts the stream path and the credentials from an RTMP URL. It is split by hand, because MediaMTX neither
 /// requires a valid host nor normalises the path.
 fn path_and_credentials(url: &str) -> (String, (String, String)) {
-    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let url = url.split_once('#').map_or(url, |(before, _)| before);
     let (location, query) = url.split_once('?').unwrap_or((url, ""));
-    let path = location.split_once("://").map_or(location, |(_, rest)| rest.find('/').map_or("", |at| &rest[at..]));
-    let parameter = |prefix: &str| {
-        decode(&query.split('&').find_map(|pair| pair.strip_prefix(prefix)).unwrap_or_default().replace('+', " "))
-    };
-    (decode(path).trim_start_matches('/').to_owned(), (parameter("user="), parameter("pass=")))
+    let scheme = location.split_once(':').filter(|(scheme, _)| !scheme.contains('/'));
+    let location = scheme.map_or(location, |(_, rest)| rest);
+    let path = location.strip_prefix("//").map_or(location, |rest| rest.find('/').map_or("", |at| &rest[at..]));
+    let path = percent_decode_str(path).decode_utf8_lossy().trim_start_matches('/').to_owned();
+    (path, (parameter(query, "user"), parameter(query, "pass")))
+}
+
+/// Returns the first value of a query parameter. Like MediaMTX, it ignores a pair with a semicolon or an invalid escape.
+fn parameter(query: &str, name: &str) -> String {
+    let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    query
+        .split('&')
+        .filter(|pair| !pair.contains(';') && pair.split('%').skip(1).all(is_escape))
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+        .find(|(key, _)| decode(key) == name)
+        .map_or_else(String::new, |(_, value)| decode(value))
 }
 
 #[cfg(test)]
@@ -108,7 +128,7 @@ mod tests {
         let mut commands = Commands::default();
         assert_eq!(commands.observe(&connect), None);
         assert_eq!(commands.observe(&message("FCPublish", &[&[5, 2], &text("other")])), None);
-        commands.observe(&message(action, &[&[5, 2], &text(key)]))
+        commands.observe(&message(action, &[&[5, 2], &text(key)]))?.ok()
     }
 
     #[test]
@@ -121,6 +141,9 @@ mod tests {
             ("'rtmp://[::1]/a/b'", "c", "a/b/c", ""),
             ("rtmp://lb/cam%31?user=ann", "?user=ignored", "cam1", "ann"),
             ("rtmp://lb/live?user=ann&pass=x", "key", "live", "ann:x/key"),
+            ("//site/cam1", "", "cam1", ""),
+            ("rtmp:/site/cam1", "", "site/cam1", ""),
+            ("rtmp://lb/cam1?user=b;b&user=%b&us%65r=ann&user=bob", "", "cam1", "ann"),
         ] {
             let (user, password) = login.split_once(':').unwrap_or((login, ""));
             let credentials = (user.to_owned(), password.to_owned());
@@ -142,8 +165,12 @@ mod tests {
     }
 
     #[test]
-    fn deeply_nested_command_does_not_overflow_the_stack() {
-        let nested = [10, 0, 0, 0, 1].repeat(100_000);
-        assert_eq!(Commands::default().observe(&message("connect", &[&nested])), None);
+    fn deeply_nested_command_is_reported_instead_of_skipped() {
+        let nested = [[10, 0, 0, 0, 1].repeat(100_000), vec![5]].concat();
+        assert_eq!(Commands::default().observe(&message("connect", &[&nested])), Some(Err(UnreadableCommand)));
+
+        let mut connected = Commands { url: Some("rtmp://lb".to_owned()) };
+        let publish = message("publish", &[&nested, &[2], &text("cam1")]);
+        assert_eq!(connected.observe(&publish), Some(Err(UnreadableCommand)));
     }
 }

@@ -22,7 +22,7 @@ mod tag;
 pub mod fuzzing;
 
 pub use chunk::{ChunkError, ChunkReader};
-pub use command::{Commands, Request, Status};
+pub use command::{Commands, Request, Status, UnreadableCommand};
 pub use message::Message;
 pub use tag::{Content, Tag, Track};
 

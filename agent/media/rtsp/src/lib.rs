@@ -5,13 +5,17 @@
 //! The main modules are:
 //!
 //! - Protocol: `message` (framing), `sdp`, `client`, `target` (request URLs) and `http_tunnel`.
-//! - Connections to nodes: `node`, `agent_client`, `load` (connection counts) and `splice` (forwarding).
+//! - Connections to nodes: `node`, `agent_client`, `load` (connection counts), `exchange` (one request on behalf of a
+//!   client) and `splice` (forwarding).
 //! - TLS: `tls`, `node_tls` and `tunnel`.
 //! - Admission and authentication: `admission`, `auth_failures`, `guess_limit`, `tickets` and `sessions`.
 //! - Handing connections to a new process during an upgrade: `successor` and `transfer`.
 //! - Media threads: `threads`.
 
 pub mod client;
+
+#[doc(hidden)]
+pub mod fuzzing;
 
 pub mod http_tunnel;
 
@@ -26,6 +30,8 @@ pub mod node;
 mod admission;
 
 mod agent_client;
+
+mod exchange;
 
 mod load;
 
@@ -61,6 +67,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 pub use admission::{Admission, ClientKind, HANDSHAKE_TIMEOUT, Slot};
 pub use agent_client::AgentClient;
 pub use auth_failures::{AuthFailures, parse_basic_auth, user_of};
+pub use exchange::{Answer, exchange, request_bytes};
 pub use keyframe_clock::KeyframeClock;
 pub use load::{ConnectionGuard, Load};
 pub use node_tls::TlsSnapshot;
@@ -84,13 +91,6 @@ fn header_value<'a>(request: &'a [u8], name: &str) -> Option<&'a str> {
     let lines = request.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
     let mut headers = lines.filter_map(|line| std::str::from_utf8(line).ok()?.split_once(':'));
     headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
-}
-/// Serializes a request.
-pub fn request_bytes(request: &rtsp_types::Request<Vec<u8>>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    // Writing to memory does not fail.
-    _ = request.write(&mut bytes);
-    bytes
 }
 
 pub trait Duplex: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin + std::any::Any {}

@@ -3,6 +3,7 @@
 //! rustls performs the handshake and normally carries all data. It cannot resume an established connection, so a
 //! handover extracts the traffic secrets, and [`record_layer`] carries the connection from then on.
 
+pub(crate) mod fuzzing;
 mod keys;
 mod record_layer;
 

@@ -36,6 +36,10 @@ pub(crate) fn example_node(number: usize, rtsp: SocketAddr) -> Node {
     }
 }
 
+fn response_to(request: &rtsp_types::Request<Vec<u8>>, answer: &str) -> String {
+    format!("RTSP/1.0 {answer}\r\nCSeq: {}\r\n\r\n", request.header(&rtsp_types::headers::CSEQ).unwrap())
+}
+
 async fn node(answer: &'static str) -> Node {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let rtsp = listener.local_addr().unwrap();
@@ -51,7 +55,7 @@ async fn node(answer: &'static str) -> Node {
                     if answer == FREEZES && *request.method() == Method::GetParameter {
                         continue;
                     }
-                    _ = camera.write_all(format!("RTSP/1.0 {answer}\r\n\r\n").as_bytes()).await;
+                    _ = camera.write_all(response_to(&request, answer).as_bytes()).await;
                     if *request.method() == Method::Teardown {
                         return;
                     }
@@ -105,7 +109,7 @@ async fn ask(camera: &mut DuplexStream, method: &str) -> String {
 async fn rejected_camera_can_retry_until_the_node_disconnects() {
     let (publishing, mut camera, _served) = connect(REFUSES).await;
     for method in ["ANNOUNCE", "ANNOUNCE", "TEARDOWN"] {
-        assert_eq!(ask(&mut camera, method).await, format!("RTSP/1.0 {REFUSES}\r\n\r\n"));
+        assert_eq!(ask(&mut camera, method).await, format!("RTSP/1.0 {REFUSES}\r\nCSeq: 1\r\n\r\n"));
     }
     let left = timeout(Duration::from_secs(10), camera.read_u8()).await.expect("test timed out");
     assert_eq!(left.unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof);
@@ -238,11 +242,9 @@ async fn camera_that_offers_srtp_is_held_and_its_node_receives_plain_rtp() {
         let (mut socket, mut read) = (listener.accept().await.unwrap().0, BytesMut::new());
         loop {
             let (message, bytes) = read_raw(&mut socket, &mut read).await.unwrap().unwrap();
-            if let Message::Data(_) = message {
-                return bytes;
-            }
+            let Message::Request(request) = message else { return bytes };
             assert!(!String::from_utf8_lossy(&bytes).contains("SAVP"));
-            socket.write_all(format!("RTSP/1.0 {ACCEPTS}\r\n\r\n").as_bytes()).await.unwrap();
+            socket.write_all(response_to(&request, ACCEPTS).as_bytes()).await.unwrap();
         }
     };
     let (encrypted, plain) = crate::srtp::tests::packet(7);
@@ -286,4 +288,18 @@ async fn silent_camera_is_not_published_to_another_node_until_it_sends_again() {
         until(&has_moved).await;
     };
     timeout(Duration::from_secs(20), all).await.expect("test timed out");
+}
+
+#[tokio::test]
+async fn camera_is_held_under_the_decoded_name_that_the_node_authorized() {
+    let (publishing, mut camera, _served) = connect(ACCEPTS).await;
+    let publish = async {
+        camera.write_all(b"ANNOUNCE rtsp://127.0.0.1/cam%31 RTSP/1.0\r\nCSeq: 1\r\n\r\n").await.unwrap();
+        read_raw(&mut camera, &mut BytesMut::new()).await.unwrap();
+        for method in ["SETUP", "RECORD", "OPTIONS"] {
+            ask(&mut camera, method).await;
+        }
+    };
+    timeout(Duration::from_secs(10), publish).await.expect("test timed out");
+    assert_eq!(publishing.settings.sessions.list()[0].0.stream, "cam1");
 }

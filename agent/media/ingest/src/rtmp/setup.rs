@@ -1,7 +1,8 @@
 //! Handles a new connection on the RTMP port until the balancer knows whether it is a publisher that can be moved
 //! between nodes.
 //!
-//! All bytes are forwarded unchanged between the client and one node.
+//! All bytes are forwarded unchanged between the client and one node, which decides on access by itself. If the
+//! balancer cannot tell which stream and user the node accepted, it does not hold the publisher.
 
 use std::io;
 use std::net::SocketAddr;
@@ -139,6 +140,7 @@ impl Relay {
         while from_client.bytes.len().max(from_node.bytes.len()) <= MAX_SETUP_BYTES {
             if request.is_none() {
                 let Ok(found) = from_client.find(|message| commands.observe(message)) else { break };
+                let Ok(found) = found.transpose() else { break };
                 if found.as_ref().is_some_and(|request| !is_allowed(request)) {
                     return Ok(Outcome::Closed);
                 }

@@ -63,7 +63,7 @@ impl MockNode {
         let (mut chunks, mut commands, mut read) = (ChunkReader::default(), Commands::default(), BytesMut::new());
         while socket.read_buf(&mut read).await? > 0 {
             while let Some(message) = chunks.read(&mut read)? {
-                if let Some(request) = commands.observe(&message) {
+                if let Some(Ok(request)) = commands.observe(&message) {
                     socket
                         .write_all(&status(if request.credentials.0 == "ann" { "status" } else { "error" }).encode())
                         .await?;

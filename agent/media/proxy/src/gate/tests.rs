@@ -11,6 +11,10 @@ const REFUSAL: &str = "RTSP/1.0 401 Unauthorized\r\nWWW-Authenticate: Basic real
 const DESCRIPTION: &str = "RTSP/1.0 200 OK\r\nContent-Length: 22\r\n\r\nm=video 0 RTP/AVP 96\r\n";
 const OTHER: &str = "RTSP/1.0 461 Unsupported Transport\r\n\r\n";
 
+fn with_cseq(response: &str, cseq: &str) -> String {
+    response.replacen("\r\n", &format!("\r\nCSeq: {cseq}\r\n"), 1)
+}
+
 /// A mock node that requires credentials for DESCRIBE and answers every other request with 461.
 async fn mock_node(mut client: TcpStream) {
     let mut read = Vec::new();
@@ -22,7 +26,8 @@ async fn mock_node(mut client: TcpStream) {
                 (true, true) => DESCRIPTION,
                 _ => OTHER,
             };
-            client.write_all(answer.as_bytes()).await.expect("it reads");
+            let cseq = request.lines().find_map(|line| line.strip_prefix("CSeq: ")).expect("a CSeq");
+            client.write_all(with_cseq(answer, cseq).as_bytes()).await.expect("it reads");
         }
     }
 }
@@ -60,7 +65,8 @@ async fn connected() -> (Arc<Gate>, DuplexStream) {
 }
 
 async fn ask(client: &mut DuplexStream, request: &str, answer: &str) {
-    client.write_all(format!("{request}\r\n\r\n").as_bytes()).await.expect("it reads");
+    let answer = with_cseq(answer, "1");
+    client.write_all(format!("{request}\r\nCSeq: 1\r\n\r\n").as_bytes()).await.expect("it reads");
     let mut read = vec![0; answer.len()];
     timeout(REQUEST_TIMEOUT, client.read_exact(&mut read)).await.expect("an answer").expect("it is open");
     assert_eq!(String::from_utf8_lossy(&read), answer);
@@ -107,12 +113,13 @@ async fn viewer_that_starts_with_setup_is_authenticated_through_describe() {
 #[tokio::test]
 async fn client_that_guesses_passwords_is_refused_without_asking_a_node() {
     let (_gate, mut client) = connected().await;
-    let guess = b"DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nAuthorization: Basic YW5uOng=\r\n\r\n";
+    let guess = b"DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nAuthorization: Basic YW5uOng=\r\nCSeq: 1\r\n\r\n";
     client.write_all(&guess.repeat(50)).await.expect("it reads");
     let mut answers = String::new();
     timeout(REQUEST_TIMEOUT, client.read_to_string(&mut answers)).await.expect("it closes").expect("text");
     assert!(
-        answers.starts_with(&REFUSAL.repeat(20)) && answers.ends_with("503 Service Unavailable\r\n\r\n"),
+        answers.starts_with(&with_cseq(REFUSAL, "1").repeat(20))
+            && answers.ends_with("503 Service Unavailable\r\nCSeq: 1\r\n\r\n"),
         "{answers}"
     );
 }
@@ -122,4 +129,20 @@ async fn websocket_is_passed_to_a_node() {
     let (gate, mut client) = connected().await;
     ask(&mut client, "GET /cam1 HTTP/1.1\r\nUpgrade: websocket", OTHER).await;
     assert_eq!(gate.totals.passed.load(Relaxed), 1);
+}
+
+#[tokio::test]
+async fn response_to_a_request_hidden_in_a_body_admits_nobody() {
+    let (gate, mut client) = connected().await;
+    // The mock node ignores `Content-Length`, so it answers the body as a request of its own.
+    let hidden = "DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nCSeq: 2\r\nAuthorization: Basic YW5uOnM=\r\n\r\n";
+    let requests = format!(
+        "OPTIONS * RTSP/1.0\r\nCSeq: 1\r\nContent-Length: {}\r\n\r\n{hidden}\
+         DESCRIBE rtsp://lb/cam2 RTSP/1.0\r\nCSeq: 2\r\n\r\n",
+        hidden.len()
+    );
+    client.write_all(requests.as_bytes()).await.expect("it reads");
+    let mut answers = String::new();
+    timeout(REQUEST_TIMEOUT, client.read_to_string(&mut answers)).await.expect("it closes").expect("text");
+    assert_eq!((answers, gate.totals.passed.load(Relaxed)), (with_cseq(OTHER, "1"), 0));
 }

@@ -61,6 +61,8 @@ fn aborted_message_is_discarded() {
     let next = [0x06, 0, 0, 40, 0, 0, 1, VIDEO, 1, 0, 0, 0, b'v'];
     let abort = Message::control(ABORT, &[0, 0, 0, 6]).encode();
     assert_eq!(read_all(&[&start[..], &abort, &next].concat()).unwrap()[1..], [message(VIDEO, 40, b"v")]);
+    let without_length = read_all(&[&start[..], &abort, &[0xc6], &next].concat()).unwrap();
+    assert_eq!(without_length[1..], [message(VIDEO, 0, b""), message(VIDEO, 40, b"v")]);
     assert_eq!(read_all(&[&start[..], &next].concat()), Err(ChunkError::Interrupted(6)));
 }
 

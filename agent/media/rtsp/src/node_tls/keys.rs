@@ -34,8 +34,8 @@ impl Drop for Secret {
 /// The traffic secret and the next record number of one direction.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Direction {
-    suite: Suite,
-    secret: Secret,
+    pub suite: Suite,
+    pub secret: Secret,
     pub sequence: u64,
 }
 

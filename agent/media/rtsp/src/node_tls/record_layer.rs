@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use super::keys::{Cipher, Direction, invalid};
+use crate::Duplex;
 
 const HEADER_BYTES: usize = 5;
 const TAG_BYTES: usize = 16;
@@ -82,8 +83,8 @@ impl Violation {
     }
 }
 
-pub(crate) struct RecordLayer {
-    pub(super) tcp: TcpStream,
+pub(crate) struct RecordLayer<T = TcpStream> {
+    pub(super) tcp: T,
     send: Cipher,
     receive: Cipher,
     received: BytesMut,
@@ -110,8 +111,8 @@ fn announced_length(bytes: &[u8]) -> Option<usize> {
     Some(usize::from(u16::from_be_bytes([*high, *low])))
 }
 
-impl RecordLayer {
-    pub(super) fn new(tcp: TcpStream, snapshot: TlsSnapshot) -> io::Result<Self> {
+impl<T: Duplex> RecordLayer<T> {
+    pub(super) fn new(tcp: T, snapshot: TlsSnapshot) -> io::Result<Self> {
         Ok(Self {
             tcp,
             send: Cipher::new(snapshot.send)?,
@@ -141,7 +142,7 @@ impl RecordLayer {
     }
 
     /// Encrypts as much of `slices` as fits into one record, and returns the number of bytes used.
-    fn seal(&mut self, content_type: u8, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    pub(super) fn seal(&mut self, content_type: u8, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let length = slices.iter().map(|slice| slice.len()).sum::<usize>().min(MAX_PLAINTEXT_BYTES);
         let [high, low] = ((length + 1 + TAG_BYTES) as u16).to_be_bytes();
         let header = [APPLICATION_DATA, 3, 3, high, low];
@@ -243,7 +244,7 @@ impl RecordLayer {
     }
 }
 
-impl AsyncRead for RecordLayer {
+impl<T: Duplex> AsyncRead for RecordLayer<T> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_usable()?;
@@ -264,7 +265,7 @@ impl AsyncRead for RecordLayer {
     }
 }
 
-impl AsyncWrite for RecordLayer {
+impl<T: Duplex> AsyncWrite for RecordLayer<T> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }

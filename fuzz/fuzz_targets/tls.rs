@@ -1,0 +1,5 @@
+//! Fuzzes the TLS record layer.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| mtxfleet::fuzzing::tls(bytes));
