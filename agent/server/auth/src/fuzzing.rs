@@ -1,8 +1,10 @@
 //! The entry point for the `fuzz/` target of this crate.
 
-use crate::jwt;
+use crate::{go_regex, jwt};
 
-/// Parses a JSON Web Token, followed by a key set on the next line.
+/// Parses a JSON Web Token, followed by a key set on the next line. The same text is also compiled as the regular
+/// expression of a permission.
 pub fn tokens(bytes: &[u8]) {
-    let _ = jwt::read(&String::from_utf8_lossy(bytes));
+    let text = String::from_utf8_lossy(bytes);
+    let _ = (jwt::read(&text), go_regex::compile(&text));
 }

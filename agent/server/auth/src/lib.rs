@@ -13,6 +13,7 @@
 
 #[doc(hidden)]
 pub mod fuzzing;
+mod go_regex;
 mod jwt;
 pub mod password;
 pub mod revocation;

@@ -3,30 +3,27 @@
 use std::net::IpAddr;
 
 use mediamtx_config::Network;
-use serde::Deserialize;
 
-use super::AuthRequest;
+use super::{AuthRequest, go_regex};
 
 /// Permission to perform one action on some paths.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Permission {
-    action: String,
-    /// A path, or a regular expression prefixed with `~`. A missing or empty value matches every path.
-    #[serde(default)]
-    path: Option<String>,
+    pub(super) action: String,
+    /// A path, or a regular expression prefixed with `~`. An empty value matches every path.
+    pub(super) path: String,
 }
 
 impl Permission {
     pub(super) fn allows(&self, request: &AuthRequest) -> bool {
         let has_path = matches!(request.action.as_str(), "publish" | "read" | "playback");
-        self.action == request.action
-            && (!has_path || path_matches(self.path.as_deref().unwrap_or_default(), &request.path))
+        self.action == request.action && (!has_path || path_matches(&self.path, &request.path))
     }
 }
 /// Whether the path of a permission covers a stream. An empty path covers all streams, and `~` starts a regular expression.
 pub(super) fn path_matches(path: &str, stream: &str) -> bool {
     match path.strip_prefix('~') {
-        Some(pattern) => regex_lite::Regex::new(pattern).is_ok_and(|regex| regex.is_match(stream)),
+        Some(pattern) => go_regex::compile(pattern).is_some_and(|regex| regex.is_match(stream)),
         None => path.is_empty() || path == stream,
     }
 }
@@ -45,7 +42,7 @@ impl From<&mediamtx_config::User> for User {
     fn from(user: &mediamtx_config::User) -> Self {
         let permission = |permission: &mediamtx_config::Permission| Permission {
             action: permission.action.name().to_owned(),
-            path: Some(permission.path.clone()),
+            path: permission.path.clone(),
         };
         Self {
             name: user.user.clone(),

@@ -1,8 +1,10 @@
 //! Tests the verification of token signatures and claims.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::{URL_SAFE, URL_SAFE_NO_PAD};
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 
@@ -29,8 +31,12 @@ fn signed(header: &Value, claims: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> St
     format!("{text}.{signature}")
 }
 
-fn keys(set: &[Value]) -> Vec<Key> {
-    set.iter().cloned().filter_map(Key::of).collect()
+fn keys(set: &[Value]) -> KeySet {
+    KeySet::parse(json!({"keys": set}).to_string().as_bytes()).unwrap()
+}
+
+fn is_good(token: &str, keys: &KeySet) -> bool {
+    Token::parse(token).is_some_and(|token| keys.verifies(&token))
 }
 
 fn ed25519() -> (Ed25519KeyPair, Value) {
@@ -54,16 +60,18 @@ fn token_verifies_only_with_its_signing_key() {
     let rsa = json!({"kty": "RSA", "kid": "rsa", "n": RSA, "e": "AQAB"});
 
     let all = keys(&[rsa.clone(), json!({"kty": "oct", "k": "AAAA"}), ec.clone(), ed.clone()]);
-    assert_eq!(all.len(), 3, "symmetric keys are ignored, because anyone who reads the set could sign with them");
-    let is_good = |token: &str, keys: &[Key]| Token::parse(token).is_some_and(|token| token.claims(keys).is_some());
     let good = by_ed(json!({"alg": "EdDSA", "kid": "ed"}));
     for token in [&good, &by_ec, BY_RSA] {
         assert!(is_good(token, &all), "{token}");
     }
     assert!(!is_good(&good, &keys(&[rsa, ec])) && !is_good(BY_RSA, &keys(&[ed])));
-    for other in
-        [json!({"alg": "none", "kid": "ed"}), json!({"alg": "HS256", "kid": "ed"}), json!({"alg": "EdDSA", "kid": "x"})]
-    {
+    for other in [
+        json!({"alg": "EdDSA", "kid": null}),
+        json!(["EdDSA", "ed"]),
+        json!({"alg": "none", "kid": "ed"}),
+        json!({"alg": "HS256", "kid": "ed"}),
+        json!({"alg": "EdDSA", "kid": "x"}),
+    ] {
         assert!(!is_good(&by_ed(other.clone()), &all), "{other}");
     }
     let (text, signature) = good.rsplit_once('.').unwrap();
@@ -85,11 +93,17 @@ fn claims_are_checked_for_time_issuer_and_audience() {
     let are_good = |change: Value| {
         let mut claims = good.clone();
         claims.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
-        serde_json::from_value::<Claims>(claims).unwrap().are_valid(&settings, 100)
+        Claims::parse(claims.to_string().as_bytes(), "may").is_ok_and(|claims| claims.are_valid(&settings, 100))
     };
-    assert!(are_good(json!({})) && are_good(json!({"aud": "cameras"})));
+    assert!(are_good(json!({})) && are_good(json!({"aud": "cameras", "exp": "101", "sub": null})));
     for wrong in [
         json!({"exp": 100}),
+        json!({"exp": 100.5}),
+        json!({"exp": i64::MAX}),
+        json!({"Exp": 100}),
+        json!({"iat": "today"}),
+        json!({"sub": 7}),
+        json!({"aud": ["cameras", 7]}),
         json!({"nbf": 101}),
         json!({"iss": "https://other"}),
         json!({"aud": "x"}),
@@ -97,9 +111,47 @@ fn claims_are_checked_for_time_issuer_and_audience() {
     ] {
         assert!(!are_good(wrong.clone()), "{wrong}");
     }
-    let list = json!([{"action": "read", "path": "~^site/"}, {"action": "pprof", "path": null}]);
+}
+
+#[test]
+fn one_malformed_permission_invalidates_the_token() {
+    let request = AuthRequest { action: "read".to_owned(), path: "site/cam1".to_owned(), ..AuthRequest::default() };
+    let allows = |permissions: Value, claim: &str| {
+        Claims::parse(json!({"may": permissions}).to_string().as_bytes(), claim).map(|claims| claims.allow(&request))
+    };
+    let list = json!([{"action": "read", "path": "~^site/"}, {"action": "pprof", "path": null}, {}, null]);
     for permissions in [list.clone(), list.to_string().into()] {
-        let claims: Claims = serde_json::from_value(json!({"may": permissions})).unwrap();
-        assert_eq!((claims.permissions("may").len(), claims.permissions("mediamtx_permissions").len()), (2, 0));
+        assert_eq!(allows(permissions.clone(), "may"), Ok(true));
+        assert_eq!(allows(permissions, "mediamtx_permissions"), Ok(false));
+    }
+    for malformed in [
+        json!({"action": "read", "paths": ["cam2"]}),
+        json!({"action": "read", "Path": "cam2"}),
+        json!({"action": "read", "path": ["cam2"]}),
+        json!({"action": "watch"}),
+        json!(["read"]),
+    ] {
+        assert!(allows(json!([{"action": "read"}, malformed]), "may").is_err(), "{malformed}");
+    }
+}
+
+#[test]
+fn key_is_read_and_chosen_as_in_mediamtx() {
+    let key = |field: &str, value: Value| {
+        let mut key = json!({"kty": "RSA", "kid": "rsa", "alg": "RS256", "n": RSA, "e": "AQAB"});
+        key[field] = value;
+        key
+    };
+    let modulus = URL_SAFE_NO_PAD.decode(RSA).unwrap();
+    for encoded in [URL_SAFE.encode(&modulus), URL_SAFE_NO_PAD.encode([&[0], &modulus[..]].concat())] {
+        assert!(is_good(BY_RSA, &keys(&[key("n", encoded.into())])));
+    }
+    for set in [
+        vec![key("kid", Value::Null)],
+        vec![key("alg", "RS512".into())],
+        vec![key("use", "enc".into())],
+        vec![key("e", "Aw".into()), key("use", "sig".into())],
+    ] {
+        assert!(!is_good(BY_RSA, &keys(&set)), "{set:?}");
     }
 }
