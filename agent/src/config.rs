@@ -15,13 +15,14 @@ use mtxfleet_archive::settings as archive;
 use mtxfleet_auth::settings as access;
 use mtxfleet_cloud::kubernetes::{self, KubernetesSettings};
 use mtxfleet_cloud::settings as cloud;
+use mtxfleet_config_reader::file::read_toml;
 use mtxfleet_config_reader::section::{self, Reader, Section};
 use mtxfleet_gossip::settings::{self as gossip, GossipSection};
 use mtxfleet_leader::{distribution_orchestrator, ingestion_orchestrator};
 use mtxfleet_mediamtx::settings::{self as mediamtx, MediaMtxSection};
 use mtxfleet_registry::settings::{self as registry, RegistrySection};
 use mtxfleet_resolver::settings::{self as resolver, Distribution, ResolverSection};
-use mtxfleet_wire::{Role, decode_text};
+use mtxfleet_wire::Role;
 
 use crate::adapter::settings::declared::Declared;
 use crate::adapter::settings::{closed, disk, missing};
@@ -230,7 +231,7 @@ impl SavedSettings<'_> {
 
 fn read_file(path: &Path) -> Result<String, ConfigErrors> {
     let unreadable = |error| ConfigErrors::one(&path.display().to_string(), format!("cannot be read: {error}"));
-    std::fs::read(path).and_then(decode_text).map_err(unreadable)
+    read_toml(path).map_err(unreadable)
 }
 
 /// Lays the settings in `settings.file` over each saved version. Without saved versions, they apply alone.
@@ -265,7 +266,7 @@ fn with_state_dir<T: Default>(text: &str, path: &Path, inspect: impl FnOnce(&Pat
 
 /// Reads only `[http]`, from a file that may have errors elsewhere. Returns `None` if that section is invalid too.
 pub(crate) fn load_http_section(path: &Path) -> Option<HttpSection> {
-    let text = std::fs::read(path).and_then(decode_text).ok()?;
+    let text = read_toml(path).ok()?;
     let padded = overlay::pad_after(&text, saved_fleet_settings(&text, path).first().map_or("", String::as_str));
     let (mut document, _) = toml::de::DeTable::parse_recoverable(&text);
     let (fleet_settings, _) = toml::de::DeTable::parse_recoverable(&padded);

@@ -21,6 +21,9 @@ use toml_edit::Value;
 use self::camera::CameraEntry;
 use self::mediamtx::Options;
 
+/// The maximum number of rows or paths in a file. It is more than the cameras that fit in the fleet settings.
+const MAX_ENTRIES: usize = 50_000;
+
 /// Everything that was read from one file.
 #[derive(Debug, Default)]
 pub struct Source {

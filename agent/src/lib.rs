@@ -16,5 +16,6 @@ mod policy;
 #[cfg(test)]
 mod reference;
 mod terminal;
+mod url_secrets;
 
 pub use mtxfleet_node as node;

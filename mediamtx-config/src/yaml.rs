@@ -59,12 +59,16 @@ impl Map {
 
     fn push(&mut self, comment: Option<&'static str>, key: &str, value: Yaml) -> &mut Self {
         self.entries.push((comment, key.to_owned(), value));
+        self.update_index();
+        self
+    }
+
+    fn update_index(&mut self) {
         if self.entries.len() > MAX_UNINDEXED {
             for (at, (_, key, _)) in self.entries.iter().enumerate().skip(self.index.len()) {
                 self.index.entry(key.clone()).or_insert(at);
             }
         }
-        self
     }
 
     /// Returns the mapping under `key`, or an empty one if there is none.

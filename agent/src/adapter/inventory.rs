@@ -109,6 +109,7 @@ async fn read(path: &Path) -> Result<String, String> {
         return Err(format!("{} is larger than {} MiB", path.display(), MAX_INVENTORY_BYTES >> 20));
     }
     let text = decode_text(bytes).map_err(unreadable)?;
+    mtxfleet_config_reader::file::check_toml_size(&text).map_err(unreadable)?;
     // Reject an empty file. A full disk or a power failure can leave one behind, and that must not remove all cameras.
     if text.trim().is_empty() {
         return Err(format!(

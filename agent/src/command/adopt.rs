@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
+use mtxfleet_config_reader::file::read_toml;
 use mtxfleet_config_reader::renamed;
-use mtxfleet_wire::{SettingsView, decode_text};
+use mtxfleet_wire::SettingsView;
 use toml_edit::{DocumentMut, Item, Table};
 
 use super::api::{AgentAccess, Api};
@@ -29,7 +30,7 @@ impl Adopt {
         let api = Api::new(&self.access)?;
         super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
-        let text = std::fs::read(&self.config).and_then(decode_text).with_context(|| file_name.clone())?;
+        let text = read_toml(&self.config).with_context(|| file_name.clone())?;
         let mut own = renamed::to_current(&text).parse::<DocumentMut>().with_context(|| file_name.clone())?;
         let taken = take(&mut own, &config);
         ensure!(

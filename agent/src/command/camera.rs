@@ -12,6 +12,7 @@ use super::{input, table};
 use crate::adapter::mediamtx::camera;
 use crate::import::camera::{CameraEntry, CameraUrl, check_name, normalize_fingerprint, validate};
 use crate::import::{plan, spreadsheet};
+use crate::url_secrets;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Camera {
@@ -172,7 +173,7 @@ async fn list(api: &Api, csv: bool, secrets: bool) -> anyhow::Result<()> {
     }
     let mut shown = table::Table::new(&["CAMERA", "URL", "USER"]);
     for camera in &cameras {
-        shown.row(["name", "url", "user"].map(|key| text(camera, key).unwrap_or_default().to_owned()).to_vec());
+        shown.row(["name", "url", "user"].map(|key| url_secrets::hide(text(camera, key).unwrap_or_default())).to_vec());
     }
     print_text(shown)
 }

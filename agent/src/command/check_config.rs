@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use mtxfleet_wire::decode_text;
+use mtxfleet_config_reader::file::read_toml;
 
 use super::output::print_text;
 use crate::adapter::server_file::compose;
@@ -24,9 +24,7 @@ impl CheckConfig {
         }
         if let Some(InventorySource::File(file)) = config.cameras.as_ref().map(|cameras| &cameras.inventory) {
             let shown = file.display().to_string();
-            let text = std::fs::read(file)
-                .and_then(decode_text)
-                .with_context(|| format!("cannot read {shown} (cameras.file)"))?;
+            let text = read_toml(file).with_context(|| format!("cannot read {shown} (cameras.file)"))?;
             let inventory = Inventory::parse(&text, &shown, &config.cluster.key)?;
             if !inventory.problems.is_empty() {
                 return Err(inventory.problems.into());

@@ -446,6 +446,7 @@ fn parse_input(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
         (file.display().to_string(), "")
     };
     ensure!(!text.trim().is_empty(), "{shown} is empty{hint}");
+    mtxfleet_config_reader::file::check_toml_size(text).with_context(|| format!("cannot read {shown}"))?;
     InitKeys::parse(text).with_context(|| format!("{shown} is not valid TOML{hint}"))
 }
 

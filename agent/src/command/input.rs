@@ -15,7 +15,7 @@ pub(super) fn text(file: &Path, max_bytes: u64) -> anyhow::Result<String> {
 }
 
 /// Reads `file`, and fails if it is larger than `max_bytes`. The path `-` means standard input.
-pub(super) fn bytes(file: &Path, max_bytes: u64) -> anyhow::Result<Vec<u8>> {
+pub fn bytes(file: &Path, max_bytes: u64) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = match file == Path::new("-") {
         true => io::stdin().take(max_bytes + 1).read_to_end(&mut bytes),

@@ -24,7 +24,7 @@ pub mod forget;
 mod health;
 pub mod import;
 pub mod init;
-mod input;
+pub mod input;
 pub mod local_cloud;
 mod local_time;
 pub mod man;

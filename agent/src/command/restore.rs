@@ -14,6 +14,7 @@ use super::import::changes_table;
 use super::input;
 use super::output::print_text;
 use super::settings_change::change;
+use crate::adapter::http::fleet_settings::MAX_TEXT_BYTES;
 use crate::adapter::settings::closed::keep_closed;
 use crate::adapter::settings::missing;
 use crate::import::plan::Change;
@@ -38,6 +39,12 @@ impl Restore {
         let file = self.file.display().to_string();
         let backup = Backup::parse(&input::text(&self.file, format::MAX_BYTES)?)
             .with_context(|| format!("cannot restore {file}"))?;
+        ensure!(
+            backup.settings.len() <= MAX_TEXT_BYTES,
+            "cannot restore {file}: its settings take {size} KiB, and the fleet accepts {max} KiB",
+            size = backup.settings.len().div_ceil(1024),
+            max = MAX_TEXT_BYTES >> 10
+        );
         let api = Api::new(&self.access)?;
         let current = api.settings(None).await?;
         let restored = with_current_tokens(&keep_closed(&current.text, backup.settings.clone()), &current.text)?;

@@ -9,9 +9,6 @@ use url::Url;
 
 use crate::config::{ClusterKey, ConfigErrors, Inventory};
 
-/// Stands in for a password in exported files. On import, the camera keeps the password that it has.
-pub const HIDDEN: &str = "(hidden)";
-
 #[derive(Debug, Clone)]
 pub struct CameraEntry {
     /// Where the file defines the camera, such as `line 7`.
@@ -66,8 +63,11 @@ impl CameraUrl {
 /// Returns the position in `rest` of the `@` that precedes the host. Both a password and a path may contain `@`.
 fn end_of_credentials(whole: &str, rest: &str) -> Option<usize> {
     let authority = |text: &str| text.find(['/', '?', '#']).unwrap_or(text.len());
-    let host_after = |at: usize| rest[at..].split([':', '/', '?', '#']).next().unwrap_or_default();
-    let is_address = |at: usize| host_after(at).parse::<Ipv4Addr>().is_ok();
+    let is_address = |at: usize| {
+        let after = rest[at..].trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+        let ends_host = after.is_empty() || after.starts_with([':', '/', '?', '#']);
+        ends_host && rest[at..rest.len() - after.len()].parse::<Ipv4Addr>().is_ok()
+    };
     let standard = rest[..authority(rest)].rfind('@');
     if is_address(standard.map_or(0, |at| at + 1)) {
         return standard;

@@ -7,7 +7,7 @@ mod users;
 
 use mediamtx_config::{Document, Map, Yaml};
 
-use super::Source;
+use super::{MAX_ENTRIES, Source};
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Options {
@@ -41,6 +41,7 @@ pub(super) fn read(text: &str, options: Options) -> Result<Source, String> {
     }
     let document = Document::parse(text)?;
     let (root, mut source) = (document.settings(), Source::default());
+    check_size(root)?;
     let paths = paths::all(root, &mut source.errors);
     paths::import(&paths, options, &mut source);
     retention::import(root, &paths, options, &mut source);
@@ -49,6 +50,32 @@ pub(super) fn read(text: &str, options: Options) -> Result<Source, String> {
         report_server_settings(root, &mut source.skipped);
     }
     Ok(source)
+}
+
+/// Refuses a file that could never fit in the fleet settings, before its entries are expanded.
+fn check_size(root: &Map) -> Result<(), String> {
+    const MAX_USERS: usize = 10_000;
+    const MAX_INHERITED_BYTES: usize = 32 << 20;
+
+    let paths = root.map("paths").entries().count();
+    let defaults = root.entries().filter(|(key, _)| *key == "pathDefaults" || key.starts_with("record"));
+    if paths > MAX_ENTRIES {
+        Err(format!("the file has more than {MAX_ENTRIES} paths"))
+    } else if matches!(root.get("authInternalUsers"), Some(Yaml::List(users)) if users.len() > MAX_USERS) {
+        Err(format!("the file has more than {MAX_USERS} users"))
+    } else if paths * defaults.map(|(_, value)| text_bytes(value)).sum::<usize>() > MAX_INHERITED_BYTES {
+        Err(format!("the paths inherit more than {} MiB from pathDefaults", MAX_INHERITED_BYTES >> 20))
+    } else {
+        Ok(())
+    }
+}
+
+fn text_bytes(value: &Yaml) -> usize {
+    match value {
+        Yaml::List(items) => items.iter().map(|item| size_of::<String>() + text_bytes(item)).sum(),
+        Yaml::Map(map) => map.entries().map(|(_, value)| text_bytes(value)).sum(),
+        scalar => text(Some(scalar)).map_or(0, str::len),
+    }
 }
 
 /// Returns a text or a number as it was written, unless it is empty.

@@ -6,11 +6,12 @@ use std::collections::HashMap;
 use anyhow::bail;
 use toml_edit::{Array, ArrayOfTables, DocumentMut, Item, Table, Value, value};
 
-use super::camera::{CameraEntry, HIDDEN, validate};
+use super::camera::{CameraEntry, validate};
 use super::{Source, UserEntry};
 use crate::command::settings_change::{item_at, same, tables, text};
 use crate::command::user::{PERMISSIONS, describe_permissions};
 use crate::config::{password, units};
+use crate::url_secrets::{self, HIDDEN};
 
 /// The keys of a [`CameraEntry`] that are stored in `[[recording.camera]]`.
 const RECORDING_KEYS: [&str; 2] = ["retention", "segment_duration"];
@@ -137,6 +138,16 @@ fn updated(old: &Table, entry: &CameraEntry) -> Result<Table, Vec<String>> {
                     )]);
                 }
             }
+            Some(Value::String(url)) if *key == "url" && url_secrets::has_placeholder(url.value()) => {
+                let Some(url) = text(old, key).and_then(|old| url_secrets::restore(url.value(), old)) else {
+                    return Err(vec![format!(
+                        "the fleet does not know the secret for {HIDDEN} in the URL; fill it in"
+                    )]);
+                };
+                if text(old, key) != Some(&url) {
+                    new[*key] = value(url);
+                }
+            }
             Some(field) if old.get(key).is_some_and(|old| same(old, &Item::Value(field.clone()))) => {}
             Some(field) => new[*key] = value(field.clone()),
             None => _ = new.remove(key),
@@ -173,7 +184,7 @@ fn differences(old: &Table, new: &Table) -> String {
 fn show(value: &Value) -> String {
     match value {
         Value::Boolean(flag) => if *flag.value() { "yes" } else { "no" }.to_owned(),
-        value => value.as_str().map_or_else(|| value.to_string().trim().to_owned(), str::to_owned),
+        value => value.as_str().map_or_else(|| value.to_string().trim().to_owned(), url_secrets::hide),
     }
 }
 

@@ -10,7 +10,8 @@ use toml_edit::{ArrayOfTables, Item, Table, Value};
 use self::header::{Header, is_url};
 use self::rows::Row;
 use super::Source;
-use super::camera::{CameraEntry, CameraUrl, HIDDEN, check_name, normalize_fingerprint};
+use super::camera::{CameraEntry, CameraUrl, check_name, normalize_fingerprint};
+use crate::url_secrets::{self, HIDDEN};
 
 const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 
@@ -59,7 +60,7 @@ pub(super) fn read(text: &str) -> Result<Source, String> {
 fn find_table(text: &str) -> Result<(Vec<Row>, Header), String> {
     let (mut tables, mut errors) = (Vec::new(), Vec::new());
     for separator in SEPARATORS {
-        let rows = rows::split(text, separator);
+        let rows = rows::split(text, separator)?;
         match Header::find(&rows) {
             Ok(header) => tables.extend(header.map(|header| (rows, header))),
             Err(error) => errors.push(error),
@@ -182,6 +183,7 @@ pub fn write(cameras: &ArrayOfTables, overrides: &ArrayOfTables, with_secrets: b
         let item = |key: &str| camera.get(key).or_else(|| overrides.get(&name(camera))?.get(key));
         let cell = |key: &str| match item(key).and_then(Item::as_value) {
             Some(_) if key == "password" && !with_secrets => HIDDEN.to_owned(),
+            Some(Value::String(url)) if key == "url" && !with_secrets => url_secrets::hide(url.value()),
             Some(Value::Boolean(flag)) => if *flag.value() { "yes" } else { "no" }.to_owned(),
             value => value.and_then(Value::as_str).unwrap_or_default().to_owned(),
         };

@@ -209,3 +209,20 @@ fn columns_that_a_spreadsheet_lacks_keep_their_values() {
     let (_, changes) = import(&settings, "name,url,Retention (days)\ngate,rtsp://10.0.0.8/1,30\n").expect("valid");
     assert_eq!(changes, ["change camera gate: rtsp://10.0.0.8/1", "add recording of gate: retention 30d"]);
 }
+
+#[test]
+fn export_has_no_formula_and_no_secret_from_a_url_and_imports_unchanged() {
+    let file = "name,url,user,password\n-gate,rtsp://10.0.0.9/live?password=s3cret&ch=1,=1+1,@s3cret\n";
+    let (settings, changes) = import("", file).expect("valid");
+    let mut document: DocumentMut = settings.parse().expect("TOML");
+    let cameras = tables(&mut document, "camera").expect("tables");
+    let export = |with_secrets| spreadsheet::write(cameras, &Default::default(), with_secrets);
+
+    let hidden = export(false);
+    assert!(hidden.contains("\n'-gate,rtsp://10.0.0.9/live?password=(hidden)&ch=1,'=1+1,(hidden),"), "{hidden}");
+    assert!(!changes.concat().contains("s3cret"), "{changes:?}");
+    assert_eq!(import(&settings, &hidden), Ok((settings.clone(), Vec::new())));
+    assert_eq!(import(&settings, hidden.replace("ch=1", "ch=2")).expect("valid").0, settings.replace("ch=1", "ch=2"));
+    assert!(import("", &hidden).expect_err("the secret is unknown").contains("does not know the secret"));
+    assert_eq!(import("", export(true)).expect("valid").0, settings);
+}

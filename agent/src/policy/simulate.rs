@@ -10,17 +10,20 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use mtxfleet_config_reader::file::read_toml;
 use mtxfleet_config_reader::units;
 use mtxfleet_leader::engine::{Engine, Metric, Policy};
 use mtxfleet_leader::simulation::frontier::{Frontier, RESERVES, TARGETS, sweep, with_reserve};
 use mtxfleet_leader::simulation::rules::{Fixed, Hpa, Own, TargetTracking};
 use mtxfleet_leader::simulation::{Comparison, Outcome, Trace, World, chart, clairvoyant, run, run_from};
 use mtxfleet_leader::{distribution_orchestrator, ingestion_orchestrator};
-use mtxfleet_wire::{Role, decode_text};
+use mtxfleet_wire::Role;
 use report::Report;
 
 use crate::policy::{policy_of, schedules};
 use crate::terminal::output::print_text;
+
+const MAX_TRACE_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Simulate {
@@ -169,7 +172,7 @@ impl Simulate {
 
     fn trace(&self, seed: u64) -> anyhow::Result<(Trace, String)> {
         if let Some(file) = &self.csv {
-            let bytes = std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+            let bytes = crate::command::input::bytes(file, MAX_TRACE_BYTES)?;
             let trace = Trace::from_csv_file(&bytes)
                 .with_context(|| format!("{} is not a valid load trace", file.display()))?;
             return Ok((trace, file.display().to_string()));
@@ -203,8 +206,7 @@ impl Simulate {
         let mut policy = self.base_policy();
         let mut errors = Vec::new();
         if let Some(file) = &self.policy {
-            let text =
-                std::fs::read(file).and_then(decode_text).with_context(|| format!("cannot read {}", file.display()))?;
+            let text = read_toml(file).with_context(|| format!("cannot read {}", file.display()))?;
             let table: toml::Table = text.parse().with_context(|| format!("{} is not valid TOML", file.display()))?;
             let has_sections = table.values().any(toml::Value::is_table);
             if has_sections {

@@ -27,6 +27,10 @@ use super::trace::{Column, MONDAY, STEP, Series, Trace};
 /// exhausting memory.
 const MAX_STEPS: usize = 366 * 24 * 720;
 
+/// These limits keep the parsed table below 1 GiB. A year at one line per minute has a third as many lines.
+const MAX_LINES: usize = 1_600_000;
+const MAX_CELLS: usize = 4 * MAX_LINES;
+
 /// Times of at least this many seconds are interpreted as Unix time.
 const MIN_UNIX_SECONDS: f64 = 1e9;
 
@@ -65,6 +69,8 @@ pub enum TraceError {
     TooClose,
     #[error("the trace is longer than a year; check that the first column is in seconds")]
     TooLong,
+    #[error("the file has more than {MAX_LINES} lines or {MAX_CELLS} cells; export the load at a longer interval")]
+    TooLarge,
 }
 
 /// One line's time in seconds, and its values.
@@ -86,7 +92,7 @@ impl Trace {
     /// # Errors
     /// Returns the first error in the file.
     pub fn from_csv(text: &str) -> Result<Self, TraceError> {
-        let table = Table::read(text);
+        let table = Table::read(text)?;
         let layout = Layout::of(&table)?;
         let rows = layout.measured(&table)?;
         let [(first, _), .., (last, _)] = rows[..] else { return Err(TraceError::TooShort) };

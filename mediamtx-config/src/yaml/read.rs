@@ -13,12 +13,16 @@ const MAX_DEPTH: usize = 16;
 /// The limit on the total size of the values that YAML aliases expand to, in bytes. Nested aliases grow exponentially.
 const MAX_ALIASED_BYTES: usize = 16 << 20;
 
+/// The limit on the number of values, which bounds the memory. An inventory of 20,000 cameras needs less than half.
+const MAX_VALUES: usize = 500_000;
+
 /// Parses a single document that is a mapping or is empty.
 ///
 /// # Errors
 /// Returns the problem and its line number.
 pub(crate) fn parse(text: &str) -> Result<Map, String> {
-    let mut events = Events { parser: Parser::new_from_str(text), anchors: HashMap::new(), bytes: 0, aliased_bytes: 0 };
+    let mut events =
+        Events { parser: Parser::new_from_str(text), anchors: HashMap::new(), values: 0, bytes: 0, aliased_bytes: 0 };
     let mut whole = Map::default();
     let mut documents = 0;
     loop {
@@ -48,8 +52,9 @@ struct Events<'a> {
     parser: Parser<'a, granit_parser::StrInput<'a>>,
     /// The value and the size of each anchor.
     anchors: HashMap<usize, (Yaml, usize)>,
-    /// The approximate size of all YAML values parsed so far. `aliased_bytes` is the part that came from expanding
-    /// aliases.
+    values: usize,
+    /// The approximate size of all YAML values parsed so far. `aliased_bytes` is the size of the copies that
+    /// anchors and aliases have made.
     bytes: usize,
     aliased_bytes: usize,
 }
@@ -63,11 +68,19 @@ impl<'a> Events<'a> {
     }
 
     fn value(&mut self, event: Event<'a>, span: &Span, depth: usize) -> Result<Yaml, String> {
+        self.values += 1;
+        if self.values > MAX_VALUES {
+            return Err(at(span, &format!("the file has more than {MAX_VALUES} values")));
+        }
         let (anchor, before) = (event.anchor_id(), self.bytes);
         let value = self.build(event, span, depth)?;
         self.bytes +=
             size_of::<Yaml>() + if let Yaml::Text(text) | Yaml::Number(text) = &value { text.len() } else { 0 };
         if let Some(anchor) = anchor {
+            self.aliased_bytes += self.bytes - before;
+            if self.aliased_bytes > MAX_ALIASED_BYTES {
+                return Err(at(span, "anchors hold too much data"));
+            }
             self.anchors.insert(anchor, (value.clone(), self.bytes - before));
         }
         Ok(value)
@@ -124,6 +137,7 @@ fn merged(mut map: Map) -> Map {
         None => return map,
     };
     map.set_or_remove("<<", None);
+    map.update_index();
     for source in sources {
         let Yaml::Map(source) = source else { continue };
         for (key, value) in source.entries() {

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mtxfleet_config_reader::file::read_toml;
 use mtxfleet_config_reader::units;
-use mtxfleet_wire::{InstanceId, NodeId, Role, decode_text};
+use mtxfleet_wire::{InstanceId, NodeId, Role};
 use serde::{Deserialize, Deserializer};
 
 /// All errors in the file, one per line.
@@ -90,8 +91,7 @@ impl LocalCloudSettings {
     /// # Errors
     /// Fails with every error in the file.
     pub fn load(path: &Path) -> Result<Self, SettingsError> {
-        let text = std::fs::read(path)
-            .and_then(decode_text)
+        let text = read_toml(path)
             .map_err(|error| SettingsError(vec![format!("{}: cannot be read: {error}", path.display())]))?;
         Self::parse(&text, path)
     }

@@ -9,8 +9,9 @@ use mediamtx_config::{
     RecordingPolicy, RtspEncryption,
 };
 use mtxfleet_auth::ticket;
+use mtxfleet_config_reader::file::read_text;
 use mtxfleet_tls::Identity;
-use mtxfleet_wire::{Role, decode_text};
+use mtxfleet_wire::Role;
 use url::Url;
 
 use crate::adapter::mediamtx::Credentials;
@@ -52,7 +53,7 @@ pub fn compose(config: &Config) -> anyhow::Result<Composed> {
     let mut own = Document::default();
     if let Some(file) = &config.mediamtx.rendered.own_settings {
         let shown = file.display();
-        let text = std::fs::read(file).and_then(decode_text).with_context(|| format!("cannot read {shown}"))?;
+        let text = read_text(file).with_context(|| format!("cannot read {shown}"))?;
         own = Document::parse(&text).map_err(|problem| anyhow::anyhow!("{shown}: {problem}"))?;
         warnings.extend(document.merge(&own).into_iter().map(|line| format!("{shown}: {line}")));
         if let (Some(local), Some(fleet)) = (own.retention(), config.recording.defaults.retention)

@@ -14,8 +14,8 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use mtxfleet_config_reader::file::read_toml;
 use mtxfleet_config_reader::renamed;
-use mtxfleet_wire::decode_text;
 use sha2::{Digest as _, Sha256};
 use toml::{Table, Value};
 
@@ -148,7 +148,7 @@ impl Declared {
 }
 
 fn read(file: &Path) -> Result<String, String> {
-    std::fs::read(file).and_then(decode_text).map_err(|error| format!("cannot read {}: {error}", file.display()))
+    read_toml(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
 }
 
 fn resolve_password(table: &mut Table, directory: &Path, needs_hash: bool) -> Result<(), String> {

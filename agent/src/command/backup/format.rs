@@ -5,6 +5,7 @@
 //! version. A new optional field does not need a new version, because unknown fields are ignored.
 
 use anyhow::{Context as _, ensure};
+use mtxfleet_config_reader::file::check_toml_size;
 use serde::{Deserialize, Serialize};
 
 const FORMAT: &str = "mtxfleet-backup";
@@ -40,16 +41,19 @@ pub struct Node {
     pub own_settings: Option<String>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Versioned<T> {
-    format: String,
+/// Only for writing. To read a flattened field, serde would keep all unknown fields in memory.
+#[derive(Serialize)]
+struct Versioned<'a> {
+    format: &'a str,
     version: u32,
     #[serde(flatten)]
-    contents: T,
+    contents: &'a Backup,
 }
 
 #[derive(Deserialize)]
-struct Unknown {}
+struct Header {
+    version: u32,
+}
 
 /// Whether the text is a backup, even a damaged one.
 pub fn is_backup(text: &str) -> bool {
@@ -66,7 +70,7 @@ fn json_in(text: &str) -> &str {
 
 impl Backup {
     pub fn to_json(&self) -> serde_json::Result<String> {
-        let file = Versioned { format: FORMAT.to_owned(), version: VERSION, contents: self };
+        let file = Versioned { format: FORMAT, version: VERSION, contents: self };
         Ok(serde_json::to_string_pretty(&file)? + "\n")
     }
 
@@ -84,13 +88,15 @@ impl Backup {
              `mtxfleet settings edit --from` for fleet settings"
         );
         let text = json_in(text);
-        let Versioned { version, .. } = serde_json::from_str::<Versioned<Unknown>>(text).context(DAMAGED)?;
+        let Header { version } = serde_json::from_str(text).context(DAMAGED)?;
         ensure!(
             version <= VERSION,
             "the backup has format version {version}, but this release only reads versions up to {VERSION}; upgrade \
              mtxfleet"
         );
-        let backup = serde_json::from_str::<Versioned<Self>>(text).context(DAMAGED)?.contents;
+        let backup: Self = serde_json::from_str(text).context(DAMAGED)?;
+        check_toml_size(&backup.settings)?;
+        backup.node.iter().try_for_each(|node| check_toml_size(&node.config))?;
         // The parser's message is dropped, because it quotes the line, which may hold a password.
         ensure!(backup.settings.parse::<toml::Table>().is_ok(), DAMAGED);
         Ok(backup)

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use mtxfleet_wire::decode_text;
+use mtxfleet_config_reader::file::read_toml;
 
 use super::invite::invitation;
 use super::settings::InitKeys;
@@ -25,7 +25,7 @@ pub fn portable_config(agent_toml: &Path) -> anyhow::Result<String> {
     // Drop the inventory file's key, because the backup already has that file's cameras in its fleet settings.
     keys.remove("cameras.file");
     keys.set("node.role", config.node.role.as_str())?;
-    let own = InitKeys::parse(&std::fs::read(agent_toml).and_then(decode_text)?)?;
+    let own = InitKeys::parse(&read_toml(agent_toml)?)?;
     let is_portable = |address: &&str| address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified());
     for key in LISTENERS {
         if let Some(address) = own.text(key).filter(is_portable) {

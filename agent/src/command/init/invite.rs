@@ -4,7 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use mtxfleet_wire::{FleetView, Liveness, decode_text};
+use mtxfleet_config_reader::file::read_toml;
+use mtxfleet_wire::{FleetView, Liveness};
 
 use super::local;
 use super::settings::InitKeys;
@@ -79,7 +80,7 @@ pub(super) fn add_seeds(invitation: &mut InitKeys, fleet: &FleetView) -> anyhow:
 pub(super) fn invitation(config_file: &Path) -> anyhow::Result<(InitKeys, Config)> {
     let mut config = Config::load(config_file)?;
     let shown = config_file.display().to_string();
-    let mut own = InitKeys::parse(&std::fs::read(config_file).and_then(decode_text).with_context(|| shown.clone())?)?;
+    let mut own = InitKeys::parse(&read_toml(config_file).with_context(|| shown.clone())?)?;
     if super::uses_instance_metadata(&own) {
         let unknown = || {
             format!(

@@ -4,8 +4,9 @@ use anyhow::bail;
 use toml_edit::visit_mut::VisitMut;
 use toml_edit::{DocumentMut, Item, KeyMut, TableLike, Value};
 
+use crate::url_secrets::{self, HIDDEN};
+
 const SECRET_KEYS: [&str; 4] = ["password", "token", "worker_token", "secret"];
-const HIDDEN: &str = "(hidden)";
 
 /// Returns the text with a placeholder for each secret. Comments and layout stay as they are.
 pub(super) fn hide(text: &str) -> String {
@@ -22,6 +23,10 @@ impl VisitMut for Hiding {
             item.as_value_mut().filter(|value| SECRET_KEYS.contains(&key.get()) && !value.is_inline_table())
         {
             replace(value, HIDDEN.into());
+        } else if let Some(value) = item.as_value_mut()
+            && let Some(url) = value.as_str().map(url_secrets::hide).filter(|url| url_secrets::has_placeholder(url))
+        {
+            replace(value, url.into());
         }
         self.visit_item_mut(item);
     }
@@ -66,6 +71,12 @@ fn fill(table: &mut dyn TableLike, source: Option<&dyn TableLike>, path: &str, m
                 Some((value, secret)) => replace(value, secret.clone()),
                 None => missing.push(path),
             }
+        } else if let Some(url) = item.as_str().filter(|text| url_secrets::has_placeholder(text)) {
+            let restored = old.and_then(Item::as_str).and_then(|old| url_secrets::restore(url, old));
+            match item.as_value_mut().zip(restored) {
+                Some((value, url)) => replace(value, url.into()),
+                None => missing.push(path),
+            }
         } else if let Some(inner) = item.as_table_like_mut() {
             fill(inner, old.and_then(Item::as_table_like), &format!("{path}."), missing);
         } else {
@@ -106,6 +117,13 @@ fn find_origins(new: &[&dyn TableLike], old: &[&dyn TableLike]) -> Vec<Option<us
         *origin = only(&|at| old[at].0 == entry.0).or_else(|| only(&|at| !used[at] && old[at].1 == entry.1));
         origin.iter().for_each(|&at| used[at] = true);
     }
+    // Webhooks may differ only in a hidden part of their URLs. If one of them was removed, it is unknown which.
+    for (entry, origin) in new.iter().zip(&mut origins) {
+        let count = |entries: &[_]| entries.iter().filter(|other| *other == entry).count();
+        if entry.0.as_deref().is_some_and(url_secrets::has_placeholder) && count(&old) > count(&new) {
+            *origin = None;
+        }
+    }
     origins
 }
 
@@ -114,14 +132,15 @@ fn identity_key(entry: &dyn TableLike) -> &'static str {
 }
 
 fn identity(entry: &dyn TableLike) -> Option<String> {
-    entry.get(identity_key(entry))?.as_str().map(str::to_owned)
+    entry.get(identity_key(entry))?.as_str().map(url_secrets::hide)
 }
 
 /// The fields other than the identity and the secrets, without whitespace and in a fixed order.
 fn other_fields(entry: &dyn TableLike) -> Vec<String> {
     let others = entry.iter().filter(|(key, _)| *key != identity_key(entry) && !SECRET_KEYS.contains(key));
     let field = |(key, item): (&str, &Item)| {
-        Some(format!("{key}={}", item.as_value()?.clone().decorated("", "")).replace(' ', ""))
+        let value = item.as_value()?.clone().decorated("", "");
+        Some(format!("{key}={}", value.as_str().map_or_else(|| value.to_string(), url_secrets::hide)).replace(' ', ""))
     };
     let mut fields: Vec<String> = others.filter_map(field).collect();
     fields.sort();
@@ -188,5 +207,17 @@ mod tests {
         let before = user("anna", "a", "");
         let error = restore(&hide(&(before.clone() + &user("bob", "b", ""))), &[&before]).unwrap_err();
         assert!(error.to_string().contains("access.user[bob].password"), "{error}");
+    }
+
+    #[test]
+    fn secret_in_a_url_is_hidden_survives_a_rename_and_is_never_guessed() {
+        let webhook = |token| format!("[[webhook]]\nurl = \"https://h/?token=s3cret-{token}\"\n");
+        let camera = "[[camera]]\nname = \"gate\"\nurl = \"rtsp://c/?pwd=s3cret\"\n";
+        let before = [camera, &webhook(1), &webhook(2)].concat();
+        assert!(!hide(&before).contains("s3cret"));
+
+        let renamed = before.replace("gate", "yard");
+        assert_eq!(restore(&hide(&renamed), &[&before]).unwrap(), renamed);
+        restore(&hide(&webhook(2)), &[&before]).unwrap_err();
     }
 }

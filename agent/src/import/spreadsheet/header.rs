@@ -1,6 +1,6 @@
 //! Finds the header row of a spreadsheet and decides which column holds which camera key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::rows::Row;
 use crate::import::camera::transliterate;
@@ -39,6 +39,12 @@ const HEADINGS: [(&str, &[&str]); 11] = [
 /// Words that may precede any heading, as in `Cam Pass` and `RTSP Login`.
 const QUALIFIERS: [&str; 7] = ["camera", "kamera", "cam", "device", "stream", "rtsp", "onvif"];
 
+/// The search for the header covers this many rows above the first camera, and this many filled cells of each.
+const SEARCH_LIMIT: usize = 100;
+
+/// Longer text is not a heading.
+const MAX_HEADING_BYTES: usize = 100;
+
 /// The camera keys, in the order in which they are exported.
 pub(super) fn keys() -> impl Iterator<Item = &'static str> + Clone {
     HEADINGS.iter().map(|(key, _)| *key)
@@ -71,7 +77,8 @@ fn normalize(heading: &str) -> String {
 fn rank(heading: &str, spellings: &[&str]) -> Option<usize> {
     let without_remark = heading.split(['(', '[']).next().unwrap_or_default();
     let position = |heading: &str| spellings.iter().position(|known| *known == heading);
-    let [whole, short] = [heading, without_remark].map(normalize);
+    let [whole, short] = [heading, without_remark]
+        .map(|text| if text.len() > MAX_HEADING_BYTES { String::new() } else { normalize(text) });
     let qualified = || QUALIFIERS.iter().find_map(|qualifier| position(short.strip_prefix(qualifier)?));
     position(&whole).or_else(|| position(&short)).or_else(|| Some(spellings.len() + qualified()?))
 }
@@ -84,9 +91,15 @@ impl Header {
     pub(super) fn find(rows: &[Row]) -> Result<Option<Self>, String> {
         let has_url = |row: &Row| row.filled().count() > 1 && row.filled().any(is_url);
         let Some(first_camera) = rows.iter().position(has_url) else { return Ok(None) };
-        let known =
-            |row: &Row| HEADINGS.iter().filter(|(_, all)| row.filled().any(|cell| rank(cell, all).is_some())).count();
-        let candidates = rows[..first_camera].iter().filter(|row| row.filled().count() > 1 && known(row) > 0);
+        let known = |row: &Row| {
+            HEADINGS
+                .iter()
+                .filter(|(_, all)| row.filled().take(SEARCH_LIMIT).any(|cell| rank(cell, all).is_some()))
+                .count()
+        };
+        let candidates = rows[first_camera.saturating_sub(SEARCH_LIMIT)..first_camera]
+            .iter()
+            .filter(|row| row.filled().count() > 1 && known(row) > 0);
         match candidates.max_by_key(|row| known(row)) {
             Some(row) => Self::of(row, &rows[first_camera..]).map(Some),
             None => Self::implied(&rows[first_camera]).map(Some),
@@ -94,8 +107,8 @@ impl Header {
     }
 
     fn of(row: &Row, cameras: &[Row]) -> Result<Self, String> {
-        let holds_urls = |column: &usize| cameras.iter().any(|camera| is_url(camera.cell(*column)));
-        let url_columns: Vec<usize> = (0..row.cells.len()).filter(holds_urls).collect();
+        let cells = cameras.iter().flat_map(|camera| camera.cells.iter().take(row.cells.len()).enumerate());
+        let url_columns: BTreeSet<usize> = cells.filter(|(_, cell)| is_url(cell)).map(|(column, _)| column).collect();
         let mut columns = BTreeMap::new();
         for (key, spellings) in HEADINGS {
             // Headings such as `Stream` and `Address` are ambiguous, so also check the cells. The `url` column must
@@ -118,7 +131,7 @@ impl Header {
             }
             columns.extend(ranked.first().map(|(_, column)| (key, *column)));
         }
-        if let [only] = url_columns[..] {
+        if let [only] = Vec::from_iter(url_columns)[..] {
             columns.entry("url").or_insert(only);
         }
         if let Some(missing) = ["name", "url"].iter().find(|key| !columns.contains_key(*key)) {

@@ -7,6 +7,7 @@ pub mod addresses;
 pub mod cluster_key;
 mod credentials;
 pub mod errors;
+pub mod file;
 pub mod reference;
 pub mod renamed;
 pub mod secret;

@@ -4,7 +4,7 @@
 mod key;
 mod secrets;
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::fmt::Display;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -26,6 +26,8 @@ pub struct Reader<'a> {
     /// The text of the fleet settings, padded at the front so that every byte offset in it exceeds the length of
     /// `text`. An error's offset then shows which of the two contains it.
     fleet_settings: &'a str,
+    /// The offsets of the newlines in `text` and in `fleet_settings`, which are found at the first error.
+    newlines: [OnceCell<Vec<usize>>; 2],
     dir: PathBuf,
     /// If true, secret files must be inside `dir`.
     is_confined: bool,
@@ -96,8 +98,9 @@ impl<'a> Reader<'a> {
         // Count from 0 in the fleet settings. The padding before them ends with a newline, so their first line still
         // gets the number 1.
         let (text, first) = if in_fleet_settings { (self.fleet_settings, 0) } else { (self.text, 1) };
-        let line =
-            at.map(|at| first + text.as_bytes()[..at.start.min(text.len())].iter().filter(|b| **b == b'\n').count());
+        let newlines = &self.newlines[usize::from(in_fleet_settings)];
+        let newlines = newlines.get_or_init(|| text.match_indices('\n').map(|(offset, _)| offset).collect());
+        let line = at.map(|at| first + newlines.partition_point(|offset| *offset < at.start));
         self.errors.borrow_mut().push(ConfigError { line, key, problem, missing, in_fleet_settings });
     }
 }

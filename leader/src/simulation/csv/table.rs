@@ -1,6 +1,6 @@
 //! Splits CSV text into rows and cells. It detects the encoding, the line endings and the separator.
 
-use super::TraceError;
+use super::{MAX_CELLS, MAX_LINES, TraceError};
 
 /// The candidate separators in order of preference. The comma is last because it also appears inside numbers.
 const SEPARATORS: [char; 3] = ['\t', ';', ','];
@@ -23,7 +23,7 @@ pub(super) struct Row {
 
 impl Table {
     /// Parses a table. Lines that begin with `#` are comments.
-    pub(super) fn read(text: &str) -> Self {
+    pub(super) fn read(text: &str) -> Result<Self, TraceError> {
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
         // Excel can name the separator in a first line such as `sep=;`.
         let declared = text.lines().next().and_then(|line| line.trim_matches('"').strip_prefix("sep="));
@@ -31,6 +31,10 @@ impl Table {
             .and_then(|declared| declared.chars().next())
             .filter(char::is_ascii)
             .unwrap_or_else(|| separator(&text));
+        let lines = text.lines().count();
+        if lines > MAX_LINES || lines + text.matches(separator).count() > MAX_CELLS {
+            return Err(TraceError::TooLarge);
+        }
         let rows = text.lines().enumerate().skip(usize::from(declared.is_some()));
         let rows = rows.filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#')).map(|(at, line)| Row {
             line: at + 1,
@@ -38,7 +42,7 @@ impl Table {
             text: line.chars().take(80).collect(),
         });
         let rows = rows.collect();
-        Self { separator, rows }
+        Ok(Self { separator, rows })
     }
 }
 
