@@ -19,11 +19,15 @@ K8S_ARGS ?=
 export MTXFLEET_ASKS_THIS_MACHINE_ONLY = true
 export AWS_EC2_METADATA_DISABLED = true
 TARGET := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
+UNPACK = rm -rf "$(TARGET)/unpacked" && dpkg-deb --extract "$(TARGET)"/package/mtxfleet_*.deb "$(TARGET)/unpacked"
+PACKAGED := $(abspath $(TARGET))/unpacked/usr/bin/mtxfleet
+# `make release-test` fails above this size, to catch code that is linked by accident.
+MAX_BINARY_BYTES := 50000000
 
 .PHONY: help
 help: ## List the targets
 	@echo "Usage: make TARGET, where TARGET is one of:"
-	grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | sort | awk -F '\t' '{ printf "  %-12s %s\n", $$1, $$2 }'
+	grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | sort | awk -F '\t' '{ printf "  %-17s %s\n", $$1, $$2 }'
 
 .PHONY: setup
 setup: ## Install any missing Debian packages that the demo and the tests need
@@ -37,33 +41,47 @@ build: ## Build the agent, the mock server and the demo
 demo: setup build ## Run a fleet on this machine: one drain, then a simulated day in three minutes
 	@$(TARGET)/debug/mtxfleet-demo $(DEMO_ARGS)
 
-# These targets compile with Clippy, so that a single build serves for both linting and testing.
-lint test soak: export RUSTC_WORKSPACE_WRAPPER = clippy-driver
-lint test soak: export CLIPPY_ARGS = -Dwarnings
-# Skipped lints appear in the summary at the end of the tests.
-lint test soak: export MTXFLEET_TEST_NOTES = $(abspath $(TARGET))/notes
+# The tests are compiled with Clippy, so that a single build serves for both linting and testing.
+CLIPPY := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings
+
+# One run of make, including its sub-makes, collects what ran and what was skipped in one file.
+NOTES := $(or $(MTXFLEET_TEST_NOTES),$(abspath $(TARGET))/notes/$(shell date +%s-%N))
+lint test soak package-test dependency-check release-test image-test: export MTXFLEET_TEST_NOTES = $(NOTES)
+lint package-test dependency-check release-test image-test: | $(NOTES)
+$(NOTES):
+	@mkdir -p "$(@D)" && touch "$@"
 
 .PHONY: lint
 lint: ## Check formatting, run the linters and build the test binaries
-	@mkdir -p "$(TARGET)" && : >"$$MTXFLEET_TEST_NOTES"
+	@export $(CLIPPY)
 	$(CARGO) fmt --all --check
 	# Build in the background while the other checks wait for downloads. The trap stops the build if a check fails.
 	$(CARGO) build --locked --workspace --lib --bins --tests --examples &
 	built=$$!
 	trap 'kill $$built 2>/dev/null || true' EXIT
-	tests/setup/install-missing.sh shellcheck python3-venv $(TESTS_NEED)
+	tests/setup/install-missing.sh shellcheck python3-venv curl openssl systemd:systemd-analyze $(TESTS_NEED)
 	tests/setup/lint-scripts.sh "$(TARGET)"
 	tests/setup/check-links.py
 	packaging/check.sh
 	wait $$built
+	cat "$(NOTES)"
 
 .PHONY: test
-test: TESTS_NEED = chromium chromium-driver:chromedriver nodejs:node
-test: lint ## Run the checks required before a merge (15 minutes on two cores)
+test: TESTS_NEED = chromium chromium-driver:chromedriver nodejs:node prometheus:promtool packer
+test: lint ## Run the checks required before a merge
 	@# Use a fixed seed and few cases, so that merges are repeatable and fast. `make soak` uses new seeds and many cases.
 	export PROPTEST_RNG_SEED="$${PROPTEST_RNG_SEED:-1}" PROPTEST_CASES="$${PROPTEST_CASES:-16}"
 	export MTXFLEET_DETECTOR_NODE_SECONDS="$${MTXFLEET_DETECTOR_NODE_SECONDS:-1000}"
-	tests/setup/run-tests.sh "$(TARGET)/debug" merge
+	$(CLIPPY) tests/setup/run-tests.sh "$(TARGET)/debug" merge
+	tests/setup/notes.sh summary
+
+.PHONY: package-test
+package-test: setup deb ## Unpack the Debian package, and drain nodes with its binary while a viewer counts frames
+	@export $(CLIPPY)
+	$(CARGO) build --locked --workspace --lib --bins --tests --examples
+	$(UNPACK)
+	MTXFLEET_BIN="$(PACKAGED)" tests/setup/run-tests.sh "$(TARGET)/debug" package
+	tests/setup/notes.sh summary
 
 .PHONY: reference
 reference: ## Regenerate the reference pages of the manual from the source code
@@ -77,26 +95,38 @@ manual: build ## Run the guides on simulated machines, and update their command 
 .PHONY: soak
 soak: TESTS_NEED = chromium chromium-driver:chromedriver gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-good prometheus npm
 soak: lint ## Run all tests with new seeds and many cases, plus the failure scenarios (slow)
-	@tests/setup/soak.sh "$(TARGET)/debug" $(SOAK_ARGS)
+	@$(CLIPPY) tests/setup/soak.sh "$(TARGET)/debug" $(SOAK_ARGS)
+	tests/setup/notes.sh summary
 
 .PHONY: fuzz
 fuzz: ## Fuzz each parser for ten minutes, before a release (slow)
 	@tests/setup/install-missing.sh g++
 	tests/setup/fuzz.sh "$(FUZZ_SECONDS)" $(FUZZ_ARGS)
 
+.PHONY: dependency-check
+dependency-check: ## Check the licences and security advisories of the dependencies
+	@tests/setup/cargo-deny.sh
+	tests/setup/notes.sh summary
+
 .PHONY: release-test
 release-test: setup deb wheel ## Check the API docs, dependencies, wheel and packaged binary; as root, also run image-test (slow)
-	@RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" $(CARGO) doc --locked --workspace --no-deps --document-private-items --quiet
-	RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings $(CARGO) test --locked --workspace --doc
+	@$(UNPACK)
+	if [ "$$(stat --format=%s "$(PACKAGED)")" -gt $(MAX_BINARY_BYTES) ]; then
+		echo "The packaged binary is larger than $(MAX_BINARY_BYTES) bytes; find the cause, or raise MAX_BINARY_BYTES" >&2
+		exit 1
+	fi
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" $(CARGO) doc --locked --workspace --no-deps --document-private-items --quiet
+	$(CLIPPY) $(CARGO) test --locked --workspace --doc
 	tests/setup/cargo-deny.sh
 	packaging/aws/lint.sh "$(TARGET)"
-	packaging/helm/check.sh "$(TARGET)/dist/mtxfleet"
-	export MTXFLEET_WHEEL="$$(ls "$(abspath $(TARGET))"/wheel/*.whl)" MTXFLEET_BIN="$(abspath $(TARGET))/dist/mtxfleet"
-	$(MAKE) --no-print-directory soak SOAK_ARGS="release:: every_merge::"
+	packaging/helm/check.sh "$(PACKAGED)"
+	export MTXFLEET_WHEEL="$$(ls "$(abspath $(TARGET))"/wheel/*.whl)" MTXFLEET_BIN="$(PACKAGED)"
+	$(MAKE) --no-print-directory soak SOAK_ARGS="release:: every_merge:: merge::python"
 	if [ "$$(id -u)" -eq 0 ]; then
 		$(MAKE) --no-print-directory image-test
 	else
-		echo "  skipped: package and image tests need root; run make image-test as root"
+		tests/setup/notes.sh skipped "make image-test" "it needs root"
+		tests/setup/notes.sh summary
 	fi
 
 .PHONY: wheel
@@ -111,6 +141,12 @@ deb: ## Build the Debian package into target/package
 	remap=$$(printf "'--remap-path-prefix=%s='," "$${CARGO_HOME:-$$HOME/.cargo}"/registry/src/*/)
 	$(CARGO) build --locked --profile dist -p mtxfleet --config "build.rustflags=[$$remap]"
 	packaging/deb.sh "$(TARGET)/dist/mtxfleet" "$(TARGET)/package"
+
+.PHONY: tarball
+tarball: deb ## Pack the files of the Debian package as a tarball in target/package, for other distributions
+	@package=$$(ls "$(TARGET)"/package/mtxfleet_*.deb)
+	dpkg-deb --fsys-tarfile "$$package" | gzip -9n >"$${package%.deb}.tar.gz"
+	echo "$${package%.deb}.tar.gz"
 
 .PHONY: image
 image: deb build ## Build the container image IMAGE into target/image, with or without Docker
@@ -130,6 +166,7 @@ image-test: deb build ## Test the package and the image on booted machines; need
 	@tests/setup/install-missing.sh systemd-container:systemd-nspawn mmdebstrap iproute2:ip curl packer lintian python3-venv \
 		qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img openssh-client:ssh-keygen podman crun
 	packaging/image-test.sh "$(TARGET)"
+	tests/setup/notes.sh summary
 
 .PHONY: bench
 bench: ## Run all benchmarks and their baselines, and write target/bench.json (slow)

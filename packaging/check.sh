@@ -8,12 +8,6 @@ cd "$(dirname "$0")/.."
 # unrestricted.
 max_exposure=30
 
-skipped() {
-    echo "skipped: $1" >&2
-    if [ -n "${MTXFLEET_TEST_NOTES:-}" ]; then
-        echo "skipped: $1" >>"$MTXFLEET_TEST_NOTES"
-    fi
-}
 failed() {
     echo "$1" >&2
     exit 1
@@ -24,14 +18,16 @@ shellcheck packaging/debian/{postinst,prerm,postrm}
 for test in packaging/tests/{template,provision,logs_conf}_test.py; do
     output=$(python3 "$test" 2>&1) || failed "$output"
 done
-command -v curl >/dev/null || skipped "provisioning by URL: no curl"
+command -v curl >/dev/null || tests/setup/notes.sh skipped "provisioning by URL" "no curl"
 
 if command -v dpkg-deb >/dev/null; then
     directory=$(mktemp -d)
     trap 'rm -rf "$directory"' EXIT
     touch "$directory/mtxfleet_0.0.1_$(dpkg --print-architecture).deb"
-    # Any executable will do as the program for this check.
-    cat /bin/true - <<<agent/cluster/registry/src/lib.rs >"$directory/program" && chmod +x "$directory/program"
+    # Any executable will do as the program for this check. Its large section shows that size does not stop the build.
+    truncate --size=100M "$directory/zeros"
+    objcopy --add-section .padding="$directory/zeros" /bin/true "$directory/large"
+    cat "$directory/large" - <<<agent/cluster/registry/src/lib.rs >"$directory/program" && chmod +x "$directory/program"
     package=$(packaging/deb.sh "$directory/program" "$directory" 2>/dev/null) || failed "cannot build the package"
     [ "$(echo "$directory"/*.deb)" = "$package" ] || failed "packages of other releases were not removed next to $package"
     contents=$(dpkg-deb --contents "$package")
@@ -45,7 +41,7 @@ if command -v dpkg-deb >/dev/null; then
     grep -q '^PropagatesReloadTo=mtxfleet-doorman@%i\.service$' <<<"$second" ||
         failed "mtxfleet@.service reloads the wrong instance of mtxfleet-doorman"
 else
-    skipped "Debian package: no dpkg-deb"
+    tests/setup/notes.sh skipped "Debian package" "no dpkg-deb"
 fi
 
 if systemd-analyze security --offline=true packaging/systemd/mtxfleet.service >/dev/null 2>&1; then
@@ -57,7 +53,7 @@ if systemd-analyze security --offline=true packaging/systemd/mtxfleet.service >/
     wrong=$(systemd-analyze verify --man=no packaging/systemd/* 2>&1 | grep '/packaging/systemd/[^ ]*:[0-9]*: ' || true)
     [ -z "$wrong" ] || failed "$wrong"
 else
-    skipped "hardening of the units: needs systemd-analyze 250 or newer"
+    tests/setup/notes.sh skipped "hardening of the units" "needs systemd-analyze 250 or newer"
 fi
 
 if command -v promtool >/dev/null; then
@@ -68,7 +64,7 @@ if command -v promtool >/dev/null; then
     output=$(promtool check config "$beside/prometheus.yml" 2>&1) || failed "promtool rejects the runbook's configuration: $output"
     rm -r "$beside"
 else
-    skipped "promtool check config: no promtool (Debian has it in prometheus); the names in the rules are still tested"
+    tests/setup/notes.sh skipped "promtool check config" "no promtool (Debian has it in prometheus); the names in the rules are still tested"
 fi
 
 if command -v packer >/dev/null; then
@@ -90,5 +86,5 @@ if command -v packer >/dev/null; then
         packer validate -syntax-only "${given[@]}" packer
     fi
 else
-    skipped "packer validate: no packer"
+    tests/setup/notes.sh skipped "packer validate" "packer is not installed"
 fi

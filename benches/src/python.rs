@@ -64,7 +64,7 @@ pub async fn run(arguments: &[String]) -> Result<()> {
         return read(url, first.parse()?, count.parse()?).await;
     }
     let Some(wheel) = std::env::var(WHEEL).ok() else {
-        eprintln!("SKIPPED: Python compared with Rust: no wheel; build one with `make wheel` and set {WHEEL}");
+        mtxfleet_tests::notes::skipped("Python compared with Rust", &format!("run `make wheel` and set {WHEEL}"));
         return Ok(());
     };
     let folder = tempfile::tempdir()?;

@@ -10,7 +10,7 @@ venv="$1/cfn-lint-$version"
 if [ ! -e "$venv/installed" ]; then
     python3 -m venv --clear "$venv"
     if ! "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile "cfn-lint==$version"; then
-        echo "skipped: the AWS template: cannot install cfn-lint from PyPI" | tee -a "${MTXFLEET_TEST_NOTES:-/dev/null}" >&2
+        "$(dirname "$0")/../../tests/setup/notes.sh" skipped "the AWS template" "cannot install cfn-lint from PyPI"
         exit 0
     fi
     touch "$venv/installed"

@@ -21,6 +21,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 import containers
 import machines
 import packer_build
+import production
 from machines import Machine, beside, wait_for
 
 PACKER = Path(__file__).parent.parent.parent / "packer"
@@ -50,12 +51,13 @@ CAMERA = """ffmpeg -hide_banner -loglevel warning -nostdin -f lavfi -i
 """A test camera. The noise makes every frame unique."""
 
 
-def note(line: str) -> None:
-    """Prints a line and adds it to the notes shown at the end of the test run."""
-    print(line, file=sys.stderr)
-    if notes := os.environ.get("MTXFLEET_TEST_NOTES"):
-        with Path(notes).open("a") as file:
-            file.write(f"{line}\n")
+def note(*arguments: str) -> None:
+    subprocess.run([PACKER.parent / "tests/setup/notes.sh", *arguments], check=True)
+
+
+def skip(what: str, why: str) -> None:
+    note("skipped", what, why)
+    raise unittest.SkipTest(why)
 
 
 # Holds the package manager's locks, as an unattended upgrade would.
@@ -85,8 +87,7 @@ def setUpModule() -> None:
     """Builds the image with Packer's provisioning script: offline, twice, and while another process holds the apt locks."""
     global image, bare
     if reason := machines.why_not():
-        note(f"skipped: image and package on machines of systemd-nspawn: {reason}")
-        raise unittest.SkipTest(reason)
+        skip("image and package on machines of systemd-nspawn", reason)
     folder = Path(os.environ.get("MACHINES", "target/machines")).resolve()
     folder.mkdir(parents=True, exist_ok=True)
     bare, image = machines.base(folder), folder / "image"
@@ -268,7 +269,7 @@ class Image(OnMachines):
         begun = machine.boot()
         self.wait_ready(machine)
         took = time.monotonic() - begun
-        note(f"ran:     first boot of an image to a ready node: {took:.1f} s")
+        note("ran", f"first boot of an image to a ready node: {took:.1f} s")
         self.assertLess(took, 5)
 
     def test_cloud_init_sets_up_the_node_at_first_boot(self) -> None:
@@ -287,7 +288,7 @@ write_files:
         machine = self.machine(1, files, with_cloud_init=True)
         begun = machine.boot()
         self.wait_ready(machine)
-        note(f"ran:     first boot with cloud-init: {time.monotonic() - begun:.1f} s")
+        note("ran", f"first boot with cloud-init: {time.monotonic() - begun:.1f} s")
         self.assertEqual(self.states(machine), {"ingest-7": "active"})
 
     def test_invalid_init_file_is_reported_and_no_service_starts(self) -> None:
@@ -347,8 +348,7 @@ write_files:
 
     def test_packer_builds_the_image(self) -> None:
         if reason := packer_build.why_not():
-            note(f"skipped: packer build against moto: {reason}")
-            self.skipTest(reason)
+            skip("packer build against moto", reason)
         machine = self.machine(1, below=bare)
         packer_build.admit_packer(machine)
         machine.boot()
@@ -359,12 +359,11 @@ write_files:
         machine.run("mtxfleet --version && mediamtx --version")
         left = machine.run("cat /home/admin/.ssh/authorized_keys; find /etc/mtxfleet /etc/ssh -type f -name '*_key*'")
         self.assertEqual(left.strip(), "")
-        note(f"ran:     packer build against moto, on a machine of this test: {time.monotonic() - begun:.0f} s")
+        note("ran", f"packer build against moto, on a machine of this test: {time.monotonic() - begun:.0f} s")
 
     def test_a_disk_that_packer_builds_boots_as_a_node(self) -> None:
         if reason := packer_build.why_no_disk():
-            note(f"skipped: packer build with QEMU, and a boot of what it makes: {reason}")
-            self.skipTest(reason)
+            skip("packer build with QEMU, and a boot of what it makes", reason)
         begun = time.monotonic()
         machine = packer_build.Emulated(self.machine(1, below=bare), PACKER, given(), self.folder)
         built = time.monotonic()
@@ -375,7 +374,7 @@ write_files:
             except AssertionError as error:
                 raise AssertionError(f"{error}\n{machine.console()}") from error
         took = f"{built - begun:.0f} s, and its first boot to a ready node {time.monotonic() - built:.0f} s"
-        note(f"ran:     packer build with QEMU, emulated: {took}")
+        note("ran", f"packer build with QEMU, emulated: {took}")
 
 
 class Containers(OnMachines):
@@ -383,8 +382,7 @@ class Containers(OnMachines):
 
     def test_two_containers_are_a_node_that_drains(self) -> None:
         if reason := containers.why_not():
-            note(f"skipped: container image and compose file: {reason}")
-            self.skipTest(reason)
+            skip("container image and compose file", reason)
         host = self.ends.enter_context(containers.host(self.folder, image.parent.parent))
         host.build(bare, Path(os.environ["PACKAGE"]), Path(os.environ["MEDIAMTX_BIN"]))
         restart = 'mediamtx.restart_command=["touch","/var/lib/mediamtx/restart"]'
@@ -407,7 +405,7 @@ class Containers(OnMachines):
         in_container("agent", "mtxfleet", "reload")
         self.assertIn("is out of service", in_container("agent", "mtxfleet", "drain", "--within", "10s", "--wait"))
         host.compose("down")
-        note("ran:     container image, and a node of two containers")
+        note("ran", "container image, and a node of two containers")
 
 
 class Package(OnMachines):
@@ -450,8 +448,39 @@ class Package(OnMachines):
         self.assertGreater(len(frames), 100)
         self.assertEqual(frames, all_frames, "no frame may be lost, repeated or reordered")
         note(
-            f"ran:     three empty machines to six nodes: {ready:.0f} s; a drain of one, {len(frames)} frames read, none lost"
+            "ran",
+            f"three empty machines to six nodes: {ready:.0f} s; a drain of one, {len(frames)} frames read, none lost",
         )
+
+    def test_production_guide_and_an_upgrade_lose_no_frame(self) -> None:
+        """The fleet starts on PREVIOUS_PACKAGE if that is set. Neither the camera nor the viewer ever reconnects."""
+        fleet = {name: self.machine(number, {"/etc/hostname": name}) for name, number in production.MACHINES.items()}
+        package, previous = Path(os.environ["PACKAGE"]), os.environ.get("PREVIOUS_PACKAGE")
+        upgrade = package if previous else newer(package, self.folder)
+        for machine in fleet.values():
+            machine.boot()
+            self.wait_up(machine)
+            if previous:
+                production.install(machine, Path(previous))
+
+        *set_up, drain_every_node = production.steps()
+        self.began("".join(production.run(step, fleet) for step in set_up))
+        camera, viewer = self.url("camera", fleet["lb-1"]), self.url("viewer", fleet["lb-1"], 9554)
+        video = self.ends.enter_context(production.video(f"{camera}/cam1", f"{viewer}/cam1", self.folder))
+
+        for machine in fleet.values():
+            production.install(machine, upgrade)
+            wait_for("six nodes in service", lambda: list(self.states(fleet["m1"]).values()) == ["active"] * 6)
+            video.wait_for_more(100)
+        drained = production.run(drain_every_node, fleet)
+        self.assertEqual(drained.count("is out of service"), 6, drained)
+        self.assertIn("1 camera moved", drained)
+        self.assertIn("1 viewer moved", drained)
+        video.wait_for_more(100)
+
+        frames = video.frame_numbers()
+        self.assertEqual(frames, list(range(frames[0], frames[0] + len(frames))))
+        note("ran", f"the production guide, an upgrade and six drains on booted machines: {len(frames)} frames, 0 lost")
 
     def test_upgrade_restarts_only_the_agent_and_does_not_drain(self) -> None:
         machine = self.started()

@@ -8,7 +8,6 @@ import asyncio
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -54,14 +53,6 @@ def parse_arguments() -> argparse.Namespace:
     return arguments
 
 
-def note(line: str) -> None:
-    """Prints a line and adds it to the summary at the end of `make test` and `make soak`."""
-    print(line, file=sys.stderr)
-    if path := os.environ.get("MTXFLEET_TEST_NOTES"):
-        with open(path, "a") as notes:
-            notes.write(f"{line}\n")
-
-
 async def run(servers: Servers, generated: list[pairs.Pair], concurrency: int) -> list[batch.Result]:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     results = []
@@ -98,9 +89,7 @@ def main() -> int:
     arguments = parse_arguments()
     mediamtx = os.environ.get("MEDIAMTX_BIN") or shutil.which("mediamtx")
     if not mediamtx:
-        note("skipped: differential test: it needs the real MediaMTX; install mediamtx or set MEDIAMTX_BIN")
-        return 1 if os.environ.get("MTXFLEET_REQUIRE_MEDIAMTX") else 0
-    version = subprocess.run([mediamtx, "--version"], capture_output=True, text=True, check=True, timeout=30).stdout
+        sys.exit("this test needs the real MediaMTX; install mediamtx or set MEDIAMTX_BIN")
     programs = dict.fromkeys(COMPONENTS, arguments.binaries.resolve() / "mtxfleet")
     if arguments.previous:
         programs |= dict.fromkeys(arguments.previous_runs, arguments.previous.resolve() / "mtxfleet")
@@ -118,7 +107,6 @@ def main() -> int:
         print(f"The servers' logs are in {directory}")
         return 1
     shutil.rmtree(directory)
-    note(f"ran:     differential test of {len(generated)} pairs on mediamtx {version.strip()}")
     return 0
 
 

@@ -73,10 +73,10 @@ class Connection:
         self.responses: asyncio.Queue[Message | RtspError] = asyncio.Queue()
         self.receiver: asyncio.Task | None = None
 
-    async def open(self, url: str, tunnel: bool = False) -> None:
+    async def open(self, url: str, tunnel: bool = False, source: str = "127.0.0.1") -> None:
         parts = urlsplit(url)
         async with asyncio.timeout(RESPONSE_TIMEOUT):
-            reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
+            reader, writer = await asyncio.open_connection(parts.hostname, parts.port, local_addr=(source, 0))
             self.writers.append(writer)
             if tunnel:
                 target = url.partition(parts.netloc)[2]
@@ -85,7 +85,7 @@ class Connection:
                 writer.write(encode(f"GET {target} HTTP/1.0", {**headers, "Accept": content_type}))
                 if b" 200 " not in (response := await reader.readuntil(b"\r\n\r\n")):
                     raise RtspError(f"the HTTP tunnel was refused: {response!r}")
-                _, writer = await asyncio.open_connection(parts.hostname, parts.port)
+                _, writer = await asyncio.open_connection(parts.hostname, parts.port, local_addr=(source, 0))
                 self.writers.append(writer)
                 headers |= {"Content-Type": content_type, "Content-Length": "32767"}
                 writer.write(encode(f"POST {target} HTTP/1.0", headers))

@@ -46,7 +46,14 @@ class Servers:
     additional KEY=VALUE settings for every node.
     """
 
-    def __init__(self, directory: Path, mediamtx: str, programs: dict[str, Path], settings: list[str]) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        mediamtx: str,
+        programs: dict[str, Path],
+        settings: list[str],
+        nodes: tuple[str, ...] = NODES,
+    ) -> None:
         self.directory, self.mediamtx, self.programs, self.settings = directory, mediamtx, programs, settings
         self.processes: dict[str, subprocess.Popen] = {}
         # Outgoing connections use 127.0.0.1, so they cannot take a port that was chosen on this random address.
@@ -61,7 +68,7 @@ class Servers:
         self.plain, self.plain_api = self.free_address(), self.free_address()
         self.fleet_input, self.fleet_output = self.free_address(), self.free_address()
         self.inventory = directory / "cameras.toml"
-        self.agents = {node: self.free_address() for node in NODES}
+        self.agents = {node: self.free_address() for node in nodes}
         self.agent_url = f"http://{self.agents[NODES[0]]}"
         # One node of each role is in service between drains, so each drain moves every camera or viewer.
         self.active = {role: f"{role}-1" for role in ROLES}
@@ -129,20 +136,21 @@ class Servers:
             await asyncio.sleep(0.2)
         raise ServerError(f"timed out after {START_TIMEOUT} s while waiting for {what}")
 
-    async def start(self) -> None:
-        settings = {**PLAIN_SETTINGS, "rtspAddress": self.plain, "apiAddress": self.plain_api}
+    async def start(self, plain_access: dict | None = None) -> None:
+        """`plain_access` has the plain server's authentication settings. Without it, both sides are open."""
+        settings = {**PLAIN_SETTINGS, **(plain_access or {}), "rtspAddress": self.plain, "apiAddress": self.plain_api}
         (self.directory / "plain.yml").write_text(json.dumps(settings))
         self.spawn("plain", self.mediamtx, "plain.yml")
         self.pull_into_fleet({})
         first = self.directory / NODES[0]
-        await self.start_node(NODES[0], "--open")
+        await self.start_node(NODES[0], *([] if plain_access else ["--open"]))
         invitation = self.directory / "invitation.toml"
         invitation.write_text(await self.run(NODES[0], "invite", "--config", first / "agent.toml"))
-        for node in NODES[1:]:
+        for node in list(self.agents)[1:]:
             await self.start_node(node, "--from", invitation)
         await self.require("the API token", lambda: (first / "http.token").read_text())
         self.environment["MTXFLEET_TOKEN"] = (first / "http.token").read_text().strip()
-        await self.wait_in_service(*NODES)
+        await self.wait_in_service(*self.agents)
         self.spawn(
             "balancer",
             *(self.programs["balancer"], "balancer", "--name", "balancer", "--dir", self.directory / "balancer"),
@@ -151,7 +159,7 @@ class Servers:
         )
         for address in self.plain, self.fleet_input, self.fleet_output:
             await self.require(f"RTSP at {address}", lambda address=address: self.answers(address))
-        await asyncio.gather(*(self.drain(node) for node in self.spare.values()))
+        await asyncio.gather(*(self.drain(node) for node in self.spare.values() if node in self.agents))
 
     async def start_node(self, node: str, *arguments: str | Path) -> None:
         role, directory = node.partition("-")[0], self.directory / node
@@ -170,6 +178,8 @@ class Servers:
             **{f"mediamtx.{server}": f"http://{self.free_address()}" for server in ("api", "metrics", "playback")},
         }
         (directory / "state").mkdir(parents=True)
+        if any(setting.startswith("access.jwks=") for setting in self.settings):
+            keys["access.auth_listen"] = self.free_address()
         if role == "ingestion":
             keys["mediamtx.recording_dir"] = directory / "recordings"
             keys["cameras.file"] = self.inventory

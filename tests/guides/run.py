@@ -27,6 +27,7 @@ from pathlib import Path
 
 import machines
 from machines import ROOT, Machine
+from steps import STEP
 
 FLEET_WITH_CLIENTS = ["start/production.md", "connect/cameras.md", "connect/rtsp.md"]
 # Each scenario starts with new machines, and runs its pages in order.
@@ -57,12 +58,6 @@ SCENARIOS = {
 }
 # The camera, the viewer and the relay that these pages start stay connected for the pages that follow.
 KEEP_RUNNING = {"production.md", "rtsp.md"}
-STEP = re.compile(
-    r"^(?P<indent> *)<!-- (?P<verb>run|start|save|output|check|screenshot)"
-    r"(?: on (?P<machines>[\w -]+?))?(?:(?: as|:) (?P<argument>.+))? -->$"
-    r"(?:\n *```\w*\n(?P<block>(?:.*\n)*?) *```$)?",
-    re.MULTILINE,
-)
 CREDENTIALS = re.compile(r"rtsps?://([\w.-]+):([^@\s]+)@")
 # Every simulated machine runs its commands as root, for whom Chromium's sandbox does not work.
 CHROMIUM_OPTIONS = (

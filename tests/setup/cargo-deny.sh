@@ -19,8 +19,5 @@ cargo deny --log-level error check bans licenses sources
 if timeout "$fetch_timeout" cargo deny --log-level error fetch db 2>/dev/null; then
     cargo deny --log-level error check --disable-fetch advisories
 else
-    echo "NOT CHECKED: advisories; the database at github.com/RustSec/advisory-db cannot be fetched from here"
-    if [ -n "${MTXFLEET_TEST_NOTES:-}" ]; then
-        echo "skipped: cargo deny advisories: the RustSec database cannot be fetched from here" >>"$MTXFLEET_TEST_NOTES"
-    fi
+    "$(dirname "$0")/notes.sh" skipped "cargo deny advisories" "the RustSec database cannot be fetched from here"
 fi

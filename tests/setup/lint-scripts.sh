@@ -26,8 +26,7 @@ installed="$venv/${versions[*]}"
 if [ ! -e "$installed" ]; then
     python3 -m venv --clear "$venv"
     if ! "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile "${versions[@]}"; then
-        echo "skipped: Python lint and type checks: cannot install ruff and mypy from PyPI" |
-            tee -a "${MTXFLEET_TEST_NOTES:-/dev/null}" >&2
+        tests/setup/notes.sh skipped "Python lint and type checks" "cannot install ruff and mypy from PyPI"
         exit 0
     fi
     touch "$installed"

@@ -3,13 +3,16 @@
 
 Two binaries run at a time, slowest first. This works well because integration tests mostly wait and unit tests mostly
 compute. With more than two, a process can be starved of CPU for seconds. Each binary's output is printed when it exits.
+The argument is `merge`, or `package` for only the tests of the packaged binary.
 """
 
 import json
+import re
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import NamedTuple
 
 CONCURRENCY = 2
@@ -18,7 +21,8 @@ FLEET_TESTS = "fleet::merge::"
 FLEET_TEST_BINARY = "mtxfleet_tests"
 # All other runs finish within 30 seconds.
 SLOWEST = (f"{FLEET_TEST_BINARY} {FLEET_TESTS}", "mtxfleet_api", "mtxfleet_mediamtx", "worker", "contract")
-SKIPPED = ("--skip", "soak::", "--skip", "release::")
+PACKAGE_TESTS = "fleet::release::package::"
+OTHER_TIERS = ("--skip", "soak::", "--skip", "release::")
 
 
 class Run(NamedTuple):
@@ -37,7 +41,7 @@ def runs(messages: list[dict]) -> list[Run]:
             continue
         name, program = message["target"]["name"], message["executable"]
         directory = message["manifest_path"].rpartition("/")[0]
-        found.append(Run(name, [program, "--skip", FLEET_TESTS, *SKIPPED], directory))
+        found.append(Run(name, [program, "--skip", FLEET_TESTS, *OTHER_TIERS], directory))
         if name == FLEET_TEST_BINARY:
             found.append(Run(f"{name} {FLEET_TESTS}", [program, FLEET_TESTS], directory))
     return sorted(found, key=Run.priority)
@@ -49,15 +53,21 @@ def passes(run: Run) -> bool:
     into = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     ended = subprocess.run(run.command, cwd=run.directory, check=False, **into)
     output = ended.stdout.decode(errors="replace").strip()
-    result = "passed" if ended.returncode == 0 else f"FAILED ({ended.returncode})"
+    for test, reason in re.findall(r"^test (\S+) \.\.\. (ignored.*)$", output, re.MULTILINE):
+        subprocess.run([Path(__file__).with_name("notes.sh"), "skipped", test, reason], check=True)
+    # A filter that no longer matches any test must not pass.
+    passed = ended.returncode == 0 and not (run.name.endswith("::") and "running 0 tests" in output)
+    result = "passed" if passed else f"FAILED ({ended.returncode})"
     print(f"\n{output}\n{run.name} {result} after {time.monotonic() - began:.0f} s\n", flush=True)
-    return ended.returncode == 0
+    return passed
 
 
 def main() -> None:
     found = runs([json.loads(line) for line in sys.stdin])
     if not any(run.name == SLOWEST[0] for run in found):
         sys.exit("the end-to-end tests (mtxfleet_tests) are not among the built test binaries")
+    if sys.argv[1] == "package":
+        found = [Run(PACKAGE_TESTS, [found[0].command[0], PACKAGE_TESTS], found[0].directory)]
     with ThreadPoolExecutor(CONCURRENCY) as lanes:
         results = list(lanes.map(passes, found))
     failed = [run.name for run, passed in zip(found, results) if not passed]

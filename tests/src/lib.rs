@@ -15,7 +15,6 @@ pub mod demo;
 pub mod handovers;
 pub mod manual;
 pub mod mock_server;
-pub mod notes;
 pub mod plain_reader;
 pub mod publisher;
 pub mod quirky_camera;
@@ -24,6 +23,8 @@ pub mod scripted_server;
 pub mod server_binary;
 pub mod stamped;
 pub mod zone;
+
+pub use mtxfleet_test_support::notes;
 
 /// End-to-end tests that run whole fleets.
 #[cfg(test)]

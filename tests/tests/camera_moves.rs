@@ -128,26 +128,8 @@ impl Fleet {
     }
 }
 
-async fn real(what: &str) -> Option<ServerBinary> {
-    let found = tokio::task::spawn_blocking(server_binary::find_real).await.expect("no panic");
-    match found.expect("MEDIAMTX_BIN works, when it is set") {
-        Ok(server) => Some(server),
-        Err(reasons) => {
-            notes::skipped(&format!("{what} on MediaMTX itself"), &reasons.join("; "));
-            None
-        }
-    }
-}
-
 fn mock_binary() -> ServerBinary {
     server_binary::find_mock().expect("built")
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_frames_lost_when_a_node_joins_drains_and_returns_on_mediamtx() {
-    if let Some(server) = real("cameras that move to a joining node").await {
-        node_joins_drains_and_returns(server).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -155,7 +137,7 @@ async fn no_frames_lost_when_a_node_joins_drains_and_returns_on_the_mock() {
     node_joins_drains_and_returns(mock_binary()).await;
 }
 
-async fn node_joins_drains_and_returns(server: ServerBinary) {
+pub async fn node_joins_drains_and_returns(server: ServerBinary) {
     let _turn = cluster::turn().await;
     let kinds = [CameraKind::H264WithBFrames, CameraKind::H265, CameraKind::H264WithAudio];
     // Only in redirect mode do the workers themselves move with a camera, and only there does the control lose frames.

@@ -29,7 +29,7 @@ const RUNBOOK: &str = "docs/operate/runbook.md";
 /// text means the command itself.
 const TESTED_ELSEWHERE: &[(&str, &str, &str)] = &[
     ("make demo", "tests/tests/documented.rs", "\"mtxfleet-demo\""),
-    ("make test", ".ci/run", "exec make test"),
+    ("make test", ".ci/run", "make test"),
     ("make image ", "Makefile", "packaging/container/build.sh"),
     ("helm ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),
     ("kubectl --namespace video ", KUBERNETES_GUIDE_TEST, "docs/deploy/kubernetes.md"),

@@ -7,7 +7,7 @@ use mtxfleet_wire::{Phase, Role};
 
 use crate::fleet::soak::resume::crashes;
 use crate::fleet::soak::{
-    access_control, aws, aws_contract, documented, drain, faults, ingestion_drain, last_hop, viewers,
+    access_control, aws, aws_contract, camera_moves, documented, drain, faults, ingestion_drain, last_hop, viewers,
 };
 
 async fn best_server() -> ServerBinary {
@@ -28,6 +28,11 @@ async fn distribution_node_crash_loses_no_worker_frames() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ingestion_drain_loses_no_worker_frames() {
     ingestion_drain::pulled_cameras_are_handed_over(best_server().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pulled_cameras_move_without_loss_when_a_node_joins_drains_and_returns() {
+    camera_moves::node_joins_drains_and_returns(best_server().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

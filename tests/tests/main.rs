@@ -8,11 +8,17 @@ mod merge {
     pub mod clock_change;
     pub mod differential;
     pub mod every_merge;
+    pub mod oversized_input;
     pub mod player_script;
     pub mod purity;
+    pub mod python;
+    pub mod python_library;
     pub mod recovery;
+    pub mod revocation;
+    pub mod rtmp_publishers;
     pub mod set_up;
     pub mod settings;
+    pub mod skips;
 }
 
 /// Run by `make soak`.
@@ -50,19 +56,16 @@ mod soak {
     pub mod replacement;
     pub mod resume;
     pub mod retention;
-    pub mod revocation;
-    pub mod rtmp_publishers;
     pub mod source;
     pub mod status_page;
     pub mod two_clusters;
     pub mod viewers;
 }
 
-/// Run by `make release-test`.
+/// Run by `make release-test`. `make package-test` runs only `package`.
 #[path = "."]
 mod release {
     mod installed;
-    mod python;
-    mod python_library;
+    mod package;
     mod status_latency;
 }

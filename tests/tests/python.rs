@@ -65,7 +65,7 @@ struct Reading {
 async fn python_workers_lose_no_frames_in_drains_and_crashes_and_exit_on_ctrl_c() {
     let _turn = cluster::turn().await;
     let Some(wheel) = std::env::var_os(WHEEL).map(PathBuf::from) else {
-        notes::skipped("Python workers", "no wheel was built; `make release-test` builds it");
+        notes::skipped("Python workers", "no wheel was built; `make test` builds it");
         return;
     };
     let directory = tempfile::tempdir().expect("a temporary directory");

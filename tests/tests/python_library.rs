@@ -14,7 +14,7 @@ use mtxfleet_tests::notes;
 /// Installs the wheel, or reports a skip and returns `None` if it was not built.
 async fn python(what: &str, directory: &Path) -> Option<Python> {
     let Some(wheel) = std::env::var_os(WHEEL).map(PathBuf::from) else {
-        notes::skipped(what, "no wheel was built; `make release-test` builds it");
+        notes::skipped(what, "no wheel was built; `make test` builds it");
         return None;
     };
     Some(Python::install(&[&format!("{}[av]", wheel.display())], directory).await.expect("it installs"))

@@ -82,7 +82,7 @@ mod tests {
         std::fs::create_dir(&dir).expect("create the directory");
         assert!(Owner::within(&dir, &link).is_none(), "no switch is needed for the caller's own directory");
         if !geteuid().is_root() {
-            return eprintln!("skipped: testing the privilege drop requires root");
+            return mtxfleet_test_support::notes::skipped("the privilege drop", "it needs root");
         }
         std::fs::write(&root_file, "secret").expect("written");
         std::fs::set_permissions(&root_file, PermissionsExt::from_mode(0o640)).expect("set permissions");

@@ -7,34 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// Returns the path of a program. If it is missing, prints a prominent skip notice and adds it to the notes that `make
-/// test` prints at the end.
+/// Returns the path of a program, or reports a skip if it is missing.
 pub fn program(name: &str) -> Option<PathBuf> {
-    let named = std::env::var_os(format!("{}_BIN", name.to_uppercase())).map(PathBuf::from);
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let candidates = named.into_iter().chain(
-        std::env::split_paths(&path)
-            .chain([PathBuf::from("/usr/sbin"), PathBuf::from("/usr/local/bin")])
-            .map(|folder| folder.join(name)),
-    );
-    let found = candidates.into_iter().find(|candidate| candidate.is_file());
-    if found.is_none() {
-        // Write to the file descriptor directly, because the test harness captures `eprintln!` in passing tests.
-        let line = format!(
-            "\n*** SKIPPED: {name} is not on PATH nor in ${}_BIN; nothing was verified ***\n\n",
-            name.to_uppercase()
-        );
-        _ = std::fs::File::options()
-            .write(true)
-            .open("/dev/stderr")
-            .and_then(|mut file| file.write_all(line.as_bytes()));
-        if let Some(notes) = std::env::var_os("MTXFLEET_TEST_NOTES") {
-            let note = format!("skipped: rendered files in the real {name}: it is not installed\n");
-            let file = std::fs::File::options().create(true).append(true).open(notes);
-            _ = file.and_then(|mut file| file.write_all(note.as_bytes()));
-        }
-    }
-    found
+    mtxfleet_test_support::real_server::find(name, "rendered files in the real programs")
 }
 
 /// A child process that is killed on drop.

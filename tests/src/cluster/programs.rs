@@ -21,8 +21,8 @@ pub fn find(name: &str) -> Result<PathBuf> {
         .with_context(|| format!("{name} is not installed; run tests/setup/install-missing.sh"))
 }
 
-/// This environment variable selects the `mtxfleet` binary to test. `make release-test` sets it.
-const TESTED: &str = "MTXFLEET_BIN";
+/// This environment variable selects the `mtxfleet` binary to test. `make package-test` sets it.
+pub const TESTED: &str = "MTXFLEET_BIN";
 
 /// Finds a binary of this workspace next to the running executable, or one level up because tests run from `deps/`.
 ///

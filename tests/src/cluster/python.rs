@@ -9,7 +9,7 @@ use tokio::process::Command;
 use super::process::{Process, ProcessSpec};
 use super::{CLUSTER, TestCluster, programs};
 
-/// This environment variable holds the path of the built wheel. `make release-test` and `make bench` set it.
+/// This environment variable holds the path of the built wheel. The `make` targets set it.
 pub const WHEEL: &str = "MTXFLEET_WHEEL";
 
 /// The timeout for installing packages. PyAV and numpy are about 60 MB, and installing from git builds the package

@@ -2,6 +2,7 @@
 //! test ends.
 
 pub mod memory;
+pub mod notes;
 pub mod real_server;
 pub mod redis;
 pub mod storage;

@@ -11,30 +11,19 @@ use tokio::time::Instant;
 /// The timeout for waits in tests. It is longer than any process takes to start or stop on a busy machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Finds a program on `PATH`, or MediaMTX at `$MEDIAMTX_BIN`. If it is missing, reports the test `what` as skipped.
+/// Finds a program at a variable such as `$MEDIAMTX_BIN` or `$HAPROXY_BIN`, or on `PATH`. If it is missing, reports
+/// the test `what` as skipped.
 pub fn find(program: &str, what: &str) -> Option<PathBuf> {
-    if let Some(chosen) = std::env::var_os("MEDIAMTX_BIN").filter(|_| program == "mediamtx") {
+    if let Some(chosen) = std::env::var_os(format!("{}_BIN", program.to_uppercase())) {
         return Some(chosen.into());
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
     let found = dirs.map(|dir| dir.join(program)).find(|candidate| candidate.is_file());
     if found.is_none() {
-        skipped(what, &format!("{program} is not installed"));
+        crate::notes::skipped(what, &format!("{program} is not installed"));
     }
     found
-}
-
-/// Reports a skipped test. The message bypasses the test harness's output capture, and also goes into the notes that
-/// `make test` prints at the end.
-pub fn skipped(what: &str, why: &str) {
-    use std::io::Write as _;
-    let line = format!("skipped: {what}: {why}\n");
-    let _ = std::io::stderr().write_all(line.as_bytes());
-    if let Some(notes) = std::env::var_os("MTXFLEET_TEST_NOTES") {
-        let file = std::fs::OpenOptions::new().create(true).append(true).open(notes);
-        let _ = file.and_then(|mut file| file.write_all(line.as_bytes()));
-    }
 }
 
 /// Returns an unused port on an address in 127.0.0.0/8 that is derived from this process's PID.

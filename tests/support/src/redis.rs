@@ -17,17 +17,14 @@ pub struct TestRedis {
 }
 
 impl TestRedis {
-    /// Starts a server, or prints a notice and returns `None` if redis-server is not installed.
+    /// Starts a server, or reports a skip and returns `None` if redis-server is not installed.
     pub async fn start() -> Option<Self> {
         Self::start_with(Vec::new()).await
     }
 
     /// Starts a server as [`Self::start`] does, with extra arguments for `redis-server`.
     pub async fn start_with(arguments: Vec<String>) -> Option<Self> {
-        if Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_err() {
-            eprintln!("SKIPPED: redis-server is not installed (apt install redis-server)");
-            return None;
-        }
+        crate::real_server::find("redis-server", "tests with Redis")?;
         let directory = tempfile::tempdir().expect("temporary directory");
         let address = free_address();
         let server = spawn(address, directory.path(), &arguments);

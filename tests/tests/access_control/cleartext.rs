@@ -31,11 +31,11 @@ pub async fn nothing_secret_is_sent_in_cleartext(server: ServerBinary, tls: &'st
         addresses.extend(at.web.iter().flat_map(|web| [web.hls, web.whep]));
     }
     let capture = match Capture::start(addresses) {
-        Ok(capture) => Some(capture),
-        Err(error) => {
-            notes::skipped("a capture of the traffic between nodes", &error.to_string());
-            None
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+            notes::skipped("a capture of the traffic between nodes", "it needs root or CAP_NET_RAW");
+            return Ok(());
         }
+        capture => capture?,
     };
 
     let camera = Camera::start("cam1", CameraKind::H264, &with_credentials(balancer.ingest, CAMERA), &cluster.logs())?;
@@ -83,7 +83,6 @@ pub async fn nothing_secret_is_sent_in_cleartext(server: ServerBinary, tls: &'st
     ensure!(seen.failed.is_none() && seen.discontinuities.is_empty(), "{:?} {:?}", seen.failed, seen.discontinuities);
     ensure!(watched.ends.is_empty(), "{:?}", watched.ends);
 
-    let Some(capture) = capture else { return Ok(()) };
     let (outside, inside): (Vec<_>, Vec<_>) =
         capture.stop().into_iter().partition(|((to, _), _)| *to == balancer.ingest);
     let of_camera: Vec<u8> = outside.into_iter().flat_map(|(_, sent)| sent).collect();
@@ -110,5 +109,6 @@ pub async fn nothing_secret_is_sent_in_cleartext(server: ServerBinary, tls: &'st
         captured_bytes += sent.len();
     }
     ensure!(captured_bytes > of_camera.len(), "only {captured_bytes} bytes were captured");
+    notes::ran(&format!("a capture of the traffic between nodes: no cleartext in {captured_bytes} bytes"));
     Ok(())
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use mtxfleet_gossip::{Gossip, GossipError, GossipSettings, RejectReason};
 use mtxfleet_leader::{OwnReport, Peer};
+use mtxfleet_test_support::notes::skipped;
 use mtxfleet_wire::{
     Bitrate, ClusterName, DrainId, DrainReport, Leg, LegId, LoadReport, NodeFacts, NodeId, Phase, Role, ServerHealth,
     StreamName, StreamReport, UnixMillis, WorkerId,
@@ -210,17 +211,6 @@ async fn with_longest_stall<T>(work: impl Future<Output = T>) -> (T, Stall) {
     };
     drop(ended);
     (result, Stall { here, machine: thread.join().unwrap() })
-}
-
-/// Reports a skipped check, both immediately and in the summary at the end of `make test`.
-fn skipped(what: &str, why: &str) {
-    use std::io::Write as _;
-    let line = format!("skipped: {what}: {why}\n");
-    eprint!("{line}");
-    if let Some(notes) = std::env::var_os("MTXFLEET_TEST_NOTES") {
-        let file = std::fs::OpenOptions::new().create(true).append(true).open(notes);
-        file.and_then(|mut file| file.write_all(line.as_bytes())).expect("the notes of `make test` can be written");
-    }
 }
 
 /// Asserts that `took` is within `goal`, allowing for a stall at each of a few steps. The check is skipped on an

@@ -11,6 +11,7 @@ use std::time::Duration;
 use mediamtx_config::Tls;
 use mtxfleet_haproxy::{Balancer, Config, Frontends};
 use mtxfleet_rtsp::tls::{self, Trust};
+use mtxfleet_test_support::real_server::find;
 use mtxfleet_wire::{
     FleetView, Liveness, LoadReport, MemberView, NodeFacts, NodeId, NodeState, Role, ServerHealth, StreamName,
     StreamReport, StreamView, UnixMillis,
@@ -35,14 +36,7 @@ pub const DISTRIBUTION_BACKENDS: [&str; 4] =
 
 /// Returns `$HAPROXY_BIN` or the installed HAProxy, or `None` if there is neither.
 pub fn haproxy() -> Option<PathBuf> {
-    let named = std::env::var_os("HAPROXY_BIN").map(PathBuf::from);
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let dirs = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
-    let found = named.into_iter().chain(dirs.map(|dir| dir.join("haproxy"))).find(|program| program.is_file());
-    if found.is_none() {
-        eprintln!("*** SKIPPED: haproxy is not installed; nothing was verified ***");
-    }
-    found
+    find("haproxy", "the supervisor of HAProxy")
 }
 
 #[derive(Debug)]
@@ -229,22 +223,18 @@ impl Harness {
         self.dir.path().join("live.pem")
     }
 
-    /// Generates a new certificate and returns its fingerprint. If openssl is missing, prints a warning and returns
+    /// Generates a new certificate and returns its fingerprint. If openssl is missing, reports a skip and returns
     /// `None`.
     pub fn renew_certificate(&self) -> Option<String> {
         let openssl = |command: &str| {
-            let mut run = std::process::Command::new("openssl");
-            let output = run.args(command.split(' ')).current_dir(self.dir.path()).output().ok()?;
+            let mut run = std::process::Command::new(find("openssl", "certificates of HAProxy")?);
+            let output = run.args(command.split(' ')).current_dir(self.dir.path()).output().unwrap();
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
             Some(String::from_utf8(output.stdout).unwrap())
         };
-        let made = openssl(
+        openssl(
             "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=live.example -keyout tls.key -out tls.crt",
-        );
-        if made.is_none() {
-            eprintln!("*** SKIPPED: openssl is not installed; nothing was verified ***");
-            return None;
-        }
+        )?;
         let [certificate, key] = ["tls.crt", "tls.key"].map(|name| self.dir.path().join(name));
         let both = [std::fs::read(certificate).unwrap(), std::fs::read(key).unwrap()].concat();
         std::fs::write(self.certificate(), both).unwrap();
