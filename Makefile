@@ -22,7 +22,7 @@ TARGET := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 UNPACK = rm -rf "$(TARGET)/unpacked" && dpkg-deb --extract "$(TARGET)"/package/mtxfleet_*.deb "$(TARGET)/unpacked"
 PACKAGED := $(abspath $(TARGET))/unpacked/usr/bin/mtxfleet
 # `make release-test` fails above this size, to catch code that is linked by accident.
-MAX_BINARY_BYTES := 50000000
+MAX_BINARY_BYTES := 40000000
 
 .PHONY: help
 help: ## List the targets
