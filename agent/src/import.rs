@@ -24,6 +24,9 @@ use self::mediamtx::Options;
 /// The maximum number of rows or paths in a file. It is more than the cameras that fit in the fleet settings.
 const MAX_ENTRIES: usize = 50_000;
 
+/// This limit includes empty lines, of which a spreadsheet may export a million.
+const MAX_LINES: usize = 2_000_000;
+
 /// Everything that was read from one file.
 #[derive(Debug, Default)]
 pub struct Source {
@@ -60,6 +63,9 @@ pub fn read(bytes: &[u8], options: Options) -> Result<Source, String> {
     let text::Decoded { text, is_guessed } = text::decode(bytes)?;
     if text.trim().is_empty() {
         return Err("the file is empty".to_owned());
+    }
+    if text.lines().nth(MAX_LINES).is_some() {
+        return Err(format!("the file has more than {MAX_LINES} lines"));
     }
     if crate::command::backup::format::is_backup(&text) {
         return Err("this is a backup; apply it with `mtxfleet restore`".to_owned());

@@ -18,7 +18,8 @@ async fn files_that_would_exhaust_the_memory_are_refused() {
 
     let directory = tempfile::tempdir().expect("a directory");
     for (command, content, message) in [
-        (import, format!("name,url\n{}", "1\n".repeat(7 * MIB)), "more than 50000 rows"),
+        (import, format!("name,url\n{}", "1\n".repeat(7 * MIB)), "more than 2000000 lines"),
+        (import, format!("name,url\n{}", "1\n".repeat(60_000)), "more than 50000 rows"),
         (import, format!("name,url\ncam1,rtsp://a/1{}", ",".repeat(15 * MIB)), "line 2 has more than 16384 cells"),
         (import, format!("paths: [{}]", "0,".repeat(7 * MIB)), "more than 500000 values"),
         (
@@ -30,6 +31,8 @@ async fn files_that_would_exhaust_the_memory_are_refused() {
         (restore, backup(format!(r#""settings":"{tables}""#)), "more than 150000 tables"),
         ("init --directory . --from", tables.clone(), "more than 150000 tables"),
         ("check-config", tables, "more than 150000 tables"),
+        ("check-config", format!("#{}", "\u{1}".repeat(10 * MIB)), "more than 1000 syntax errors"),
+        ("check-config", "#".repeat(MIB), "node.role"),
         ("simulate --csv", "1\n".repeat(7 * MIB), "more than 1600000 lines"),
     ] {
         std::fs::write(directory.path().join("input"), content).expect("written");

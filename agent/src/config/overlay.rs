@@ -52,7 +52,7 @@ const UNMERGED_SECTION: &str = "access";
 /// Prepends padding to the fleet settings, so that all byte offsets in them exceed the length of `own`, the node's own
 /// file. The configuration reader can then tell from an error's offset which of the two texts contains the error.
 pub(super) fn pad_after(own: &str, fleet_settings: &str) -> String {
-    format!("{:1$}\n{fleet_settings}", "", own.len())
+    format!("{}\n{fleet_settings}", " ".repeat(own.len()))
 }
 
 /// The fleet-wide keys that a node's own file sets.

@@ -119,7 +119,7 @@ pub(super) fn transliterate(letter: char) -> Option<&'static str> {
         // Combining accents, as macOS writes them.
         ("\u{300}\u{301}\u{302}\u{303}\u{308}\u{30a}\u{327}", ""),
     ];
-    let lower = letter.to_lowercase().next()?;
+    let lower = letter.to_lowercase().next().filter(|lower| !lower.is_ascii())?;
     LETTERS.iter().find(|(letters, _)| letters.contains(lower)).map(|(_, ascii)| *ascii)
 }
 

@@ -115,7 +115,10 @@ impl<'a> Translator<'a> {
         // A bracket in the first position is a literal.
         while items.is_empty() || !self.eat("]") {
             if self.eat("[:") {
-                items += &format!("[:{}:]", self.until(":]").filter(|name| POSIX_CLASSES.contains(name))?);
+                items += &format!(
+                    "[:{}:]",
+                    self.until(":]").filter(|name| POSIX_CLASSES.contains(&name.strip_prefix('^').unwrap_or(name)))?
+                );
             } else if let Some(class) = self.escaped_class() {
                 items += class;
             } else {
@@ -205,6 +208,7 @@ mod tests {
             r"(?i)^(?P<1st>SITE|hall)/[^/]+$",
             r"^\p{L}+\x2f[][:lower:]]{3}[_-]\pN",
             r"[a&&c]am|{",
+            "^[[:^digit:]]+1",
         ] {
             assert_eq!(matches(pattern), Some(true), "{pattern}");
         }

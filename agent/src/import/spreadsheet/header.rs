@@ -40,7 +40,7 @@ const HEADINGS: [(&str, &[&str]); 11] = [
 const QUALIFIERS: [&str; 7] = ["camera", "kamera", "cam", "device", "stream", "rtsp", "onvif"];
 
 /// The search for the header covers this many rows above the first camera, and this many filled cells of each.
-const SEARCH_LIMIT: usize = 100;
+const SEARCH_LIMIT: usize = 50;
 
 /// Longer text is not a heading.
 const MAX_HEADING_BYTES: usize = 100;

@@ -1,18 +1,26 @@
 //! Reads an operator's files within size limits. A parsed TOML document can need several hundred times the memory of
 //! its text, so its structure is limited as well as its length.
 
+use std::cell::Cell;
 use std::io::{self, Read as _};
 use std::path::Path;
 
 use mtxfleet_wire::decode_text;
 use toml_parser::Source;
 use toml_parser::lexer::TokenKind;
+use toml_parser::parser::{Event, EventKind, RecursionGuard, ValidateWhitespace, parse_document};
 
 // These limits fit the largest fleet settings and an inventory of 20,000 cameras together, as a backup holds them.
 const MAX_BYTES: usize = 18 << 20;
 const MAX_TOKENS: usize = 2_000_000;
 const MAX_VALUES: usize = 400_000;
 const MAX_TABLES: usize = 150_000;
+
+/// The parser keeps every error, and a file that is not TOML can have one in each byte.
+const MAX_SYNTAX_ERRORS: usize = 1000;
+
+/// The nesting limit of the `toml` crate.
+const MAX_DEPTH: u32 = 80;
 
 /// Reads a UTF-8 or UTF-16 text file.
 ///
@@ -35,7 +43,7 @@ pub fn read_toml(path: impl AsRef<Path>) -> io::Result<String> {
     Ok(text)
 }
 
-/// Checks, without allocating, that the text is small enough to be parsed.
+/// Checks that the text is small enough to be parsed.
 ///
 /// # Errors
 /// The error names the limit that the text exceeds.
@@ -53,7 +61,20 @@ pub fn check_toml_size(text: &str) -> io::Result<()> {
         check(values, MAX_VALUES, "values")?;
         check(tables, MAX_TABLES, "tables and arrays")?;
     }
-    Ok(())
+    check(count_syntax_errors(Source::new(text)), MAX_SYNTAX_ERRORS, "syntax errors")
+}
+
+fn count_syntax_errors(source: Source<'_>) -> usize {
+    let errors = Cell::new(0);
+    let mut count = |_| errors.set(errors.get() + 1);
+    let mut decode = move |event: Event| match (event.kind(), source.get(event)) {
+        (EventKind::SimpleKey, Some(text)) => text.decode_key(&mut (), &mut count),
+        (EventKind::Scalar, Some(text)) => _ = text.decode_scalar(&mut (), &mut count),
+        _ => {}
+    };
+    let mut validate = ValidateWhitespace::new(&mut decode, source);
+    parse_document(&Vec::from_iter(source.lex()), &mut RecursionGuard::new(&mut validate, MAX_DEPTH), &mut count);
+    errors.get()
 }
 
 fn check_length(bytes: &[u8]) -> io::Result<()> {
@@ -75,5 +96,12 @@ mod tests {
     fn largest_inventory_fits() {
         let camera = format!("[[camera]]\n{}\n", "  key = \"a.b, [c]\" # Note.\n".repeat(9));
         check_toml_size(&camera.repeat(20_000)).unwrap();
+    }
+
+    #[test]
+    fn errors_inside_one_token_are_counted() {
+        for text in [format!("a = \"{}\"", r"\q".repeat(2000)), format!("#{}", "\u{1}".repeat(2000))] {
+            assert!(check_toml_size(&text).unwrap_err().to_string().contains("syntax errors"));
+        }
     }
 }
