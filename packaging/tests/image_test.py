@@ -294,7 +294,7 @@ write_files:
     def test_invalid_init_file_is_reported_and_no_service_starts(self) -> None:
         machine = self.machine(1, {"/etc/mtxfleet/init.toml": f'role = "distributoin"\n[cluster]\nkey = "{KEY}"\n'})
         machine.boot()
-        wait_for("the error on the console", lambda: 'node.role: "distributoin" is not known' in machine.console())
+        wait_for("the error on the console", lambda: 'node.role: "distributoin" is not valid' in machine.console())
         self.wait_up(machine)
         for unit in ("mediamtx", "mtxfleet"):
             self.assertEqual(process(machine, unit), "0")
@@ -522,8 +522,10 @@ class Package(OnMachines):
         where = f"MTXFLEET_ASKS_THIS_MACHINE_ONLY=true AWS_EC2_METADATA_SERVICE_ENDPOINT={url} AWS_ENDPOINT_URL={url}"
         drop_in = "/run/systemd/system/mtxfleet-logs.service.d"
         # In a container, the unit's private /proc shows the host's boot ID, which has no entries in this journal.
-        machine.run("cat /proc/sys/kernel/random/boot_id >/run/boot_id")
-        boot = "BindReadOnlyPaths=/run/boot_id:/proc/sys/kernel/random/boot_id"
+        # The container's own ID is a deleted file, over which the unit's privileged command could not mount.
+        boot_id = "/proc/sys/kernel/random/boot_id"
+        machine.run(f"cat {boot_id} >/run/boot_id && umount {boot_id} && mount --bind /run/boot_id {boot_id}")
+        boot = f"BindReadOnlyPaths=/run/boot_id:{boot_id}"
         machine.run(f"mkdir -p {drop_in} && cat >{drop_in}/test.conf", f"[Service]\nEnvironment={where}\n{boot}\n")
         machine.run("echo GROUP=berlin >/etc/mtxfleet/logs.conf && systemctl daemon-reload")
         machine.run("systemctl start mtxfleet-logs")

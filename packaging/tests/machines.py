@@ -19,7 +19,8 @@ from typing import TypeVar
 
 KERNEL = "linux-image-cloud-arm64" if platform.machine() == "aarch64" else "linux-image-cloud-amd64"
 """The kernel for fully emulated machines. Containers use the host's kernel."""
-PACKAGES = f"systemd,systemd-sysv,dbus,iproute2,ca-certificates,cloud-init,openssh-server,sudo,haproxy,{KERNEL}"
+PACKAGES = f"systemd,systemd-sysv,dbus,iproute2,ca-certificates,cloud-init,openssh-server,sudo,haproxy,tini,{KERNEL}"
+"""These include the packages of the Containerfile, because the test builds that image without a network."""
 TIMEOUT = 60.0
 SWITCH = f"mtxfleet-{os.getpid()}"
 DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "unshare", "--fork", "--pid", "--mount-proc", "--kill-child")
